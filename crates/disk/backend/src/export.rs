@@ -1,4 +1,4 @@
-//! Exports a consistent state as etcd's backend file.
+//! Exports a consistent state as etcd's backend file, or as its pairs.
 //!
 //! The state is a redb read transaction: rows, tables, consistent index, term and configuration of one
 //! commit. It is written to the sink in one pass, with bounded memory and without a lock. Pages that flushes
@@ -7,9 +7,9 @@
 use crate::Backend;
 use crate::error::{Error, failed};
 use crate::health::Health;
-use crate::open;
 use crate::tables::{Consistent, RowKey, STORAGE_VERSION, Stored, Table, decode_row};
 use crate::view::Durable;
+use crate::{open, pairs};
 use bytes::Bytes;
 use redb::ReadableTable as _;
 use std::io::{self, Seek, Write};
@@ -111,9 +111,29 @@ impl Export {
         Ok(sink)
     }
 
-    fn fill<F: Write>(
+    /// The number of bytes that [`Export::write_pairs`] writes. Long values are not read.
+    ///
+    /// # Errors
+    /// The store's own failure.
+    pub fn measure_pairs(&self) -> Result<u64, Error> {
+        let mut size = pairs::Size::EMPTY;
+        self.fill(&mut size, None, Records::Lengths)?;
+        Ok(size.0)
+    }
+
+    /// Writes the state for [`Backend::receive_pairs`], to a sink that should be buffered.
+    ///
+    /// # Errors
+    /// As those of [`Export::write_to`].
+    pub fn write_pairs<F: Write>(&self, sink: F) -> Result<F, Error> {
+        let mut writer = pairs::Writer::begin(sink)?;
+        self.fill(&mut writer, None, Records::Whole)?;
+        writer.end()
+    }
+
+    fn fill(
         &self,
-        writer: &mut bolt::Writer<F>,
+        writer: &mut dyn Sink,
         storage_version: Option<&str>,
         records: Records,
     ) -> Result<(), Error> {
@@ -154,9 +174,9 @@ impl Export {
         })
     }
 
-    fn write_rows<F: Write>(&self, writer: &mut bolt::Writer<F>, records: Records) -> Result<(), Error> {
+    fn write_rows(&self, writer: &mut dyn Sink, records: Records) -> Result<(), Error> {
         let bucket = ROW_BUCKET.as_bytes();
-        writer.bucket(bucket).map_err(sink_failed)?;
+        writer.bucket(bucket)?;
         let (mut reader, mut room) = (self.durable.reader(), Vec::new());
         let mut name = [TOMBSTONE_MARK; size_of::<RowKey>() + 1];
         for entry in self.read(|| self.durable.rows.iter().map_err(failed))? {
@@ -169,39 +189,59 @@ impl Export {
             crate::pace::worked(record.len());
             name[..key.len()].copy_from_slice(key);
             let name = if tombstone { &name[..] } else { &name[..key.len()] };
-            writer.put(bucket, name, record).map_err(sink_failed)?;
+            writer.put(bucket, name, record)?;
         }
         Ok(())
     }
 
-    fn write_table<F: Write>(
+    fn write_table(
         &self,
-        writer: &mut bolt::Writer<F>,
+        writer: &mut dyn Sink,
         table: Table,
         mut storage_version: Option<&str>,
     ) -> Result<(), Error> {
         let bucket = table.name().as_bytes();
-        writer.bucket(bucket).map_err(sink_failed)?;
+        writer.bucket(bucket)?;
         let entries = self.read(|| self.durable.table(table))?;
         for entry in self.read(|| entries.iter().map_err(failed))? {
             let (key, value) = self.read(|| entry.map_err(failed))?;
             if key.value() >= STORAGE_VERSION
                 && let Some(version) = storage_version.take()
             {
-                writer.put(bucket, STORAGE_VERSION, version.as_bytes()).map_err(sink_failed)?;
+                writer.put(bucket, STORAGE_VERSION, version.as_bytes())?;
             }
             if key.value() != STORAGE_VERSION {
-                writer.put(bucket, key.value(), value.value()).map_err(sink_failed)?;
+                writer.put(bucket, key.value(), value.value())?;
             }
         }
         if let Some(version) = storage_version {
-            writer.put(bucket, STORAGE_VERSION, version.as_bytes()).map_err(sink_failed)?;
+            writer.put(bucket, STORAGE_VERSION, version.as_bytes())?;
         }
         Ok(())
     }
 
     fn read<T>(&self, read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         self.health.guard(read)
+    }
+}
+
+/// Receives the pairs of a state, in the order of their buckets and keys.
+pub(crate) trait Sink {
+    /// Announces a bucket, which may stay empty.
+    fn bucket(&mut self, _name: &[u8]) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn put(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), Error>;
+}
+
+impl<F: Write> Sink for bolt::Writer<F> {
+    fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
+        bolt::Writer::bucket(self, name).map_err(sink_failed)
+    }
+
+    fn put(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), Error> {
+        bolt::Writer::put(self, bucket, key, value).map_err(sink_failed)
     }
 }
 

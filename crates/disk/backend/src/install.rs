@@ -8,15 +8,18 @@
 //! 3. [`Installed::publish`] shows it to readers. This cannot fail. The write buffer of the old state is
 //!    dropped, since the snapshot is newer.
 //!
+//! The log refers to the snapshot before step 2. If the caller has no copy of the body, [`Incoming::keep`] lets the
+//! new file outlive the process, and [`Backend::find_kept`] finds it at the next start.
+//!
 //! Reads that have begun keep the old file open until they finish. For the last two steps the caller excludes
 //! applying entries and compaction; defragmentations and other installs are excluded here.
 
 use crate::backend::{Shared, Writer};
 use crate::buffer::Generation;
 use crate::error::{Error, failed, io_failed};
-use crate::export::{ROW_BUCKET, TOMBSTONE_MARK};
+use crate::export::{ROW_BUCKET, Sink, TOMBSTONE_MARK};
 use crate::flush::{Commit, Live, Packing};
-use crate::open::{self, INSTALLING, Opened};
+use crate::open::{self, INSTALLING, KEPT, Opened};
 use crate::pace::{self, Pace};
 use crate::tables::{
     CONF_STATE, CONSISTENT_INDEX, Consistent, ROWS, Row, RowKey, STORAGE_VERSION, TERM, Table, TableOp,
@@ -24,17 +27,20 @@ use crate::tables::{
 };
 use crate::view::{Durable, Snapshot, View};
 use crate::written::Cause;
-use crate::{Backend, Options};
+use crate::{Backend, Options, pairs};
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _, StorageBackend};
 use std::io::{self, Read, Seek};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
 /// Maximum number of rows and entries per transaction while a body is written.
 const CHUNK: usize = 16_384;
+
+/// Passes the pairs of a body to a sink.
+type Body<'a> = &'a mut dyn FnMut(&mut dyn Sink) -> Result<(), Error>;
 
 /// The location of a new state, and how it replaces the old one.
 pub enum Target<'a> {
@@ -68,11 +74,11 @@ impl std::fmt::Debug for Target<'_> {
 }
 
 enum Switch<'a> {
-    Rename { from: PathBuf, to: PathBuf },
+    Rename { from: PathBuf, to: PathBuf, number: usize },
     Call(Box<dyn FnOnce() -> io::Result<()> + Send + 'a>),
 }
 
-/// A complete, durable state that is not installed yet. Dropping it deletes it.
+/// A complete, durable state that is not installed yet. Dropping it deletes it, unless it is kept.
 pub struct Incoming<'a> {
     new: New,
     switch: Switch<'a>,
@@ -121,11 +127,25 @@ impl Backend {
     /// [`Error::Storage`] when the target fails. Nothing has changed then.
     pub fn receive<'a>(
         &self,
-        body: impl Read + Seek,
+        mut body: impl Read + Seek,
         at: Consistent,
         target: Target<'a>,
     ) -> Result<Incoming<'a>, Error> {
-        self.receive_as(body, Some(&at), at.clone(), target)
+        self.receive_as(&mut |sink| read_bolt(&mut body, sink), Some(&at), at.clone(), target)
+    }
+
+    /// As [`Backend::receive`], for the output of [`Export::write_pairs`](crate::Export::write_pairs). It succeeds
+    /// only after `body` has reported its end.
+    ///
+    /// # Errors
+    /// As those of [`Backend::receive`].
+    pub fn receive_pairs<'a>(
+        &self,
+        body: &mut dyn Read,
+        at: Consistent,
+        target: Target<'a>,
+    ) -> Result<Incoming<'a>, Error> {
+        self.receive_as(&mut |sink| pairs::read(body, sink), Some(&at), at.clone(), target)
     }
 
     /// As [`Backend::receive`] with a body of any position. The new state has none, for the beginning of
@@ -133,13 +153,13 @@ impl Backend {
     ///
     /// # Errors
     /// As those of [`Backend::receive`].
-    pub fn receive_anew(&self, body: impl Read + Seek) -> Result<Incoming<'static>, Error> {
-        self.receive_as(body, None, Consistent::default(), Target::Beside)
+    pub fn receive_anew(&self, mut body: impl Read + Seek) -> Result<Incoming<'static>, Error> {
+        self.receive_as(&mut |sink| read_bolt(&mut body, sink), None, Consistent::default(), Target::Beside)
     }
 
     fn receive_as<'a>(
         &self,
-        body: impl Read + Seek,
+        body: Body<'_>,
         expected: Option<&Consistent>,
         at: Consistent,
         target: Target<'a>,
@@ -153,7 +173,7 @@ impl Backend {
                 let number = self.shared.received.fetch_add(1, Ordering::Relaxed);
                 let from = open::sibling(&to, &format!("{INSTALLING}{number}"));
                 let opened = open::create_at(&from, cache)?;
-                (opened, Switch::Rename { from: from.clone(), to }, Temporary(Some(from)))
+                (opened, Switch::Rename { from: from.clone(), to, number }, Temporary(Some(from)))
             }
             Target::Custom { medium, install } => {
                 (open::open_custom(medium, cache)?, Switch::Call(install), Temporary(None))
@@ -171,6 +191,28 @@ impl Backend {
         Ok(Incoming { new, switch, temporary })
     }
 
+    /// The state at this index that an earlier process has [kept](Incoming::keep), if there is one.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if its file is damaged, [`Error::Storage`] if the disk fails.
+    pub fn find_kept(&self, index: u64) -> Result<Option<Incoming<'static>>, Error> {
+        let Some(to) = self.shared.path.clone() else { return Ok(None) };
+        let Some(from) = open::siblings(&to, &[&kept_suffix(index)])?.pop() else { return Ok(None) };
+        let new = New::open(&from, index, self.shared.options.cache_bytes);
+        let new = new.map_err(|error| error.for_known_store().in_file(&from))?;
+        Ok(Some(Incoming { new, switch: Switch::Rename { from, to, number: 0 }, temporary: Temporary(None) }))
+    }
+
+    /// Removes the kept states at this index, or all.
+    ///
+    /// # Errors
+    /// If the disk fails. The handle stays valid.
+    pub fn remove_kept(&self, index: Option<u64>) -> Result<(), Error> {
+        let Some(path) = &self.shared.path else { return Ok(()) };
+        let suffix = index.map_or_else(|| KEPT.to_owned(), kept_suffix);
+        open::siblings(path, &[&suffix])?.iter().try_for_each(|file| open::remove_stale(file))
+    }
+
     /// Makes a received state the one that the next start opens. A running defragmentation or migration is
     /// cancelled. Flushes wait until the state is published.
     ///
@@ -184,7 +226,7 @@ impl Backend {
         installs.fetch_sub(1, Ordering::Relaxed);
         let mut writer = writer.lock();
         health.guard(|| match switch {
-            Switch::Rename { from, to } => {
+            Switch::Rename { from, to, .. } => {
                 std::fs::rename(&from, &to).map_err(|error| io_failed("cannot rename", &from, &error))?;
                 open::sync_parent(&to)
             }
@@ -198,7 +240,42 @@ impl Backend {
     }
 }
 
+fn kept_suffix(index: u64) -> String {
+    format!("{KEPT}-{index:016x}-")
+}
+
+impl New {
+    fn open(path: &Path, index: u64, cache: usize) -> Result<New, Error> {
+        let Opened { database, length, written, .. } = open::open_file(path, cache)?;
+        let (at, live) = open::read_position(&database)?;
+        if at.index != index {
+            return Err(Error::Corrupt(format!("it holds the state at index {}", at.index)));
+        }
+        let database = Arc::new(database);
+        let durable = Arc::new(Durable::of(&database, &length)?);
+        let newest = durable.rows.last().map_err(failed)?.map(|(key, _)| *key.value());
+        Ok(New { database, length, written, durable, live, at, newest })
+    }
+}
+
 impl Incoming<'_> {
+    /// Keeps its file, even across a crash, until it is installed or [`Backend::remove_kept`] is called. A custom
+    /// medium is its owner's matter.
+    ///
+    /// # Errors
+    /// If the disk fails. It is not kept then.
+    pub fn keep(&mut self) -> Result<(), Error> {
+        let Switch::Rename { from, to, number } = &mut self.switch else { return Ok(()) };
+        // Two leaders may send the same index, and neither state may replace the other's file.
+        let kept = open::sibling(to, &format!("{}{number}", kept_suffix(self.new.at.index)));
+        std::fs::rename(&*from, &kept).map_err(|error| io_failed("cannot rename", from, &error))?;
+        from.clone_from(&kept);
+        self.temporary.0 = Some(kept);
+        open::sync_parent(to)?;
+        self.temporary.0 = None;
+        Ok(())
+    }
+
     /// The rows of the new state.
     pub fn view(&self) -> View {
         View::new(Arc::new(self.snapshot()), Arc::default())
@@ -290,7 +367,7 @@ impl Drop for Installed<'_> {
 /// the position `to`, so an incomplete state has none. Returns the key of the last row too.
 fn fill(
     database: &Database,
-    body: impl Read + Seek,
+    body: Body<'_>,
     at: Option<&Consistent>,
     to: &Consistent,
     options: Options,
@@ -340,32 +417,58 @@ enum Pair<'a> {
 
 /// Calls `each` with every pair of a body in order, except for those of its position, which must be `at`.
 fn walk(
-    body: impl Read + Seek,
+    body: Body<'_>,
     at: Option<&Consistent>,
-    mut each: impl FnMut(Pair<'_>) -> Result<(), Error>,
+    each: impl FnMut(Pair<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut reader = bolt::Reader::open(body).map_err(body_failed)?;
-    let buckets: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();
-    let mut found = Position::default();
-    for bucket in buckets {
-        let table = Table::ALL.into_iter().find(|table| table.name().as_bytes() == bucket);
-        if table.is_none() && bucket != ROW_BUCKET.as_bytes() {
-            return Err(refused(format!("unknown bucket {}", bucket.escape_ascii())));
-        }
-        let mut pairs = reader.pairs(&bucket).map_err(body_failed)?;
-        while let Some((key, value)) = pairs.next().map_err(body_failed)? {
-            pace::worked(key.len() + value.len());
-            match table {
-                None => {
-                    let (key, tombstone) = row_of(key)?;
-                    each(Pair::Row { key, tombstone, record: value })?;
-                }
-                Some(Table::Meta) if found.take(key, value)? => {}
-                Some(table) => each(Pair::Entry(table, key, value))?,
+    let mut walk = Walk { found: Position::default(), each };
+    body(&mut walk)?;
+    at.map_or(Ok(()), |at| walk.found.check(at))
+}
+
+struct Walk<F> {
+    found: Position,
+    each: F,
+}
+
+impl<F: FnMut(Pair<'_>) -> Result<(), Error>> Sink for Walk<F> {
+    fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
+        table_of(name).map(drop)
+    }
+
+    fn put(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), Error> {
+        pace::worked(key.len() + value.len());
+        match table_of(bucket)? {
+            None => {
+                let (key, tombstone) = row_of(key)?;
+                (self.each)(Pair::Row { key, tombstone, record: value })
             }
+            Some(Table::Meta) if self.found.take(key, value)? => Ok(()),
+            Some(table) => (self.each)(Pair::Entry(table, key, value)),
         }
     }
-    at.map_or(Ok(()), |at| found.check(at))
+}
+
+fn read_bolt(body: impl Read + Seek, sink: &mut dyn Sink) -> Result<(), Error> {
+    let mut reader = bolt::Reader::open(body).map_err(body_failed)?;
+    let buckets: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();
+    for bucket in buckets {
+        sink.bucket(&bucket)?;
+        let mut pairs = reader.pairs(&bucket).map_err(body_failed)?;
+        while let Some((key, value)) = pairs.next().map_err(body_failed)? {
+            sink.put(&bucket, key, value)?;
+        }
+    }
+    Ok(())
+}
+
+/// `None` for the bucket of the rows.
+fn table_of(bucket: &[u8]) -> Result<Option<Table>, Error> {
+    if bucket == ROW_BUCKET.as_bytes() {
+        return Ok(None);
+    }
+    let table = Table::ALL.into_iter().find(|table| table.name().as_bytes() == bucket);
+    table.map(Some).ok_or_else(|| refused(format!("unknown bucket {}", bucket.escape_ascii())))
 }
 
 fn row_of(name: &[u8]) -> Result<(RowKey, bool), Error> {

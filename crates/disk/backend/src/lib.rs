@@ -67,7 +67,8 @@
 //!
 //! [`Backend::export`] writes a redb read transaction as etcd's backend file, in one pass and without a lock.
 //! [`Backend::receive`] makes a new store of such a file beside this one, which then replaces it for all
-//! handles. Reads that have begun continue in the old store.
+//! handles. Reads that have begun continue in the old store. Cairn's members send each other a format that needs
+//! no file (`pairs.rs`).
 //!
 //! # Left out
 //!
@@ -92,6 +93,7 @@ mod medium;
 mod open;
 pub mod pace;
 mod page;
+mod pairs;
 mod removal;
 mod scrub;
 mod tables;
@@ -108,6 +110,7 @@ pub use export::Export;
 pub use hash::LongValues;
 pub use health::Closing;
 pub use install::{Incoming, Installed, Target};
+pub use pairs::PAIRS_MAGIC;
 pub use redb::StorageBackend;
 pub use removal::Repacking;
 pub use scrub::ScrubCursor;

@@ -44,6 +44,8 @@ pub(crate) fn sibling(path: &Path, suffix: &str) -> PathBuf {
 pub(crate) const CREATING: &str = ".creating";
 pub(crate) const COPYING: &str = ".defragmenting";
 pub(crate) const INSTALLING: &str = ".installing";
+/// A received state that the log may refer to. Opening the store does not remove it.
+pub(crate) const KEPT: &str = ".received";
 
 /// Only the owner may read the data.
 const FILE_MODE: u32 = 0o600;
@@ -135,18 +137,23 @@ fn remove_temporary(path: &Path) -> Result<(), Error> {
 
 /// The unfinished copies beside a store.
 pub(crate) fn temporary_files(path: &Path) -> Result<Vec<PathBuf>, Error> {
+    siblings(path, &[CREATING, COPYING, INSTALLING])
+}
+
+/// The files beside a store that have one of these suffixes.
+pub(crate) fn siblings(path: &Path, suffixes: &[&str]) -> Result<Vec<PathBuf>, Error> {
     let parent = parent_of(path);
     let broken = |error| io_failed("cannot read", parent, &error);
     // Received states have numbers after the suffix.
-    let is_temporary = |name: &[u8]| {
+    let has_suffix = |name: &[u8]| {
         let own = path.file_name().map_or(&[][..], OsStr::as_encoded_bytes);
         let rest = name.strip_prefix(own).unwrap_or_default();
-        [CREATING, COPYING, INSTALLING].iter().any(|suffix| rest.starts_with(suffix.as_bytes()))
+        suffixes.iter().any(|suffix| rest.starts_with(suffix.as_bytes()))
     };
     let mut files = Vec::new();
     for entry in fs::read_dir(parent).map_err(broken)? {
         let name = entry.map_err(broken)?.file_name();
-        if is_temporary(name.as_encoded_bytes()) {
+        if has_suffix(name.as_encoded_bytes()) {
             files.push(parent.join(name));
         }
     }

@@ -30,7 +30,7 @@ fn install(from: &Backend, to: &Backend) {
 }
 
 /// A store with some data that is not flushed, not sealed or not removed yet.
-fn with_history(store: &Backend, rng: &mut Random, steps: usize) -> Model {
+pub(crate) fn with_history(store: &Backend, rng: &mut Random, steps: usize) -> Model {
     let mut model = Model::default();
     for _ in 0..steps {
         match rng.below(8) {

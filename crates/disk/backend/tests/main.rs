@@ -9,5 +9,6 @@ mod golden;
 mod install;
 mod model;
 mod opening;
+mod pairs;
 mod readers;
 mod upkeep;

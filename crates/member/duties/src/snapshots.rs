@@ -10,6 +10,8 @@
 //! interrupted install is finished at the next start. Readers continue in the old state until the rename, and watchers continue
 //! from their own next revision.
 //!
+//! Between members that know [`Format::Pairs`], the first step is left out: the redb file is written as the data arrive.
+//!
 //! The host provides the threads, the files and the transfer.
 
 mod outgoing;
@@ -18,10 +20,9 @@ use std::collections::BTreeMap;
 use std::io;
 
 use api::etcdserverpb::LeaseCheckpointRequest;
-use apply::snapshot::{self, Installed, Prepared, StateSnapshot};
+use apply::snapshot::{self, Format, Installed, Layout, Prepared, StateSnapshot};
 use apply::{Failure, Machine};
 use auth::Caller;
-use bolt::Layout;
 use engine::{Error, Host, internal_proposal};
 use parking_lot::Mutex;
 use raft::{Body, Index, Message, NodeId, Snapshot};
@@ -77,9 +78,9 @@ impl Snapshots {
     }
 
     /// Takes the present state and gives it to Raft. It blocks. `pause` waits for a moment, and returns false if the member stops.
-    pub fn take(&self, host: &impl Host, to: NodeId, pause: impl Fn() -> bool) {
+    pub fn take(&self, host: &impl Host, to: NodeId, format: Format, pause: impl Fn() -> bool) {
         let receiver = format!("{:x}", to.0);
-        match take_state(host, pause) {
+        match take_state(host, format, pause) {
             Ok((snapshot, state)) => {
                 let index = snapshot.meta.index;
                 tracing::info!("to" = receiver, "snapshot-index" = index.0, "took a snapshot");
@@ -200,10 +201,11 @@ fn report(host: &impl Host, to: NodeId, arrived: bool) {
 /// Takes the present state, and waits until Raft knows that it is applied.
 fn take_state(
     host: &impl Host,
+    format: Format,
     pause: impl Fn() -> bool,
 ) -> Result<(Snapshot, OutgoingState), SnapshotError> {
     let view = snapshot::take(host.engine().backend())?;
-    let layout = view.measure().map_err(Failure::Backend)?;
+    let layout = view.measure(format).map_err(Failure::Backend)?;
     let snapshot = Snapshot { meta: view.meta().clone(), data: view.members()?.into() };
     while host.engine().inbox().applied_index() < snapshot.meta.index {
         if !pause() {

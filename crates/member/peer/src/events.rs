@@ -7,6 +7,7 @@ use raft::Message;
 use tokio::sync::oneshot;
 
 use crate::identity::{Directories, Greeting, Refusal};
+use crate::snapshot::Arriving;
 
 /// Tells the sender of a database whether this member has taken it. If it is dropped unused, the answer is no.
 #[derive(Debug)]
@@ -42,6 +43,12 @@ pub trait Events: Send + Sync + 'static {
     /// from there: it must not be given before raft has the message, or the next append would be rejected and another
     /// database sent.
     fn receive_snapshot(&self, message: Message, file: PathBuf, receipt: Receipt);
+
+    /// As [`Events::receive_snapshot`], for a database in Cairn's own format, which is not saved. The message
+    /// must not be used before `body` was read to its end, since one signature covers both.
+    fn receive_pairs(&self, _message: Message, _body: Arriving, receipt: Receipt) {
+        receipt.refused("this format is not supported");
+    }
 
     /// Checks a message that was posted, which anybody can send who knows the cluster's id. The sender of a
     /// stream is known by its address.
@@ -109,7 +116,7 @@ pub enum Measured {
     SnapshotReceived {
         /// The time from the first byte until the file was durable under its name.
         took: Duration,
-        /// The part of that time that syncs took.
+        /// The part of that time that syncs took, or that waited for the conversion of pairs.
         syncing: Duration,
     },
 }

@@ -14,6 +14,8 @@ pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(crate) const DATABASE_CRC: HeaderName = HeaderName::from_static("x-cairn-database-crc32c");
 /// Ours: tells a Cairn member from an etcd member.
 pub(crate) const CAIRN: HeaderName = HeaderName::from_static("x-cairn-version");
+/// Ours: the sender accepts databases at [`SNAPSHOT_PAIRS`](crate::paths::SNAPSHOT_PAIRS).
+pub(crate) const ACCEPTS_PAIRS: HeaderName = HeaderName::from_static("x-cairn-accepts-pairs");
 /// Ours: [`Settings::process`], in requests and in the responses that open streams.
 pub(crate) const PROCESS: HeaderName = HeaderName::from_static("x-cairn-process");
 /// Ours: the digest of the state that the sender was restored from.
@@ -125,6 +127,7 @@ pub(crate) fn introduction(settings: &Settings) -> HeaderMap {
     headers.insert(MIN_VERSION, HeaderValue::from_static(settings.min_cluster_version));
     headers.insert(CLUSTER_ID, hex_value(settings.cluster_id));
     headers.insert(CAIRN, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
+    headers.insert(ACCEPTS_PAIRS, HeaderValue::from_static("1"));
     headers.insert(PROCESS, hex_value(settings.process));
     if let Some(Ok(state)) = settings.restored_state.as_deref().map(HeaderValue::from_str) {
         headers.insert(RESTORED_STATE, state);

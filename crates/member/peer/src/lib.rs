@@ -25,7 +25,7 @@
 //! | append | `msgappv2` stream, if the peer has opened one |
 //! | any other, and appends without that stream | `message` stream |
 //! | all, without streams | `POST /raft`, one message each, four at a time |
-//! | a database | `POST /raft/snapshot`, after its message |
+//! | a database | `POST /raft/snapshot`, after its message; `/raft/snapshot-pairs` in Cairn's own format |
 //!
 //! Every queue has a limit of messages and bytes. Messages that do not fit are lost, which is reported
 //! ([`Events::unreachable`]). All messages of one read are one call of [`Events::receive`], and all that wait for a peer
@@ -120,7 +120,7 @@ pub use events::{Events, Measured, Receipt};
 pub use identity::{Directories, Greeting, Refusal};
 pub use secret::Secret;
 pub use settings::Settings;
-pub use snapshot::Database;
+pub use snapshot::{Arriving, Database, Delivery};
 pub use waiting::answer_all;
 
 /// The extension of a request whose signature is right. The simulator, which has no connections, sets it itself.
@@ -283,6 +283,11 @@ impl Peers {
     pub fn send_snapshot(&self, message: Message, database: Database) {
         let hub = &self.0.hub;
         hub.spawn(snapshot::send(Arc::clone(hub), message, database));
+    }
+
+    /// Whether this peer can be sent a database with [`Database::is_pairs`].
+    pub fn accepts_pairs(&self, id: u64) -> bool {
+        self.0.hub.link(id).is_some_and(|link| link.accepts_pairs.load(Ordering::Relaxed))
     }
 
     /// Counts a refused message of `from`, and logs some of them.

@@ -21,6 +21,8 @@ pub(crate) struct Link {
     pub(crate) is_member: bool,
     /// True if the last stream to it was opened by an etcd member.
     pub(crate) is_etcd: AtomicBool,
+    /// True if its last request said that it accepts snapshots in Cairn's own format.
+    pub(crate) accepts_pairs: AtomicBool,
     /// True if it has proved that it knows this member's secret.
     pub(crate) shares_secret: AtomicBool,
     /// It has proved that in the way of an earlier release.
@@ -127,6 +129,7 @@ impl Link {
             id,
             is_member,
             is_etcd: AtomicBool::new(false),
+            accepts_pairs: AtomicBool::new(false),
             lacks_secret: AtomicBool::new(false),
             shares_secret: AtomicBool::new(false),
             greets_without_proof: AtomicBool::new(false),

@@ -6,6 +6,8 @@ pub(crate) const MESSAGE: &str = "/raft";
 pub(crate) const STREAM: &str = "/raft/stream/";
 /// Databases.
 pub(crate) const SNAPSHOT: &str = "/raft/snapshot";
+/// Ours: the same with a database in Cairn's own format.
+pub(crate) const SNAPSHOT_PAIRS: &str = "/raft/snapshot-pairs";
 /// Whether a database is being sent. The receiver's id and the snapshot's index follow, both in hexadecimal.
 pub(crate) const SENDING: &str = "/raft/sending/";
 /// Round-trip times and clocks. A connection of members that share a secret begins here.

@@ -210,7 +210,7 @@ async fn answer(
     }
     match path {
         paths::MESSAGE => pipeline(hub, request).await,
-        paths::SNAPSHOT => snapshot(hub, request).await,
+        paths::SNAPSHOT | paths::SNAPSHOT_PAIRS => snapshot(hub, request).await,
         paths::PROBING => probing(hub, guest, request.headers()),
         raft if raft.starts_with("/raft/") => page::not_found().map(whole),
         _ => forward_request(hub, request, other).await,
@@ -244,6 +244,9 @@ fn judge(hub: &Hub, headers: &HeaderMap, from: u64, to: Option<u64>) -> Result<(
         is_clone: hub.member(from).is_some_and(|link| link.is_copy(identity::process(headers))),
     };
     let verdict = hub.events.admit(greeting, identity::peer_urls(headers));
+    if let Some(link) = hub.link(from).filter(|_| verdict.is_ok()) {
+        link.accepts_pairs.store(headers.contains_key(&identity::ACCEPTS_PAIRS), Ordering::Relaxed);
+    }
     if verdict == Err(Refusal::Clone) {
         hub.refused(
             from,

@@ -281,7 +281,7 @@ fn an_incomplete_database_is_not_taken() {
     let (send, pieces) = tokio::sync::mpsc::channel(2);
     send.try_send(Ok(data.clone().into())).unwrap();
     send.try_send(Err("the disk failed".to_owned())).unwrap();
-    let failed = Database { bytes: 3_000_000, pieces };
+    let failed = Database { bytes: 3_000_000, is_pairs: false, pieces };
     for (at, database) in [short, long, failed].into_iter().enumerate() {
         one.peers.send_snapshot(snapshot(1, 2, 4), database);
         let sent = one.record.once("the verdict", |seen| seen.sent.len() > at).sent[at];
@@ -291,6 +291,28 @@ fn an_incomplete_database_is_not_taken() {
     assert!(two.record.seen().snapshots.is_empty());
     one.peers.send_snapshot(snapshot(1, 2, 4), database(&data));
     assert_eq!(one.record.once("the verdict", |seen| seen.sent.len() > 3).sent[3], (2, true));
+}
+
+#[test]
+fn pairs_need_no_file_and_end_only_if_they_are_complete() {
+    let (one, two) = pair();
+    wait_until("the announcement", || one.peers.accepts_pairs(2));
+    let data = vec![7; 3_000_000];
+    for (at, is_complete) in [false, true].into_iter().enumerate() {
+        let (send, pieces) = tokio::sync::mpsc::channel(2);
+        send.try_send(Ok(data.clone().into())).unwrap();
+        let bytes = data.len() as u64 + u64::from(!is_complete);
+        one.peers.send_snapshot(snapshot(1, 2, 4), Database { bytes, is_pairs: true, pieces });
+        let (mut body, receipt) =
+            two.record.once("its start", |seen| !seen.arriving.is_empty()).arriving.remove(0);
+        drop(send);
+        let mut read = Vec::new();
+        let end = std::io::Read::read_to_end(&mut body, &mut read);
+        assert!(end.is_ok() == is_complete && (read == data) == is_complete, "{end:?}");
+        assert_eq!(two.files(), [""; 0]);
+        receipt.taken();
+        assert_eq!(one.record.once("the verdict", |seen| seen.sent.len() > at).sent[at], (2, is_complete));
+    }
 }
 
 /// The sender of a database gets the result when the receiver has checked it, and not before: the next append depends

@@ -16,7 +16,8 @@ const PIECES: (u64, u64) = (32 << 10, 2 << 20);
 /// Pieces grow while they arrive within this time, and shrink otherwise, so that a slow link does not exceed the time limit.
 const PIECE_TIME: Duration = Duration::from_secs(2);
 
-/// Fetches a snapshot from `url` for the replica of `request`, which has `revision`, and gives its bytes to `store`.
+/// Fetches a snapshot from `url` for the replica of `request`, which has `revision`, and gives its bytes to `store`. They
+/// are a backup, or have Cairn's own format.
 ///
 /// # Errors
 /// The source has failed, its snapshot would take the replica back, or `store` has failed.
@@ -24,10 +25,10 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
     link: &impl Link,
     url: &str,
     (request, revision): (Request, i64),
-    mut store: impl FnMut(Bytes) -> Stored,
+    mut store: impl FnMut(&SnapshotMeta, Bytes) -> Stored,
 ) -> Result<SnapshotMeta, Error> {
     let malformed = || Error::Failed("its snapshot is malformed".to_owned());
-    let mut next = NextPiece { bytes: FIRST_PIECE, ..NextPiece::default() };
+    let mut next = NextPiece { bytes: FIRST_PIECE, accepts_pairs: true, ..NextPiece::default() };
     loop {
         let began = link.now();
         let asking = Request { call: Some(Call::Snapshot(next)), ..request.clone() };
@@ -51,7 +52,7 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
         let bytes = if link.now() - began < PIECE_TIME { 2 * next.bytes } else { next.bytes / 2 };
         next.bytes = bytes.clamp(PIECES.0, PIECES.1);
         next.offset += piece.bytes.len() as u64;
-        store(piece.bytes).await.map_err(|error| Error::Disk(error.to_string()))?;
+        store(&meta, piece.bytes).await.map_err(|error| Error::Disk(error.to_string()))?;
         if next.offset >= piece.length {
             return Ok(meta);
         }

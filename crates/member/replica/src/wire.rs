@@ -190,6 +190,9 @@ pub struct NextPiece {
     /// The bytes that the replica wants at a time; 0 leaves that to the source.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
+    /// Whether the replica also reads Cairn's own format. Sources up to 0.2.0 ignore this.
+    #[prost(bool, tag = "4")]
+    pub accepts_pairs: bool,
 }
 
 /// Commands for the log.

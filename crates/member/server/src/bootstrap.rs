@@ -347,7 +347,9 @@ fn finish_install(
 ) -> Result<(), StartError> {
     let dir = config.snapshot_dir();
     config.dir().disk().create_dir(&dir).map_err(|error| StartError::Io(dir.clone(), error))?;
-    if let Some(meta) = snapshot {
+    if let Some(meta) = snapshot
+        && !apply::snapshot::finish_kept(backend, meta.index).map_err(StartError::Machine)?
+    {
         let path = snapshots::incoming_path(&dir, meta.index);
         let body = File::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StartError::Damaged(
@@ -363,6 +365,7 @@ fn finish_install(
         apply::snapshot::finish(backend, BufReader::new(body), arrived, Target::Beside)
             .map_err(StartError::Machine)?;
     }
+    backend.remove_kept(None).map_err(StartError::Backend)?;
     snapshots::clean(&dir, None).map_err(|error| StartError::Io(dir, error))
 }
 

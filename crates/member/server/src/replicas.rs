@@ -15,6 +15,7 @@
 
 pub(crate) mod checks;
 pub(crate) mod directory;
+mod fetch;
 pub(crate) mod follower;
 mod hashes;
 mod link;

@@ -57,6 +57,7 @@ pub(crate) fn remove_incoming(member: &Member, index: Index) {
     let dir = member.config().snapshot_dir();
     remove(member.backend().pace(), &incoming_path(&dir, index));
     let _ = fs::remove_file(dir.join(snapshot::members_file_name(index)));
+    let _ = member.backend().remove_kept(Some(index.0));
 }
 
 /// Removes the files of an earlier process: received ones that the log does not need, and those for other members.

@@ -226,9 +226,12 @@ fn a_member_behind_the_log_gets_one_snapshot() {
             !first.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("0000000000000000-"))
         });
     }
-    let back = RunningMember::start(&missing, missing.listen(), settings(missing.config(&[]))).unwrap();
+    let config = Config { compression: server::Compression::Zstd, ..settings(missing.config(&[])) };
+    let back = RunningMember::start(&missing, missing.listen(), config).unwrap();
     let installing = || back.member().metrics().snapshot_installs.get() > 0;
     wait_until("it takes the state in", installing);
+    let bodies = std::fs::read_dir(back.member().config().snapshot_dir()).unwrap();
+    assert_eq!(bodies.count(), 0, "it writes the data once");
     let (term, mut answers) = (back.member().raft().term(), 0);
     while installing() {
         let read = crate::support::find(back.member(), "before");
@@ -244,6 +247,7 @@ fn a_member_behind_the_log_gets_one_snapshot() {
     assert!(answers >= 20, "{answers} answers while it took the state in");
     let revision = members[0].member().store().current_revision();
     wait_until("it has caught up", || back.member().store().current_revision() == revision);
+    assert!(back.member().backend().file().saved_bytes() > 1 << 20);
     let received: u64 = back.member().peers().status().iter().map(|peer| peer.snapshots_received).sum();
     let made: u64 =
         members.iter().map(|running| running.member().metrics().backend_snapshot.get_sample_count()).sum();

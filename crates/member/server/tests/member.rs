@@ -290,9 +290,20 @@ fn an_interrupted_install_is_finished_at_the_start() {
         let state = raft::HardState { term: meta.term, vote: None, commit: meta.index };
         log.append_install(&meta, &state).and_then(|()| log.sync()).unwrap();
     }
+    // The same member if it has kept the converted state in place of the body, and one more of another leader.
+    let kept = directory.path().join("kept");
+    copy(&old, &kept);
+    fs::remove_dir_all(settings_of(&kept).snapshot_dir()).unwrap();
+    let store = open(&kept);
     for _ in 0..2 {
-        run(settings_of(&old), |member, _| async move { assert_eq!(get(&member, "k"), Some(2)) });
+        let body = fs::File::open(&body).unwrap();
+        apply::snapshot::prepare(&store, body, &meta, backend::Target::Beside).unwrap().keep().unwrap();
+    }
+    drop(store);
+    for dir in [&old, &old, &kept, &kept] {
+        run(settings_of(dir), |member, _| async move { assert_eq!(get(&member, "k"), Some(2)) });
         assert!(!body.exists(), "the body is of no more use");
+        assert!(open(dir).find_kept(meta.index.0).unwrap().is_none());
     }
     // Without the file the member has neither the old nor the new state.
     let lost = directory.path().join("lost");

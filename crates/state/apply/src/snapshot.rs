@@ -1,6 +1,6 @@
 //! Snapshots: exports the state for other members, and installs theirs.
 //!
-//! The body is etcd's backend file; its metadata are the index, term and raft configuration of exactly that
+//! The body has one of two [`Format`]s; its metadata are the index, term and raft configuration of exactly that
 //! state. Sender and receiver check this, since the receiver of a body that is newer or older than its
 //! metadata would skip entries or apply them twice.
 //!
@@ -18,11 +18,13 @@
 //!
 //! After a crash before 2 the old state is valid and the body unused; between 2 and 3 the next start finds a
 //! record newer than the state and calls [`finish`] with the body; after 3 the new state is valid.
+//!
+//! A body that is converted while it arrives is not on disk. [`Prepared::keep`] then keeps the state in its place,
+//! for [`finish_kept`].
 
 use std::io::{Read, Seek, Write};
 
 use backend::{Backend, Consistent, Export, Incoming, Table, TableOp, Target};
-use bolt::Layout;
 use lease::{LeaseId, Lessor};
 use raft::{ConfState, Index, Snapshot, SnapshotMeta, Term};
 
@@ -52,6 +54,34 @@ impl<'a> From<&'a SnapshotMeta> for Received<'a> {
 impl<'a> From<&'a Snapshot> for Received<'a> {
     fn from(snapshot: &'a Snapshot) -> Self {
         Received { meta: &snapshot.meta, members: &snapshot.data }
+    }
+}
+
+/// The format of a body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// etcd's backend file.
+    Bolt,
+    /// Its pairs in order, for [`receive_pairs`]. etcd and Cairn up to 0.2.0 cannot read it.
+    Pairs,
+}
+
+/// What must be known of a body before its first byte is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layout {
+    /// The meta pages of [`Format::Bolt`].
+    Bolt(bolt::Layout),
+    /// The size of [`Format::Pairs`].
+    Pairs(u64),
+}
+
+impl Layout {
+    /// The size of the body, in bytes.
+    pub fn size(&self) -> u64 {
+        match self {
+            Layout::Bolt(layout) => layout.size(),
+            Layout::Pairs(size) => *size,
+        }
     }
 }
 
@@ -133,8 +163,11 @@ impl StateSnapshot {
     ///
     /// # Errors
     /// The store failed.
-    pub fn measure(&self) -> Result<Layout, backend::Error> {
-        self.export.measure(self.storage_version()?.as_deref())
+    pub fn measure(&self, format: Format) -> Result<Layout, backend::Error> {
+        match format {
+            Format::Bolt => self.export.measure(self.storage_version()?.as_deref()).map(Layout::Bolt),
+            Format::Pairs => self.export.measure_pairs().map(Layout::Pairs),
+        }
     }
 
     /// Writes the body to a sink without seeking. `layout` is the result of [`StateSnapshot::measure`].
@@ -142,7 +175,10 @@ impl StateSnapshot {
     /// # Errors
     /// As those of [`StateSnapshot::write_to`].
     pub fn stream<F: Write>(&self, layout: &Layout, sink: F) -> Result<F, backend::Error> {
-        self.export.stream(self.storage_version()?.as_deref(), layout, sink)
+        match layout {
+            Layout::Bolt(layout) => self.export.stream(self.storage_version()?.as_deref(), layout, sink),
+            Layout::Pairs(_) => self.export.write_pairs(sink),
+        }
     }
 }
 
@@ -160,6 +196,17 @@ pub struct Prepared<'a> {
     users: auth::Store,
     leases: Vec<lease::Stored>,
     state_sum: StateSum,
+}
+
+impl Prepared<'_> {
+    /// Keeps it on disk until it is installed or [`Backend::remove_kept`] is called, also if it is dropped.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn keep(mut self) -> Result<Self, Failure> {
+        self.store.keep()?;
+        Ok(self)
+    }
 }
 
 /// Makes a state of a received body, an etcd backend file. Nothing of it is shown, and entries can be applied
@@ -245,6 +292,18 @@ pub fn finish<'a>(
     Ok(true)
 }
 
+/// As [`finish`], with a state that was [kept](Prepared::keep). Returns false if there is none.
+///
+/// # Errors
+/// That state or the store cannot be read or written.
+pub fn finish_kept(backend: &Backend, index: Index) -> Result<bool, Failure> {
+    let Some(incoming) = backend.find_kept(index.0)? else { return Ok(false) };
+    if backend.consistent().index < index.0 {
+        backend.install(incoming)?.publish();
+    }
+    Ok(true)
+}
+
 /// The first half of [`prepare`]: writes the body to `target`. Memory use does not depend on its size.
 ///
 /// # Errors
@@ -255,7 +314,23 @@ pub fn receive<'a>(
     received: Received<'_>,
     target: Target<'a>,
 ) -> Result<Incoming<'a>, Failure> {
-    let mut incoming = backend.receive(body, position(received.meta), target)?;
+    with_members(backend.receive(body, position(received.meta), target)?, received)
+}
+
+/// As [`receive`], for [`Format::Pairs`].
+///
+/// # Errors
+/// Those of [`prepare`].
+pub fn receive_pairs<'a>(
+    backend: &Backend,
+    body: &mut dyn Read,
+    received: Received<'_>,
+    target: Target<'a>,
+) -> Result<Incoming<'a>, Failure> {
+    with_members(backend.receive_pairs(body, position(received.meta), target)?, received)
+}
+
+fn with_members<'a>(mut incoming: Incoming<'a>, received: Received<'_>) -> Result<Incoming<'a>, Failure> {
     let ops = merge_members(&mut Cluster::load_unchecked(&incoming)?, received.members)?;
     if !ops.is_empty() {
         incoming.amend(&ops)?;

@@ -131,6 +131,14 @@ impl<'a> Prepared<'a> {
         let (state, sweep, opened) = open::rebuild(&incoming.view(), meta)?;
         Ok(Prepared { incoming, state, sweep, opened })
     }
+
+    /// See [`Incoming::keep`].
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn keep(&mut self) -> Result<(), backend::Error> {
+        self.incoming.keep()
+    }
 }
 
 impl Writer {

@@ -1,4 +1,5 @@
-//! The receiver's side. The database is written to a temporary file, which is renamed when it is complete and durable.
+//! The receiver's side. A database in etcd's format is written to a temporary file, which is renamed when it is complete
+//! and durable. One in Cairn's format is passed on as it arrives.
 
 use std::error::Error;
 use std::ffi::OsStr;
@@ -18,12 +19,14 @@ use raft::{Body, Message};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::Delivery;
 use super::confirm::is_denied;
 use crate::budget::{Budget, Share, TOO_MUCH};
 use crate::events::{Measured, Receipt};
 use crate::hub::Hub;
 use crate::identity::{self, DATABASE_CRC};
 use crate::link::{Counters, UnderWay, count};
+use crate::paths;
 use crate::signature::{Seal, Signed};
 
 /// The suffix of temporary files.
@@ -59,6 +62,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     let bad = |why: &str| (StatusCode::BAD_REQUEST, why.to_owned());
     // Earlier releases send it before the database.
     let checksum = checksum_in(request.headers()).map_err(|error| bad(&error.to_string()))?;
+    let is_pairs = request.uri().path() == paths::SNAPSHOT_PAIRS;
     let seal = request.extensions().get::<Signed>().and_then(Signed::seal);
     let mut source = Source::new(request.into_body(), hub.settings.read_timeout);
     source.seal = seal;
@@ -77,27 +81,46 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     let start = Instant::now();
     let id = format!("{from:x}");
     tracing::info!("remote-peer-id" = id, "incoming-snapshot-index" = index, "receiving database snapshot");
-    match save(&hub.settings.snapshot_dir, index, checksum, &mut source).await {
-        Ok(Saved { file, bytes, syncing }) => {
-            count(&counters.received_bytes, bytes as usize);
-            count(&counters.snapshots_received, 1);
-            let took = start.elapsed();
-            tracing::info!("remote-peer-id" = id, bytes, ?took, "received and saved database snapshot");
-            hub.events.measured(from, Measured::SnapshotReceived { took, syncing });
-            let (receipt, answer) = Receipt::new();
-            hub.events.receive_snapshot(message, file, receipt);
-            match answer.await {
-                Ok(Ok(())) => Ok(()),
-                Ok(Err(why)) => Err((StatusCode::INTERNAL_SERVER_ERROR, why)),
-                Err(_) => Err((StatusCode::INTERNAL_SERVER_ERROR, "it was not taken".to_owned())),
-            }
-        }
-        Err(error) => {
-            count(&counters.snapshot_receive_failures, 1);
-            tracing::warn!("remote-peer-id" = id, %error, "failed to save incoming database snapshot");
-            Err((StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})")))
-        }
+    let note_success = |bytes: u64, syncing| {
+        count(&counters.received_bytes, bytes as usize);
+        count(&counters.snapshots_received, 1);
+        let took = start.elapsed();
+        tracing::info!("remote-peer-id" = id, bytes, ?took, "received and saved database snapshot");
+        hub.events.measured(from, Measured::SnapshotReceived { took, syncing });
+    };
+    let failed = |error: io::Error| {
+        count(&counters.snapshot_receive_failures, 1);
+        tracing::warn!("remote-peer-id" = id, %error, "failed to save incoming database snapshot");
+        (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
+    };
+    let (receipt, answer) = Receipt::new();
+    if is_pairs {
+        let (delivery, body) = Delivery::begin();
+        hub.events.receive_pairs(message, body, receipt);
+        let (bytes, waited) = deliver(&delivery, &mut source).await.map_err(failed)?;
+        note_success(bytes, waited);
+        delivery.finish().await;
+    } else {
+        let saved = save(&hub.settings.snapshot_dir, index, checksum, &mut source).await.map_err(failed)?;
+        note_success(saved.bytes, saved.syncing);
+        hub.events.receive_snapshot(message, saved.file, receipt);
     }
+    let answer = answer.await.unwrap_or_else(|_| Err("it was not taken".to_owned()));
+    answer.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, why))
+}
+
+/// Passes on the rest of the body, which has a checksum of its own. Returns its bytes, and how long it has waited
+/// for the reader.
+async fn deliver(delivery: &Delivery, source: &mut Source<Incoming>) -> io::Result<(u64, Duration)> {
+    let mut bytes = 0;
+    let mut waited = Duration::ZERO;
+    while let Some(piece) = source.piece().await? {
+        bytes += piece.len() as u64;
+        let began = Instant::now();
+        delivery.send(piece).await?;
+        waited += began.elapsed();
+    }
+    Ok((bytes, waited))
 }
 
 /// Refuses a database that the member named in its message is not sending.

@@ -34,6 +34,8 @@ const RECEIPT_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Database {
     /// Its size.
     pub bytes: u64,
+    /// Whether it has Cairn's own format, for [`Events::receive_pairs`](crate::Events::receive_pairs).
+    pub is_pairs: bool,
     /// Its pieces in their order. An error, or too few bytes before the end, ends the transfer.
     pub pieces: mpsc::Receiver<Result<Bytes, String>>,
 }
@@ -93,7 +95,9 @@ async fn post(
 ) -> Result<(Verdict, u64), String> {
     const LONGEST: usize = 64 << 10;
     let settings = &hub.settings;
-    let Database { bytes: length, pieces } = database;
+    let Database { bytes: length, is_pairs, pieces } = database;
+    // etcd would install any bytes at its own path.
+    let path = if is_pairs { paths::SNAPSHOT_PAIRS } else { paths::SNAPSHOT };
     let mut head = BytesMut::new();
     put_framed(&mut head, message);
     let bytes = head.len() as u64 + length;
@@ -106,7 +110,7 @@ async fn post(
     requests.expect(Some(message.to.0));
     let answer = async {
         let body = Content::Database(Box::new(body));
-        let sent = requests.send(Method::POST, paths::SNAPSHOT, headers, body).await;
+        let sent = requests.send(Method::POST, path, headers, body).await;
         let response = sent.map_err(|error| error.to_string())?;
         let status = response.status();
         let text = Limited::new(response.into_body(), LONGEST).collect().await;

@@ -21,6 +21,7 @@ pub const CLUSTER: u64 = 0xc1a5;
 
 #[derive(Default)]
 pub struct Seen {
+    pub arriving: Vec<(peer::Arriving, Receipt)>,
     pub messages: Vec<Message>,
     /// The number of calls with messages.
     pub batches: usize,
@@ -91,6 +92,9 @@ impl Events for Record {
                 receipt.taken();
             }
         });
+    }
+    fn receive_pairs(&self, _: Message, body: peer::Arriving, receipt: Receipt) {
+        self.note(|seen| seen.arriving.push((body, receipt)));
     }
     fn is_removed(&self, id: u64) -> bool {
         self.seen().removed.contains(&id)
@@ -238,5 +242,5 @@ pub fn database(data: &[u8]) -> Database {
     let pieces: Vec<_> = data.chunks(100_000).map(<[u8]>::to_vec).collect();
     let (send, receive) = mpsc::channel(pieces.len().max(1));
     pieces.into_iter().for_each(|piece| send.try_send(Ok(piece.into())).unwrap());
-    Database { bytes: data.len() as u64, pieces: receive }
+    Database { bytes: data.len() as u64, is_pairs: false, pieces: receive }
 }

@@ -55,6 +55,12 @@ impl Events for PeerEvents {
         }
     }
 
+    fn receive_pairs(&self, message: Message, body: peer::Arriving, receipt: Receipt) {
+        if let Some(member) = self.member() {
+            transfer::receive_pairs(member, message, body, receipt);
+        }
+    }
+
     /// A leader is believed until it has been silent for an election timeout. A new one before that is known by its stream,
     /// or by the vote that it got here.
     ///

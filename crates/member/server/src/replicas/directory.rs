@@ -3,27 +3,28 @@
 //! Every change can be interrupted, and the next start repeats it.
 
 use std::fs;
-use std::io::{self, BufReader};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::cairnpb::Replica;
 use api::etcdserverpb::Metadata;
 use apply::{Machine, Shared};
-use backend::{Backend, Storage, Target};
+use backend::{Backend, Storage};
 use backup::Origin;
 use datadir::{DataDir, Replacement, StateFile};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
-use raft::{HardState, SnapshotMeta};
+use raft::HardState;
 use replica::wire::{Call, Position, Reason, Reports, Request, Response, Source};
 use replica::{Error, Link as _};
 use wal::Wal;
 
+use super::fetch::fetch;
 use super::record::{Record, Stage, UNREADABLE};
-use super::{follower, link, random_id};
+use super::{link, random_id};
 use crate::bootstrap::{self, StartError};
 use crate::config::Config;
 
@@ -325,22 +326,18 @@ async fn create_from(
         ..Replica::default()
     };
     let request = Request { replica: record.id, report: Some(report), ..Request::default() };
-    let meta: SnapshotMeta = match follower::fetch(&link::of(config), url, (request, 0), &file).await {
-        Ok(meta) => meta,
+    let backend = open_store(config, staged.dir())?;
+    let (meta, incoming) = match fetch(&link::of(config), url, (request, 0), &backend, file).await {
+        Ok(fetched) => fetched,
         Err(error @ Error::Disk(_)) => return Err(StartError::Cluster(format!("{url} {error}"))),
         Err(error) => return Ok(Err(error)),
     };
-    let incarnation = {
-        let (backend, body) =
-            (open_store(config, staged.dir())?, fs::File::open(&file).map_err(io_error(&file))?);
-        apply::snapshot::finish(&backend, BufReader::new(body), &meta, Target::Beside)
-            .map_err(StartError::Machine)?;
-        open_machine(&backend)?.1.cluster.get().lineage.incarnation
-    };
+    backend.install(incoming).map_err(StartError::Backend)?.publish();
+    let incarnation = open_machine(&backend)?.1.cluster.get().lineage.incarnation;
+    drop(backend);
     if incarnation == 0 || source.incarnation != 0 && source.incarnation != incarnation {
         return Ok(Err(Error::Failed("it has changed during the transfer".to_owned())));
     }
-    fs::remove_file(&file).map_err(io_error(&file))?;
     let fetched =
         Record { cluster_id: source.cluster_id, stage: Stage::Fetched, differs_from: None, ..record.clone() };
     fetched.write(staged.dir())?;

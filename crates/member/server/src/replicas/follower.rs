@@ -1,9 +1,7 @@
 //! Connects the pipeline of a replica to its source: entries and snapshots come in, proposals and read rounds go out.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, BufReader, Write as _};
-use std::path::Path;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,23 +9,22 @@ use std::time::Duration;
 use api::cairnpb::Replica;
 use api::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use apply::Succession;
-use backend::Target;
 use bytes::Bytes;
 use duties::Latch;
 use engine::{Answer, Leadership, LogJob, RequestId};
 use parking_lot::Mutex;
-use raft::{Entry, EntryKind, HardState, Index, Persist, PersistId, Proposal, Snapshot, SnapshotMeta, Term};
+use raft::{Entry, EntryKind, HardState, Index, Persist, PersistId, Proposal, Snapshot, Term};
 use replica::wire::{Call, Leases, Position, Request};
-use replica::{Error, Forwarded, Learned, Link, ReplicaHost, Upstream};
+use replica::{Error, Forwarded, Learned, ReplicaHost, Upstream};
 use service::leases::LeaseError;
 use service::renewals::Renewed;
 use tokio::sync::watch;
 
+use super::fetch::fetch;
 use super::record::{self, Rival, Stage};
 use super::{change_record, flush, hashes, promotion, rejoin};
 use crate::config::Config;
 use crate::member::Member;
-use crate::snapshots::incoming_path;
 use crate::spawn;
 
 /// The interval at which a replica updates its files, and checks for damage.
@@ -234,47 +231,6 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
     }
 }
 
-/// Fetches a snapshot into the file `path`, which is durable and verified afterwards, or removed.
-pub(super) async fn fetch(
-    link: &impl Link,
-    url: &str,
-    replica: (Request, i64),
-    path: &Path,
-) -> Result<SnapshotMeta, Error> {
-    let disk = |error: io::Error| Error::Disk(format!("{}: {}", path.display(), go::system_words(&error)));
-    let file = File::options().read(true).write(true).create(true).truncate(true).open(path);
-    let file = Arc::new(file.map_err(disk)?);
-    wal::own_as_directory(&file, path);
-    let store = |bytes: Bytes| {
-        let file = Arc::clone(&file);
-        async move { spawn::blocking(move || (&*file).write_all(&bytes)).await? }
-    };
-    let fetched = async {
-        let meta = replica::download(link, url, replica, store).await?;
-        let file = Arc::clone(&file);
-        let verifying = spawn::blocking(move || file.sync_all().map(|()| bolt::digest::verify(&mut &*file)));
-        let verified = verifying.await.map_err(|error| disk(error.into()))?.map_err(disk)?;
-        verified.map_err(|error| Error::Failed(format!("its snapshot is damaged: {error}")))?;
-        Ok(meta)
-    };
-    fetched.await.inspect_err(|_| drop(fs::remove_file(path)))
-}
-
-/// Makes a state of the fetched file, ready to be installed.
-fn prepare(member: &Member, fetched: &Path, meta: &SnapshotMeta) -> Result<(), String> {
-    let dir = member.config().snapshot_dir();
-    let path = incoming_path(&dir, meta.index);
-    let named = fs::rename(fetched, &path)
-        .and_then(|()| File::open(&dir)?.sync_all())
-        .and_then(|()| File::open(&path));
-    let prepared = named.map_err(|error| error.to_string()).and_then(|body| {
-        apply::snapshot::prepare(member.backend(), BufReader::new(body), meta, Target::Beside)
-            .map_err(|error| error.to_string())
-    });
-    member.snapshots.accept(meta.index, prepared.inspect_err(|_| drop(fs::remove_file(&path)))?);
-    Ok(())
-}
-
 impl ReplicaHost for Member {
     async fn append(&self, entries: Vec<Entry>) {
         let Some(last) = entries.last().map(|last| (last.index, last.term)) else { return };
@@ -286,10 +242,12 @@ impl ReplicaHost for Member {
     async fn install(&self, url: &str, request: Request) -> Result<Position, Error> {
         tracing::info!(source = url, "applied-index" = request.position.index, "fetching a snapshot");
         let path = self.config().snapshot_dir().join("tmp.fetched");
-        let meta = fetch(self, url, (request, self.store().current_revision()), &path).await?;
-        let (member, fetched) = (self.this().expect("a member lives as long as its threads"), meta.clone());
-        let prepared = spawn::blocking(move || prepare(&member, &path, &fetched)).await;
-        prepared.map_err(|error| error.to_string()).flatten().map_err(Error::Disk)?;
+        let replica = (request, self.store().current_revision());
+        let (meta, incoming) = fetch(self, url, replica, self.backend(), path).await?;
+        let fetched = meta.clone();
+        let prepared = spawn::blocking(move || apply::snapshot::load(incoming, fetched)?.keep()).await;
+        let prepared = prepared.map_err(|error| Error::Disk(error.to_string()))?;
+        self.snapshots.accept(meta.index, prepared.map_err(|error| Error::Disk(error.to_string()))?);
 
         let (index, term) = (meta.index, meta.term);
         let snapshot = Snapshot { meta, data: Arc::default() };

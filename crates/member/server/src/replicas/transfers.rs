@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admission::Permit;
+use apply::snapshot::Format;
 use parking_lot::Mutex;
 use replica::wire::{NextPiece, Piece, Reason, Refusal};
 use tokio::sync::oneshot;
@@ -66,8 +67,9 @@ impl Transfers {
             let member = member.this().filter(|member| !member.phases.stopping.is_set());
             let (member, (begin, begun)) =
                 (member.ok_or_else(|| unavailable("is stopping"))?, oneshot::channel());
-            let backup =
-                begin_backup(&member, Permit::default(), |begun| drop(begin.send(begun))).map_err(failed)?;
+            let format = if next.accepts_pairs { Format::Pairs } else { Format::Bolt };
+            let backup = begin_backup(&member, Permit::default(), format, |begun| drop(begin.send(begun)))
+                .map_err(failed)?;
             next.transfer = super::random_id();
             let outline = Piece { transfer: next.transfer, ..Piece::default() };
             let transfer = Transfer { outline, begun, backup, offset: 0 };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use admission::Permit;
-use apply::snapshot;
+use apply::snapshot::{self, Format};
 use bolt::digest::{self, Digest};
 use bytes::Bytes;
 use raft::SnapshotMeta;
@@ -69,20 +69,21 @@ pub fn start_backup(member: &Arc<Member>) -> Result<Backup, BackupError> {
 /// # Errors
 /// There is no thread for it.
 pub fn start_backup_in_turn(member: &Arc<Member>, turn: Permit) -> Result<Backup, BackupError> {
-    begin_backup(member, turn, drop)
+    begin_backup(member, turn, Format::Bolt, drop)
 }
 
-/// As [`start_backup_in_turn`]. `begun` is called before the first piece.
+/// As [`start_backup_in_turn`]. `begun` is called before the first piece. Only a bbolt file ends with a digest.
 pub(crate) fn begin_backup(
     member: &Arc<Member>,
     turn: Permit,
+    format: Format,
     begun: impl FnOnce(Begun) + Send + 'static,
 ) -> Result<Backup, BackupError> {
     let (member, (send, receive)) = (Arc::clone(member), mpsc::channel(AHEAD));
     let make = move || {
         let _turn = turn;
         let _giving_way = member.backend().give_way();
-        if let Err(error) = make(&member, &send, begun) {
+        if let Err(error) = make(&member, &send, format, begun) {
             // If the client has disconnected, this is no failure.
             if !send.is_closed() {
                 tracing::warn!(error, "failed to send database snapshot to client");
@@ -97,7 +98,7 @@ pub(crate) fn begin_backup(
 
 type Channel = mpsc::Sender<Result<Piece, BackupError>>;
 
-fn make(member: &Member, channel: &Channel, begun: impl FnOnce(Begun)) -> Result<(), String> {
+fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(Begun)) -> Result<(), String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
     let began = Instant::now();
     let backend = member.backend();
@@ -105,15 +106,19 @@ fn make(member: &Member, channel: &Channel, begun: impl FnOnce(Begun)) -> Result
     let _ = backend.file().read_ahead();
     let taken = snapshot::take(backend).map_err(|error| words(&error))?;
     let version = taken.storage_version().map_err(|error| words(&error))?.unwrap_or_default();
-    let layout = taken.measure().map_err(|error| words(&error))?;
+    let layout = taken.measure(format).map_err(|error| words(&error))?;
     let size = layout.size();
     let revision = taken.revision().map_err(|error| words(&error))?;
-    begun(Begun { meta: taken.meta().clone(), revision, bytes: size + digest::LENGTH as u64 });
+    let mut digest = (format == Format::Bolt).then(Digest::default);
+    let bytes = size + digest.as_ref().map_or(0, |_| digest::LENGTH as u64);
+    begun(Begun { meta: taken.meta().clone(), revision, bytes });
     tracing::info!("total-bytes" = size, "storage-version" = version, "sending database snapshot to client");
-    let (mut remaining, mut digest) = (size, Digest::default());
+    let mut remaining = size;
     let piece = |bytes: Bytes, remaining| Ok(Piece { bytes, remaining, version: version.clone() });
     let wrap = |bytes: Bytes| {
-        digest.update(&bytes);
+        if let Some(digest) = &mut digest {
+            digest.update(&bytes);
+        }
         remaining = remaining.saturating_sub(bytes.len() as u64);
         piece(bytes, remaining)
     };
@@ -122,8 +127,10 @@ fn make(member: &Member, channel: &Channel, begun: impl FnOnce(Begun)) -> Result
     // This frees the disk space that the view held.
     drop(taken);
     let rest = pieces.end().map_err(|error| words(&error))?;
-    let digest = Bytes::copy_from_slice(&digest.finish());
-    rest.send(piece(digest, 0)).map_err(|error| words(&error))?;
+    if let Some(digest) = digest {
+        let digest = Bytes::copy_from_slice(&digest.finish());
+        rest.send(piece(digest, 0)).map_err(|error| words(&error))?;
+    }
     member.jobs().completed(Job::Snapshot);
     member.metrics().backend_snapshot.observe(began.elapsed().as_secs_f64());
     tracing::info!("total-bytes" = size, took = ?began.elapsed(), "successfully sent database snapshot to client");

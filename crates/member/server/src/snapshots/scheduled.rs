@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::limits::TXN_STACK_BYTES;
+use apply::snapshot::Format;
 use backup::{
     Archive, Beginning, Control, Error, Full, Moment, Moments, Origin, Route, Source, Taken, time_text,
     unix_time,
@@ -246,9 +247,10 @@ impl Source for ThisMember {
         let words = |BackupError::Failed(why)| why;
         // Read first, since the size of a large state takes seconds to compute.
         let (time, (begin, begun)) = (unix_time(), oneshot::channel());
-        let mut backup =
-            begin_backup(&self.member, admission::Permit::default(), |taken| drop(begin.send(taken)))
-                .map_err(words)?;
+        let mut backup = begin_backup(&self.member, admission::Permit::default(), Format::Bolt, |taken| {
+            drop(begin.send(taken))
+        })
+        .map_err(words)?;
         let begun = match begun.await {
             Ok(begun) => begun,
             Err(_) => {

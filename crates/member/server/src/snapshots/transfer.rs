@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use apply::snapshot::{self, Prepared};
+use apply::snapshot::{self, Format, Layout, Prepared};
 use backend::Target;
 use bytes::Bytes;
 use duties::corruption::copies::may_send_snapshot;
 use duties::snapshots::{OutgoingState, SnapshotError};
-use peer::{Database, Receipt};
-use raft::{Message, NodeId, Snapshot};
+use peer::{Arriving, Database, Receipt};
+use raft::{Body, Message, NodeId, Snapshot};
 use tokio::sync::mpsc;
 
 use crate::calls::members::wait;
@@ -53,7 +53,8 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
             let _ = backend.file().read_ahead();
         });
         let _giving_way = taker.backend().give_way();
-        taker.snapshots.take(&*taker, to, || {
+        let format = if taker.peers().accepts_pairs(to.0) { Format::Pairs } else { Format::Bolt };
+        taker.snapshots.take(&*taker, to, format, || {
             std::thread::sleep(APPLIED_POLL);
             !taker.phases.stopping.is_set()
         });
@@ -67,7 +68,8 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
 pub(crate) fn send(member: &Member, message: Message) {
     let Some(state) = member.snapshots.begin_transfer(member, &message) else { return };
     let (channel, pieces) = mpsc::channel(AHEAD);
-    let database = Database { bytes: state.layout.size(), pieces };
+    let is_pairs = matches!(state.layout, Layout::Pairs(_));
+    let database = Database { bytes: state.layout.size(), is_pairs, pieces };
     let pace = member.backend().pace();
     let sender = member.this().as_ref().map(Arc::downgrade).unwrap_or_default();
     // Without a thread the database ends early, which fails the transfer.
@@ -107,6 +109,37 @@ pub(crate) fn receive(member: Arc<Member>, message: Message, file: PathBuf, rece
             Err(error) => receipt.refused(error.to_string()),
         }
     });
+}
+
+/// As [`receive`], for a body that is converted while it arrives.
+pub(crate) fn receive_pairs(member: Arc<Member>, message: Message, mut body: Arriving, receipt: Receipt) {
+    spawn("snapshot", move || {
+        let Body::Snapshot(snapshot) = &message.body else { return };
+        let index = snapshot.meta.index;
+        // Also if the state is not needed: only the end of the body proves who has sent the message.
+        let prepared = convert(&member, &mut body, snapshot).inspect_err(|error| {
+            tracing::error!("snapshot-index" = index.0, %error, "refused a snapshot");
+        });
+        let keep = |prepared: Prepared<'static>| {
+            member.snapshots.receive(&*member, message, |_| Ok(prepared.keep()?), || ())
+        };
+        match prepared.and_then(keep) {
+            Ok(()) => receipt.taken(),
+            Err(error) => receipt.refused(error.to_string()),
+        }
+    });
+}
+
+fn convert(
+    member: &Member,
+    body: &mut Arriving,
+    snapshot: &Snapshot,
+) -> Result<Prepared<'static>, SnapshotError> {
+    member.metrics().snapshot_installs.inc();
+    let incoming = snapshot::receive_pairs(member.backend(), body, snapshot.into(), Target::Beside);
+    let prepared = incoming.and_then(|incoming| snapshot::load(incoming, snapshot.meta.clone()));
+    member.metrics().snapshot_installs.dec();
+    Ok(prepared?)
 }
 
 /// Makes a state of a received file, and saves the data of its message.

@@ -4,6 +4,7 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use apply::Failure;
+use apply::snapshot::Format;
 use duties::DutyFailure;
 use duties::compaction::compactor::NextStep;
 use duties::snapshots::SnapshotError;
@@ -55,10 +56,12 @@ impl Member {
             }
             MemberEvent::Scrub => return self.scrub(thread),
             MemberEvent::MakeSnapshot(to, false) => self.duties.snapshots.fail(thread, to),
-            MemberEvent::MakeSnapshot(to, true) => self.duties.snapshots.take(thread, to, || {
-                thread.sleep(MILLISECOND, Pause::Step);
-                true
-            }),
+            MemberEvent::MakeSnapshot(to, true) => {
+                self.duties.snapshots.take(thread, to, Format::Bolt, || {
+                    thread.sleep(MILLISECOND, Pause::Step);
+                    true
+                })
+            }
             MemberEvent::Messages(messages) => {
                 self.receive(thread, messages);
                 if self.just_resumed.take() {

@@ -195,7 +195,7 @@ impl ReplicaHost for Process {
 
     async fn install(&self, url: &str, request: Request) -> Result<Position, Error> {
         let revision = self.applied.get().cast_signed();
-        let store = |bytes: Bytes| {
+        let store = |_: &raft::SnapshotMeta, bytes: Bytes| {
             self.world.require(bytes[..] == [0], || {
                 format!("replica {} fetches a snapshot of another incarnation", self.number)
             });
