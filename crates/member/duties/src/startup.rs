@@ -25,8 +25,8 @@ use crate::membership::versions;
 const CATCH_UP_BYTES: usize = 16 << 20;
 
 /// The time after which Raft gives up a snapshot without a report. Every transfer reports its end long before, so this covers
-/// only a thread that has failed.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(3600);
+/// only a thread that has failed. At the slowest rate that a transfer may have, 30 GB take eight hours.
+const SNAPSHOT_LIMIT: Duration = Duration::from_secs(12 * 3600);
 
 /// The files of a member besides its database.
 pub trait DataDirectory {
