@@ -17,6 +17,7 @@ use crate::procfs::Probe;
 use crate::rows::kv::MANY;
 use crate::rows::{ROWS, Row, Settings};
 use crate::saturate;
+use crate::scale;
 use crate::takeover;
 use crate::tenants;
 
@@ -55,6 +56,8 @@ pub(crate) enum Task {
     Overload(overload::Task),
     /// Measure a server that saturates one core.
     Saturate(saturate::Task),
+    /// Measure a large database of pods.
+    Scale(scale::Task),
     /// Count the instructions and allocations of calls.
     Count(count::Task),
     /// Measure what tenants add to a put.
@@ -203,6 +206,7 @@ fn command() -> Command {
         .subcommand(takeover)
         .subcommand(overload_command())
         .subcommand(saturate_command())
+        .subcommand(scale_command())
         .subcommand(count_command())
         .subcommand(tenants_command())
         .subcommand(kept_history_command())
@@ -250,6 +254,44 @@ fn saturate_command() -> Command {
         .arg(count("members", "members of each system [default: 1]"))
         .arg(count("seconds", "duration of each load [default: 3]"))
         .arg(flag("tls", "connect with mutual TLS"))
+}
+
+fn scale_command() -> Command {
+    let text = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
+    Command::new("scale")
+        .about("a large database of pods: updates, a list, snapshots, restarts, a new member and a restore")
+        .args([path("etcd", "PATH"), path("cairn", "PATH"), path("scratch", "DIR")])
+        .arg(text("only", "SYSTEM").value_parser([ETCD, CAIRN]))
+        .arg(gigabytes("size of the pods").default_value("4"))
+        .arg(count("members", "members of each system [default: 1]"))
+        .arg(count("rate", "updates per second [default: 1000]"))
+        .arg(count("seconds", "duration of the steady updates, which have four compactions [default: 120]"))
+        .arg(count("watchers", "watchers of all pods [default: 1]"))
+        .arg(text("skip", "A,B").value_delimiter(',').value_parser(scale::PHASES.map(|(name, _)| name)))
+        .arg(text("pods-from", "HOST:PORT").help("use the pods that kube-apiserver has stored there"))
+        .arg(
+            text("cairn-flag", "FLAG")
+                .allow_hyphen_values(true)
+                .action(ArgAction::Append)
+                .help("a flag that only Cairn gets, such as --compression=zstd"),
+        )
+}
+
+fn scale_task(matches: &ArgMatches) -> Result<scale::Task> {
+    let texts = |name| matches.get_many::<String>(name).into_iter().flatten().cloned();
+    let mut systems = selected(matches, [CAIRN, ETCD])?;
+    if let Some((CAIRN, program)) = systems.first_mut() {
+        program.flags.extend(texts("cairn-flag"));
+    }
+    Ok(scale::Task {
+        systems,
+        gigabytes: optional(matches, "gigabytes").context("a size is required")?,
+        rate: number(matches, "rate").unwrap_or(1000) as f64,
+        window: Duration::from_secs(number(matches, "seconds").unwrap_or(120) as u64),
+        watchers: number(matches, "watchers").unwrap_or(1),
+        skipped: texts("skip").collect(),
+        pods_from: texts("pods-from").next().as_deref().map(address).transpose()?,
+    })
 }
 
 fn count_command() -> Command {
@@ -434,6 +476,7 @@ fn task(matches: &ArgMatches) -> Result<Task> {
                 window: Duration::from_secs(number(matches, "seconds").unwrap_or(3) as u64),
             }))
         }
+        Some(("scale", matches)) => scale_task(matches).map(Task::Scale),
         Some(("count", matches)) => count_task(matches).map(Task::Count),
         Some(("tenants", matches)) => {
             let against = matches.contains_id("against").then(|| cairn(matches, "against")).transpose()?;

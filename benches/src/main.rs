@@ -53,6 +53,7 @@ mod procfs;
 mod report;
 mod rows;
 mod saturate;
+mod scale;
 mod takeover;
 mod tenants;
 mod train;
@@ -94,6 +95,10 @@ fn main() -> ExitCode {
         Task::Saturate(task) => {
             interrupt::watch()?;
             saturate::run(&task).map(|()| true)
+        }
+        Task::Scale(task) => {
+            interrupt::watch()?;
+            scale::run(&task).map(|()| true)
         }
         Task::Count(task) => {
             interrupt::watch()?;

@@ -222,7 +222,7 @@ pub(super) fn compare_and_put(subject: &mut Subject<'_>, settings: &Settings) ->
 }
 
 /// Kubernetes' update: a put if the key has the revision `known`, or else a get.
-pub(super) fn update(key: &Bytes, value: &Bytes, known: i64) -> TxnRequest {
+pub(crate) fn update(key: &Bytes, value: &Bytes, known: i64) -> TxnRequest {
     let put = PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
     let get = RangeRequest { key: key.clone(), ..Default::default() };
     TxnRequest {
