@@ -4,8 +4,6 @@
 //! that a reader knows when a frame has arrived completely.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use ruzstd::decoding::FrameDecoder;
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use sha2::{Digest as _, Sha256};
 
 use crate::error::Error;
@@ -14,6 +12,9 @@ use crate::seal::{Key, Keys, Opener, Sealer};
 
 /// The uncompressed bytes of a frame.
 const FRAME: usize = 1 << 20;
+
+/// The fastest of the usual levels, since a backup runs beside clients.
+const LEVEL: i32 = 1;
 
 /// The start of a skippable frame with four bytes of content.
 const LENGTH_FRAME: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0];
@@ -90,7 +91,9 @@ impl Encoder {
 
 /// Compresses one frame, and checks that it decompresses to the same bytes.
 fn compress(plain: &[u8]) -> Result<Vec<u8>, Error> {
-    let frame = compress_to_vec(plain, CompressionLevel::Fastest);
+    let mut compressor = zstd::bulk::Compressor::new(LEVEL).map_err(Error::local)?;
+    compressor.include_checksum(true).map_err(Error::local)?;
+    let frame = compressor.compress(plain).map_err(Error::local)?;
     if !decompress(&frame).is_ok_and(|back| back == plain) {
         return Err(Error::local("compressed data does not decompress; use --backup-compression=none"));
     }
@@ -101,9 +104,7 @@ fn compress(plain: &[u8]) -> Result<Vec<u8>, Error> {
 }
 
 fn decompress(frame: &[u8]) -> Result<Vec<u8>, String> {
-    let mut plain = Vec::with_capacity(FRAME);
-    FrameDecoder::new().decode_all_to_vec(frame, &mut plain).map_err(|error| error.to_string())?;
-    Ok(plain)
+    zstd::bulk::decompress(frame, FRAME).map_err(|error| error.to_string())
 }
 
 /// Converts a stored object back, piece by piece.
