@@ -51,7 +51,7 @@ fn prose(page: &Path) -> String {
 }
 
 /// The targets of a page's links, except for those to other sites.
-fn links(page: &Path) -> Vec<String> {
+pub(crate) fn links(page: &Path) -> Vec<String> {
     let text = prose(page);
     let targets = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
     targets.filter(|target| !target.contains("://")).map(str::to_owned).collect()

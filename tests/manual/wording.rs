@@ -1,0 +1,126 @@
+//! Checks what the manual as a whole keeps to: its length, its names for versions, and two READMEs that agree.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+use crate::links::{links, pages_in_docs, top};
+
+const MAX_WORDS: usize = 42_000;
+
+const READMES: [&str; 2] = ["README.md", "docs/README.zh.md"];
+
+/// Phrases that name no version, or report on a single run.
+const DIARY: [&str; 5] = ["next version", "a version after", "another run", "busier machine", "in one run"];
+
+fn users_pages() -> Vec<PathBuf> {
+    let mut pages = pages_in_docs();
+    pages.retain(|page| !page.starts_with(top().join("docs/contributing")));
+    pages.push(top().join("README.md"));
+    pages
+}
+
+/// The words that look like commit hashes. IDs have 15 or 16 digits, and `--plan` takes a checksum.
+fn commits(text: &str) -> Vec<&str> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric());
+    let previous = std::iter::once("").chain(words.clone());
+    let is_hash = |word: &str| {
+        matches!(word.len(), 7..=12 | 40)
+            && word.chars().all(|c| c.is_ascii_hexdigit())
+            && word.contains(char::is_numeric)
+            && word.contains(char::is_lowercase)
+    };
+    let found = previous.zip(words).filter(|(previous, word)| *previous != "plan" && is_hash(word));
+    found.map(|(_, word)| word).collect()
+}
+
+/// The numbers in a text, sorted, since languages order them differently.
+fn figures(text: &str) -> Vec<&str> {
+    let runs = text.split(|c: char| !c.is_ascii_digit() && !".,".contains(c));
+    let mut found: Vec<&str> = runs.map(|run| run.trim_matches(['.', ','])).collect();
+    found.retain(|figure| !figure.is_empty());
+    found.sort_unstable();
+    found
+}
+
+/// The lines of a page's code blocks, without their comments.
+fn commands(text: &str) -> Vec<&str> {
+    let lines = text.split("\n```").skip(1).step_by(2).flat_map(str::lines);
+    lines.map(|line| line.split(" # ").next().unwrap().trim_end()).collect()
+}
+
+fn readmes() -> [String; 2] {
+    READMES.map(|page| fs::read_to_string(top().join(page)).unwrap())
+}
+
+#[test]
+fn the_manual_stays_within_its_word_limit() {
+    let count = |page| fs::read_to_string(page).unwrap().split_whitespace().count();
+    let words: usize = pages_in_docs().into_iter().map(count).sum();
+    assert!(words <= MAX_WORDS, "the manual has {words} words, of at most {MAX_WORDS}");
+}
+
+#[test]
+fn users_pages_name_versions_and_keep_no_diary() {
+    let mut wrong = Vec::new();
+    for page in users_pages() {
+        let text = fs::read_to_string(&page).unwrap().replace('\n', " ");
+        let lowercase = text.to_lowercase();
+        let phrases = DIARY.into_iter().filter(|phrase| lowercase.contains(phrase));
+        let found = commits(&text).into_iter().chain(phrases);
+        wrong.extend(found.map(|words| format!("{}: {words}", page.display())));
+    }
+    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn ids_checksums_and_numbers_are_no_commits() {
+    let text = "5b93d97e (fbcf692) defaced --plan 3df57ba9 --cluster cdf818194e3a8c32 64000000 Ed25519";
+    assert_eq!(commits(text), ["5b93d97e", "fbcf692"]);
+}
+
+#[test]
+fn both_readmes_have_the_same_commands() {
+    let [english, chinese] = readmes();
+    assert_eq!(commands(&english), commands(&chinese));
+}
+
+#[test]
+fn both_readmes_have_the_same_figures_in_each_paragraph_and_row() {
+    fn parts(text: &str) -> Vec<&str> {
+        text.split("\n\n").flat_map(|paragraph| paragraph.split("\n|")).collect()
+    }
+    let [english, chinese] = readmes();
+    for (english, chinese) in parts(&english).into_iter().zip(parts(&chinese)) {
+        assert_eq!(figures(english), figures(chinese), "\n{english}\n{chinese}");
+    }
+    assert_eq!(parts(&english).len(), parts(&chinese).len());
+}
+
+#[test]
+fn both_readmes_link_to_the_same_files() {
+    let [english, chinese] = READMES.map(|page| {
+        let page = top().join(page);
+        let file = |link: &String| page.with_file_name(link.split('#').next().unwrap());
+        let files = links(&page).iter().map(file).collect::<Vec<_>>();
+        // Each links to the other.
+        files.iter().chain([&page]).map(|file| file.canonicalize().unwrap()).collect::<BTreeSet<_>>()
+    });
+    assert_eq!(english, chinese);
+}
+
+/// A row that links to the benchmarks copies its cells from one row there.
+#[test]
+fn the_readmes_figures_are_those_of_the_benchmarks() {
+    let benchmarks = fs::read_to_string(top().join("docs/benchmarks.md")).unwrap();
+    let [english, _] = readmes();
+    let rows = english.lines().filter(|line| line.starts_with('|'));
+    let cells = rows.filter_map(|row| row.split_once("benchmarks.md#")?.1.split_once('|'));
+    let mut checked = 0;
+    for (_, cells) in cells {
+        let has_all = |line: &str| figures(cells).iter().all(|figure| figures(line).contains(figure));
+        assert!(benchmarks.lines().any(has_all), "no row of the benchmarks has {cells}");
+        checked += 1;
+    }
+    assert!(checked >= 4, "only {checked} rows were found");
+}
