@@ -23,6 +23,12 @@ const USAGE: &str = "usage: sim SEED | run [--seeds N] [--from S] [--jobs J] [--
                      only NAME SEED [SEEDS] | core ... | replicas SEED [REPLICAS] | life SEED [COMMANDS]";
 
 fn main() -> ExitCode {
+    if let Some(name) = std::env::var_os("PLANTED").filter(|name| !name.is_empty())
+        && let Err(error) = sim::hunt::check_planted(&name.to_string_lossy())
+    {
+        eprintln!("PLANTED: {error}");
+        return ExitCode::from(2);
+    }
     let args: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     let done = match words[..] {
