@@ -23,8 +23,8 @@ const USAGE: &str = "Usage:
     Print all flags.
 
   cairn --config-file file
-    Start the server with the settings in a YAML file. Other flags and
-    environment variables are ignored.
+    Start the server with the settings in a YAML file. Other flags and their
+    environment variables are ignored. ETCD_CLUSTER_SECRET still applies.
 
   cairn command
     Run one of these commands. Add --help for its flags.
@@ -184,8 +184,8 @@ mod tests {
 
 <!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace --lib --test manual reference_page -->
 
-These are the flags of the server, as in `cairn --help`. Each can also be set as an environment variable (`ETCD_DATA_DIR` for
-`--data-dir`) or in a configuration file; see [Configuration](configuration.md).
+These are the flags of the server, each with its default or `<the kind of its value>`. They can also be set
+[as variables or in a file](configuration.md).
 ";
 
     /// The reference page: one Markdown table for each section of `--help`.
@@ -195,20 +195,21 @@ These are the flags of the server, as in `cairn --help`. Each can also be set as
         for flag in FLAGS {
             if section.replace(flag.section) != Some(flag.section) {
                 let title = if flag.section.is_empty() { "General" } else { flag.section };
-                let _ = writeln!(
-                    text,
-                    "\n## {title}\n\n| Flag | Value | Default | Description |\n|---|---|---|---|"
-                );
+                let _ = writeln!(text, "\n## {title}\n\n| Flag | Description |\n|---|---|");
             }
             let status = match flag.status {
                 Status::Active => String::new(),
                 Status::Accepted(reason) => format!(" **Has no effect:** {reason}."),
                 Status::Gone => " **Removed,** as in etcd 3.7.".to_owned(),
             };
-            let default = if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
+            let kind = holds(flag.kind);
+            let value = if flag.default.is_empty() { format!("<{kind}>") } else { flag.default.to_owned() };
+            let choices = match flag.kind {
+                Kind::Choice(words) | Kind::Choices(words) => format!(" Values: {}.", words.join(", ")),
+                _ => String::new(),
+            };
             let help = flag.help.replace('|', "\\|").replace('<', "&lt;");
-            let _ =
-                writeln!(text, "| `--{}` | {} | {default} | {help}{status} |", flag.name, holds(flag.kind));
+            let _ = writeln!(text, "| `--{}={value}` | {help}{choices}{status} |", flag.name);
         }
         text
     }

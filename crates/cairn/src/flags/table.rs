@@ -52,7 +52,7 @@ const fn row(
 #[rustfmt::skip]
 pub(crate) const FLAGS: &[Flag] = &[
     row("", "config-file", Text, "", Active,
-        "Path to a YAML configuration file. If set, all other flags and environment variables are ignored."),
+        "Path to a YAML configuration file. If set, all other flags and their environment variables are ignored. ETCD_CLUSTER_SECRET still applies."),
     row("", "version", Bool, "false", Active, "Print the version and exit."),
     row("", "help", Bool, "false", Active, "Print this help and exit."),
 
@@ -114,7 +114,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(CLUSTERING, "initial-cluster-token", Text, "etcd-cluster", Active,
         "Token that distinguishes this cluster from others with the same initial configuration."),
     row(CLUSTERING, "advertise-client-urls", Urls, "http://localhost:2379", Active,
-        "Client URLs of this member to advertise. Required if --listen-client-urls is set."),
+        "Client URLs of this member to advertise. Required with the flag --listen-client-urls, unless --join is set and the member listens on 0.0.0.0."),
     row(CLUSTERING, "discovery", Text, "", Gone, "URL of a v2 discovery service."),
     row(CLUSTERING, "discovery-token", Text, "", Active, "Token that identifies this cluster at the discovery service."),
     row(CLUSTERING, "discovery-endpoints", Set, "", Active, "Endpoints of the discovery service, which is a running etcd or Cairn cluster."),

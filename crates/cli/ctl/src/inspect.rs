@@ -153,8 +153,9 @@ const HISTORY: &str = r#"Shows the versions of a key that have not been compacte
 const GET: &str = r#"Gets keys like etcdctl get, optionally at an earlier revision or time.
 
 A time without a zone is in the zone of this machine. It means the last revision
-that is not later. On a terminal, control characters are escaped, Kubernetes
-objects are printed as YAML, and Secrets are masked."#;
+before that second began, and needs the role root. On a terminal, control
+characters are escaped, Kubernetes objects are printed as YAML, and Secrets are
+masked."#;
 
 const DIFF: &str = r#"Shows the keys under a prefix that differ between two revisions or times:
 
