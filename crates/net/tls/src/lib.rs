@@ -20,6 +20,7 @@
 //! |---|---|
 //! | `settings` | the flags |
 //! | `cipher` | the suites by Go's names |
+//! | `record_limit` | why TLS 1.2 has no limit on the records of a connection |
 //! | `material` | certificates, keys, authorities and revocation lists in files |
 //! | `reload` | what is read from files, for as long as they stay the same |
 //! | `expiry` | when the certificates in files expire |
@@ -57,6 +58,7 @@ mod key_exchange;
 mod listener;
 mod material;
 mod names;
+mod record_limit;
 mod reload;
 mod revocation;
 mod self_signed;

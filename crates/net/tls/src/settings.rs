@@ -134,6 +134,7 @@ impl Settings {
     /// The cryptography, with the enabled cipher suites. As in Go, the post-quantum key exchange is preferred.
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = rustls::crypto::ring::default_provider();
+        provider.cipher_suites.clone_from(&crate::record_limit::SUITES);
         provider.cipher_suites.retain(|suite| self.ciphers.allow(suite));
         provider.kx_groups.insert(0, &crate::key_exchange::X25519MlKem768);
         Arc::new(provider)

@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustls::{CipherSuite, NamedGroup, ProtocolVersion};
+use rustls::{CipherSuite, NamedGroup, ProtocolVersion, SupportedCipherSuite};
 use tempfile::TempDir;
 use tests::authority::{Authority, Pair, Subject, replace};
 use tls::{
@@ -305,6 +305,30 @@ async fn tls_1_3_uses_the_post_quantum_key_exchange() {
                 panic!("plain")
             };
             assert_eq!(stream.get_ref().1.negotiated_key_exchange_group().unwrap().name(), expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn records_are_limited_only_where_the_key_can_be_updated() {
+    let certificates = Certificates::new();
+    let aes_128 = Ciphers::new(vec!["TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256".to_owned()]).unwrap();
+    for (max, ciphers, expected) in [
+        (Version::Tls12, Ciphers::default(), u64::MAX),
+        (Version::Tls12, aes_128, u64::MAX),
+        (Version::Tls13, Ciphers::default(), 1 << 24),
+    ] {
+        let versions = Versions { min: Version::Tls12, max };
+        let server = server(Settings { versions, ciphers, ..certificates.open() });
+        let handshake = meet(&server, certificates.nobody(), "localhost").await;
+        // Each side counts the records that it sends.
+        for stream in [handshake.server.unwrap(), handshake.client.unwrap()] {
+            let Stream::Tls(stream, _) = &stream else { panic!("plain") };
+            let common = match stream.get_ref().1.negotiated_cipher_suite().unwrap() {
+                SupportedCipherSuite::Tls12(suite) => &suite.common,
+                SupportedCipherSuite::Tls13(suite) => &suite.common,
+            };
+            assert_eq!(common.confidentiality_limit, expected, "{:?}", common.suite);
         }
     }
 }
