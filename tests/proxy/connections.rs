@@ -21,6 +21,7 @@ fn handshake(
     version: &'static SupportedProtocolVersion,
     suite: CipherSuite,
 ) -> Result<()> {
+    #[expect(deprecated, reason = "this client needs no post-quantum key exchange")]
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.retain(|known| known.suite() == suite || known.tls13().is_some());
     let mut roots = RootCertStore::empty();

@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_list_of_suites_restricts_tls_1_2_only() {
-        let all = &rustls::crypto::ring::default_provider().cipher_suites;
+        let all = &*crate::record_limit::SUITES;
         let left = |names: &[&str]| {
             let ciphers = named(names).unwrap();
             let left = all.iter().filter(|suite| ciphers.allow(suite));

@@ -133,6 +133,7 @@ impl Settings {
 
     /// The cryptography, with the enabled cipher suites. As in Go, the post-quantum key exchange is preferred.
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
+        #[expect(deprecated, reason = "it lacks the post-quantum key exchange, which is added below")]
         let mut provider = rustls::crypto::ring::default_provider();
         provider.cipher_suites.clone_from(&crate::record_limit::SUITES);
         provider.cipher_suites.retain(|suite| self.ciphers.allow(suite));
