@@ -108,10 +108,17 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 topologySpreadConstraints: []
+# For the pods of members, read replicas and Jobs.
 podAnnotations: {}
 podLabels: {}
 priorityClassName: ""
 terminationGracePeriodSeconds: 30
+
+# For the pods of Jobs alone, overriding the values above. A sidecar can keep a Job from ending, so Jobs do not inherit keys
+# that end in `inject` or `injection`, unless they switch it off. Set those here if your mesh uses native sidecars.
+jobs:
+  podAnnotations: {}
+  podLabels: {}
 
 podSecurityContext:
   fsGroup: 1001
@@ -145,7 +152,11 @@ pdb:
 # The Services for clients: that of the members, and that of the read replicas.
 service:
   type: ClusterIP
+  # For both, such as the annotation that keeps a load balancer private.
   annotations: {}
+  # For one of them, such as its DNS name or IP address. These override the above.
+  memberAnnotations: {}
+  replicaAnnotations: {}
   ports:
     client: 2379
     peer: 2380

@@ -14,6 +14,7 @@ backup: {keyNames: [key]}
 serviceAccount: {name: ""}
 readReplicas: 0
 keepHistory: ""
+jobs: {podAnnotations: {}, podLabels: {}}
 {{- end -}}
 
 {{/* A value as a text. Whole numbers keep all their digits: YAML's come here as 1.2345678e+07. */}}
@@ -122,6 +123,28 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{ include "cairn.fullname" . }}
 {{- end -}}
 {{- end -}}
+{{- end -}}
+
+{{/*
+The metadata of a Job's pod, if it has any. It never has the name by which the Services and the disruption budget select pods,
+and does not inherit a request for a sidecar.
+*/}}
+{{- define "cairn.jobMetadata" -}}
+{{- $metadata := dict -}}
+{{- range $field, $source := dict "labels" "podLabels" "annotations" "podAnnotations" -}}
+  {{- $entries := dict -}}
+  {{- range $key, $value := get $.Values $source | default dict -}}
+    {{- $isOff := has (toString $value) (list "false" "disabled") -}}
+    {{- if or $isOff (not (regexMatch "inject(ion)?$" $key)) -}}
+      {{- $_ := set $entries $key $value -}}
+    {{- end -}}
+  {{- end -}}
+  {{- $entries = mergeOverwrite $entries (get $.Values.jobs $source | default dict) -}}
+  {{- with omit $entries "app.kubernetes.io/name" -}}
+    {{- $_ := set $metadata $field (include "cairn.texts" . | fromYaml) -}}
+  {{- end -}}
+{{- end -}}
+{{- with $metadata }}{{ toJson . }}{{ end -}}
 {{- end -}}
 
 {{/* A pod that runs etcdctl's commands one after the other; `commands` are lists of arguments. */}}

@@ -1,13 +1,13 @@
 {{/* What members and read replicas have in common. */}}
 
-{{/* A Service for clients. `name` is its name, and `selector` the template that selects its pods. */}}
+{{/* A Service for clients. `name` is its name, `selector` the template that selects its pods, and `annotations` its own. */}}
 {{- define "cairn.service" -}}
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ .name }}
   labels: {{ include "cairn.labels" .root | nindent 4 }}
-  {{- with .root.Values.service.annotations }}
+  {{- with mergeOverwrite (dict) (.root.Values.service.annotations | default dict) (.annotations | default dict) }}
   annotations: {{- include "cairn.texts" . | nindent 4 }}
   {{- end }}
 spec:

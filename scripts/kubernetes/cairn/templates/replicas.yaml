@@ -4,7 +4,7 @@
 {{- $peers := include "cairn.scheme" (dict "root" . "kind" "peer") }}
 {{- $name := include "cairn.fullname" . }}
 {{- $ports := .Values.service.ports }}
-{{ include "cairn.service" (dict "root" . "name" (printf "%s-replicas" $name) "selector" "cairn.replicaSelector") }}
+{{ include "cairn.service" (dict "root" . "name" (printf "%s-replicas" $name) "selector" "cairn.replicaSelector" "annotations" .Values.service.replicaAnnotations) }}
 ---
 apiVersion: apps/v1
 kind: Deployment

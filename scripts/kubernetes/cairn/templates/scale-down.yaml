@@ -8,6 +8,7 @@ was not known yet, so this hook removes every surplus member that exists, up to 
 {{- $count := int .Values.replicaCount }}
 {{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "cairn.fullname" .) }}
 {{- $login := ternary (list "--user=root:$(ROOT_PASSWORD)") (list) (not (empty (include "cairn.passwordSecret" .))) }}
+{{- $metadata := include "cairn.jobMetadata" . }}
 {{- range $job := list
   (dict "name" "scale-down" "hook" "pre-upgrade" "from" (dig "spec" "replicas" $count ($before | default dict)))
   (dict "name" "roll-back" "hook" "pre-rollback" "from" 9)
@@ -24,7 +25,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # `helm template | kubectl apply` creates hooks too, and the pod of an existing Job cannot be changed.
-  name: {{ include "cairn.fullname" $ | trunc 43 | trimSuffix "-" }}-{{ $job.name }}-{{ sha256sum $pod | trunc 8 }}
+  name: {{ include "cairn.fullname" $ | trunc 43 | trimSuffix "-" }}-{{ $job.name }}-{{ print $metadata $pod | sha256sum | trunc 8 }}
   labels: {{ include "cairn.labels" $ | nindent 4 }}
   annotations:
     helm.sh/hook: {{ $job.hook }}
@@ -33,6 +34,9 @@ spec:
   backoffLimit: 20
   ttlSecondsAfterFinished: 86400
   template:
+    {{- with $metadata }}
+    metadata: {{ . }}
+    {{- end }}
     spec:
       {{- $pod | nindent 6 }}
 {{- end }}

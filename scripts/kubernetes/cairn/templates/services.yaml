@@ -1,6 +1,6 @@
 {{- include "cairn.defaults" . }}
 {{- $ports := .Values.service.ports }}
-{{ include "cairn.service" (dict "root" . "name" (include "cairn.fullname" .) "selector" "cairn.selector") }}
+{{ include "cairn.service" (dict "root" . "name" (include "cairn.fullname" .) "selector" "cairn.selector" "annotations" .Values.service.memberAnnotations) }}
 ---
 # The names of the members, which have to find each other before they are ready.
 apiVersion: v1

@@ -24,6 +24,9 @@ metadata:
 spec:
   backoffLimit: 20
   template:
+    {{- with include "cairn.jobMetadata" . }}
+    metadata: {{ . }}
+    {{- end }}
     spec:
       {{- $commands := list (list "auth" "enable" "--user=root:$(ROOT_PASSWORD)") }}
       {{- include "cairn.commands" (dict "root" . "commands" $commands) | nindent 6 }}
