@@ -17,12 +17,16 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-go@v6
         with:
           go-version: stable
           cache: false
-      - run: rustup toolchain install stable --profile default
+      # Warnings are errors, and each new Rust brings new ones.
+      - run: |
+          rust=$(cat .github/rust-version)
+          rustup toolchain install "$rust" --profile minimal --component clippy,rustfmt
+          rustup default "$rust"
       # scripts/install/kubernetes needs conda, which the runner's image has.
       - run: echo "$CONDA/condabin" >> "$GITHUB_PATH"
       # Some tests create namespaces and mounts, and none may be skipped.
@@ -31,7 +35,5 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
-      - run: cargo install --locked cargo-audit
-      # scripts/dev/advisories says why this one is accepted.
-      - run: cargo audit --deny unsound --deny unmaintained --ignore RUSTSEC-2023-0071
+      - uses: actions/checkout@v6
+      - run: scripts/dev/advisories --update

@@ -8,22 +8,50 @@ permissions:
   contents: read
 
 jobs:
+  plan:
+    runs-on: ubuntu-24.04
+    outputs:
+      builder: ${{ steps.plan.outputs.builder }}
+    steps:
+      - uses: actions/checkout@v6
+      - id: plan
+        run: scripts/release plan "$GITHUB_REF_NAME" >> "$GITHUB_OUTPUT"
+
   packages:
+    needs: plan
     strategy:
       matrix:
-        # The binary needs the glibc of its builder, so these are the oldest runners.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
+    # The container provides Rust and glibc, so any runner gives the same packages.
+    container: ${{ needs.plan.outputs.builder }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
-      - run: rustup toolchain install stable --profile minimal --component llvm-tools
+      - uses: actions/checkout@v6
+      # The checkout belongs to the runner's user, and the build asks Git for the commit.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Cairn's image gets copies of these libraries, CAs and time zones, so they must be current.
+      - run: apt-get update && apt-get install --yes python3 libc6 libgcc-s1 ca-certificates tzdata
+        env:
+          DEBIAN_FRONTEND: noninteractive
+      - run: rustup component add llvm-tools
       - run: scripts/dev/advisories --update
       - run: scripts/package
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ runner.arch }}
           path: target/packages
           if-no-files-found: error
+
+  release:
+    needs: packages
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/download-artifact@v8
+        with:
+          path: target/packages
+      - run: scripts/release publish "$GITHUB_REF_NAME" target/packages
+        env:
+          GH_TOKEN: ${{ github.token }}
