@@ -1,17 +1,18 @@
 """A real Kubernetes API server, with a member of Cairn as its etcd. Both use default ports, so they need a network namespace."""
 
 import contextlib
+import functools
 import http.client
 import json
 import pathlib
 import ssl
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, Self
 
-from pods import PATIENCE, eventually
+from suite import PATIENCE, Process
 
 TOKEN = "made-up"
 KUBECONFIG = """
@@ -33,7 +34,7 @@ class Processes:
 
     def __init__(self, folder: pathlib.Path, inside: Sequence[str] = ()) -> None:
         self.folder, self.inside = folder, inside
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Process] = {}
 
     def __enter__(self) -> Self:
         self.folder.mkdir(exist_ok=True)
@@ -42,17 +43,15 @@ class Processes:
     def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
         for name, process in self.processes.items():
             process.kill()
-            process.wait()
             if kind is RuntimeError:
                 print(f"--- {name}", *self.log(name).splitlines()[-10:], sep="\n", file=sys.stderr)
 
-    def start(self, name: str, *command: str | pathlib.Path) -> subprocess.Popen[bytes]:
-        with (self.folder / f"{name}.log").open("w") as log:
-            self.processes[name] = subprocess.Popen([*self.inside, *command], cwd=self.folder, stdout=log, stderr=log)
+    def start(self, name: str, *command: str | pathlib.Path, is_ready: Callable[[], object] | None = None) -> Process:
+        self.processes[name] = Process([*self.inside, *command], self.folder / f"{name}.log", is_ready, cwd=self.folder)
         return self.processes[name]
 
     def log(self, name: str) -> str:
-        return (self.folder / f"{name}.log").read_text()
+        return self.processes[name].output()
 
     def run(self, *command: str | pathlib.Path, stdin: str = "") -> str:
         line = [*self.inside, *map(str, command)]
@@ -99,14 +98,13 @@ class ControlPlane(Processes):
 
     def restart_api_server(self) -> None:
         self.processes["api-server"].kill()
-        self.processes["api-server"].wait()
         self.start_api_server()
 
     def start_api_server(self) -> None:
         servers = f"--etcd-servers={','.join(self.endpoints) or 'http://127.0.0.1:2379'}"
         flags = [servers, f"--secure-port={self.port}", *API_SERVER.split(), *self.flags]
-        self.start("api-server", self.programs / "kube-apiserver", *flags)
-        eventually(lambda: self.kubectl("get", "--raw=/readyz"))
+        is_ready = functools.partial(self.kubectl, "get", "--raw=/readyz")
+        self.start("api-server", self.programs / "kube-apiserver", *flags, is_ready=is_ready).wait_until_ready()
 
     def kubectl(self, *arguments: str, stdin: str = "") -> str:
         line = ["--kubeconfig=kubeconfig", "--cache-dir=cache", *arguments]

@@ -9,15 +9,10 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
-from typing import TypeVar
 
 import containers
 import namespaces
-
-PATIENCE = 120
-Result = TypeVar("Result")
+from suite import PATIENCE, Process, eventually
 
 
 @dataclasses.dataclass
@@ -41,7 +36,7 @@ class Nodes:
     def __init__(self, image: containers.Image, network: namespaces.Network, folder: pathlib.Path) -> None:
         self.image, self.network, self.folder = image, network, folder
         self.pods: dict[int, Pod] = {}
-        self.running: dict[int, subprocess.Popen[bytes]] = {}
+        self.running: dict[int, Process] = {}
         folder.mkdir()
         # All containers see it, and what is added to it.
         self.hosts = folder / "hosts"
@@ -61,15 +56,10 @@ class Nodes:
             # A volume belongs to root, and to the group of its pod.
             os.chown(volume, 0, pod.user)
             volume.chmod(0o775)
-        with (self.folder / f"log-{node}").open("ab") as log:
-            self.running[node] = subprocess.Popen(
-                self.inside(node, *pod.command), stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+        self.running[node] = Process(self.inside(node, *pod.command), self.folder / f"log-{node}")
 
     def stop(self, node: int, how: signal.Signals) -> None:
-        process = self.running.pop(node)
-        process.send_signal(how)
-        process.wait(PATIENCE)
+        self.running.pop(node).stop(how, PATIENCE)
 
     def lose_volume(self, node: int, place: str) -> None:
         shutil.rmtree(self.volume(node, place))
@@ -96,7 +86,6 @@ class Nodes:
     def close(self) -> None:
         for process in self.running.values():
             process.kill()
-            process.wait()
 
 
 def output(*command: str) -> str:
@@ -104,15 +93,3 @@ def output(*command: str) -> str:
     if done.returncode != 0:
         raise RuntimeError(f"{' '.join(command)} ended with {done.returncode}:\n{done.stdout}{done.stderr}")
     return done.stdout
-
-
-def eventually(attempt: Callable[[], Result], while_told: str = "") -> Result:
-    """Repeats what cannot be done yet, as long as the error says so."""
-    end = time.monotonic() + PATIENCE
-    while True:
-        try:
-            return attempt()
-        except RuntimeError as error:
-            if while_told not in str(error) or time.monotonic() > end:
-                raise
-            time.sleep(0.2)

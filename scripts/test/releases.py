@@ -10,7 +10,8 @@ import time
 from typing import Any
 
 from control_plane import ControlPlane
-from pods import PATIENCE, Nodes, Pod, eventually, output
+from pods import Nodes, Pod, output
+from suite import PATIENCE, eventually
 
 DATA = "/var/lib/cairn"
 DOMAIN = "default.svc.cluster.local"
@@ -29,7 +30,7 @@ class Release:
         settings = ["--kubeconfig=kubeconfig", f"--timeout={2 * PATIENCE}s"]
         process = self.plane.start("helm", "env", "HOME=.", self.program, *line, *settings)
         while True:
-            status = process.poll()
+            status = process.child.poll()
             if status:
                 raise RuntimeError(f"helm {' '.join(line)}: {self.plane.log('helm')}")
             # The pods come first, so a hook fails if Helm has taken them away before it.

@@ -2,19 +2,15 @@
 
 import contextlib
 import http.client
-import os
 import pathlib
 import re
 import socket
-import subprocess
 import threading
 import time
 from collections.abc import Callable
 
-from suite import free_port
+from suite import HUNG, Process, free_port, member_flags
 
-# The seconds after which a start or a stop counts as hung.
-HUNG = 300
 # The lines of a server log that explain no failure.
 NOISE = re.compile('"level":"info"|took too long|request stats|invalid auth token|can read the secret')
 
@@ -36,62 +32,6 @@ def is_healthy(at: str) -> bool:
 def is_listening(at: str) -> bool:
     connect(at).close()
     return True
-
-
-class Process:
-    def __init__(self, command: list[str], log: pathlib.Path, is_ready: Callable[[], bool]) -> None:
-        self.command, self.log, self.is_ready = command, log, is_ready
-        self.cpu_seconds = self.peak_megabytes = 0.0
-        self.stopped: subprocess.Popen[bytes] | None = None
-        self.start()
-
-    def start(self) -> None:
-        with self.log.open("ab") as log:
-            self.child = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def wait_until_ready(self) -> None:
-        limit = time.monotonic() + HUNG
-        while self.child.poll() is None and time.monotonic() < limit:
-            with contextlib.suppress(OSError, http.client.HTTPException):
-                if self.is_ready():
-                    return
-            time.sleep(0.05)
-        raise RuntimeError(f"{self.log.stem} does not start: {self.log.read_text(errors='replace')[-2_000:]}")
-
-    def account(self) -> None:
-        """Adds the use of the running process. Call it once, before that ends."""
-        proc = pathlib.Path(f"/proc/{self.child.pid}")
-        # A process that has crashed has none, and its clients report that.
-        with contextlib.suppress(OSError):
-            ticks = (proc / "stat").read_text().rpartition(")")[2].split()[11:13]
-            self.cpu_seconds += sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-        self.peak_megabytes = max(self.peak_megabytes, self.peak_bytes() / 1e6)
-
-    def peak_bytes(self) -> int:
-        """The highest resident memory of the running process, or 0 if it has exited."""
-        with contextlib.suppress(OSError):
-            status = pathlib.Path(f"/proc/{self.child.pid}/status").read_text()
-            if peak := re.search(r"^VmHWM:\s*(\d+) kB", status, re.MULTILINE):
-                return int(peak[1]) * 1024
-        return 0
-
-    def has_crashed(self) -> bool:
-        """Whether it has exited without `kill` or `restart`."""
-        child = self.child
-        return child.poll() is not None and child is not self.stopped
-
-    def kill(self) -> None:
-        self.stopped = self.child
-        self.child.kill()
-        self.child.wait()
-
-    def restart(self) -> None:
-        self.account()
-        self.stopped = self.child
-        self.child.terminate()
-        self.child.wait(HUNG)
-        self.start()
-        self.wait_until_ready()
 
 
 class Servers:
@@ -125,9 +65,7 @@ class Servers:
         urls = f"http://{plain},https://{secure}" if self.tls else f"http://{plain}"
         self.plain.append(plain)
         self.endpoints.append(secure if self.tls else plain)
-        common = [f"--name={name}", f"--data-dir={self.directory / name}", *self.tls]
-        common += [f"--listen-client-urls={urls}", f"--advertise-client-urls={urls}"]
-        common += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
+        common = [*member_flags(name, self.directory / name, urls, peer), *self.tls]
         # A busy machine must cause no election and no timeout.
         common += ["--unsafe-no-fsync", "--election-timeout=5000"]
         return self.run(name, common + flags, lambda: is_healthy(plain))

@@ -19,8 +19,8 @@ import time
 from typing import NamedTuple
 
 from control_plane import ControlPlane
-from servers import HUNG, NOISE, Process, Servers, address
-from suite import finish, isolate
+from servers import NOISE, Servers, address
+from suite import HUNG, Process, finish, isolate
 
 CREDENTIALS = ["none", "passwords", "certificates"]
 # The seconds of load after each step. The Go client updates its endpoints in this time.
