@@ -10,7 +10,8 @@ import ssl
 
 from control_plane import ControlPlane, Processes
 from namespaces import ip
-from servers import Process, Servers, is_healthy
+from servers import Servers, is_healthy
+from suite import Process
 
 MANUAL = (pathlib.Path(__file__).resolve().parents[2] / "docs/production.md").read_text()
 MIB = 1 << 20
@@ -34,6 +35,8 @@ class Deployment:
         self.stack, self.binary, self.folder = stack, binary, folder
         self.servers = Servers(stack, str(binary), folder, [])
         self.processes: dict[str, Process] = {}
+        # What a server has beside the settings of all.
+        self.own_settings: dict[str, dict[str, str]] = {name: {} for name in HOSTS}
         self.certs = folder / "certs"
         # All that is large, and is removed after a failure too.
         self.data = folder / "data"
@@ -59,6 +62,7 @@ class Deployment:
         del settings["auto-compaction-retention"], settings["cluster-secret"]
         if name not in MEMBERS:
             settings["replica-of"] = ",".join(f"https://{host}:2380" for host in settings.pop("join").split(","))
+        settings |= self.own_settings[name]
         return settings | {
             "name": name,
             "data-dir": str(self.data / name),

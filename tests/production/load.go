@@ -4,6 +4,7 @@
 //	fill PODS RATE     creates the pods, RATE a second
 //	start CLIENTS      starts the applications, the pod updates, the compactions and the history reads
 //	rollout PODS RATE  replaces so many pods
+//	visit RATE         starts clients that come and go, with RATE leases and watches a second
 //	finish             stops the load, and checks that all writes, events and leases are there
 package main
 
@@ -69,6 +70,8 @@ func main() {
 			spread(count, 20, 4, func(number int) { applications[number] = startApplication(number) })
 		case "rollout":
 			pods.rollOut(count, rate)
+		case "visit":
+			startVisitors(count)
 		case "finish":
 			stop()
 			loops.Wait()

@@ -10,10 +10,11 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-from deployment import CONTAINER, MEMBERS, MIB, Deployment
+from deployment import CONTAINER, HOSTS, MEMBERS, MIB, Deployment
 
 JOBS = ["flush", "compaction", "hash", "scrub", "defragmentation", "snapshot", "backup", "drill", "pruning"]
 REVISION = "etcd_debugging_mvcc_current_revision"
+SAVED = "cairn_compression_saved_bytes"
 DRILLED = re.compile(r'the restore drill succeeded.*"revision":(\d+)')
 # The metrics that must stay zero, each with its criterion.
 ALERTS = {
@@ -40,6 +41,8 @@ class Monitor:
         self.memory: dict[str, int] = {}
         self.disk: dict[str, int] = {}
         self.peak_disk: dict[str, int] = {}
+        # The samples of `record_memory`, by server.
+        self.series: dict[str, list[int]] = {name: [] for name in HOSTS}
         # The last metrics by server and process ID, so that a restart loses no count.
         self.samples: dict[tuple[str, int], dict[str, float]] = {}
         self.baseline: dict[tuple[str, int], dict[str, float]] = {}
@@ -87,6 +90,14 @@ class Monitor:
                 self.fail("alive", f"{name} is killed at {peak // MIB} MiB")
             elif process.has_crashed():
                 self.fail("alive", f"{name} has exited with status {process.child.returncode}")
+
+    def record_memory(self) -> None:
+        """Leaves out the pages of the binary, which the kernel loads and evicts as it likes."""
+        with (self.deployment.folder / "memory.tsv").open("a") as file:
+            for name, process in self.deployment.processes.items():
+                size = process.memory("RssAnon", "VmSwap")
+                self.series[name].append(size)
+                print(int(time.monotonic() - self.began), name, size, sep="\t", file=file)
 
     def measure_disks(self) -> None:
         for name, process in list(self.deployment.processes.items()):

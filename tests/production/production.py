@@ -1,9 +1,10 @@
 """Runs three members and a standby as docs/production.md sets them up, with every feature on: mutual TLS, passwords,
-backups with the drill, kept history, tenants, and the manual's memory, above which a watchdog kills. A real kube-apiserver
-runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
+backups with the drill, kept history, tenants, compression on two members, and the manual's memory, above which a watchdog
+kills. A real kube-apiserver runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
 
-  scripts/test/production          350 MB for about three minutes
-  scripts/test/production --long   1 GB for an hour, and then the runbooks; needs 35 GB in TMPDIR
+  scripts/test/production            350 MB for about three minutes
+  scripts/test/production --long     1 GB for an hour, then a rollback, an upgrade and the runbooks; needs 35 GB in TMPDIR
+  scripts/test/production --memory   a light load for two hours, in which memory must level off
 
 It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for a network namespace.
 """
@@ -14,6 +15,7 @@ import contextlib
 import dataclasses
 import http.client
 import json
+import os
 import pathlib
 import shutil
 import signal
@@ -23,14 +25,16 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from deployment import CONTAINER, MEMBERS, MEMORY_LIMIT, MIB, Deployment
-from monitor import JOBS, REVISION, Monitor
+import leaks
+from deployment import CONTAINER, HOSTS, MEMBERS, MEMORY_LIMIT, MIB, Deployment
+from monitor import JOBS, REVISION, SAVED, Monitor
 from runbooks import Runbooks
 from servers import NOISE
-from suite import finish, isolate
+from suite import finish, isolate, skip
 from traffic import Controller, GoClients
 
 CLIENTS = 100
+COMPRESSED = ["m1", "m2"]
 # docs/reference/sizing.md promises that this many times the quota is enough.
 DISK_FACTOR = 4
 # The seconds after which a step counts as hung, and for which the load goes on while a job has not run.
@@ -55,11 +59,16 @@ class Form:
     shares_machine: bool
     # The cluster grows from one member, and goes through runbooks.py at the end.
     has_runbooks: bool = False
+    # Clients come and go, all requests are logged, backups are encrypted, and leaks.py judges the memory.
+    finds_leaks: bool = False
+    longest_cycle: int = 300
+    # This is also the pause between the steps of a scrub.
+    scrub_interval: str = "40ms"
 
     @property
     def cycle(self) -> int:
         """The seconds of a rollout and its calm. The other intervals follow from it."""
-        return max(40, min(300, self.seconds // 4))
+        return max(40, min(self.longest_cycle, self.seconds // 4))
 
     @property
     def compaction(self) -> int:
@@ -75,14 +84,27 @@ class Form:
             "backup-retention": "2",
             "backup-drill-schedule": f"{self.cycle * 8 // 5}s",
             "corrupt-check-time": f"{self.cycle * 5 // 2}s",
-            # This is also the pause between the steps of a scrub.
-            "scrub-interval": "40ms",
+            "scrub-interval": self.scrub_interval,
         }
 
 
 SHORT = Form(pods=35_000, fill=1500, quota=1024 * MIB, seconds=140, progress=20, rate=40, pause=15, shares_machine=True)
 LONG = Form(
     pods=100_000, fill=800, quota=3072 * MIB, seconds=3600, progress=60, rate=160, pause=5, shares_machine=False
+)
+# A quarter of this run has nine cycles, so the operator treats each member once in it.
+MEMORY = Form(
+    pods=2000,
+    fill=500,
+    quota=512 * MIB,
+    seconds=7200,
+    progress=300,
+    rate=10,
+    pause=30,
+    shares_machine=True,
+    finds_leaks=True,
+    longest_cycle=200,
+    scrub_interval="1s",
 )
 
 
@@ -114,7 +136,7 @@ class Run:
                 raise RuntimeError("abandoned, because a server is down")
             if time.monotonic() > deadline:
                 raise RuntimeError(f"not done after {HUNG} s")
-            time.sleep(0.1)
+            time.sleep(0.25)
 
     def load(self, *words: object) -> None:
         """Runs a command of load.go."""
@@ -123,6 +145,15 @@ class Run:
 
     def set_up(self, go: str, kubernetes: pathlib.Path) -> None:
         deployment, form, monitor = self.deployment, self.form, self.monitor
+        for name in COMPRESSED:
+            deployment.own_settings[name]["compression"] = "zstd"
+        for name in HOSTS if form.finds_leaks else []:
+            deployment.own_settings[name] |= {
+                "access-log": str(deployment.data / f"{name}-access.log"),
+                "access-log-level": "all",
+                "backup-compression": "zstd",
+                "backup-key-file": str(deployment.folder / "secret"),
+            }
         if form.has_runbooks:
             deployment.run_alone("m1")
         deployment.start(MEMBERS, form.settings())
@@ -130,7 +161,7 @@ class Run:
         deployment.add_tenants(form.quota)
         monitor.scrape()
         self.first_leaders = self.elections()
-        monitor.every(5, monitor.scrape)
+        monitor.every(15 if form.finds_leaks else 5, monitor.scrape)
         monitor.every(form.progress, self.print_progress)
 
         key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction), form.pause / 10)
@@ -151,6 +182,9 @@ class Run:
         end = time.monotonic() + self.form.seconds
         self.monitor.log(f"starting {CLIENTS} clients")
         self.load("start", CLIENTS)
+        if self.form.finds_leaks:
+            self.load("visit", 2)
+            self.monitor.every(2, self.monitor.record_memory)
         procedures = operator.submit(self.operate, 0)
 
         def is_over() -> bool:
@@ -184,14 +218,20 @@ class Run:
             self.controller.verify()
         with self.step("check the data of the Go clients"):
             self.load("finish")
+        with self.step("check the compression"):
+            if plain := [name for name in COMPRESSED if not self.deployment.metrics(name).get(SAVED)]:
+                raise RuntimeError(f"it saves nothing on {plain}")
         with self.step("cairn status"):
             print(self.deployment.command("status"), flush=True)
         self.monitor.scrape()
 
-    def follow_runbooks(self) -> bool:
+    def follow_runbooks(self, released: pathlib.Path | None) -> bool:
         """Returns whether all have worked. Each needs the cluster that the last one has left."""
-        runbooks = Runbooks(self.deployment, self.form.settings(), self.clients)
-        for runbook in runbooks.all():
+        runbooks = Runbooks(self.deployment, self.form.settings(), self.clients, released)
+        chosen = runbooks.upgrades() if released else []
+        if self.form.has_runbooks:
+            chosen += runbooks.others()
+        for runbook in chosen:
             with self.step(runbook.__name__.replace("_", " ")):
                 runbook()
             if self.monitor.failures["steps"]:
@@ -247,6 +287,11 @@ class Run:
             "backups": f"backups work: at most {monitor.backup_lag:.0f} s behind, drilled to revision {monitor.drilled}",
             "jobs": "every job runs with all data: " + ", ".join(f"{job} {runs.get(job, '?')}" for job in JOBS),
         }
+        for name, series in monitor.series.items() if self.form.finds_leaks else []:
+            quarters = ", ".join(f"{level / MIB:.1f}" for level in leaks.levels(series))
+            criteria[name] = f"the memory of {name} levels off: {quarters} MiB by quarter"
+            if not leaks.levels_off(series):
+                failures[name].append("see memory.tsv" if quarters else "the run is too short")
         for criterion, figure in criteria.items():
             print(f"{'FAILED' if failures[criterion] else 'ok'}: {figure}", *failures[criterion], sep="\n    ")
         return not any(failures.values())
@@ -283,21 +328,26 @@ def main() -> None:
     parser.add_argument(
         "--binary", type=pathlib.Path, metavar="PATH", help="[default: CAIRN_BIN, or the release build]"
     )
-    parser.add_argument("--long", action="store_true", help="run the long form")
+    forms = parser.add_mutually_exclusive_group()
+    forms.add_argument("--long", action="store_true", help="run the long form")
+    forms.add_argument("--memory", action="store_true", help="look for leaks")
+    parser.add_argument("--upgrade", action="store_true", help="add a rollback to CAIRN_RELEASED_BIN, and an upgrade")
     parser.add_argument("--runbooks", action="store_true", help="add the runbooks to the short form")
-    parser.add_argument("--minutes", type=int, metavar="N", help="the time under load [default: 140 s, or an hour]")
+    parser.add_argument("--minutes", type=int, metavar="N", help="the time under load")
     parser.add_argument("--keep", action="store_true", help="keep the logs after a success too")
     parser.add_argument("--go", required=True, help=argparse.SUPPRESS)
     parser.add_argument("--kubernetes", type=pathlib.Path, required=True, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if not options.binary.is_file():
         parser.error(f"there is no {options.binary}")
-    form = dataclasses.replace(LONG if options.long else SHORT, has_runbooks=options.long or options.runbooks)
+    form = LONG if options.long else MEMORY if options.memory else SHORT
+    form = dataclasses.replace(form, has_runbooks=options.long or options.runbooks)
     if options.minutes is not None:
         form = dataclasses.replace(form, seconds=60 * options.minutes)
     isolate()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    folder = pathlib.Path(tempfile.mkdtemp(prefix="cairn-production-")).resolve()
+    released = last_release() if options.long or options.upgrade else None
+    folder = pathlib.Path(tempfile.mkdtemp(prefix="cairn-production-", dir=place(form))).resolve()
     print(f"the logs are in {folder}", flush=True)
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, folder / "data")
@@ -314,14 +364,28 @@ def main() -> None:
             run.monitor.stop()
         run.monitor.log(f"all servers together: {run.deployment.servers.usage()}")
         has_passed = run.judge()
-        if form.has_runbooks and not run.monitor.failures["steps"]:
-            has_passed &= run.follow_runbooks()
+        if (form.has_runbooks or released) and not run.monitor.failures["steps"]:
+            has_passed &= run.follow_runbooks(released)
         warnings = last_warnings(folder)
     if has_passed and not options.keep:
         shutil.rmtree(folder)
     else:
         print(*warnings, sep="\n")
     finish(failed=not has_passed)
+
+
+def last_release() -> pathlib.Path | None:
+    path = pathlib.Path(os.environ.get("CAIRN_RELEASED_BIN", ""))
+    if not path.is_file():
+        skip("the rollback and the upgrade need CAIRN_RELEASED_BIN, which scripts/install/release prints")
+        return None
+    return path.resolve()
+
+
+def place(form: Form) -> str | None:
+    """The search for leaks runs beside suites that stall the disk, so it prefers a file system in memory."""
+    has_room = os.path.isdir("/dev/shm") and shutil.disk_usage("/dev/shm").free > 4096 * MIB
+    return "/dev/shm" if form.finds_leaks and has_room and "TMPDIR" not in os.environ else None
 
 
 def last_warnings(folder: pathlib.Path) -> list[str]:

@@ -3,40 +3,67 @@
 They run after the load, since requests may fail during them. The sessions of the Go clients go on.
 """
 
-import contextlib
-import http.client
+import functools
 import json
+import pathlib
 import shutil
 import time
 from collections.abc import Callable
 
 from deployment import HOSTS, MEMBERS, Deployment
+from monitor import SAVED
+from suite import until
 from traffic import GoClients
 
 # The seconds after which a step counts as hung, and the TTL of the sessions in applications.go.
 HUNG = 600
 SESSION = 30
+UPGRADE_ORDER = ["standby", *MEMBERS]
 
 
-def wait(what: str, is_done: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + HUNG
-    while time.monotonic() < deadline:
-        with contextlib.suppress(RuntimeError, OSError, http.client.HTTPException):
-            if is_done():
-                return
-        time.sleep(0.5)
-    raise RuntimeError(f"not after {HUNG} s: {what}")
+wait = functools.partial(until, seconds=HUNG)
 
 
 class Runbooks:
-    def __init__(self, deployment: Deployment, settings: dict[str, str], clients: GoClients) -> None:
+    def __init__(
+        self, deployment: Deployment, settings: dict[str, str], clients: GoClients, released: pathlib.Path | None
+    ) -> None:
         self.deployment, self.settings, self.clients = deployment, settings, clients
         self.sessions = self.count_sessions()
         self.marks = 0
+        self.released = released
+        # The command lines of this version.
+        self.commands = {name: process.command for name, process in deployment.processes.items()}
 
-    def all(self) -> list[Callable[[], None]]:
+    def upgrades(self) -> list[Callable[[], None]]:
+        """They follow docs/upgrade.md. The last release rewrites each database before the upgrade."""
+        return [self.decompress, self.roll_back, self.upgrade, self.compress, self.keep_all_sessions]
+
+    def others(self) -> list[Callable[[], None]]:
         planned = [self.restart_each_member, self.move, self.move_back, self.replace_a_disk, self.keep_all_sessions]
         return [*planned, self.lose_the_region, self.move_back, self.restore]
+
+    def decompress(self) -> None:
+        for name in self.compressed():
+            self.restart(name, self.without_compression(name))
+            self.defragment(name, compresses=False)
+
+    def roll_back(self) -> None:
+        for name in UPGRADE_ORDER:
+            self.restart(name, [str(self.released), *self.without_compression(name)[1:]])
+        for name in UPGRADE_ORDER:
+            self.defragment(name, compresses=False)
+        self.expect_all_data()
+
+    def upgrade(self) -> None:
+        for name in UPGRADE_ORDER:
+            self.restart(name, self.without_compression(name))
+
+    def compress(self) -> None:
+        for name in self.compressed():
+            self.restart(name, self.commands[name])
+            self.defragment(name, compresses=True)
+        self.expect_all_data()
 
     def restart_each_member(self) -> None:
         for name in MEMBERS:
@@ -68,15 +95,10 @@ class Runbooks:
         for process in lost:
             process.kill()
         self.deployment.command("replica", "promote", at="standby")
-        logged = [process.log.stat().st_size for process in lost]
         for process in lost:
             process.start()
-
-        def logs() -> list[bytes]:
-            return [process.log.read_bytes()[start:] for process, start in zip(lost, logged, strict=True)]
-
-        wait("the old members give way", lambda: all(b"was promoted while" in log for log in logs()))
-        if any(b"ready to serve client requests" in log for log in logs()):
+        wait("the old members give way", lambda: all("was promoted while" in process.output() for process in lost))
+        if any("ready to serve client requests" in process.output() for process in lost):
             raise RuntimeError("an old member has served")
         self.empty(MEMBERS)
         self.start(MEMBERS, {"replica-of": f"https://{HOSTS['standby']}:2380"})
@@ -90,6 +112,34 @@ class Runbooks:
         self.empty(["standby"])
         self.start(["standby"])
         self.expect_voters(MEMBERS)
+
+    def compressed(self) -> list[str]:
+        return [name for name, command in self.commands.items() if command != self.without_compression(name)]
+
+    def without_compression(self, name: str) -> list[str]:
+        return [word for word in self.commands[name] if not word.startswith("--compression=")]
+
+    def restart(self, name: str, command: list[str]) -> None:
+        """Also writes and reads, so that each mix of versions does."""
+        process = self.deployment.processes[name]
+        process.command = command
+        process.restart()
+        self.expect_voters(MEMBERS)
+
+    def defragment(self, name: str, compresses: bool) -> None:
+        self.deployment.command("ctl", "defrag", at=name)
+        saved = self.deployment.metrics(name).get(SAVED, 0)
+        if (saved > 0) != compresses:
+            raise RuntimeError(f"compression saves {saved:.0f} bytes on {name}")
+
+    def expect_all_data(self) -> None:
+        """Compares each pod with its last write. The client spreads its reads over the members."""
+        before = self.clients.report.failures
+        self.clients.send("finish")
+        wait("the pods are read", self.clients.is_done)
+        after = self.clients.report.failures
+        if any(after.get(criterion) != before.get(criterion) for criterion in ("data", "requests")):
+            raise RuntimeError(f"the clients report {after}")
 
     def empty(self, names: list[str]) -> None:
         for name in names:
