@@ -2,7 +2,8 @@
 //! page, and compares the output with the page.
 //!
 //! A block of `console` has commands after `$ ` and their output. A block of `sh` is a script, in which every command must succeed.
-//! Blocks that cannot run here are listed in [`NOT_REPLAYED`] with the reason.
+//! Blocks that cannot run here are listed in [`NOT_REPLAYED`] with the reason. The guides that need several machines or a
+//! service are executed by `scripts/test/guides` instead, whose sources are in `guides/`.
 //!
 //! The pages use default ports, so each session runs in a network namespace of its own.
 
@@ -13,6 +14,7 @@ mod matching;
 mod page;
 mod reference;
 mod shell;
+mod wording;
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -31,27 +33,16 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("scripts/test/simulate ", "the same"),
     ("scripts/test/histories ", "the same"),
     ("cairn check linearizability", "takes a minute; scripts/test/linearizability has the like"),
-    ("sudo systemctl enable ", "needs three machines; scripts/test/packages runs the service on them"),
     ("scripts/package image", "needs Kubernetes; scripts/test/kubernetes runs the pods without it"),
-    ("helm upgrade ", "the same"),
-    (
-        "cairn ctl snapshot save before-upgrade.db",
-        "needs two releases; tests/cluster/upgrade.rs has the like",
-    ),
-    ("scripts/package debian", "changes the machine; scripts/test/packages installs it elsewhere"),
     ("scripts/package wheel", "builds; scripts/test/wrappers installs and runs the wheel"),
     ("go mod edit ", "needs a Go module"),
     ("TEST_ASSET_ETCD=", "needs a controller; crates/cairn/tests/dev.rs starts a member as envtest does"),
-    ("sudo install ", "changes users and services of the machine"),
     ("go tool pprof ", "needs Go, and takes its time"),
     (
         "etcdctl --endpoints http://10.0.0.9",
         "needs four machines; tests/robustness/discovery.rs has the like",
     ),
-    ("cairn migrate cluster ", "needs an etcd to leave; tests/cluster/moving.rs has the like"),
-    ("etcdctl snapshot save before.db", "the same; tests/cluster/takeover.rs"),
-    ("sudo systemctl stop", "needs a service; takeover.rs and join.rs in tests/cluster have the like"),
-    ("cairn migrate finish", "the same"),
+    ("sudo systemctl stop", "needs a service; scripts/test/guides executes it"),
     ("export ETCD=127.0.0.1:2379", "builds, and so do those below; scripts/test/recipes runs them all"),
     ("discovery serve ", "the same"),
     ("python3 docs/recipes/", "the same"),
@@ -83,11 +74,9 @@ const SESSIONS: &[&[&str]] = &[
     &["docs/replicas.md"],
     &["docs/tenants.md"],
     &["docs/test-your-code.md"],
-    &["docs/production.md", "docs/reference/console.md"],
+    &["docs/reference/console.md"],
     &[
         "docs/kubernetes.md",
-        "docs/migrate-from-etcd.md",
-        "docs/upgrade.md",
         "docs/linearizability.md",
         "docs/recipes.md",
         "docs/reference/configuration.md",
@@ -97,9 +86,14 @@ const SESSIONS: &[&[&str]] = &[
 ];
 
 /// The pages of the main tasks.
-const TASKS: [&str; 12] = [
+const TASKS: [&str; 17] = [
     "getting-started.md",
     "production.md",
+    "docker.md",
+    "configuration-file.md",
+    "grow.md",
+    "add-tls.md",
+    "rescue.md",
     "migrate-from-etcd.md",
     "kubernetes.md",
     "backup.md",
@@ -118,9 +112,12 @@ fn read(page: impl AsRef<Path>) -> String {
 
 #[test]
 fn every_page_with_commands_is_in_a_session() {
+    let guides = read("tests/manual/guides/pages.py");
+    let mut listed = SESSIONS.concat();
+    listed.extend(guides.split(":= Page(\"").skip(1).filter_map(|rest| rest.split('"').next()));
     for path in links::pages_in_docs().into_iter().filter(|path| !blocks(&read(path)).is_empty()) {
-        let is_listed = SESSIONS.concat().iter().any(|page| links::top().join(page) == path);
-        assert!(is_listed, "{} has commands, but is not in SESSIONS", path.display());
+        let is_listed = listed.iter().any(|page| links::top().join(page) == path);
+        assert!(is_listed, "{} has commands, but no test executes them", path.display());
     }
 }
 
@@ -150,14 +147,11 @@ fn code_on_the_pages_is_that_of_the_recipes() {
     .map(|program| std::fs::read_to_string(docs.join("recipes").join(program)).unwrap())
     .concat();
     let mut found = 0;
-    for page in ["recipes.md", "README.zh.md"] {
-        let text = std::fs::read_to_string(docs.join(page)).unwrap();
-        for block in text.split("\n```").skip(1).step_by(2) {
-            let (language, code) = block.split_once('\n').unwrap();
-            if ["go", "python", "rust", "bash"].contains(&language) {
-                found += 1;
-                assert!(programs.contains(code), "{page} shows what no recipe has:\n{code}");
-            }
+    for block in read("docs/recipes.md").split("\n```").skip(1).step_by(2) {
+        let (language, code) = block.split_once('\n').unwrap();
+        if ["go", "python", "rust", "bash"].contains(&language) {
+            found += 1;
+            assert!(programs.contains(code), "the page shows what no recipe has:\n{code}");
         }
     }
     assert!(found >= 7, "only {found} pieces were found");

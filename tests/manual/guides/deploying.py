@@ -1,0 +1,127 @@
+"""Follows the guides that set up a cluster. What their prose says between the blocks is done here."""
+
+import secrets
+
+from machines import Machine, Site, at_once
+from pages import CONFIGURATION, DOCKER, PRODUCTION, REPLACE_A_DISK
+from witness import Witness
+
+SETTINGS = "/etc/cairn/cairn.env"
+SECRET = secrets.token_hex(32)
+START = PRODUCTION.block("Start", "systemctl")
+TEST = PRODUCTION.block("Start", "cairn status")
+
+
+def download(site: Site, machine: Machine, folder: str = "current") -> None:
+    machine.run(f"rm -f *.deb && ln -sf {site.packages}/{folder}/* .")
+
+
+def link_package(site: Site, machine: Machine) -> None:
+    """Installs the files of the Debian package as links, which saves a second of CPU time."""
+    files = site.packages / "unpacked"
+    machine.run(f"cp -rsf {files}/usr / && cp -r {files}/etc / && {files}/DEBIAN/postinst configure")
+
+
+def new_machine(site: Site) -> Machine:
+    """A machine that has Cairn already."""
+    machine = site.add()
+    link_package(site, machine)
+    return machine
+
+
+def install(site: Site, how: str, folder: str = "current") -> Machine:
+    """A machine that gets Cairn by the guide's block that contains `how`."""
+    machine = site.add()
+    download(site, machine, folder)
+    machine.execute(PRODUCTION.block("Install", how))
+    return machine
+
+
+def configure(*machines: Machine) -> None:
+    for machine in machines:
+        machine.append(SETTINGS, PRODUCTION.block("Configure"))
+        machine.run(f"sed -i s/replace-me/{SECRET}/ {SETTINGS} && chown cairn: /srv/backups")
+
+
+def install_certificates(site: Site) -> None:
+    first, *others = site.machines
+    first.execute(PRODUCTION.block("Add TLS", "cairn cert"))
+    for machine in [*others, site.operator]:
+        machine.run(f"cp -r {first.home}/certs .")
+    for machine in site.machines:
+        machine.execute(PRODUCTION.block("Add TLS", "sudo install"))
+
+
+def configure_tls(site: Site) -> None:
+    install_certificates(site)
+    for machine in site.machines:
+        machine.append(SETTINGS, PRODUCTION.block("Add TLS", "ETCD_CERT_FILE"))
+
+
+def check_tls(site: Site, witness: Witness) -> None:
+    """The guide's test passes, and the ports for clients and peers admit nobody without a certificate."""
+    first = site.machines[0]
+    first.execute(PRODUCTION.block("Add TLS", "export"))
+    first.execute(TEST)
+    witness.check_cluster(site.machines, "https")
+    for url in (f"{scheme}://{first.address}:{port}" for scheme in ("http", "https") for port in (2379, 2380)):
+        status, output = site.operator.attempt(f"curl -fsSk {url}/version")
+        assert status != 0, f"{url} responds without a certificate: {output}"
+
+
+def production(site: Site) -> None:
+    machines = [install(site, "apt install"), install(site, "useradd"), new_machine(site)]
+    first = machines[0]
+    first.append(SETTINGS, PRODUCTION.block("Configure"))
+    first.attempt(START.text)
+    assert "holds no secret" in first.journal(), "the placeholder is accepted as a secret"
+
+    configure(*machines)
+    configure_tls(site)
+    at_once(machines, START)
+    witness = Witness(site.operator)
+    check_tls(site, witness)
+    first.run("cairn backup now && cairn backup verify file:///srv/backups")
+
+    first.execute(REPLACE_A_DISK)
+    witness.check_cluster(machines, "https")
+
+
+def configuration_file(site: Site) -> None:
+    machines = [new_machine(site) for _ in range(3)]
+    first, *others = machines
+    install_certificates(site)
+    for machine in machines:
+        machine.append("/etc/cairn/cairn.yaml", CONFIGURATION.block("Use", "data-dir"))
+        machine.append(SETTINGS, CONFIGURATION.block("Use", "ETCD_CONFIG_FILE"))
+    first.execute(CONFIGURATION.block("The secret file"))
+    first.run("cp -p /etc/cairn/secret . && chown cairn: /srv/backups")
+    for machine in others:
+        machine.run(f"cp -p {first.home}/secret /etc/cairn/")
+    at_once(machines, START)
+    check_tls(site, Witness(site.operator))
+    first.run("test -d /var/lib/cairn/member && cairn backup now")
+
+
+def docker(site: Site) -> None:
+    host = site.add()
+    host.run(f"mkdir target && ln -s {site.packages}/current target/packages")
+    host.execute(DOCKER.block("Run in", "docker load"))
+    witness = Witness(host)
+    # The second container finds the data of the first.
+    for _ in range(2):
+        host.execute(DOCKER.block("One member", "docker run"))
+        witness.check("127.0.0.1:2379")
+        assert "<html" in host.run("curl -fsSL -H 'Accept: text/html' http://127.0.0.1:2379")
+        host.execute(DOCKER.block("One member", "docker rm"))
+
+    witness = Witness(host)
+    published = [f"127.0.0.1:{number}2379" for number in (1, 2, 3)]
+    host.append("compose.yaml", DOCKER.block("Three members", "services:"))
+    host.execute(DOCKER.block("Three members", "compose up"))
+    witness.check(*published)
+    # The new containers have other addresses.
+    host.run("docker compose down")
+    host.run("docker compose up --wait")
+    witness.check(*published)
+    host.run("docker compose exec m1 etcdctl --endpoints m1:2379,m2:2379,m3:2379 endpoint health --cluster")

@@ -1,0 +1,119 @@
+"""Follows the guides that change a member or a cluster that has data."""
+
+import os
+
+from deploying import SETTINGS, START, TEST, check_tls, configure, configure_tls, download, install, new_machine
+from machines import Machine, Site, at_once
+from pages import ADD_TLS, GROW, PRODUCTION, RESCUE, UPGRADE
+from suite import until
+from witness import Witness, endpoints
+
+LOCAL = "127.0.0.1:2379"
+RESTART = ADD_TLS.block("Accept both", "systemctl")
+
+
+def start_cluster(site: Site) -> Witness:
+    """Three members without TLS. Adds the machines that are missing."""
+    machines = site.machines
+    while len(machines) < 3:
+        new_machine(site)
+    configure(*machines)
+    at_once(machines, START)
+    witness = Witness(site.operator)
+    witness.check_cluster(machines)
+    return witness
+
+
+def start_alone(site: Site) -> tuple[Machine, Witness]:
+    """A member without any settings."""
+    machine = new_machine(site)
+    machine.execute(START)
+    witness = Witness(machine)
+    witness.check(LOCAL)
+    return machine, witness
+
+
+def grow(site: Site) -> None:
+    first, witness = start_alone(site)
+    others = [new_machine(site), new_machine(site)]
+    configure(first, *others)
+    first.execute(GROW.block("Grow", "restart"))
+    for machine in others:
+        machine.execute(GROW.block("Grow", "enable"))
+    witness.check_cluster(site.machines)
+    first.execute(TEST)
+    first.run("systemctl stop cairn")
+    witness.check(*endpoints(others))
+
+
+def add_tls(site: Site) -> None:
+    witness = start_cluster(site)
+    configure_tls(site)
+    for machine in site.machines:
+        machine.append(SETTINGS, ADD_TLS.block("Accept both", "ETCD_"))
+        machine.execute(RESTART)
+        witness.check(*endpoints(site.machines))
+    site.machines[0].execute(ADD_TLS.block("Change the URLs"))
+    for machine in site.machines:
+        machine.append(SETTINGS, ADD_TLS.block("Require TLS"))
+        machine.execute(RESTART)
+        witness.check(*endpoints(site.machines, "https"))
+    check_tls(site, witness)
+
+
+def add_tls_after_an_outage(site: Site) -> None:
+    witness = start_cluster(site)
+    configure_tls(site)
+    for machine in site.machines:
+        machine.run("systemctl --no-block try-restart cairn")
+    last = site.machines[-1]
+    last.execute(PRODUCTION.block("Add TLS", "export"))
+    until("status names the cause", lambda: "stored peer URL" in " ".join(last.attempt("cairn status")[1].split()))
+    for machine in site.machines:
+        machine.append(SETTINGS, ADD_TLS.block("Accept both", "ETCD_"))
+    at_once(site.machines, RESTART)
+    site.machines[0].execute(ADD_TLS.block("Change the URLs"))
+    witness.check(*endpoints(site.machines, "https"))
+
+
+def rescue(site: Site) -> None:
+    machine, witness = start_alone(site)
+    witness.check(*[LOCAL] * 5)
+    machine.run("systemctl stop cairn")
+    (wal,) = machine.path("/var/lib/cairn/member/wal").glob("*.wal")
+    with wal.open("r+b") as file:
+        file.seek(file.read(1 << 20).index(b"witness/1"))
+        file.write(b"damage")
+    assert machine.attempt(START.text)[0] != 0, "the member starts with a damaged WAL"
+    machine.execute(RESCUE.block("The WAL"))
+    witness.check(LOCAL)
+    assert witness.ask(LOCAL, "get any")["header"]["revision"] > 10**9
+
+    machine.run("rm -r /var/lib/cairn-damaged /var/lib/cairn/member/cairn.redb")
+    machine.execute(RESCUE.block("The database"))
+    for command in RESCUE.block("The WAL").commands():
+        machine.run(command.replace("/var/lib/cairn-damaged/cairn.redb", "rescued.db"))
+    witness.check(LOCAL)
+
+
+def upgrade(site: Site) -> None:
+    # Each installation costs seconds. If both packages have the same binary, one machine shows as much as three.
+    count = 3 if os.environ.get("CAIRN_RELEASED_BIN") else 1
+    upgraded = [install(site, "apt install", "earlier") for _ in range(count)]
+    witness = start_cluster(site)
+    # The rollback has the same steps.
+    for folder in ("current", "earlier"):
+        upgraded[0].execute(UPGRADE.block("Upgrade", "snapshot save"))
+        for machine in upgraded:
+            download(site, machine, folder)
+            machine.execute(UPGRADE.block("Upgrade", "apt install"))
+            expect_version_of_package(machine)
+            witness.check(*endpoints(site.machines))
+
+
+def expect_version_of_package(machine: Machine) -> None:
+    version = machine.run("dpkg-deb --field cairn_*.deb Version").strip()
+    assert machine.run("dpkg-query --show cairn").split() == ["cairn", version]
+    machine.run("test /proc/$(cat /run/cairn.pid)/exe -ef /usr/bin/cairn")
+    row = f"^{machine.name} .* {version.removesuffix('~')} "
+    machine.run(f"cairn status | grep '{row}'  # repeat until the member responds in time")

@@ -1,0 +1,114 @@
+"""Executes the blocks of the guides for production, Docker, the configuration file, growing, TLS, rescue, migration and
+upgrade as they are written. A block that is neither executed nor listed with a reason fails the suite.
+
+Machines are namespaces with the guides' addresses, and keep their files in memory. The packages, apt, etcd, etcdctl and
+Compose's parser are real. sudo, systemctl and the Docker engine have stand-ins. The upgrade starts from the binary in
+CAIRN_RELEASED_BIN. Without it, one machine starts from the tested binary in a package with a lower version.
+"""
+
+import argparse
+import concurrent.futures
+import contextlib
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import tempfile
+import time
+import traceback
+from collections.abc import Iterator
+
+import deploying
+import migrating
+import operating
+import pages
+from machines import Site
+from suite import finish
+
+# The longest first.
+SCENARIOS = {
+    scenario.__name__.replace("_", "-"): scenario
+    for scenario in (
+        migrating.migrate_a_cluster,
+        deploying.production,
+        operating.upgrade,
+        operating.add_tls_after_an_outage,
+        operating.add_tls,
+        operating.grow,
+        deploying.docker,
+        deploying.configuration_file,
+        migrating.migrate_a_server,
+        operating.rescue,
+    )
+}
+
+
+@contextlib.contextmanager
+def folder_in_memory() -> Iterator[pathlib.Path]:
+    # Not in TMPDIR, which may be below a directory that the machines replace.
+    with tempfile.TemporaryDirectory(prefix="cairn-guides-", dir="/tmp") as folder:
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", folder], check=True)
+        try:
+            yield pathlib.Path(folder)
+        finally:
+            subprocess.run(["umount", "--lazy", folder], check=True)
+
+
+def make_packages(binary: pathlib.Path, folder: pathlib.Path) -> None:
+    """Writes all packages to `current`, the files of the Debian one to `unpacked`, and its predecessor to `earlier`."""
+    options = [f"--binary={binary}", f"--output={folder}/current", "--compression=0"]
+    subprocess.check_output([pages.ROOT / "scripts/package", "debian", "archive", "image", *options])
+    subprocess.run(["dpkg-deb", "--raw-extract", *folder.glob("current/cairn_*.deb"), folder / "unpacked"], check=True)
+    files = shutil.copytree(folder / "unpacked", folder / "changed", symlinks=True)
+    earlier = shutil.copy(os.environ.get("CAIRN_RELEASED_BIN") or binary, files / "usr/bin/cairn")
+    (version,) = re.findall("Cairn Version: (.*)", subprocess.check_output([earlier, "--version"], text=True))
+    control = files / "DEBIAN/control"
+    # A tilde sorts before the end of a version.
+    control.write_text(re.sub("\nVersion: .*", f"\nVersion: {version}~", control.read_text()))
+    (folder / "earlier").mkdir()
+    subprocess.check_output(["dpkg-deb", "-Znone", "--build", files, folder / "earlier"])
+    shutil.rmtree(files)
+    print(f"the upgrade starts from {version}", flush=True)
+
+
+def passes(name: str, packages: pathlib.Path) -> bool:
+    began = time.monotonic()
+    with folder_in_memory() as folder, contextlib.closing(Site(folder, packages)) as site:
+        try:
+            SCENARIOS[name](site)
+        except (AssertionError, EOFError, LookupError, OSError, RuntimeError, ValueError):
+            report = [f"FAILED: {name}", traceback.format_exc()]
+            for machine in site.machines:
+                report += [f"The journal of {machine.name} ends:", *machine.journal().splitlines()[-12:]]
+            print("\n".join(report), flush=True)
+            return False
+    print(f"ok: {name} ({time.monotonic() - began:.0f} s)", flush=True)
+    return True
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        "scripts/test/guides", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--binary", type=pathlib.Path, help="[default: CAIRN_BIN, or target/release/cairn]")
+    parser.add_argument("--only", nargs="+", choices=SCENARIOS, metavar="NAME", help=", ".join(SCENARIOS))
+    parser.add_argument("--list", action="store_true", help="only print the blocks that cannot run, and why")
+    options = parser.parse_args()
+    for place, reason in pages.CANNOT_RUN.items():
+        print(f"not executed: {place}: {reason}", flush=True)
+    if options.list:
+        return
+    os.umask(0o022)
+    # A scenario mostly waits.
+    with folder_in_memory() as packages, concurrent.futures.ThreadPoolExecutor(3) as pool:
+        make_packages(options.binary, packages)
+        results = list(pool.map(lambda name: passes(name, packages), options.only or SCENARIOS))
+    missed = pages.unaccounted() if all(results) and not options.only else []
+    for block in missed:
+        print(f"FAILED: the block at {block.place} is neither executed nor in CANNOT_RUN")
+    finish(failed=not all(results) or bool(missed))
+
+
+if __name__ == "__main__":
+    main()
