@@ -8,9 +8,9 @@
 //! copy begins with a new one, which sees live rows only.
 
 use crate::Options;
-use crate::dictionaries::{DICTIONARIES, NO_DICTIONARY, Uses, damaged};
+use crate::dictionaries::{self, MAX_DICTIONARIES, NO_DICTIONARY, Uses, damaged};
 use crate::error::{Error, failed};
-use crate::tables::{COMPRESSED_FORMAT, FORMAT, OWN, RowKey};
+use crate::tables::RowKey;
 use redb::{ReadableTable as _, ReadableTableMetadata as _, WriteTransaction};
 use zstd::zstd_safe::{CCtx, CDict, compress_bound};
 
@@ -27,9 +27,6 @@ const PAGE_OVERHEAD: usize = 16;
 
 /// At least one of this many values is sampled.
 const MAX_STRIDE: u32 = 256;
-
-/// Readers may hold all dictionaries in memory, so none is added to this many.
-const MAX_DICTIONARIES: u64 = 32;
 
 /// The compression of one file.
 pub(crate) struct Compressor {
@@ -76,7 +73,7 @@ impl Compressor {
         if looks_random(value) {
             return Ok(None);
         }
-        let mut newest = self.newest.take().map_or_else(|| begin(transaction), Ok)?;
+        let mut newest = self.newest.take().map_or_else(|| read_newest(transaction), Ok)?;
         // By a hash, since writes of different kinds often alternate.
         if crc32c::crc32c(key).is_multiple_of(self.stride) {
             let sample = &value[..value.len().min(self.wanted_bytes / MIN_SAMPLES)];
@@ -114,7 +111,7 @@ impl Compressor {
         let samples = std::mem::take(&mut self.samples);
         self.sampled_bytes = 0;
         self.stride = (4 * self.stride).min(MAX_STRIDE);
-        let mut table = transaction.open_table(DICTIONARIES).map_err(failed)?;
+        let mut table = dictionaries::open(transaction)?;
         if table.len().map_err(failed)? >= MAX_DICTIONARIES {
             return Ok(None);
         }
@@ -134,10 +131,8 @@ impl Compressor {
     }
 }
 
-/// Marks the store as compressed, and reads its newest dictionary.
-fn begin(transaction: &WriteTransaction) -> Result<Dictionary, Error> {
-    transaction.open_table(OWN).map_err(failed)?.insert(FORMAT.0, COMPRESSED_FORMAT).map_err(failed)?;
-    let table = transaction.open_table(DICTIONARIES).map_err(failed)?;
+fn read_newest(transaction: &WriteTransaction) -> Result<Dictionary, Error> {
+    let table = dictionaries::open(transaction)?;
     let Some((number, bytes)) = table.last().map_err(failed)? else {
         return Ok(Dictionary { number: NO_DICTIONARY, prepared: None });
     };

@@ -178,7 +178,7 @@ impl StoreFile<'_> {
     }
 
     /// The live bytes after compression.
-    pub(crate) fn stored_bytes(&self) -> u64 {
+    pub fn stored_bytes(&self) -> u64 {
         self.0.size_in_use().saturating_sub(self.saved_bytes())
     }
 

@@ -5,8 +5,9 @@
 //! A store that was never compressed has neither of these tables.
 
 use crate::error::{Error, failed};
+use crate::tables::{COMPRESSED_FORMAT, FORMAT, OWN};
 use parking_lot::RwLock;
-use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
+use redb::{ReadTransaction, ReadableTable as _, Table, TableDefinition, WriteTransaction};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,6 +22,15 @@ const USES: TableDefinition<'static, u64, u64> = TableDefinition::new("dictionar
 
 /// The number in a row that was compressed before the first dictionary was trained.
 pub(crate) const NO_DICTIONARY: u64 = 0;
+
+/// Readers may hold all dictionaries in memory, so none is added to this many.
+pub(crate) const MAX_DICTIONARIES: u64 = 32;
+
+/// Opens the dictionaries for writing, and marks the store as compressed.
+pub(crate) fn open(transaction: &WriteTransaction) -> Result<Table<'_, u64, &'static [u8]>, Error> {
+    transaction.open_table(OWN).map_err(failed)?.insert(FORMAT.0, COMPRESSED_FORMAT).map_err(failed)?;
+    transaction.open_table(DICTIONARIES).map_err(failed)
+}
 
 /// The rows that each dictionary gains or loses in one commit.
 #[derive(Default)]
@@ -50,7 +60,7 @@ impl Uses {
                 unused.push(number.value());
             }
         }
-        let mut dictionaries = transaction.open_table(DICTIONARIES).map_err(failed)?;
+        let mut dictionaries = open(transaction)?;
         for number in unused {
             uses.remove(number).map_err(failed)?;
             dictionaries.remove(number).map_err(failed)?;
@@ -63,12 +73,22 @@ thread_local! {
     static CONTEXT: RefCell<DCtx<'static>> = RefCell::default();
 }
 
+/// Returns false unless `frame` fills `value` exactly.
+pub(crate) fn decompress(dictionary: Option<&DDict<'_>>, frame: &[u8], value: &mut [u8]) -> bool {
+    crate::pace::worked(value.len());
+    let length = CONTEXT.with_borrow_mut(|context| match dictionary {
+        Some(dictionary) => context.decompress_using_ddict(value, frame, dictionary),
+        None => context.decompress(value, frame),
+    });
+    length == Ok(value.len())
+}
+
 /// Decompresses the values of one commit. It keeps the dictionaries that it has read.
 #[derive(Default)]
 pub(crate) struct Decompressor(RwLock<BTreeMap<u64, Arc<DDict<'static>>>>);
 
 impl Decompressor {
-    /// Returns false unless `frame` fills `value` exactly.
+    /// As [`decompress`], with the dictionary of this number.
     pub(crate) fn decompress(
         &self,
         commit: &ReadTransaction,
@@ -76,13 +96,8 @@ impl Decompressor {
         frame: &[u8],
         value: &mut [u8],
     ) -> Result<bool, Error> {
-        crate::pace::worked(value.len());
         let dictionary = (dictionary != NO_DICTIONARY).then(|| self.load(commit, dictionary)).transpose()?;
-        let length = CONTEXT.with_borrow_mut(|context| match dictionary {
-            Some(dictionary) => context.decompress_using_ddict(value, frame, &dictionary),
-            None => context.decompress(value, frame),
-        });
-        Ok(length == Ok(value.len()))
+        Ok(decompress(dictionary.as_deref(), frame, value))
     }
 
     fn load(&self, commit: &ReadTransaction, number: u64) -> Result<Arc<DDict<'static>>, Error> {

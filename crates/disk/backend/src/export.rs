@@ -5,10 +5,12 @@
 //! free meanwhile cannot be reused before the export is dropped.
 
 use crate::Backend;
+use crate::compressed_row::{COMPRESSED_MARK, DICTIONARY_BUCKET};
+use crate::dictionaries::DICTIONARIES;
 use crate::error::{Error, failed};
 use crate::health::Health;
 use crate::tables::{Consistent, RowKey, STORAGE_VERSION, Stored, Table, decode_row};
-use crate::view::Durable;
+use crate::view::{Durable, RowReader};
 use crate::{open, pairs};
 use bytes::Bytes;
 use redb::ReadableTable as _;
@@ -175,21 +177,27 @@ impl Export {
     }
 
     fn write_rows(&self, writer: &mut dyn Sink, records: Records) -> Result<(), Error> {
+        let transaction = self.durable.transaction();
+        let stays_compressed =
+            writer.accepts_compressed() && self.read(|| open::is_compressed(transaction))?;
+        if stays_compressed {
+            let dictionaries = self.read(|| transaction.open_table(DICTIONARIES).map_err(failed))?;
+            for entry in self.read(|| dictionaries.iter().map_err(failed))? {
+                let (number, bytes) = self.read(|| entry.map_err(failed))?;
+                writer.put(DICTIONARY_BUCKET, &number.value().to_be_bytes(), bytes.value())?;
+            }
+        }
         let bucket = ROW_BUCKET.as_bytes();
         writer.bucket(bucket)?;
-        let (mut reader, mut room) = (self.durable.reader(), Vec::new());
-        let mut name = [TOMBSTONE_MARK; size_of::<RowKey>() + 1];
+        let mut rows = Rows { reader: self.durable.reader(), records, stays_compressed, room: Vec::new() };
+        let mut name = Vec::new();
         for entry in self.read(|| self.durable.rows.iter().map_err(failed))? {
-            let (key, value) = self.read(|| entry.map_err(failed))?;
-            let key = key.value();
-            let (tombstone, record) = self.read(|| match records {
-                Records::Whole => reader.record(key, value.value()),
-                Records::Lengths => placeholder(key, value.value(), &mut room),
-            })?;
-            crate::pace::worked(record.len());
-            name[..key.len()].copy_from_slice(key);
-            let name = if tombstone { &name[..] } else { &name[..key.len()] };
-            writer.put(bucket, name, record)?;
+            let (key, stored) = self.read(|| entry.map_err(failed))?;
+            let (mark, value) = self.read(|| rows.read(key.value(), stored.value()))?;
+            crate::pace::worked(value.len());
+            key.value()[..].clone_into(&mut name);
+            name.extend(mark);
+            writer.put(bucket, &name, value)?;
         }
         Ok(())
     }
@@ -227,6 +235,11 @@ impl Export {
 
 /// Receives the pairs of a state, in the order of their buckets and keys.
 pub(crate) trait Sink {
+    /// Whether it takes dictionaries and compressed rows.
+    fn accepts_compressed(&self) -> bool {
+        true
+    }
+
     /// Announces a bucket, which may stay empty.
     fn bucket(&mut self, _name: &[u8]) -> Result<(), Error> {
         Ok(())
@@ -236,6 +249,10 @@ pub(crate) trait Sink {
 }
 
 impl<F: Write> Sink for bolt::Writer<F> {
+    fn accepts_compressed(&self) -> bool {
+        false
+    }
+
     fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         bolt::Writer::bucket(self, name).map_err(sink_failed)
     }
@@ -253,18 +270,39 @@ enum Records {
     Lengths,
 }
 
-/// The tombstone flag of a stored row, and a record of the same length, whose value is not read if it is stored
-/// apart.
-fn placeholder<'a>(key: &RowKey, stored: &'a [u8], room: &'a mut Vec<u8>) -> Result<(bool, &'a [u8]), Error> {
-    match decode_row(key, stored)? {
-        Stored::Whole { tombstone, record } => Ok((tombstone, record)),
-        apart => {
-            let length = apart.record_len();
-            if room.len() < length {
-                room.resize(length, 0);
+/// Converts stored rows to what a sink gets.
+struct Rows<'t> {
+    reader: RowReader<'t>,
+    records: Records,
+    stays_compressed: bool,
+    room: Vec<u8>,
+}
+
+impl Rows<'_> {
+    /// The byte that follows the revision in the pair's key, and its value.
+    fn read<'a>(&'a mut self, key: &RowKey, stored: &'a [u8]) -> Result<(Option<u8>, &'a [u8]), Error> {
+        let row = decode_row(key, stored)?;
+        let field = match row {
+            Stored::Whole { tombstone, record } => return Ok((tombstone.then_some(TOMBSTONE_MARK), record)),
+            Stored::Apart { field, .. } => field,
+        };
+        if self.stays_compressed && field.dictionary.is_some() {
+            field.span.length.to_be_bytes()[..].clone_into(&mut self.room);
+            match self.records {
+                Records::Whole => self.reader.read_span(field.span, &mut self.room)?,
+                Records::Lengths => self.room.resize(self.room.len() + field.span.length as usize, 0),
             }
-            Ok((false, &room[..length]))
+            self.room.extend_from_slice(stored);
+            return Ok((Some(COMPRESSED_MARK), &self.room));
         }
+        let record = match self.records {
+            Records::Whole => self.reader.record(key, stored)?.1,
+            Records::Lengths => {
+                self.room.resize(row.record_len().max(self.room.len()), 0);
+                &self.room[..row.record_len()]
+            }
+        };
+        Ok((None, record))
     }
 }
 

@@ -6,12 +6,13 @@
 //! effects always become durable together.
 
 use crate::buffer::{Generation, Work, main_of};
+use crate::compressed_row::CompressedRow;
 use crate::compressor::Compressor;
-use crate::dictionaries::Uses;
+use crate::dictionaries::{self, Uses};
 use crate::error::{Error, failed};
 use crate::tables::{
     Field, LIVE_BYTES, OWN, ROWS, Row, RowKey, SAVED_BYTES, Table, TableOp, decode_row, encode_row,
-    encode_row_apart, entry_bytes, field_apart, position, row_bytes,
+    encode_row_apart, entry_bytes, field_apart, move_field, position, row_bytes,
 };
 use crate::values::{self, Appender, DEAD_VALUES, Span, VALUES};
 use crate::{Options, pace};
@@ -57,6 +58,76 @@ impl Packing {
     }
 }
 
+/// A row to be written.
+pub(crate) enum NewRow {
+    Plain(Row),
+    /// Its dictionary is [held](Commit::hold_dictionary).
+    Compressed(CompressedRow),
+}
+
+impl From<Row> for NewRow {
+    fn from(row: Row) -> NewRow {
+        NewRow::Plain(row)
+    }
+}
+
+impl NewRow {
+    fn record_len(&self) -> usize {
+        match self {
+            NewRow::Plain(row) => row.record.len(),
+            NewRow::Compressed(row) => row.record_len,
+        }
+    }
+}
+
+/// Encodes rows, and stores their long values.
+struct Encoder<'t> {
+    transaction: &'t WriteTransaction,
+    packing: &'t mut Packing,
+    uses: &'t mut Uses,
+    values: Option<Appender<'t>>,
+    saved: u64,
+    encoded: Vec<u8>,
+}
+
+impl Encoder<'_> {
+    fn encode(&mut self, key: &RowKey, row: &NewRow) -> Result<&[u8], Error> {
+        pace::worked(row.record_len().max(ROW_WORK));
+        let transaction = self.transaction;
+        let mut store = |bytes: &[u8]| match &mut self.values {
+            Some(values) => values.push(bytes),
+            none => none.insert(Appender::new(transaction)?).push(bytes),
+        };
+        let field = match row {
+            NewRow::Compressed(row) => {
+                self.encoded.clone_from(&row.encoded);
+                move_field(key, store(&row.frame)?.begin, &mut self.encoded);
+                row.field
+            }
+            NewRow::Plain(row) => {
+                let Some(range) = field_apart(row, self.packing.apart_bytes) else {
+                    encode_row(key, row, &mut self.encoded);
+                    return Ok(&self.encoded);
+                };
+                let plain = &row.record[range.clone()];
+                let (dictionary, frame) = match &mut self.packing.compressor {
+                    Some(compressor) => compressor.compress(transaction, self.uses, key, plain)?.unzip(),
+                    None => (None, None),
+                };
+                let span = store(frame.unwrap_or(plain))?;
+                let field = Field { span, length: values::length_of(plain)?, dictionary };
+                encode_row_apart(key, &row.record, &range, field, &mut self.encoded);
+                field
+            }
+        };
+        if let Some(dictionary) = field.dictionary {
+            self.uses.change(dictionary, 1);
+            self.saved += field.saved();
+        }
+        Ok(&self.encoded)
+    }
+}
+
 /// A write transaction that updates the count of live bytes. It is durable when `finish` returns.
 pub(crate) struct Commit {
     transaction: WriteTransaction,
@@ -90,71 +161,63 @@ impl Commit {
     /// completely; others are inserted. Long values are packed beside the rows.
     pub(crate) fn put_rows(
         &mut self,
-        rows: impl Iterator<Item = (RowKey, Row)>,
+        rows: impl Iterator<Item = (RowKey, impl Into<NewRow>)>,
         packing: &mut Packing,
     ) -> Result<(), Error> {
         let mut table = self.transaction.open_table(ROWS).map_err(failed)?;
         let mut last = table.last().map_err(failed)?.map(|(key, _)| *key.value());
         let mut stragglers = Vec::new();
-        let mut value = Vec::new();
-        let transaction = &self.transaction;
-        let mut values = None;
-        let mut saved = 0;
-        let mut encode = |key: &RowKey, row: &Row, value: &mut Vec<u8>| {
-            pace::worked(row.record.len().max(ROW_WORK));
-            match field_apart(row, packing.apart_bytes) {
-                Some(range) => {
-                    let values = match &mut values {
-                        Some(values) => values,
-                        none => none.insert(Appender::new(transaction)?),
-                    };
-                    let plain = &row.record[range.clone()];
-                    let (dictionary, frame) = match &mut packing.compressor {
-                        Some(compressor) => {
-                            compressor.compress(transaction, &mut self.uses, key, plain)?.unzip()
-                        }
-                        None => (None, None),
-                    };
-                    let span = values.push(frame.unwrap_or(plain))?;
-                    let field = Field { span, length: values::length_of(plain)?, dictionary };
-                    if let Some(dictionary) = dictionary {
-                        self.uses.change(dictionary, 1);
-                        saved += field.saved();
-                    }
-                    encode_row_apart(key, &row.record, &range, field, value);
-                }
-                None => encode_row(key, row, value),
-            }
-            Ok::<(), Error>(())
+        let mut encoder = Encoder {
+            transaction: &self.transaction,
+            packing,
+            uses: &mut self.uses,
+            values: None,
+            saved: 0,
+            encoded: Vec::new(),
         };
         let mut end = table.upper_bound_mut(Bound::<&RowKey>::Unbounded).map_err(failed)?;
-        for (key, mut row) in rows {
+        for (key, row) in rows {
+            let mut row: NewRow = row.into();
             self.rows += 1;
             // Planted: some rows are stored with other contents, different ones on each member.
-            if planted::is("flush-garbles-a-value") && self.rows.is_multiple_of(64) {
+            if planted::is("flush-garbles-a-value")
+                && self.rows.is_multiple_of(64)
+                && let NewRow::Plain(row) = &mut row
+            {
                 row.record = garbled(&row.record);
             }
-            self.bytes += size_of::<RowKey>() + row.record.len();
+            self.bytes += size_of::<RowKey>() + row.record_len();
             if last.is_some_and(|last| key <= last) {
                 stragglers.push((key, row));
                 continue;
             }
-            encode(&key, &row, &mut value)?;
-            end.insert_before(&key, value.as_slice()).map_err(failed)?;
-            self.live.change(None, Some(row_bytes(row.record.len())));
+            end.insert_before(&key, encoder.encode(&key, &row)?).map_err(failed)?;
+            self.live.change(None, Some(row_bytes(row.record_len())));
             last = Some(key);
         }
         end.close().map_err(failed)?;
         for (key, row) in stragglers {
-            encode(&key, &row, &mut value)?;
-            let old = table.insert(&key, value.as_slice()).map_err(failed)?;
+            let old = table.insert(&key, encoder.encode(&key, &row)?).map_err(failed)?;
             let old = old.map(|old| decode_row(&key, old.value()).map(|old| (old.record_len(), old.field())));
             let old = old.transpose()?;
             self.dead.extend(old.and_then(|(_, field)| field));
-            self.live.change(old.map(|(len, _)| row_bytes(len)), Some(row_bytes(row.record.len())));
+            self.live.change(old.map(|(len, _)| row_bytes(len)), Some(row_bytes(row.record_len())));
         }
-        self.live.saved += saved;
-        values.map_or(Ok(()), Appender::finish)
+        self.live.saved += encoder.saved;
+        encoder.values.map_or(Ok(()), Appender::finish)
+    }
+
+    /// Stores another member's dictionary in a store that has no rows yet. It is kept for the rows of later
+    /// commits, until it is [released](Commit::release_dictionary).
+    pub(crate) fn hold_dictionary(&mut self, number: u64, bytes: &[u8]) -> Result<(), Error> {
+        let mut table = dictionaries::open(&self.transaction)?;
+        assert!(table.insert(number, bytes).map_err(failed)?.is_none(), "dictionary {number} exists");
+        self.uses.change(number, 1);
+        Ok(())
+    }
+
+    pub(crate) fn release_dictionary(&mut self, number: u64) {
+        self.uses.change(number, -1);
     }
 
     /// Removes rows. Those that are close together go in one pass over their pages, which takes a fraction of

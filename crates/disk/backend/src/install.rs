@@ -15,32 +15,22 @@
 //! applying entries and compaction; defragmentations and other installs are excluded here.
 
 use crate::backend::{Shared, Writer};
+use crate::body::{Body, fill, read_bolt};
 use crate::buffer::Generation;
 use crate::error::{Error, failed, io_failed};
-use crate::export::{ROW_BUCKET, Sink, TOMBSTONE_MARK};
 use crate::flush::{Commit, Live, Packing};
 use crate::open::{self, INSTALLING, KEPT, Opened};
-use crate::pace::{self, Pace};
-use crate::tables::{
-    CONF_STATE, CONSISTENT_INDEX, Consistent, ROWS, Row, RowKey, STORAGE_VERSION, TERM, Table, TableOp,
-    position,
-};
+use crate::tables::{Consistent, RowKey, Table, TableOp};
 use crate::view::{Durable, Snapshot, View};
 use crate::written::Cause;
-use crate::{Backend, Options, pairs};
+use crate::{Backend, pairs};
 use bytes::Bytes;
 use parking_lot::MutexGuard;
-use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _, StorageBackend};
+use redb::{Database, ReadableTable as _, StorageBackend};
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
-
-/// Maximum number of rows and entries per transaction while a body is written.
-const CHUNK: usize = 16_384;
-
-/// Passes the pairs of a body to a sink.
-type Body<'a> = &'a mut dyn FnMut(&mut dyn Sink) -> Result<(), Error>;
 
 /// The location of a new state, and how it replaces the old one.
 pub enum Target<'a> {
@@ -361,197 +351,4 @@ impl Drop for Installed<'_> {
             self.backend.shared.health.fail(Error::Storage("an install ended half-way".into()));
         }
     }
-}
-
-/// Writes the contents of `body`, whose position must be `at` if that is given. The last transaction writes
-/// the position `to`, so an incomplete state has none. Returns the key of the last row too.
-fn fill(
-    database: &Database,
-    body: Body<'_>,
-    at: Option<&Consistent>,
-    to: &Consistent,
-    options: Options,
-) -> Result<(Live, Option<RowKey>), Error> {
-    let (found, live) = open::read_position(database)?;
-    let rows = database.begin_read().map_err(failed)?.open_table(ROWS).map_err(failed)?.len();
-    if found != Consistent::default() || rows.map_err(failed)? > 0 {
-        return Err(Error::Storage("the medium for the new state is not empty".into()));
-    }
-    // One chunk is written while the next is read.
-    let (chunks, read) = mpsc::sync_channel::<Chunk>(0);
-    let pace = Pace::current();
-    std::thread::scope(|scope| {
-        let writing = scope.spawn(move || {
-            let _giving_way = pace.enter();
-            let mut packing = Packing::new(&options);
-            read.into_iter().try_fold(live, |live, chunk| chunk.write(database, live, &mut packing))
-        });
-        let (mut chunk, mut newest) = (Chunk::default(), None);
-        let walked = walk(body, at, |pair| {
-            if let Pair::Row { key, .. } = pair {
-                newest = Some(key);
-            }
-            chunk.add(&pair);
-            if !chunk.is_full(options.flush_bytes) {
-                return Ok(());
-            }
-            // The other thread has ended with an error, which is returned below.
-            chunks.send(std::mem::take(&mut chunk)).map_err(|_| Error::Storage("nobody writes".to_owned()))
-        });
-        if walked.is_ok() {
-            chunk.ops.extend(position(to));
-            let _ = chunks.send(chunk);
-        }
-        drop(chunks);
-        let live = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        walked?;
-        Ok((Commit::begin(database, live)?.finish()?, newest))
-    })
-}
-
-/// A row or table entry of a body.
-enum Pair<'a> {
-    Row { key: RowKey, tombstone: bool, record: &'a [u8] },
-    Entry(Table, &'a [u8], &'a [u8]),
-}
-
-/// Calls `each` with every pair of a body in order, except for those of its position, which must be `at`.
-fn walk(
-    body: Body<'_>,
-    at: Option<&Consistent>,
-    each: impl FnMut(Pair<'_>) -> Result<(), Error>,
-) -> Result<(), Error> {
-    let mut walk = Walk { found: Position::default(), each };
-    body(&mut walk)?;
-    at.map_or(Ok(()), |at| walk.found.check(at))
-}
-
-struct Walk<F> {
-    found: Position,
-    each: F,
-}
-
-impl<F: FnMut(Pair<'_>) -> Result<(), Error>> Sink for Walk<F> {
-    fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
-        table_of(name).map(drop)
-    }
-
-    fn put(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), Error> {
-        pace::worked(key.len() + value.len());
-        match table_of(bucket)? {
-            None => {
-                let (key, tombstone) = row_of(key)?;
-                (self.each)(Pair::Row { key, tombstone, record: value })
-            }
-            Some(Table::Meta) if self.found.take(key, value)? => Ok(()),
-            Some(table) => (self.each)(Pair::Entry(table, key, value)),
-        }
-    }
-}
-
-fn read_bolt(body: impl Read + Seek, sink: &mut dyn Sink) -> Result<(), Error> {
-    let mut reader = bolt::Reader::open(body).map_err(body_failed)?;
-    let buckets: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();
-    for bucket in buckets {
-        sink.bucket(&bucket)?;
-        let mut pairs = reader.pairs(&bucket).map_err(body_failed)?;
-        while let Some((key, value)) = pairs.next().map_err(body_failed)? {
-            sink.put(&bucket, key, value)?;
-        }
-    }
-    Ok(())
-}
-
-/// `None` for the bucket of the rows.
-fn table_of(bucket: &[u8]) -> Result<Option<Table>, Error> {
-    if bucket == ROW_BUCKET.as_bytes() {
-        return Ok(None);
-    }
-    let table = Table::ALL.into_iter().find(|table| table.name().as_bytes() == bucket);
-    table.map(Some).ok_or_else(|| refused(format!("unknown bucket {}", bucket.escape_ascii())))
-}
-
-fn row_of(name: &[u8]) -> Result<(RowKey, bool), Error> {
-    match name.split_first_chunk() {
-        Some((key, [])) => Ok((*key, false)),
-        Some((key, [TOMBSTONE_MARK])) => Ok((*key, true)),
-        _ => Err(refused(format!("{} is no revision", name.escape_ascii()))),
-    }
-}
-
-/// The position in a body.
-#[derive(Default)]
-struct Position {
-    index: Option<u64>,
-    term: Option<u64>,
-}
-
-impl Position {
-    /// Reads an entry of `meta`. Returns false if it is not about the position or the layout of its store.
-    fn take(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Error> {
-        let number = |name| match open::number(name, Some(value)) {
-            Err(error) => Err(refused(error.to_string())),
-            number => number,
-        };
-        match key {
-            CONSISTENT_INDEX => self.index = Some(number("consistent_index")?),
-            TERM => self.term = Some(number("term")?),
-            CONF_STATE | STORAGE_VERSION => {}
-            _ => return Ok(false),
-        }
-        Ok(true)
-    }
-
-    /// Checks that the body has the position in its metadata. Otherwise entries would be skipped or applied
-    /// twice. etcd before 3.5 stored no term.
-    fn check(&self, at: &Consistent) -> Result<(), Error> {
-        let (index, term) = (self.index.unwrap_or(0), self.term.unwrap_or(at.term));
-        if (index, term) == (at.index, at.term) {
-            return Ok(());
-        }
-        let found = format!("it holds the state at index {index}, term {term}");
-        Err(refused(format!("{found}; expected was index {}, term {}", at.index, at.term)))
-    }
-}
-
-/// A part of a body that is written in one transaction.
-#[derive(Default)]
-struct Chunk {
-    rows: Vec<(RowKey, Row)>,
-    ops: Vec<TableOp>,
-    bytes: usize,
-}
-
-impl Chunk {
-    fn add(&mut self, pair: &Pair<'_>) {
-        self.bytes += match *pair {
-            Pair::Row { key, tombstone, record } => {
-                self.rows.push((key, Row { tombstone, record: Bytes::copy_from_slice(record) }));
-                record.len()
-            }
-            Pair::Entry(table, key, value) => {
-                self.ops.push(TableOp::put(table, key.to_vec(), value.to_vec()));
-                key.len() + value.len()
-            }
-        };
-    }
-
-    fn is_full(&self, bytes: usize) -> bool {
-        self.rows.len() + self.ops.len() >= CHUNK || self.bytes >= bytes
-    }
-
-    fn write(self, database: &Database, live: Live, packing: &mut Packing) -> Result<Live, Error> {
-        let mut commit = Commit::begin_draft(database, live)?;
-        commit.put_rows(self.rows.into_iter(), packing)?;
-        commit.change_tables(&self.ops)?;
-        commit.finish()
-    }
-}
-
-fn refused(what: String) -> Error {
-    Error::Body(what)
-}
-
-fn body_failed(error: bolt::Error) -> Error {
-    Error::Body(error.to_string())
 }

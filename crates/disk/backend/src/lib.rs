@@ -76,8 +76,10 @@
 
 mod advice;
 mod backend;
+mod body;
 mod buffer;
 mod checksums;
+mod compressed_row;
 mod compressor;
 mod copy;
 mod crc;

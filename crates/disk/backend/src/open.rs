@@ -132,12 +132,12 @@ pub(crate) fn remove_stale(path: &Path) -> Result<(), Error> {
 
 /// Removes what an earlier process has left beside the store, which is locked now.
 fn remove_temporary(path: &Path) -> Result<(), Error> {
-    temporary_files(path)?.iter().try_for_each(|file| remove_stale(file))
+    siblings(path, &[CREATING, COPYING, INSTALLING])?.iter().try_for_each(|file| remove_stale(file))
 }
 
-/// The unfinished copies beside a store.
+/// The unfinished copies and received states beside a store.
 pub(crate) fn temporary_files(path: &Path) -> Result<Vec<PathBuf>, Error> {
-    siblings(path, &[CREATING, COPYING, INSTALLING])
+    siblings(path, &[CREATING, COPYING, INSTALLING, KEPT])
 }
 
 /// The files beside a store that have one of these suffixes.

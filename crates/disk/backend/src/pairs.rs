@@ -1,7 +1,8 @@
 //! The format of snapshots between Cairn's members: the pairs of etcd's buckets, in order.
 //!
 //! A bbolt file can be read only once it is complete, so its receiver writes all data twice. This format is
-//! converted while it arrives. It is never stored. Numbers are big endian.
+//! converted while it arrives. It is never stored. Compressed rows stay compressed (`compressed_row.rs`).
+//! Numbers are big endian.
 //!
 //! | part | bytes |
 //! |---|---|

@@ -233,7 +233,17 @@ pub(crate) fn encode_row_apart(
     }
     value.extend_from_slice(&record[..range.start]);
     value.extend_from_slice(&record[range.end..]);
-    let checksum = row_checksum(key, tag, &value[ROW_PREFIX..]);
+    set_checksum(key, value);
+}
+
+/// Changes the position of the value field in a row that [`encode_row_apart`] has encoded.
+pub(crate) fn move_field(key: &RowKey, begin: u64, value: &mut [u8]) {
+    value[ROW_PREFIX..][..size_of::<u64>()].copy_from_slice(&begin.to_be_bytes());
+    set_checksum(key, value);
+}
+
+fn set_checksum(key: &RowKey, value: &mut [u8]) {
+    let checksum = row_checksum(key, value[0], &value[ROW_PREFIX..]);
     value[1..ROW_PREFIX].copy_from_slice(&checksum);
 }
 

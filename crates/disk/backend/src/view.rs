@@ -119,7 +119,12 @@ impl RowReader<'_> {
         Ok((false, &self.room))
     }
 
-    /// The same in an allocation of its own.
+    /// Appends a value as it is stored.
+    pub(crate) fn read_span(&mut self, span: values::Span, into: &mut Vec<u8>) -> Result<(), Error> {
+        self.values.read(span, into)
+    }
+
+    /// As [`RowReader::record`], in an allocation of its own.
     pub(crate) fn into_row(mut self, key: &RowKey, stored: &[u8]) -> Result<Row, Error> {
         let (tombstone, record) = self.record(key, stored)?;
         // Only a record that was assembled in `room` can be as long as its row.

@@ -1,6 +1,7 @@
 //! Compressed stores: what must not change, the life of dictionaries, crashes and damage.
 
 use crate::common::{Contents, MemoryDisk, record};
+use crate::pairs::pairs;
 use crate::upkeep::{keys, repack, with_power_losses};
 use backend::{
     Backend, Error, LongValues, Options, Repacking, Row, ScrubCursor, Seal, Storage, Target, row_key,
@@ -120,6 +121,33 @@ fn only_the_file_differs_and_a_copy_converts_it_both_ways() {
         assert_eq!(store.file().saved_bytes() > 0, compresses);
     }
     assert_eq!(format(&other), released);
+}
+
+#[test]
+fn a_snapshot_travels_compressed_and_is_stored_as_its_receiver_wants() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("sender");
+    // A receiver trains a dictionary of its own on the first rows, before those of the sender have any.
+    put(&open(&path, false), 1..100, 3);
+    put(&open(&path, true), 100..500, 1);
+    put(&open(&path, true), 500..900, 2);
+    let sender = open(&path, true);
+    let body = pairs(&sender);
+    assert!(body.len() < snapshot(&sender).len() / 2, "{} bytes", body.len());
+    for compresses in [false, true] {
+        let path = directory.path().join(compresses.to_string());
+        let options = Options { flush_bytes: 10_000, ..options(compresses) };
+        let store = Backend::open(Storage::File(path.clone()), options).unwrap();
+        let incoming = store.receive_pairs(&mut &body[..], sender.consistent(), Target::Beside);
+        store.install(incoming.unwrap()).unwrap().publish();
+        assert!(visible(&store) == visible(&sender));
+        assert_eq!(store.file().is_compressed(), Ok(compresses));
+        assert_eq!(store.file().saved_bytes() > sender.file().saved_bytes(), compresses);
+        remove(&store, 1..900);
+        assert_eq!(store.file().saved_bytes(), 0);
+        drop(store);
+        assert!(!compresses || dictionaries(&path) == [3]);
+    }
 }
 
 #[test]
@@ -256,7 +284,10 @@ fn a_wrong_dictionary_in_a_valid_page_gives_no_wrong_value() {
         drop(table);
         write.commit().unwrap();
         drop(database);
-        assert!(matches!(open(&path, true).get(&row_key(69, 0)), Err(Error::Corrupt(_))));
+        let store = open(&path, true);
+        let received = store.receive_pairs(&mut &pairs(&store)[..], store.consistent(), Target::memory());
+        assert!(matches!(received, Err(Error::Body(_))), "the damage is not copied");
+        assert!(matches!(store.get(&row_key(69, 0)), Err(Error::Corrupt(_))));
     }
 }
 

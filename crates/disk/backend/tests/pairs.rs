@@ -11,7 +11,7 @@ fn open(storage: Storage, compresses: bool) -> Backend {
     Backend::open(storage, Options { apart_bytes: 60, compresses, ..Options::default() }).unwrap()
 }
 
-fn pairs(store: &Backend) -> Vec<u8> {
+pub(crate) fn pairs(store: &Backend) -> Vec<u8> {
     let export = store.export().unwrap();
     let body = export.write_pairs(Vec::new()).unwrap();
     assert_eq!(export.measure_pairs(), Ok(body.len() as u64));
@@ -51,8 +51,7 @@ fn a_state_arrives_unchanged_whoever_compresses() {
         receiver.install(receive(&sender, &receiver, Target::memory())).unwrap().publish();
         assert_eq!(receiver.hash_tables(), sender.hash_tables());
         assert_eq!(receiver.consistent(), sender.consistent());
-        // A store that has applied nothing stores no position, and its receiver stores zeros.
-        assert!(number == 0 || pairs(&receiver) == pairs(&sender), "sender {number}");
+        assert_eq!(Contents::of(&receiver), Contents::of(&sender), "sender {number}");
     }
 }
 

@@ -117,11 +117,11 @@ impl LogWriter {
     }
 
     /// The entries that the WAL has beyond its limit, whatever their number: a quarter of the quota, or the size of the
-    /// data if that is more. A follower that needs them gets a snapshot, which is smaller.
+    /// stored data if that is more. A follower that needs them gets a snapshot, which is smaller.
     fn excess<H: Host>(&self, host: &H) -> Option<Index> {
         let engine = host.engine();
         let quota = engine.shared.quota.limit().unwrap_or(apply::quota::DEFAULT_BYTES);
-        self.wal.excess(engine.backend.size_in_use().max(quota / 4))
+        self.wal.excess(engine.backend.file().stored_bytes().max(quota / 4))
     }
 
     fn append<H: Host>(&mut self, host: &H, job: LogJob, batch: &mut Batch) -> Result<(), WalError> {

@@ -1,0 +1,233 @@
+//! Writes the body of a snapshot into an empty store. One thread reads and checks it, and another one commits.
+
+use crate::compressed_row::{COMPRESSED_MARK, DICTIONARY_BUCKET, Verifier};
+use crate::error::{Error, failed};
+use crate::export::{ROW_BUCKET, Sink, TOMBSTONE_MARK};
+use crate::flush::{Commit, Live, NewRow, Packing};
+use crate::pace::{self, Pace};
+use crate::tables::{
+    CONF_STATE, CONSISTENT_INDEX, Consistent, ROWS, Row, RowKey, STORAGE_VERSION, TERM, Table, TableOp,
+    position,
+};
+use crate::{Options, open};
+use bytes::Bytes;
+use redb::{Database, ReadableDatabase as _, ReadableTableMetadata as _};
+use std::io::{Read, Seek};
+use std::sync::mpsc;
+
+/// Maximum number of rows and entries per transaction.
+const CHUNK: usize = 16_384;
+
+/// Passes the pairs of a body to a sink.
+pub(crate) type Body<'a> = &'a mut dyn FnMut(&mut dyn Sink) -> Result<(), Error>;
+
+/// Writes the contents of `body`, whose position must be `at` if that is given. The last transaction writes
+/// the position `to`, so an incomplete state has none. Returns the key of the last row too.
+pub(crate) fn fill(
+    database: &Database,
+    body: Body<'_>,
+    at: Option<&Consistent>,
+    to: &Consistent,
+    options: Options,
+) -> Result<(Live, Option<RowKey>), Error> {
+    let (found, live) = open::read_position(database)?;
+    let rows = database.begin_read().map_err(failed)?.open_table(ROWS).map_err(failed)?.len();
+    if found != Consistent::default() || rows.map_err(failed)? > 0 {
+        return Err(Error::Storage("the medium for the new state is not empty".into()));
+    }
+    let (chunks, read) = mpsc::sync_channel::<Chunk>(0);
+    let pace = Pace::current();
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(move || {
+            let _giving_way = pace.enter();
+            let mut packing = Packing::new(&options);
+            read.into_iter().try_fold(live, |live, chunk| chunk.write(database, live, &mut packing))
+        });
+        let mut reader = Reader {
+            options,
+            chunks,
+            chunk: Chunk::default(),
+            position: Position::default(),
+            verifier: Verifier::default(),
+            held: Vec::new(),
+            newest: None,
+        };
+        let read = body(&mut reader).and_then(|()| reader.finish(at, to));
+        let Reader { chunks, held, newest, .. } = reader;
+        drop(chunks);
+        let live = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        read?;
+        let mut commit = Commit::begin(database, live)?;
+        held.into_iter().for_each(|number| commit.release_dictionary(number));
+        Ok((commit.finish()?, newest))
+    })
+}
+
+/// Collects the pairs of a body in chunks.
+struct Reader {
+    options: Options,
+    chunks: mpsc::SyncSender<Chunk>,
+    chunk: Chunk,
+    position: Position,
+    verifier: Verifier,
+    /// The dictionaries that were passed on.
+    held: Vec<u64>,
+    /// The last row.
+    newest: Option<RowKey>,
+}
+
+impl Reader {
+    fn add_row(&mut self, name: &[u8], value: &[u8]) -> Result<(), Error> {
+        let plain = |tombstone, record: &[u8]| {
+            (NewRow::Plain(Row { tombstone, record: Bytes::copy_from_slice(record) }), record.len())
+        };
+        let invalid = || refused(format!("{} is no revision", name.escape_ascii()));
+        let (key, mark) = name.split_first_chunk().ok_or_else(invalid)?;
+        let (row, bytes) = match mark {
+            [] => plain(false, value),
+            [TOMBSTONE_MARK] => plain(true, value),
+            [COMPRESSED_MARK] => match self.verifier.verify(key, value) {
+                Some((row, _)) if self.options.compresses => (NewRow::Compressed(row), value.len()),
+                Some((_, record)) => plain(false, record),
+                None => return Err(refused(format!("the value at {} is damaged", key.escape_ascii()))),
+            },
+            _ => return Err(invalid()),
+        };
+        self.newest = Some(*key);
+        self.chunk.rows.push((*key, row));
+        self.chunk.bytes += bytes;
+        Ok(())
+    }
+
+    fn add_dictionary(&mut self, key: &[u8], bytes: &[u8]) -> Result<(), Error> {
+        let number = self.verifier.add_dictionary(key, bytes)?;
+        if self.options.compresses {
+            self.held.push(number);
+            self.chunk.dictionaries.push((number, bytes.to_vec()));
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, at: Option<&Consistent>, to: &Consistent) -> Result<(), Error> {
+        at.map_or(Ok(()), |at| self.position.check(at))?;
+        self.chunk.ops.extend(position(to));
+        self.send()
+    }
+
+    fn send(&mut self) -> Result<(), Error> {
+        // The other thread has ended with an error, which is reported instead.
+        self.chunks.send(std::mem::take(&mut self.chunk)).map_err(|_| Error::Storage("nobody writes".into()))
+    }
+}
+
+impl Sink for Reader {
+    fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
+        table_of(name).map(drop)
+    }
+
+    fn put(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), Error> {
+        pace::worked(key.len() + value.len());
+        if bucket == DICTIONARY_BUCKET {
+            return self.add_dictionary(key, value);
+        }
+        match table_of(bucket)? {
+            None => self.add_row(key, value)?,
+            Some(Table::Meta) if self.position.take(key, value)? => {}
+            Some(table) => {
+                self.chunk.ops.push(TableOp::put(table, key.to_vec(), value.to_vec()));
+                self.chunk.bytes += key.len() + value.len();
+            }
+        }
+        if self.chunk.is_full(self.options.flush_bytes) { self.send() } else { Ok(()) }
+    }
+}
+
+pub(crate) fn read_bolt(body: impl Read + Seek, sink: &mut dyn Sink) -> Result<(), Error> {
+    let mut reader = bolt::Reader::open(body).map_err(body_failed)?;
+    let buckets: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();
+    for bucket in buckets {
+        sink.bucket(&bucket)?;
+        let mut pairs = reader.pairs(&bucket).map_err(body_failed)?;
+        while let Some((key, value)) = pairs.next().map_err(body_failed)? {
+            sink.put(&bucket, key, value)?;
+        }
+    }
+    Ok(())
+}
+
+/// `None` for the bucket of the rows.
+fn table_of(bucket: &[u8]) -> Result<Option<Table>, Error> {
+    if bucket == ROW_BUCKET.as_bytes() {
+        return Ok(None);
+    }
+    let table = Table::ALL.into_iter().find(|table| table.name().as_bytes() == bucket);
+    table.map(Some).ok_or_else(|| refused(format!("unknown bucket {}", bucket.escape_ascii())))
+}
+
+/// The position in a body.
+#[derive(Default)]
+struct Position {
+    index: Option<u64>,
+    term: Option<u64>,
+}
+
+impl Position {
+    /// Reads an entry of `meta`. Returns false if it is not about the position or the layout of its store.
+    fn take(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Error> {
+        let number = |name| match open::number(name, Some(value)) {
+            Err(error) => Err(refused(error.to_string())),
+            number => number,
+        };
+        match key {
+            CONSISTENT_INDEX => self.index = Some(number("consistent_index")?),
+            TERM => self.term = Some(number("term")?),
+            CONF_STATE | STORAGE_VERSION => {}
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Checks that the body has the position in its metadata. Otherwise entries would be skipped or applied
+    /// twice. etcd before 3.5 stored no term.
+    fn check(&self, at: &Consistent) -> Result<(), Error> {
+        let (index, term) = (self.index.unwrap_or(0), self.term.unwrap_or(at.term));
+        if (index, term) == (at.index, at.term) {
+            return Ok(());
+        }
+        let found = format!("it holds the state at index {index}, term {term}");
+        Err(refused(format!("{found}; expected was index {}, term {}", at.index, at.term)))
+    }
+}
+
+/// A part of a body that is written in one transaction.
+#[derive(Default)]
+struct Chunk {
+    dictionaries: Vec<(u64, Vec<u8>)>,
+    rows: Vec<(RowKey, NewRow)>,
+    ops: Vec<TableOp>,
+    bytes: usize,
+}
+
+impl Chunk {
+    fn is_full(&self, bytes: usize) -> bool {
+        self.rows.len() + self.ops.len() >= CHUNK || self.bytes >= bytes
+    }
+
+    fn write(self, database: &Database, live: Live, packing: &mut Packing) -> Result<Live, Error> {
+        let mut commit = Commit::begin_draft(database, live)?;
+        for (number, bytes) in &self.dictionaries {
+            commit.hold_dictionary(*number, bytes)?;
+        }
+        commit.put_rows(self.rows.into_iter(), packing)?;
+        commit.change_tables(&self.ops)?;
+        commit.finish()
+    }
+}
+
+fn refused(what: String) -> Error {
+    Error::Body(what)
+}
+
+fn body_failed(error: bolt::Error) -> Error {
+    Error::Body(error.to_string())
+}
