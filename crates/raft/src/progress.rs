@@ -77,6 +77,8 @@ pub(crate) struct Progress {
     pub(crate) matched: Index,
     pub(crate) next: Index,
     pub(crate) flow: Flow,
+    /// The index of the last snapshot for this member, or a lower bound while that is being made.
+    pub(crate) snapshot: Index,
     /// The commit index last sent.
     pub(crate) commit_sent: Index,
     /// True if the member was heard since the last check of the quorum.
@@ -99,6 +101,7 @@ impl Progress {
             matched: Index(0),
             next: next.max(Index(1)),
             flow: Flow::Probe { waiting: false },
+            snapshot: Index(0),
             commit_sent: Index(0),
             active,
             silent: u64::MAX,
@@ -183,6 +186,12 @@ impl Progress {
             self.probe();
         }
         (self.matched, self.commit_sent) = (Index(0), Index(0));
+    }
+
+    /// Waits for a snapshot, which the host makes of the state at `applied` or a later one.
+    pub(crate) fn await_snapshot(&mut self, applied: Index) {
+        self.snapshot = applied;
+        self.flow = Flow::Snapshot { sent: None, ticks: 0 };
     }
 
     /// The sender of a snapshot at `index` says that it arrived. The append after the next heartbeat will show.

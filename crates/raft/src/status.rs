@@ -106,14 +106,14 @@ impl Raft {
     /// snapshot of that state. `None` if this member does not lead, or if nobody answers.
     pub fn needed_after(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
-        let active = leader.progress.values().filter(|progress| progress.active);
-        active
-            .filter_map(|progress| match progress.flow {
-                Flow::Snapshot { sent, .. } => sent.map(|index| index.max(progress.matched)),
-                // Before its first response, nothing is known of its log.
-                _ => Some(progress.matched).filter(|matched| *matched > Index(0)),
-            })
-            .min()
+        // One call that overlooks a member lets the host drop the log, and a long transfer is repeated.
+        let waiting = leader.progress.values().filter(|progress| {
+            let answers = progress.active || progress.silent < self.state.config.election_ticks;
+            answers || matches!(progress.flow, Flow::Snapshot { .. })
+        });
+        let positions = waiting.map(|progress| progress.matched.max(progress.snapshot));
+        // Before its first response, nothing is known of a member's log.
+        positions.filter(|position| *position > Index(0)).min()
     }
 
     fn peer_status(&self, id: NodeId, progress: &Progress) -> PeerStatus {

@@ -132,6 +132,10 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
 }
 
 async fn snapshot(host: &impl Host, request: Request, next: NextPiece) -> Result<Response, Refusal> {
+    if next.transfer == 0 {
+        // A large state is measured for a while before its index is known.
+        host.feed().note_position(request.replica, applied(host), host.now());
+    }
     let piece = host.read_snapshot(next).await?;
     if let Ok(meta) = SnapshotMeta::decode(&piece.meta) {
         host.feed().note_position(request.replica, meta.index.0, host.now());

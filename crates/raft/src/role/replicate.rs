@@ -23,7 +23,7 @@ impl Leader {
                 let prev_index = progress.next.prev();
                 if prev_index == Index(0) && state.config.snapshot_for_joiners {
                     if progress.active && progress.has_room(window) {
-                        progress.flow = Flow::Snapshot { sent: None, ticks: 0 };
+                        progress.await_snapshot(log.applied());
                         state.out.snapshots_wanted.push(*id);
                     }
                     break;
@@ -36,7 +36,7 @@ impl Leader {
                     // The follower needs entries that only the disk may have. They are read only for a follower that
                     // was heard lately.
                     if state.started && progress.active && progress.has_room(window) {
-                        progress.flow = Flow::Snapshot { sent: None, ticks: 0 };
+                        progress.await_snapshot(log.applied());
                         state.out.snapshots_wanted.push(*id);
                     } else if progress.active && progress.has_room(window) && progress.reading.is_none() {
                         progress.reading = Some(prev_index);
@@ -155,7 +155,7 @@ impl Leader {
             return;
         }
         if entries.is_empty() {
-            progress.flow = Flow::Snapshot { sent: None, ticks: 0 };
+            progress.await_snapshot(state.log.applied());
             return state.out.snapshots_wanted.push(to);
         }
         let follows = (prev.0.0 + 1..).zip(&entries).all(|(index, entry)| entry.index.0 == index);
@@ -180,6 +180,7 @@ impl Leader {
         }
         assert!(known.is_none_or(|known| known == term), "the snapshot at {index} is of another log");
         (*sent, *ticks) = (Some(index), 0);
+        progress.snapshot = index;
         // The follower may have acknowledged more than the snapshot by now.
         progress.next = progress.matched.max(index).next();
         state.send(to, Body::Snapshot(snapshot));
