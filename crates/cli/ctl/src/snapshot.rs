@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use api::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use api::{Method, human_size};
+use bolt::digest::Digest;
 use futures_util::stream;
 use go::{show_duration, system_words};
-use sha2::{Digest as _, Sha256};
 
 use crate::client::{Answers, Client, Error, Settings};
 use crate::command::Call;
@@ -74,7 +74,7 @@ async fn download(settings: &Settings, path: &Path) -> Result<String, String> {
     let mut pieces = opening.await.map_err(|error: Error| error.to_string())?;
     info("fetching snapshot", &[("endpoint", Field::Text(endpoint))]);
     let failed = |error: &io::Error| format!("could not write snapshot: {}", system_words(error));
-    let (mut size, mut version, mut digest, mut tail) = (0_u64, String::new(), Sha256::new(), Vec::new());
+    let (mut size, mut version, mut digest, mut tail) = (0_u64, String::new(), Digest::default(), Vec::new());
     let mut progress = Progress { drawn: None };
     while let Some(piece) = next(&mut pieces).await? {
         file.write_all(&piece.blob).map_err(|error| failed(&error))?;
@@ -92,7 +92,7 @@ async fn download(settings: &Settings, path: &Path) -> Result<String, String> {
     if size % PAGE != DIGEST as u64 {
         return Err(format!("sha256 checksum not found [bytes: {size}]"));
     }
-    if digest.finalize()[..] != tail[..] {
+    if digest.finish()[..] != tail[..] {
         return Err(
             "the sha256 checksum is not that of the bytes before it: they changed on their way".to_owned()
         );

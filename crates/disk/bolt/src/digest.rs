@@ -6,16 +6,23 @@
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 
 use crate::error::Error;
 
 /// The length of the digest, in bytes.
 pub const LENGTH: usize = 32;
 
-/// Computes a digest incrementally.
-#[derive(Clone, Debug, Default)]
-pub struct Digest(Sha256);
+/// Computes a SHA-256 incrementally. It bounds the speed of every backup and restore, and ring's is fast on
+/// processors without SHA instructions too.
+#[derive(Clone)]
+pub struct Digest(Context);
+
+impl Default for Digest {
+    fn default() -> Digest {
+        Digest(Context::new(&SHA256))
+    }
+}
 
 impl Digest {
     /// Adds the next bytes.
@@ -26,7 +33,7 @@ impl Digest {
     /// The digest of all bytes.
     #[must_use]
     pub fn finish(self) -> [u8; LENGTH] {
-        self.0.finalize().into()
+        self.0.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes")
     }
 }
 
@@ -75,7 +82,7 @@ pub fn append<F: Read + Write + Seek>(file: &mut F) -> Result<[u8; LENGTH], Erro
 /// [`Error::Io`], also if the file is shorter.
 pub fn of<F: Read + Seek>(file: &mut F, size: u64) -> Result<[u8; LENGTH], Error> {
     file.seek(SeekFrom::Start(0))?;
-    let mut hash = Sha256::new();
+    let mut hash = Digest::default();
     let mut buffer = vec![0; 64 * 1024];
     let mut rest = size;
     while rest > 0 {
@@ -89,5 +96,5 @@ pub fn of<F: Read + Seek>(file: &mut F, size: u64) -> Result<[u8; LENGTH], Error
         hash.update(&buffer[..piece]);
         rest -= piece as u64;
     }
-    Ok(hash.finalize().into())
+    Ok(hash.finish())
 }

@@ -60,6 +60,15 @@ pub(crate) fn remove_incoming(member: &Member, index: Index) {
     let _ = member.backend().remove_kept(Some(index.0));
 }
 
+/// Starts to read the store into the page cache, beside a thread that exports it. That one reports any failure.
+fn read_ahead(member: &Member) {
+    let backend = member.backend().clone();
+    let _ = crate::spawn::thread("read-ahead", move || {
+        let _giving_way = backend.give_way();
+        let _ = backend.file().read_ahead();
+    });
+}
+
 /// Removes the files of an earlier process: received ones that the log does not need, and those for other members.
 pub(crate) fn clean(dir: &Path, needed: Option<Index>) -> io::Result<()> {
     let keep = needed.map(snapshot::file_name);

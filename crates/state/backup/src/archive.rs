@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 
 use backend::pace;
+use bolt::digest::Digest;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use raft::{Entry, SnapshotMeta};
-use sha2::{Digest as _, Sha256};
 
 use crate::catalog::damage_note;
 use crate::clock::periods;
@@ -164,7 +164,7 @@ impl Archive {
         let (send, receive) = tokio::sync::mpsc::channel(4);
         let encoding = async move {
             let mut pieces = pin!(pieces);
-            let (mut hash, mut found) = (Sha256::new(), 0);
+            let (mut hash, mut found) = (Digest::default(), 0);
             // A failed send means that the upload has failed, which reports the cause.
             let encoded = async {
                 while let Some(piece) = pieces.try_next().await? {
@@ -185,7 +185,7 @@ impl Archive {
                 for piece in rest.chunks(PIECE).chain([&[][..]]) {
                     let _ = send.send(Ok(Bytes::copy_from_slice(piece))).await;
                 }
-                Ok(Some((hex(&hash.finalize()), stored)))
+                Ok(Some((hex(&hash.finish()), stored)))
             };
             let encoded = encoded.await;
             if let Err(error) = &encoded {
@@ -228,14 +228,14 @@ impl Archive {
                 checked => checked,
             };
         };
-        let mut hash = Sha256::new();
+        let mut hash = Digest::default();
         let add = async |piece: Bytes| {
             hash.update(&piece);
             pace::worked(piece.len());
             Ok(())
         };
         self.objects.read(&full.name, add).await?;
-        if hex(&hash.finalize()) != *expected {
+        if hex(&hash.finish()) != *expected {
             return Err(Error::damaged(&full.name, "its bytes do not match the checksum"));
         }
         Ok(())
@@ -254,7 +254,7 @@ impl Archive {
     ) -> Result<(), Error> {
         let (name, stored) = object;
         let mut decoder = Decoder::new(name, stored, &self.keys)?;
-        let (mut hash, mut found) = (Sha256::new(), 0);
+        let (mut hash, mut found) = (Digest::default(), 0);
         let mut checking = |piece: &[u8]| {
             hash.update(piece);
             found += piece.len() as u64;
@@ -265,7 +265,7 @@ impl Archive {
         };
         self.objects.read(name, async |piece: Bytes| decoder.add(&piece, &mut checking)).await?;
         decoder.end(&mut checking)?;
-        if found != size || hex(&hash.finalize()) != sha256 {
+        if found != size || hex(&hash.finish()) != sha256 {
             return Err(Error::damaged(name, format!("its {found} bytes do not match the checksum")));
         }
         Ok(())

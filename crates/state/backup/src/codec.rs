@@ -3,8 +3,8 @@
 //! A compressed object is a sequence of zstd frames, which `zstd -d` reads. A skippable frame before each one has its length, so
 //! that a reader knows when a frame has arrived completely.
 
+use bolt::digest::Digest;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use sha2::{Digest as _, Sha256};
 
 use crate::error::Error;
 use crate::manifest::{Stored, hex};
@@ -25,14 +25,14 @@ pub(crate) struct Encoder {
     /// The bytes of the next frame; none without compression.
     frame: Option<BytesMut>,
     /// The encryption, and the hash of its output.
-    sealer: Option<(Sealer, Sha256)>,
+    sealer: Option<(Sealer, Digest)>,
     ready: BytesMut,
     stored: Stored,
 }
 
 impl Encoder {
     pub(crate) fn new(key: Option<&Key>, zstd: bool) -> Result<Encoder, Error> {
-        let sealer = key.map(Key::sealer).transpose()?.map(|sealer| (sealer, Sha256::new()));
+        let sealer = key.map(Key::sealer).transpose()?.map(|sealer| (sealer, Digest::default()));
         let stored = Stored { size: 0, key: key.map(Key::id), zstd, sha256: None };
         Ok(Encoder { frame: zstd.then(BytesMut::new), sealer, ready: BytesMut::new(), stored })
     }
@@ -66,9 +66,10 @@ impl Encoder {
         if let Some(rest) = self.frame.take().filter(|rest| !rest.is_empty()) {
             self.seal(&compress(&rest)?)?;
         }
-        if let Some((sealer, hash)) = self.sealer {
+        if let Some((sealer, mut hash)) = self.sealer {
             let sealed = sealer.end()?;
-            self.stored.sha256 = Some(hex(&hash.chain_update(&sealed).finalize()));
+            hash.update(&sealed);
+            self.stored.sha256 = Some(hex(&hash.finish()));
             self.ready.extend_from_slice(&sealed);
         }
         self.stored.size += self.ready.len() as u64;

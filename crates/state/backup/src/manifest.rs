@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use bolt::digest::Digest;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::clock::Period;
 use crate::error::Error;
@@ -363,7 +363,9 @@ pub(crate) fn cluster_folder(id: u64) -> String {
 }
 
 pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
-    Sha256::digest(bytes).into()
+    let mut digest = Digest::default();
+    digest.update(bytes);
+    digest.finish()
 }
 
 /// SHA-256, in hexadecimal digits.

@@ -3,13 +3,17 @@
 //! A backup is sent from the store to the client without a file, which would be as large as the state and compete with
 //! the log for the disk. The first pages of a database say where its end is, so the lengths of all rows are read before.
 //! The view holds disk space that flushes have freed, so a client that has stopped reading is disconnected. A thread of
-//! its own does all of this.
+//! its own does all of this, and another one computes the SHA-256, which takes longer than the rest.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::{Builder, JoinHandle};
 use std::time::Instant;
 
 use admission::Permit;
 use apply::snapshot::{self, Format};
+use backend::pace::{self, Pace};
 use bolt::digest::{self, Digest};
 use bytes::Bytes;
 use raft::SnapshotMeta;
@@ -96,28 +100,59 @@ pub(crate) fn begin_backup(
     Ok(receive)
 }
 
+/// A thread that computes a digest, at the pace of the one that has started it.
+struct Hasher {
+    pieces: SyncSender<Bytes>,
+    thread: JoinHandle<[u8; digest::LENGTH]>,
+}
+
+impl Hasher {
+    fn start() -> io::Result<Hasher> {
+        let (pieces, received) = sync_channel::<Bytes>(4 * AHEAD);
+        let pace = Pace::current();
+        let hash = move || {
+            let _giving_way = pace.enter();
+            let mut digest = Digest::default();
+            for piece in received {
+                digest.update(&piece);
+                pace::worked(piece.len());
+            }
+            digest.finish()
+        };
+        Ok(Hasher { pieces, thread: Builder::new().name("backup-hash".to_owned()).spawn(hash)? })
+    }
+
+    fn update(&self, piece: Bytes) {
+        self.pieces.send(piece).expect("the thread runs until its channel is closed");
+    }
+
+    fn finish(self) -> [u8; digest::LENGTH] {
+        drop(self.pieces);
+        self.thread.join().expect("hashing does not panic")
+    }
+}
+
 type Channel = mpsc::Sender<Result<Piece, BackupError>>;
 
 fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(Begun)) -> Result<(), String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
     let began = Instant::now();
     let backend = member.backend();
-    // This opens the file by its name, and fails if it was deleted. The reads that follow use the open file.
-    let _ = backend.file().read_ahead();
+    super::read_ahead(member);
     let taken = snapshot::take(backend).map_err(|error| words(&error))?;
     let version = taken.storage_version().map_err(|error| words(&error))?.unwrap_or_default();
     let layout = taken.measure(format).map_err(|error| words(&error))?;
     let size = layout.size();
     let revision = taken.revision().map_err(|error| words(&error))?;
-    let mut digest = (format == Format::Bolt).then(Digest::default);
+    let digest = (format == Format::Bolt).then(Hasher::start).transpose().map_err(|error| words(&error))?;
     let bytes = size + digest.as_ref().map_or(0, |_| digest::LENGTH as u64);
     begun(Begun { meta: taken.meta().clone(), revision, bytes });
     tracing::info!("total-bytes" = size, "storage-version" = version, "sending database snapshot to client");
     let mut remaining = size;
     let piece = |bytes: Bytes, remaining| Ok(Piece { bytes, remaining, version: version.clone() });
     let wrap = |bytes: Bytes| {
-        if let Some(digest) = &mut digest {
-            digest.update(&bytes);
+        if let Some(digest) = &digest {
+            digest.update(bytes.clone());
         }
         remaining = remaining.saturating_sub(bytes.len() as u64);
         piece(bytes, remaining)

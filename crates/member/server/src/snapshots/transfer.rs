@@ -18,8 +18,8 @@ use tokio::sync::mpsc;
 use crate::calls::members::wait;
 use crate::jobs::Job;
 use crate::member::Member;
-use crate::snapshots::keep_members;
 use crate::snapshots::pieces::Pieces;
+use crate::snapshots::{keep_members, read_ahead};
 use crate::spawn;
 
 /// The interval at which to check the applied index that Raft knows.
@@ -46,12 +46,7 @@ pub(crate) fn make(member: &Arc<Member>, to: NodeId) {
             taker.snapshots.fail(&*taker, to);
             return taker.drive();
         }
-        let backend = taker.backend().clone();
-        // What this thread has read by then is read faster below.
-        spawn("read-ahead", move || {
-            let _giving_way = backend.give_way();
-            let _ = backend.file().read_ahead();
-        });
+        read_ahead(&taker);
         let _giving_way = taker.backend().give_way();
         let format = if taker.peers().accepts_pairs(to.0) { Format::Pairs } else { Format::Bolt };
         taker.snapshots.take(&*taker, to, format, || {
