@@ -7,6 +7,7 @@
 mod backup;
 mod commands;
 mod commands_secured;
+mod compression;
 mod dev;
 mod downgrade;
 mod etcdctl;

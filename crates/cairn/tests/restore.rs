@@ -98,6 +98,7 @@ impl Backup {
             bump: None,
             parent: None,
             after_term: None,
+            compresses: false,
         }
     }
 
@@ -550,7 +551,7 @@ fn the_status_of_a_backup_describes_its_contents() {
     assert_eq!(of(&store, 0).unwrap().revision, 5);
     assert!(matches!(of(&store, 6), Err(Error::Read(ReadError::Future { current_revision: 5 }))));
     assert!(matches!(of(&backup.path("none"), 0), Err(Error::Io("stat", ..))));
-    let (before, after) = offline::defragment(&backup.path("a"), |_, _| {}).unwrap();
+    let (before, after) = offline::defragment(&backup.path("a"), false, |_, _| {}).unwrap();
     assert!(after <= before);
     assert_eq!(of(&store, 0).unwrap(), of(&backup.file(), 0).unwrap());
 }

@@ -12,9 +12,14 @@ use super::stopped;
 ///
 /// # Errors
 /// The directory has no member of Cairn, or it is running or damaged. The store is unchanged.
-pub fn defragment(data_dir: &Path, mut progress: impl FnMut(u64, u64)) -> Result<(u64, u64), Error> {
+pub fn defragment(
+    data_dir: &Path,
+    compresses: bool,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<(u64, u64), Error> {
     let (path, _alone) = stopped::store(data_dir)?;
-    let backend = Backend::open(Storage::File(path), backend::Options::default()).map_err(Error::Backend)?;
+    let options = backend::Options { compresses, ..backend::Options::default() };
+    let backend = Backend::open(Storage::File(path), options).map_err(Error::Backend)?;
     let before = backend.file().disk_bytes();
     let done = |rows: u64, of: u64| (before as f64 * rows as f64 / of.max(1) as f64) as u64;
     backend

@@ -50,6 +50,8 @@ pub struct Restore {
     pub wal_dir: Option<PathBuf>,
     /// Accept a file without a SHA-256, or with a wrong one.
     pub skip_hash_check: bool,
+    /// Store long values as `--compression zstd` does.
+    pub compresses: bool,
     /// Increase revisions by this number, and compact everything before.
     pub bump: Option<u64>,
     /// The point in scheduled backups that the file is of.
@@ -98,7 +100,11 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     kind::check(&options.snapshot, &file)?;
     migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref())?;
     check_digest(&file, options, &mut progress)?;
-    migrate::check_free_space(&options.data_dir, &options.snapshot, &mut progress).map_err(Error::Refused)?;
+    // The compressed size is not known before. If the disk fills up, the restore fails and leaves nothing.
+    if !options.compresses {
+        migrate::check_free_space(&options.data_dir, &options.snapshot, &mut progress)
+            .map_err(Error::Refused)?;
+    }
 
     let is_there = options.data_dir.exists();
     // An empty directory may be a mount point, which cannot be replaced.
@@ -119,8 +125,8 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     let file = ProgressReader::new(&file, Phase::Reading, &mut progress)
         .map_err(Error::io("read", &options.snapshot))?;
     let (meta, revision, total) = {
-        let backend = Backend::open(Storage::File(new.database()), backend::Options::default())
-            .map_err(Error::Backend)?;
+        let store = backend::Options { compresses: options.compresses, ..backend::Options::default() };
+        let backend = Backend::open(Storage::File(new.database()), store).map_err(Error::Backend)?;
         let founded = apply::restore(&backend, file, &founders, options.bump).map_err(Error::State)?;
         let total = backend.size();
         progress(Phase::Opening, 0, total);

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use self::get::get;
 use self::list::list;
-use super::commands::NEW_MEMBER;
+use super::commands::{COMPRESSION, NEW_MEMBER};
 use super::confirm::{DRY_RUN, YES, confirm};
 use super::progress::Line;
 use super::restore;
@@ -115,13 +115,14 @@ pub(super) static COMMANDS: [Command; 8] = [
 ];
 
 /// The flags of `restore`.
-pub(super) static RESTORE: [Flag; 18] = [
+pub(super) static RESTORE: [Flag; 19] = [
     NEW_MEMBER[0],
     NEW_MEMBER[1],
     NEW_MEMBER[2],
     NEW_MEMBER[3],
     NEW_MEMBER[4],
     NEW_MEMBER[5],
+    COMPRESSION,
     URL,
     KEY_FILE,
     CLUSTER,

@@ -120,7 +120,7 @@ static COMMANDS: [Command; 11] = [
         usage: "defrag",
         group: group::DATA,
         short: "Defragments the database of a stopped member",
-        flags: &[DATA_DIR],
+        flags: &[DATA_DIR, COMPRESSION],
         run: Some(Run::Files(files::defragment)),
         ..Command::NONE
     },
@@ -201,6 +201,9 @@ static MIGRATE: [Command; 4] = [
     ctl::MIGRATE_FINISH,
 ];
 
+pub(super) const COMPRESSION: Flag =
+    flag("compression", Kind::Text, "none", "none or zstd, as on the member");
+
 /// Where a member that is made from a backup is to be, and which members its cluster has.
 pub(super) const NEW_MEMBER: [Flag; 6] = [
     text("data-dir", "data directory to create (default: <name>.etcd)"),
@@ -211,7 +214,7 @@ pub(super) const NEW_MEMBER: [Flag; 6] = [
     flag("initial-advertise-peer-urls", Kind::Text, "http://localhost:2380", "peer URLs of the member"),
 ];
 
-static RESTORE: [Flag; 11] = [
+static RESTORE: [Flag; 12] = [
     NEW_MEMBER[0],
     NEW_MEMBER[1],
     text("etcd-wal-dir", "if the file is a stopped etcd's database: that etcd's --wal-dir"),
@@ -219,6 +222,7 @@ static RESTORE: [Flag; 11] = [
     NEW_MEMBER[3],
     NEW_MEMBER[4],
     NEW_MEMBER[5],
+    COMPRESSION,
     switch("skip-hash-check", "accept a file without a SHA-256, such as a copy from a data directory"),
     flag("bump-revision", Kind::Uint, "0", "amount to add to the revision, so that none is reused"),
     switch("mark-compacted", "mark earlier revisions as compacted; required with --bump-revision"),

@@ -29,10 +29,11 @@ pub(super) fn hash(call: &Call) -> Result<String, Failure> {
 pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
     required(call, &["data-dir"])?;
     let dir = call.flags.text("data-dir");
+    let compresses = compresses(call)?;
     let began = Instant::now();
     let defragment = || {
         let mut line = Line::new();
-        offline::defragment(Path::new(dir), |done, of| line.draw("defragmenting", done, of))
+        offline::defragment(Path::new(dir), compresses, |done, of| line.draw("defragmenting", done, of))
     };
     let (before, after) = retry_while_in_use(call, defragment)
         .map_err(|error| Failure::from(format!("Failed to defragment etcd data[{dir}] ({error})")))?;
@@ -40,4 +41,13 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
     let (before, after) = (human_size(before), human_size(after));
     eprintln!("defragmented {dir} from {before} to {after} in {:.1} s", began.elapsed().as_secs_f64());
     Ok(String::new())
+}
+
+/// Reads `--compression`.
+pub(super) fn compresses(call: &Call) -> Result<bool, Failure> {
+    match call.flags.text("compression") {
+        "none" => Ok(false),
+        "zstd" => Ok(true),
+        other => Err(Failure::args(format!("--compression must be none or zstd, not {other:?}"))),
+    }
 }

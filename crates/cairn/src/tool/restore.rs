@@ -88,6 +88,7 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
         data_dir,
         wal_dir: Some(wal_dir),
         skip_hash_check: false,
+        compresses: super::files::compresses(call)?,
         bump: None,
         parent: None,
         after_term: None,
@@ -107,8 +108,8 @@ pub(super) fn token(call: &Call, options: &Restore, source: u64) -> String {
 }
 
 /// The flags of `cairn restore` that are the same for all members. The others name one member, or select the state.
-const SHARED_FLAGS: [&str; 6] =
-    ["url", "backup-url", "key-file", "cluster", "initial-cluster", "initial-cluster-token"];
+const SHARED_FLAGS: [&str; 7] =
+    ["url", "backup-url", "key-file", "cluster", "initial-cluster", "initial-cluster-token", "compression"];
 
 /// What to do on the other machines after the restore `call`. `state` has the flags that select exactly the restored state.
 pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String {

@@ -74,7 +74,9 @@ impl<'a> Room<'a> {
             Room::Unlimited => 16 * STEP,
             Room::Shared(_) => STEP,
         };
-        backend::Options { cache_bytes: bytes, flush_bytes: bytes, ..backend::Options::default() }
+        // A machine may have room for its data only compressed. A drill has no memory to train a dictionary.
+        let compresses = matches!(self, Room::Unlimited);
+        backend::Options { cache_bytes: bytes, flush_bytes: bytes, compresses, ..backend::Options::default() }
     }
 
     /// Checks that a state can be loaded, which cannot be interrupted.

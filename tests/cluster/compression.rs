@@ -1,0 +1,107 @@
+//! Clusters in which some members compress their values.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use tests::{Cluster, Plan, System};
+
+use crate::backup::save;
+
+const FLAG: &str = "--compression=zstd";
+
+/// What every value repeats, so that only an uncompressed file has it ten thousand times.
+const PHRASE: &str = "terminationGracePeriodSeconds";
+
+/// One member that compresses, with enough values for a dictionary. New members get its snapshot.
+async fn filled() -> Result<Cluster> {
+    let plan = Plan { systems: vec![System::Cairn], ..Plan::of(0) }.flags(&[FLAG]);
+    let cluster = Cluster::start_with_secret(plan).await?;
+    let mut client = cluster.client(&[0]).await?;
+    for number in 0..100 {
+        let value: String =
+            (0..900).map(|line| format!("{PHRASE}: {}\n", line * line + number / 60)).collect();
+        client.put(format!("pod-{number}"), value, None).await?;
+    }
+    let backup = save(&mut client, cluster.directory().join("backup.db")).await?;
+    let mut restored =
+        Cluster::start_with_secret(Plan { systems: vec![System::Cairn], ..Plan::of(0) }).await?;
+    restored.kill(0)?;
+    restored.wipe(0)?;
+    restored.restore(0, &backup, &[FLAG])?;
+    ensure!(is_compressed(&restored, 0)?);
+    restored.flags_mut().push(FLAG.to_owned());
+    restored.restart(0).await?;
+    Ok(restored)
+}
+
+fn database(cluster: &Cluster, index: usize) -> Result<Vec<u8>> {
+    Ok(std::fs::read(cluster.data_directory(index).join("member/cairn.redb"))?)
+}
+
+fn is_compressed(cluster: &Cluster, index: usize) -> Result<bool> {
+    Ok(String::from_utf8_lossy(&database(cluster, index)?).matches(PHRASE).count() < 10_000)
+}
+
+fn switch_off(cluster: &mut Cluster) {
+    cluster.flags_mut().retain(|flag| flag != FLAG);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_and_replicas_store_a_snapshot_as_their_own_flag_says() -> Result<()> {
+    let mut cluster = filled().await?;
+    let compressing = cluster.add_replica(&[0]).await?;
+    switch_off(&mut cluster);
+    let plain = cluster.add_replica(&[0]).await?;
+    let member = cluster.add(System::Cairn, false).await?;
+    cluster.restart(member).await?;
+    cluster.wait_for_same_data(&[0, compressing, plain, member]).await?;
+    for index in [compressing, plain, member] {
+        assert_eq!(is_compressed(&cluster, index)?, index == compressing, "process {index}");
+    }
+
+    cluster.terminate(member).await?;
+    for (value, succeeds, compressed) in [("zstd", true, true), ("gzip", false, true), ("none", true, false)]
+    {
+        let mut defrag = Command::new(System::Cairn.binary()?);
+        defrag.args(["defrag", "--compression", value, "--data-dir"]).arg(cluster.data_directory(member));
+        assert_eq!(defrag.output()?.status.success(), succeeds, "{value}");
+        assert_eq!(is_compressed(&cluster, member)?, compressed, "{value}");
+    }
+    cluster.restart(member).await?;
+    cluster.wait_for_same_data(&[0, member]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "scripts/soak runs it: it needs release 0.2.0 in CAIRN_RELEASED_BIN"]
+async fn the_last_release_refuses_a_compressed_file_until_it_is_defragmented() -> Result<()> {
+    let released =
+        PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);
+    let mut cluster = filled().await?;
+    let hash = async |cluster: &Cluster, index| -> Result<u32> {
+        Ok(cluster.client(&[index]).await?.hash_kv(0).await?.hash())
+    };
+    let truth = hash(&cluster, 0).await?;
+    switch_off(&mut cluster);
+    let replica = cluster.expect_replica(&[0])?;
+    cluster.set_binary(replica, Some(released.clone()));
+    cluster.restart(replica).await?;
+    assert_eq!(hash(&cluster, replica).await?, truth, "it is sent etcd's format");
+    cluster.kill(replica)?;
+
+    cluster.terminate(0).await?;
+    let before = database(&cluster, 0)?;
+    cluster.set_binary(0, Some(released.clone()));
+    cluster.start_member(0)?;
+    assert!(!cluster.ended(0).await?.success());
+    assert!(database(&cluster, 0)? == before);
+
+    cluster.set_binary(0, None);
+    cluster.restart(0).await?;
+    cluster.client(&[0]).await?.defragment().await?;
+    cluster.terminate(0).await?;
+    cluster.set_binary(0, Some(released));
+    cluster.restart(0).await?;
+    assert_eq!(hash(&cluster, 0).await?, truth);
+    Ok(())
+}
