@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use backend::LongValues;
 use backup::{Error, Route};
 use clock::Clock;
 use engine::Engine;
@@ -63,11 +64,19 @@ impl Confirmations {
     }
 }
 
-/// Compares the hash of a state that a drill has restored from `route` with that of the member's own store.
-pub fn check_drill(store: &Store, route: &Route, restored: &HashKv) -> Result<(), Error> {
+/// The hash of the member's own store at the end of `route`, unless that is compacted. Take it before the drill,
+/// which may last longer than the time between two compactions.
+pub fn expected_hash(store: &Store, route: &Route) -> Option<HashKv> {
+    let revision = route.log.last().map_or(route.full.revision, |part| part.revision);
+    store.hash_kv_with(revision, LongValues::Unread).ok()
+}
+
+/// Compares the hash of a state that a drill has restored from `route` with the [`expected_hash`].
+pub fn check_drill(expected: Option<HashKv>, route: &Route, restored: &HashKv) -> Result<(), Error> {
     // After a later compaction the hashes cannot be compared.
-    match store.hash_kv(restored.revision) {
-        Ok(own) if own.compact_revision == restored.compact_revision && own.hash != restored.hash => {
+    let span = |hash: &HashKv| (hash.compact_revision, hash.revision);
+    match expected {
+        Some(own) if span(&own) == span(restored) && own.hash != restored.hash => {
             let why =
                 format!("at revision {} it leads to other keys than this member has", restored.revision);
             Err(Error::Damaged { name: route.full.name.clone(), why })

@@ -203,7 +203,9 @@ impl Host for Member {
     }
 
     fn log_needed_after(&self) -> Option<raft::Index> {
-        self.replication.feed.needed_after(self.now()).map(raft::Index)
+        let replicas = self.replication.feed.needed_after(self.now());
+        let backups = self.scheduled_backups.control.log_needed_after();
+        replicas.into_iter().chain(backups).min().map(raft::Index)
     }
 
     fn inputs_waiting(&self) {

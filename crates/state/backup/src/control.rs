@@ -67,6 +67,8 @@ pub(crate) struct State {
     pub(crate) status: Status,
     /// The manifest behind `status.newest`.
     pub(crate) published: Option<Arc<Manifest>>,
+    /// An entry before the state of the full backup that is being written.
+    pub(crate) full_after: Option<u64>,
     /// An object in which a drill has found damage.
     pub(crate) damaged: Option<String>,
     /// Why the writer has ended, if not by request.
@@ -89,6 +91,14 @@ impl Control {
     /// The state of the backups.
     pub fn status(&self) -> Status {
         self.state.lock().status.clone()
+    }
+
+    /// The entry after which the writer needs the log. While a large backup is uploaded, clients may write more
+    /// than the log keeps for a writer that fails.
+    pub fn log_needed_after(&self) -> Option<u64> {
+        let state = self.state.lock();
+        let published = state.published.as_ref().filter(|_| state.status.failures == 0);
+        published.map(|manifest| manifest.end().index).or(state.full_after)
     }
 
     /// Writes a full backup now.

@@ -190,7 +190,10 @@ impl<S: Source> Writer<'_, S> {
             }
             self.round_if_due().await;
             if let Some(urgency) = self.full_due() {
+                let applied = self.source.moments().newest(0).index;
+                self.control.state.lock().full_after = Some(applied.saturating_sub(1));
                 self.full_backup(urgency).await;
+                self.control.state.lock().full_after = None;
             }
             self.prune_if_due().await;
         }

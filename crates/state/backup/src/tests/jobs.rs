@@ -242,3 +242,19 @@ fn a_manifest_whose_upload_is_slow_is_not_lost() {
         assert_eq!(found.unwrap().moment.index, scene.cluster.index());
     });
 }
+
+#[test]
+fn the_log_is_needed_from_the_first_full_backup_on_unless_writes_fail() {
+    simulate(async || {
+        let scene = Scene::new();
+        let process = scene.lead(0);
+        scene.until_started("full").await;
+        assert_eq!(process.control.status().newest, None);
+        assert!(process.control.log_needed_after().is_some_and(|index| index < scene.cluster.index()));
+        scene.run_for(50).await;
+        assert_eq!(process.control.log_needed_after(), Some(process.control.status().newest.unwrap().index));
+        scene.client.capacity.store(0, Relaxed);
+        scene.run_for(40).await;
+        assert_eq!(process.control.log_needed_after(), None);
+    });
+}

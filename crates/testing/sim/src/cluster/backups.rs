@@ -360,9 +360,9 @@ impl Source for ThisMember {
 
     async fn drill(&self, archive: &Archive, route: Route) -> Result<(), backup::Error> {
         let dir = scratch().map_err(|error| backup::Error::Local(error.0))?;
+        let expected = backups::expected_hash(&self.member.shared().store, &route);
         let restored = backup::rehearse(archive, &route, dir.path(), backup::Room::Unlimited).await?;
-        self.view.lock().wrong_drill =
-            backups::check_drill(&self.member.shared().store, &route, &restored).err();
+        self.view.lock().wrong_drill = backups::check_drill(expected, &route, &restored).err();
         Ok(())
     }
 }
