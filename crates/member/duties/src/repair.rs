@@ -265,11 +265,11 @@ async fn wait_for_damage(host: &impl RepairHost) -> String {
         let is_due = compared.is_none_or(|at| host.now() - at > REPAIR_TIMEOUT)
             && corruption::raised(host).contains(&host.id());
         if is_ready && (is_suspected || is_due) && host.damage().is_none() {
-            compared = is_due.then(|| host.now()).or(compared);
             if corruption::differs_from_majority(host).await {
                 host.repairs()
                     .note_damage("its data differ from those of a majority of the members".to_owned());
             }
+            compared = is_due.then(|| host.now()).or(compared);
         }
         if let Some(damage) = host.damage() {
             return damage;

@@ -159,6 +159,13 @@ impl Link {
         self.client.ask(request, Some(Instant::now() + self.timeout)).await
     }
 
+    /// As [`Link::ask`], with time for the member to read all its data beside clients.
+    pub(crate) async fn ask_to_read_all<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+        const BYTES_PER_SECOND: u64 = 25_000_000;
+        let reading = Duration::from_secs(self.status.db_size.unsigned_abs() / BYTES_PER_SECOND);
+        self.client.ask(request, Some(Instant::now() + self.timeout + reading)).await
+    }
+
     /// Waits until the member has applied everything that was committed before, and finds out what [`Link::doubt`] needs.
     pub(super) async fn catch_up(&mut self) -> Result<(), Failure> {
         let confirming = async {

@@ -306,7 +306,10 @@ impl Members {
                 }
                 None => return Err("the cluster has no members".to_owned()),
             };
-            let asked = members.iter().map(|member| self.ask_one(&member.listed, HashKvRequest { revision }));
+            let asked = members.iter().map(|member| async move {
+                let link = self.link(&member.listed).await.map_err(Error::Settings)?;
+                link.ask_to_read_all(HashKvRequest { revision }).await
+            });
             let mut hashes = Vec::new();
             let mut trouble = String::new();
             for (member, answer) in members.iter().zip(join_all(asked).await) {

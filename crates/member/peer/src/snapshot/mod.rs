@@ -13,3 +13,9 @@ pub(crate) use receive::head;
 pub(crate) use receive::{check_parties, receive, remove_partial};
 pub use send::Database;
 pub(crate) use send::{Sent, send};
+
+/// What is added to the timeouts of a transfer. Both sides use their disks meanwhile, and one slow sync must not
+/// repeat the work of minutes.
+fn patience(bytes: u64) -> std::time::Duration {
+    std::time::Duration::from_secs((bytes >> 25).min(60))
+}

@@ -277,8 +277,9 @@ struct Source<B> {
     body: B,
     /// Received bytes that are not used yet.
     rest: Bytes,
-    /// The longest pause between two frames.
+    /// The longest pause between two frames, at the beginning.
     limit: Duration,
+    received: u64,
     /// The headers after the body.
     trailers: HeaderMap,
     /// Checks the signature at the end, if the request has one.
@@ -290,7 +291,7 @@ where
     B::Error: Error + Send + Sync + 'static,
 {
     fn new(body: B, limit: Duration) -> Source<B> {
-        Source { body, rest: Bytes::new(), limit, trailers: HeaderMap::new(), seal: None }
+        Source { body, rest: Bytes::new(), limit, received: 0, trailers: HeaderMap::new(), seal: None }
     }
 
     /// The next bytes; `None` at the end of a complete body.
@@ -299,7 +300,7 @@ where
             return Ok(Some(std::mem::take(&mut self.rest)));
         }
         loop {
-            let frame = timeout(self.limit, self.body.frame()).await;
+            let frame = timeout(self.limit + super::patience(self.received), self.body.frame()).await;
             match frame.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))? {
                 None => return self.check_signature().map(|()| None),
                 Some(Err(error)) => return Err(io::Error::other(error)),
@@ -308,6 +309,7 @@ where
                         if let Some(seal) = &mut self.seal {
                             seal.update(&data);
                         }
+                        self.received += data.len() as u64;
                         return Ok(Some(data));
                     }
                     Ok(_) => {}

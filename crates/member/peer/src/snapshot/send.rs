@@ -105,7 +105,8 @@ async fn post(
     let mut headers = hub.introduction(message.to.0);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(TRAILER, HeaderValue::from_name(DATABASE_CRC));
-    let connected = Requests::connect(address, settings.credentials(), settings.limits()).await;
+    let limits = (settings.dial_timeout, settings.write_timeout + super::patience(length));
+    let connected = Requests::connect(address, settings.credentials(), limits).await;
     let (mut requests, driver) = connected.map_err(|error| error.to_string())?;
     requests.expect(Some(message.to.0));
     let answer = async {
