@@ -56,8 +56,10 @@ def migrate_a_server(site: Site) -> None:
     (line,) = re.findall(".*took over the data directory of etcd.*", machine.journal())
     logged = json.loads(line)
     assert str(logged["hash"]) in witness.etcdctl(endpoint, f"endpoint hashkv --rev {logged['revision']}")
-    switch(machine, "etcd")
-    witness.check(endpoint)
+    # etcd can replay so short a WAL even without the export, but Cairn would then refuse the directory.
+    for program in ("etcd", "cairn"):
+        switch(machine, program)
+        witness.check(endpoint)
 
 
 def switch_all(site: Site, witness: Witness, block: Block, program: str) -> None:

@@ -87,7 +87,7 @@ def rescue(site: Site) -> None:
     assert machine.attempt(START.text)[0] != 0, "the member starts with a damaged WAL"
     machine.execute(RESCUE.block("The WAL"))
     witness.check(LOCAL)
-    assert witness.ask(LOCAL, "get any")["header"]["revision"] > 10**9
+    assert witness.ask(LOCAL, "get any")["header"]["revision"] > 10**9, "revisions can repeat"
 
     machine.run("rm -r /var/lib/cairn-damaged /var/lib/cairn/member/cairn.redb")
     machine.execute(RESCUE.block("The database"))
