@@ -1,18 +1,20 @@
 //! Writes the body of a snapshot into an empty store. One thread reads and checks it, and another one commits.
 
+use crate::Options;
 use crate::compressed_row::{COMPRESSED_MARK, DICTIONARY_BUCKET, Verifier};
 use crate::error::{Error, failed};
 use crate::export::{ROW_BUCKET, Sink, TOMBSTONE_MARK};
 use crate::flush::{Commit, Live, NewRow, Packing};
+use crate::open::{self, Opened};
 use crate::pace::{self, Pace};
 use crate::tables::{
     CONF_STATE, CONSISTENT_INDEX, Consistent, ROWS, Row, RowKey, STORAGE_VERSION, TERM, Table, TableOp,
     position,
 };
-use crate::{Options, open};
 use bytes::Bytes;
 use redb::{Database, ReadableDatabase as _, ReadableTableMetadata as _};
 use std::io::{Read, Seek};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 
 /// Maximum number of rows and entries per transaction.
@@ -24,7 +26,7 @@ pub(crate) type Body<'a> = &'a mut dyn FnMut(&mut dyn Sink) -> Result<(), Error>
 /// Writes the contents of `body`, whose position must be `at` if that is given. The last transaction writes
 /// the position `to`, so an incomplete state has none. Returns the key of the last row too.
 pub(crate) fn fill(
-    database: &Database,
+    Opened { database, is_draft, .. }: &Opened,
     body: Body<'_>,
     at: Option<&Consistent>,
     to: &Consistent,
@@ -57,6 +59,7 @@ pub(crate) fn fill(
         drop(chunks);
         let live = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         read?;
+        is_draft.store(false, Ordering::Relaxed);
         let mut commit = Commit::begin(database, live)?;
         held.into_iter().for_each(|number| commit.release_dictionary(number));
         Ok((commit.finish()?, newest))

@@ -163,17 +163,18 @@ impl Backend {
                 let number = self.shared.received.fetch_add(1, Ordering::Relaxed);
                 let from = open::sibling(&to, &format!("{INSTALLING}{number}"));
                 let opened = open::create_at(&from, cache)?;
+                opened.is_draft.store(true, Ordering::Relaxed);
                 (opened, Switch::Rename { from: from.clone(), to, number }, Temporary(Some(from)))
             }
             Target::Custom { medium, install } => {
                 (open::open_custom(medium, cache)?, Switch::Call(install), Temporary(None))
             }
         };
-        let Opened { database, length, written, .. } = opened;
         // Planted: the new state keeps the old one's index.
         let old = planted::is("old-index-after-install").then(|| self.consistent());
-        let (live, newest) =
-            fill(&database, body, expected, old.as_ref().unwrap_or(&at), self.shared.options)?;
+        let (live, newest) = fill(&opened, body, expected, old.as_ref().unwrap_or(&at), self.shared.options)?;
+        let Opened { database, length, written, is_draft, .. } = opened;
+        assert!(!is_draft.load(Ordering::Relaxed), "a received state is durable");
         let database = Arc::new(database);
         let durable = Arc::new(Durable::of(&database, &length)?);
         self.shared.disk.add(Cause::Snapshot, written.load(Ordering::Relaxed));

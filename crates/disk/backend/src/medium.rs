@@ -7,19 +7,20 @@ use crate::checksums::Checksums;
 use crate::error::{Error, read_failed};
 use crate::held_pages::HeldPages;
 use crate::pace::{self, STEP};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use redb::{BackendError, StorageBackend};
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::thread::{Builder, JoinHandle};
 
 /// The most bytes that are held back, unless redb's cache is smaller. A flush that gives way writes less.
 const HELD_BYTES: usize = 12 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Medium {
-    inner: Box<dyn StorageBackend>,
+    inner: Arc<dyn StorageBackend>,
     checksums: Checksums,
     length: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
@@ -27,13 +28,27 @@ pub(crate) struct Medium {
     held: RwLock<HeldPages>,
     most_held: usize,
     unsynced: AtomicUsize,
+    /// See [`Medium::is_draft`].
+    is_draft: Arc<AtomicBool>,
+    /// The last sync of a draft.
+    syncing: Mutex<Option<JoinHandle<io::Result<()>>>>,
 }
 
 impl Medium {
     pub(crate) fn new(inner: Box<dyn StorageBackend>, cache: usize) -> io::Result<Medium> {
         let length = Arc::new(AtomicU64::new(inner.len()?));
-        let (checksums, written, held, unsynced) = Default::default();
-        Ok(Medium { inner, checksums, length, written, held, most_held: cache.min(HELD_BYTES), unsynced })
+        let (checksums, written, held, unsynced, is_draft, syncing) = Default::default();
+        Ok(Medium {
+            inner: inner.into(),
+            checksums,
+            length,
+            written,
+            held,
+            most_held: cache.min(HELD_BYTES),
+            unsynced,
+            is_draft,
+            syncing,
+        })
     }
 
     /// Writes the held pages that `next` selects, until it selects none.
@@ -55,7 +70,23 @@ impl Medium {
 
     fn sync(&self) -> io::Result<()> {
         self.unsynced.store(0, Ordering::Relaxed);
-        platform::sync_data(|| self.inner.sync_data())
+        let mut syncing = self.syncing.lock();
+        if let Some(last) = syncing.take() {
+            last.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        }
+        let inner = self.inner.clone();
+        let sync = move || platform::sync_data(|| inner.sync_data());
+        if !self.is_draft.load(Ordering::Relaxed) || pace::is_giving_way() {
+            return sync();
+        }
+        *syncing = Some(Builder::new().name("sync".to_owned()).spawn(sync)?);
+        Ok(())
+    }
+
+    /// While this is set, a sync runs beside the next writes, and the next sync reports its result. That is only
+    /// for a file that a crash discards.
+    pub(crate) fn is_draft(&self) -> Arc<AtomicBool> {
+        self.is_draft.clone()
     }
 
     /// The number of bytes written so far.
@@ -139,5 +170,42 @@ impl StorageBackend for Medium {
 
     fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
         self.inner.query_lock_range(start, end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// Fails every second sync, beginning with the first.
+    #[derive(Debug, Default)]
+    struct Flaky(AtomicBool);
+
+    impl StorageBackend for Flaky {
+        fn len(&self) -> io::Result<u64> {
+            Ok(0)
+        }
+        fn read(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
+            Ok(())
+        }
+        fn set_len(&self, _: u64) -> io::Result<()> {
+            Ok(())
+        }
+        fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
+            Ok(())
+        }
+        fn sync_data(&self) -> io::Result<()> {
+            if self.0.fetch_not(Ordering::Relaxed) { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+        }
+    }
+
+    #[test]
+    fn the_failed_sync_of_a_draft_fails_the_next_one() {
+        let medium = Medium::new(Box::new(Flaky::default()), 0).unwrap();
+        medium.is_draft().store(true, Ordering::Relaxed);
+        medium.sync_data().unwrap();
+        medium.is_draft().store(false, Ordering::Relaxed);
+        assert_eq!([(); 3].map(|()| medium.sync_data().is_ok()), [false, true, false]);
     }
 }

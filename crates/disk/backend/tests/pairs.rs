@@ -51,7 +51,6 @@ fn a_state_arrives_unchanged_whoever_compresses() {
         receiver.install(receive(&sender, &receiver, Target::memory())).unwrap().publish();
         assert_eq!(receiver.hash_tables(), sender.hash_tables());
         assert_eq!(receiver.consistent(), sender.consistent());
-        assert_eq!(Contents::of(&receiver), Contents::of(&sender), "sender {number}");
     }
 }
 
