@@ -268,7 +268,11 @@ fn scale_command() -> Command {
         .arg(count("seconds", "duration of the steady updates, which have four compactions [default: 120]"))
         .arg(count("watchers", "watchers of all pods [default: 1]"))
         .arg(text("skip", "A,B").value_delimiter(',').value_parser(scale::PHASES.map(|(name, _)| name)))
-        .arg(text("pods-from", "HOST:PORT").help("use the pods that kube-apiserver has stored there"))
+        .arg(path("pods", "FILE").required(true).help("the values of the pods, from benches/store-pods"))
+        .arg(flag(
+            "scheduled-backup",
+            "for Cairn, use --backup-url and cairn restore instead of a snapshot file",
+        ))
         .arg(
             text("cairn-flag", "FLAG")
                 .allow_hyphen_values(true)
@@ -290,7 +294,8 @@ fn scale_task(matches: &ArgMatches) -> Result<scale::Task> {
         window: Duration::from_secs(number(matches, "seconds").unwrap_or(120) as u64),
         watchers: number(matches, "watchers").unwrap_or(1),
         skipped: texts("skip").collect(),
-        pods_from: texts("pods-from").next().as_deref().map(address).transpose()?,
+        pods: optional(matches, "pods").context("pods are required")?,
+        has_scheduled_backup: matches.get_flag("scheduled-backup"),
     })
 }
 

@@ -52,17 +52,26 @@ pub(crate) fn fill(address: SocketAddr, prefix: &str, numbers: Range<u64>, lengt
 /// # Errors
 /// The first failed transaction.
 pub(crate) fn put_all(address: SocketAddr, objects: impl Iterator<Item = (Bytes, Bytes)>) -> Result<i64> {
+    put_in_batches(address, objects, BATCH)
+}
+
+/// As [`put_all`], with at most `batch` puts per transaction and as many puts in flight.
+pub(crate) fn put_in_batches(
+    address: SocketAddr,
+    objects: impl Iterator<Item = (Bytes, Bytes)>,
+    batch: usize,
+) -> Result<i64> {
     run_calls(async {
         let connection = Connection::open(address).await?;
         let mut objects = objects.peekable();
         let (mut tasks, mut reached) = (JoinSet::<Result<i64>>::new(), 0);
         while objects.peek().is_some() {
-            if tasks.len() == TASKS
+            if tasks.len() == TASKS * BATCH / batch
                 && let Some(revision) = tasks.join_next().await
             {
                 reached = reached.max(revision??);
             }
-            let (mut kv, success) = (connection.kv(), next_batch(&mut objects));
+            let (mut kv, success) = (connection.kv(), next_batch(&mut objects, batch));
             tasks.spawn_local(async move {
                 let answer = kv.txn(TxnRequest { success, ..Default::default() }).await?.into_inner();
                 Ok(answer.header.map_or(0, |header| header.revision))
@@ -76,9 +85,9 @@ pub(crate) fn put_all(address: SocketAddr, objects: impl Iterator<Item = (Bytes,
 }
 
 /// At least one put, if there is one, and as many as a transaction may hold.
-fn next_batch(objects: &mut Peekable<impl Iterator<Item = (Bytes, Bytes)>>) -> Vec<RequestOp> {
+fn next_batch(objects: &mut Peekable<impl Iterator<Item = (Bytes, Bytes)>>, batch: usize) -> Vec<RequestOp> {
     let (mut puts, mut bytes) = (Vec::new(), 0);
-    while puts.len() < BATCH
+    while puts.len() < batch
         && let Some((key, value)) =
             objects.next_if(|(_, value)| puts.is_empty() || bytes + value.len() <= BATCH_BYTES)
     {
@@ -108,7 +117,7 @@ mod tests {
     fn a_transaction_takes_what_it_may_hold_and_at_least_one_put() {
         let sizes = |length: usize, count: u64| {
             let mut objects = (0..count).map(|number| (key("p/", number), value(length))).peekable();
-            let batches = std::iter::repeat_with(|| next_batch(&mut objects).len());
+            let batches = std::iter::repeat_with(|| next_batch(&mut objects, batch).len());
             batches.take_while(|puts| *puts > 0).collect::<Vec<_>>()
         };
         assert_eq!(sizes(10, 250), [100, 100, 50]);

@@ -155,6 +155,7 @@ fn with_tls(directory: &std::path::Path) -> Result<(Server, Port, Arc<rustls::Cl
     })?;
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes())?)?;
+    #[expect(deprecated, reason = "ring is the only provider")]
     let mut client = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     client.alpn_protocols = vec![b"h2".to_vec()];
     Ok((server, port, Arc::new(client)))

@@ -143,6 +143,7 @@ pub(crate) fn require_tls(server: &mut Server, http_apart: bool) -> Result<Arc<C
     let mut roots = rustls::RootCertStore::empty();
     roots.add(authority.der().clone())?;
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+    #[expect(deprecated, reason = "ring is the only provider")]
     let mut config = ClientConfig::builder()
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate.der().clone()], key)?;

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::process::Command;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -38,8 +39,11 @@ pub(crate) const PHASES: [(&str, Phase); 8] = [
     ("restore", restore),
 ];
 
-/// The limit for a new member to serve.
-const MEMBER_LIMIT: Duration = Duration::from_secs(3600);
+/// The pods per transaction of the filling. Both servers keep a number of entries, whatever their size.
+const FILL_BATCH: usize = 8;
+
+/// The limit for a new member to serve, and for a backup.
+const LIMIT: Duration = Duration::from_secs(3600);
 
 /// Members refuse another one until they have been connected for five seconds.
 const CONNECTED: Duration = Duration::from_secs(6);
@@ -52,7 +56,8 @@ pub(crate) struct Task {
     pub(crate) window: Duration,
     pub(crate) watchers: usize,
     pub(crate) skipped: Vec<String>,
-    pub(crate) pods_from: Option<SocketAddr>,
+    pub(crate) pods: PathBuf,
+    pub(crate) has_scheduled_backup: bool,
 }
 
 /// One server, and its figures so far.
@@ -68,7 +73,7 @@ pub(crate) struct Run<'a> {
 
 /// Measures, and prints a Markdown table.
 pub(crate) fn run(task: &Task) -> Result<()> {
-    let values = &task.pods_from.map_or_else(|| Ok(pods::generate()), pods::fetch)?;
+    let values = &pods::read(&task.pods)?;
     let mean = values.iter().map(Bytes::len).sum::<usize>() / values.len();
     let pods = (task.gigabytes * 1e9 / mean as f64).ceil() as usize;
     println!("{pods} pods of {mean} bytes on average, with {} different values\n", values.len());
@@ -79,7 +84,10 @@ pub(crate) fn run(task: &Task) -> Result<()> {
         fill(&mut run)?;
         for (phase, work) in PHASES {
             if !task.skipped.iter().any(|skipped| skipped == phase) {
-                run.server.probe().warm();
+                // The kernel would count a small write to a file that was read like this as a large one.
+                if matches!(phase, "list" | "snapshot" | "member") {
+                    run.server.member(run.server.leader()?).probe().warm();
+                }
                 work(&mut run).with_context(|| format!("{name}, {phase}"))?;
             }
         }
@@ -166,7 +174,7 @@ fn count(address: SocketAddr, prefix: &'static str) -> Result<usize> {
 
 fn fill(run: &mut Run<'_>) -> Result<()> {
     let all = (0..run.pods).map(pods::key).zip(run.values.iter().cloned().cycle());
-    run.measure("fill", |leader| keys::put_all(leader, all))?;
+    run.measure("fill", |leader| keys::put_in_batches(leader, all, FILL_BATCH))?;
     std::thread::sleep(crate::count::FLUSHED);
     run.note_sizes("fill")
 }
@@ -269,7 +277,7 @@ fn new_member(run: &mut Run<'_>) -> Result<()> {
                 return Ok(());
             }
             server.check_runs(learner)?;
-            ensure!(began.elapsed() < MEMBER_LIMIT, "the new member does not serve");
+            ensure!(began.elapsed() < LIMIT, "the new member does not serve");
         }
     })?;
     note_start(run, "new member", learner, began);
@@ -277,22 +285,48 @@ fn new_member(run: &mut Run<'_>) -> Result<()> {
     run.server.remove_last_member()
 }
 
+/// Restarts the members with backups to `url`, and waits until the first one can be restored.
+fn scheduled_backup(run: &mut Run<'_>, url: &str) -> Result<()> {
+    let Program { binary, mut flags, .. } = run.server.program().clone();
+    flags.push(format!("--backup-url={url}"));
+    flags.extend(["--backup-compression=zstd", "--backup-drill-schedule=off"].map(String::from));
+    run.server.start_with(flags)?;
+    let began = Instant::now();
+    let mut dry_run = Command::new(binary);
+    dry_run.args(["restore", "--dry-run", url]);
+    let wait = |_| {
+        while !dry_run.output()?.status.success() {
+            ensure!(began.elapsed() < LIMIT, "there is no backup");
+            std::thread::sleep(Duration::from_millis(500));
+        }
+        Ok(())
+    };
+    run.measure("backup", wait).map(drop)
+}
+
 /// Saves a backup, removes the members to make room, and starts one member from the backup.
 fn restore(run: &mut Run<'_>) -> Result<()> {
     let home = run.server.home().to_owned();
-    let backup = home.join("backup.db");
-    let mut file = File::create(&backup)?;
-    run.measure("backup", |leader| save(leader, &mut file).and_then(|()| Ok(file.sync_all()?)))?;
-    run.server.wipe()?;
+    let backup = home.join("backup");
     let program = run.server.program().clone();
+    let command = if run.name == CAIRN && run.task.has_scheduled_backup {
+        let url = format!("file://{}", backup.display());
+        scheduled_backup(run, &url)?;
+        vec!["restore".to_owned(), url]
+    } else {
+        let mut file = File::create(&backup)?;
+        run.measure("backup", |leader| save(leader, &mut file).and_then(|()| Ok(file.sync_all()?)))?;
+        vec!["snapshot".to_owned(), "restore".to_owned(), backup.display().to_string()]
+    };
+    run.server.wipe()?;
     let tool =
         if run.name == CAIRN { program.binary.clone() } else { program.binary.with_file_name("etcdutl") };
     let settings =
         testkit::Member::on_ports("restored", &home.join("restored"), Port::reserve()?, Port::reserve()?);
     let began = Instant::now();
     let restored = Command::new(tool)
-        .args(["snapshot", "restore"])
-        .arg(backup)
+        .args(command)
+        .args(program.flags.iter().filter(|flag| flag.starts_with("--compression=")))
         .args(["--name", &settings.name, "--initial-cluster", &settings.founders])
         .args(["--initial-advertise-peer-urls", &settings.peer.url(), "--data-dir"])
         .arg(&settings.directory)
