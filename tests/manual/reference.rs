@@ -12,22 +12,36 @@ use tests::support::get;
 
 const GENERATED: &str = "<!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace --lib --test manual reference_page -->";
 
-const COMMANDS: &str = "This page has the `--help` of Cairn's own subcommands. Without a subcommand, `cairn` starts the server; see [Flags](flags.md).
-`cairn ctl` is `etcdctl`, `cairn util` is `etcdutl`, and `cairn gateway` and `cairn grpc-proxy` are [etcd's proxies](proxies.md). For these, and for
-the [controls of `cairn dev`](dev.md#controls), run the command with `--help`.";
+const COMMANDS: &str = "These are Cairn's own subcommands; `--help` adds details and examples. Without a subcommand, `cairn` starts the [server](flags.md).
+`cairn ctl` is `etcdctl`, `cairn util` is `etcdutl`, and `cairn gateway` and `cairn grpc-proxy` are [etcd's proxies](proxies.md).
+The [controls of `cairn dev`](dev.md#controls) have their own page.";
 
 /// The commands that have etcd's help.
 const OF_ETCD: [&str; 3] = ["ctl", "gateway", "grpc-proxy"];
 
-const METRICS: &str = "A member serves these metrics at `/metrics`, in Prometheus' text format. Metrics that etcd also has keep etcd's names, types and
-labels; [Differences from etcd](../differences.md#metrics-and-profiling) lists the exceptions. They are only listed here, since the `# HELP` lines of
-`/metrics` describe them.
+/// The commands that extend etcdctl's of the same name.
+const LIKE_ETCDCTL: [&str; 4] = ["del", "get", "put", "watch"];
 
-Some metrics require a flag. `cairn_backup_*` requires `--backup-url`, and is exported only by the leader. `cairn_repair_*` requires
+/// The commands whose long help repeats a guide. The page has its first paragraph, and a link.
+const GUIDES: [(&str, &str); 6] = [
+    ("check linearizability", "linearizability.md"),
+    ("migrate cluster", "migrate-from-etcd.md"),
+    ("replica promote", "replicas.md"),
+    ("tenant set", "tenants.md"),
+    ("top", "find-a-heavy-client.md"),
+    ("undo", "undo.md"),
+];
+
+const CONNECTION_FLAGS: &str = "      and those of `cairn ctl options`, such as --endpoints, --user and -w";
+
+const METRICS: &str = "A member serves these Prometheus metrics at `/metrics`, whose `# HELP` lines also describe etcd's. Those keep their names, types and
+labels, with [some exceptions](../differences.md#metrics-and-profiling).
+
+`cairn_backup_*` requires `--backup-url`, and is exported only by the leader. `cairn_repair_*` requires
 `--auto-repair`, and `cairn_access_log_*` requires `--access-log`. `cairn_disk_written_bytes_total` and
 `grpc_server_handling_seconds` require `--metrics extensive`.";
 
-const CONDITIONAL: &str = "These metrics appear only in a cluster of several members or with replicas, or after the first event that they describe.";
+const CONDITIONAL: &str = "These appear only with several members or replicas, or after their first event.";
 
 fn cairn(args: &[&str]) -> String {
     let output = Command::new(tests::binary()).args(args).env_clear().output().unwrap();
@@ -52,18 +66,74 @@ fn subcommands(script: &str, parent: &str) -> Vec<Vec<String>> {
     found
 }
 
-/// Replaces the global flags that a command shares with etcdctl by one line.
-fn without_connection_flags(flags: &str, etcdctl: &str) -> String {
-    if !flags.contains("--endpoints ") {
-        return flags.to_owned();
+/// The parts of a command's `--help` that the page shows.
+#[derive(Default)]
+struct Help {
+    usage: String,
+    description: Vec<String>,
+    flags: Vec<String>,
+    global_flags: Vec<String>,
+}
+
+impl Help {
+    fn of(command: &str) -> Help {
+        let args: Vec<&str> = command.split(' ').chain(["--help"]).collect();
+        let mut help = Help::default();
+        for paragraph in cairn(&args).trim().split("\n\n") {
+            let (title, body) = paragraph.split_once('\n').unwrap_or((paragraph, ""));
+            let lines = body.lines().filter(|line| !line.contains("-h, --help"));
+            let mut lines = lines.map(|line| line.trim_end().to_owned());
+            match title {
+                "Usage:" => lines.next().unwrap().trim().clone_into(&mut help.usage),
+                "Flags:" => help.flags = lines.collect(),
+                "Global Flags:" => help.global_flags = lines.collect(),
+                _ if help.usage.is_empty() => help.description.push(paragraph.to_owned()),
+                // Examples, and lists of subcommands.
+                _ => {}
+            }
+        }
+        help
     }
-    let is_own = |line: &&str| {
-        let name = line.split(' ').find(|word| word.starts_with("--"));
-        name.is_some_and(|name| !etcdctl.contains(&format!(" {name} ")))
-    };
-    let shared =
-        "      and those of `cairn ctl options`, such as --endpoints, --cacert, --cert, --key, --user and -w";
-    flags.lines().filter(is_own).chain([shared]).collect::<Vec<_>>().join("\n")
+}
+
+fn flag_name(line: &str) -> &str {
+    line.split(' ').find(|word| word.starts_with("--")).unwrap()
+}
+
+/// Leaves out the flags that the help text of etcdctl lists.
+fn remove_flags_of(etcdctl: &str, flags: &mut Vec<String>) {
+    flags.retain(|line| !etcdctl.contains(&format!(" {} ", flag_name(line))));
+}
+
+/// The section of a command. `described` maps each flag on the page so far to the command that describes it.
+fn section(name: &str, help: &Help, described: &mut BTreeMap<String, String>) -> String {
+    let mut own = Vec::new();
+    let mut shared: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for line in &help.flags {
+        let unpadded = line.split_whitespace().collect::<Vec<_>>().join(" ");
+        let first = described.entry(unpadded).or_insert_with(|| name.to_owned());
+        if first == name {
+            own.push(line.as_str());
+        } else {
+            shared.entry(first.clone()).or_default().push(flag_name(line));
+        }
+    }
+    let usage = help.usage.replace(" [flags]", "");
+    let has_arguments = !usage.ends_with(name);
+    let mut text: Vec<String> = has_arguments.then_some(usage).into_iter().collect();
+    let guide = GUIDES.iter().find(|(command, _)| *command == name);
+    let paragraphs = if guide.is_some() { 1 } else { help.description.len() };
+    text.extend_from_slice(&help.description[..paragraphs]);
+    text.push(own.join("\n"));
+    let mut section = format!("\n## cairn {name}\n\n```text\n{}\n```\n", text.join("\n\n").trim_end());
+    for (other, flags) in shared {
+        let anchor = other.replace(' ', "-");
+        writeln!(section, "\nAs in [`{other}`](#cairn-{anchor}): `{}`.", flags.join("`, `")).unwrap();
+    }
+    if let Some((_, page)) = guide {
+        writeln!(section, "\nSee the [guide](../{page}).").unwrap();
+    }
+    section
 }
 
 #[test]
@@ -73,34 +143,29 @@ fn reference_page_of_commands_is_current() {
     commands.retain(|words| !words.iter().any(|word| word == "help"));
     commands.sort();
     assert!(commands.len() > 60, "only {} commands were found", commands.len());
+    commands.retain(|words| !OF_ETCD.contains(&words[0].as_str()));
 
     let mut page = format!("# Commands\n\n{GENERATED}\n\n{COMMANDS}\n");
     let etcdctl = cairn(&["ctl", "options"]);
+    let mut described = BTreeMap::new();
     // Each set of global flags, with the commands that have it.
-    let mut globals: Vec<(String, Vec<String>)> = Vec::new();
-    for words in &commands {
-        let args: Vec<&str> = words.iter().map(String::as_str).chain(["--help"]).collect();
-        let help = cairn(&args);
-        let is_only_a_group = help.contains("[command]") && !help.contains("[flags]");
-        if is_only_a_group || OF_ETCD.contains(&args[0]) || args[0] == "dev" && words.len() > 1 {
+    let mut globals: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for name in commands.iter().map(|words| words.join(" ")) {
+        let mut help = Help::of(&name);
+        let is_only_a_group = help.usage.ends_with("[command]");
+        if is_only_a_group || name.starts_with("dev ") {
             continue;
         }
-        let name = words.join(" ");
-        let mut text = Vec::new();
-        for paragraph in help.trim().split("\n\n").filter(|paragraph| !paragraph.starts_with("Use \"")) {
-            let lines = paragraph.lines().map(str::trim_end).filter(|line| !line.contains("-h, --help"));
-            let paragraph = lines.collect::<Vec<_>>().join("\n");
-            if let Some(flags) = paragraph.strip_prefix("Global Flags:\n") {
-                let flags = without_connection_flags(flags, &etcdctl);
-                match globals.iter_mut().find(|(known, _)| *known == flags) {
-                    Some((_, names)) => names.push(name.clone()),
-                    None => globals.push((flags, vec![name.clone()])),
-                }
-            } else if paragraph != "Flags:" {
-                text.push(paragraph);
-            }
+        if LIKE_ETCDCTL.contains(&name.as_str()) {
+            remove_flags_of(&cairn(&["ctl", &name, "--help"]), &mut help.flags);
+            help.description.push(format!("The flags of `cairn ctl {name}` apply."));
         }
-        write!(page, "\n## cairn {name}\n\n```text\n{}\n```\n", text.join("\n\n")).unwrap();
+        page.push_str(&section(&name, &help, &mut described));
+        if help.global_flags.iter().any(|line| flag_name(line) == "--endpoints") {
+            remove_flags_of(&etcdctl, &mut help.global_flags);
+            help.global_flags.push(CONNECTION_FLAGS.to_owned());
+        }
+        globals.entry(help.global_flags.join("\n")).or_default().push(name);
     }
     page.push_str("\n## Global flags\n");
     for (flags, names) in globals {
@@ -186,12 +251,16 @@ fn reference_page_of_metrics_is_current() {
     declared.retain(|name, _| !exported.contains_key(name));
 
     let mut page = format!("# Metrics\n\n{GENERATED}\n\n{METRICS}\n");
-    page.push_str("\n## Cairn's metrics\n\n| Name | Type | Description |\n|---|---|---|\n");
+    page.push_str(
+        "\n## Cairn's metrics\n\nNames that end in `_total` are counters, and the others gauges.\n",
+    );
+    page.push_str("\n| Name | Description |\n|---|---|\n");
     let mut of_etcd: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, Metric { kind, labels, help }) in exported {
         let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
         if name.starts_with("cairn_") {
-            writeln!(page, "| `{name}{labels}` | {kind} | {help} |").unwrap();
+            assert_eq!(kind, if name.ends_with("_total") { "counter" } else { "gauge" }, "{name}");
+            writeln!(page, "| `{name}{labels}` | {help} |").unwrap();
         } else {
             of_etcd.entry(format!("Type {kind}")).or_default().push(format!("{name}{labels}"));
         }

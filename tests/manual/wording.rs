@@ -115,9 +115,10 @@ fn the_readmes_figures_are_those_of_the_benchmarks() {
     let benchmarks = fs::read_to_string(top().join("docs/benchmarks.md")).unwrap();
     let [english, _] = readmes();
     let rows = english.lines().filter(|line| line.starts_with('|'));
-    let cells = rows.filter_map(|row| row.split_once("benchmarks.md#")?.1.split_once('|'));
+    // The results follow the load and the measure.
+    let results = rows.filter_map(|row| row.split_once("benchmarks.md#")?.1.splitn(3, '|').nth(2));
     let mut checked = 0;
-    for (_, cells) in cells {
+    for cells in results {
         let has_all = |line: &str| figures(cells).iter().all(|figure| figures(line).contains(figure));
         assert!(benchmarks.lines().any(has_all), "no row of the benchmarks has {cells}");
         checked += 1;
