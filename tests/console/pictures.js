@@ -1,20 +1,29 @@
-// Takes the screenshots in docs/pictures from a real cluster under some load:
+// Takes the screenshots in docs/pictures from real clusters. They show latencies, so use an optimized binary
+// on an idle machine. OLD_ETCD is the binary of `scripts/install/etcd 3.5.1`.
 //
-//   CAIRN_CHROMIUM=$(command -v chromium) node --test tests/console/pictures.js
+//   CAIRN_BIN=… OLD_ETCD=… CAIRN_CHROMIUM=$(command -v chromium) node --test tests/console/pictures.js
 
-import { mkdtemp, rm } from 'node:fs/promises';
+import assert from 'node:assert/strict';
+import { spawnSync } from 'node:child_process';
+import { mkdtemp, rm, symlink } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import { join, resolve } from 'node:path';
 import { test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 import { chromium } from 'playwright-core';
-import { ALONE, base64, cluster } from './members.js';
+import { ALONE, BINARY, base64, cluster } from './members.js';
 import { pod } from './objects.js';
 
 /** The charts get a point every ten seconds, and the first drill is due after a minute. */
 const LOAD_SECONDS = 90;
 
-test('screenshots for the manual', async (t) => {
+/** Keys of one length sort like their numbers. @param {number} number */
+const order = (number) => `/shop/orders/${100_000 + number}`;
+
+/** @param {string} name */
+const picture = (name) => new URL(`../../docs/pictures/${name}.png`, import.meta.url).pathname;
+
+test('the console', async (t) => {
   const backups = await mkdtemp(join(tmpdir(), 'cairn-console-'));
   const flags = [`--backup-url=file://${backups}`, '--backup-drill-schedule=1m', '--election-timeout=3000'];
   const members = await cluster(t, 3, ['--enable-console-writes', ...flags]);
@@ -27,14 +36,14 @@ test('screenshots for the manual', async (t) => {
   await member.put('/services/checkout/limits.yaml', 'rate: 200\nburst: 50\n');
   for (const route of ['cart', 'pay', 'refund']) await member.put(`/services/checkout/routes/${route}`, 'on');
   for (let step = 0, end = Date.now() + LOAD_SECONDS * 1000; Date.now() < end; step++) {
-    await members[step % 3].put(`/shop/orders/${step}`, 'x'.repeat(900), step % 9 ? {} : { lease: ID });
-    await member.call('kv/range', { key: base64(`/shop/orders/${step}`) });
-    await setTimeout(100 + 80 * Math.sin(step / 40));
+    await members[step % 3].put(order(step), 'x'.repeat(900), step % 9 ? {} : { lease: ID });
+    await member.call('kv/range', { key: base64(order(step)) });
+    await setTimeout(6 + 4 * Math.sin(step / 600));
   }
   await member.put('/registry/pods/default/web', pod('nginx:1.28'));
   await member.put('/registry/pods/default/web', pod('nginx:1.29'));
   await member.put('/shop/stock/apples', '30');
-  await members[1].call('kv/deleterange', { key: base64('/shop/orders/10'), range_end: base64('/shop/orders/103') });
+  await members[1].call('kv/deleterange', { key: base64(order(10)), range_end: base64(order(14)) });
   await member.put('/shop/stock/apples', '29');
   for (const number of [1, 2, 3, 4]) {
     const lease = await member.call('lease/grant', { TTL: 100 + 7 * number });
@@ -55,6 +64,26 @@ test('screenshots for the manual', async (t) => {
     await page.goto(`${member.url}/console/#${place}`);
     await page.getByText(text).first().waitFor();
     if (name === 'editor') await page.getByRole('button', { name: 'Edit' }).click();
-    await page.screenshot({ path: new URL(`../../docs/pictures/${name}.png`, import.meta.url).pathname });
+    await page.screenshot({ path: picture(name) });
   }
+});
+
+test('the report on an etcd with known bugs', async (t) => {
+  assert.ok(process.env.OLD_ETCD, 'OLD_ETCD is not set');
+  const cwd = await mkdtemp(join(tmpdir(), 'cairn-report-'));
+  t.after(() => rm(cwd, { recursive: true, force: true }));
+  // The report shows the command line.
+  await symlink(resolve(process.env.OLD_ETCD), join(cwd, 'etcd'));
+  const run = spawnSync(resolve(BINARY), ['check', 'linearizability', '--server', './etcd', '--out', 'run'], { cwd });
+  assert.equal(run.status, 1, `${run.stdout}${run.stderr}`);
+
+  const browser = await chromium.launch({ executablePath: process.env.CAIRN_CHROMIUM, args: ALONE });
+  t.after(() => browser.close());
+  const width = 1140;
+  const page = await browser.newPage({ viewport: { width, height: 740 } });
+  await page.goto(`file://${cwd}/run/report.html`);
+  const violation = await page.locator('section[id]').first().boundingBox();
+  assert.ok(violation);
+  const clip = { x: 0, y: 0, width, height: violation.y + violation.height + 8 };
+  await page.screenshot({ path: picture('linearizability'), fullPage: true, clip });
 });
