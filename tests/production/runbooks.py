@@ -40,8 +40,10 @@ class Runbooks:
         return [self.decompress, self.roll_back, self.upgrade, self.compress, self.keep_all_sessions]
 
     def others(self) -> list[Callable[[], None]]:
-        planned = [self.restart_each_member, self.move, self.move_back, self.replace_a_disk, self.keep_all_sessions]
-        return [*planned, self.lose_the_region, self.move_back, self.restore]
+        planned = [self.restart_each_member, self.move, self.move_back, self.replace_a_disk]
+        # After each, all clients log in again before they renew a lease. The next one must not interrupt that.
+        checked = [step for runbook in planned for step in (runbook, self.keep_all_sessions)]
+        return [*checked, self.lose_the_region, self.move_back, self.restore]
 
     def decompress(self) -> None:
         for name in self.compressed():
@@ -107,7 +109,10 @@ class Runbooks:
     def restore(self) -> None:
         self.deployment.command("backup", "now")
         self.empty(MEMBERS)
-        self.deployment.cairn("restore", f"file://{self.deployment.backups}", f"--data-dir={self.deployment.data}/m1")
+        flags = [f"--data-dir={self.deployment.data}/m1"]
+        if key := self.deployment.own_settings["m1"].get("backup-key-file"):
+            flags.append(f"--key-file={key}")
+        self.deployment.cairn("restore", f"file://{self.deployment.backups}", *flags)
         self.start(MEMBERS)
         self.empty(["standby"])
         self.start(["standby"])
