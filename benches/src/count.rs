@@ -62,12 +62,14 @@ pub(crate) struct Load {
     run: fn(SocketAddr) -> Result<u64>,
 }
 
-pub(crate) static LOADS: [Load; 5] = [
+pub(crate) static LOADS: [Load; 6] = [
     Load { name: "get", writes: false, run: gets },
     Load { name: "list", writes: false, run: lists },
-    Load { name: "put", writes: true, run: puts },
+    Load { name: "put", writes: true, run: |address| puts(address, VALUE) },
     Load { name: "txn", writes: true, run: transactions },
     Load { name: "event", writes: true, run: events },
+    // Random bytes, which compression must pass by.
+    Load { name: "put-2k", writes: true, run: |address| puts(address, 2_000) },
 ];
 
 /// The parameters of the measurement.
@@ -210,8 +212,8 @@ fn lists(address: SocketAddr) -> Result<u64> {
     calls(address, Method::Range, CALLS / 10, list, |response| keys_in_range(response) as u64 == MANY)
 }
 
-fn puts(address: SocketAddr) -> Result<u64> {
-    let value = value(VALUE);
+fn puts(address: SocketAddr, length: usize) -> Result<u64> {
+    let value = value(length);
     let put = |number| PutRequest { key: scattered(number), value: value.clone(), ..PutRequest::default() };
     calls(address, Method::Put, CALLS, put, |_| true)
 }

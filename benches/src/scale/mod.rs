@@ -42,6 +42,10 @@ pub(crate) const PHASES: [(&str, Phase); 8] = [
 /// The pods per transaction of the filling. Both servers keep a number of entries, whatever their size.
 const FILL_BATCH: usize = 8;
 
+/// More entries than either server keeps, and the time after which etcd has deleted older ones.
+const KEPT_ENTRIES: usize = 20_000;
+const PURGED: Duration = Duration::from_secs(45);
+
 /// The limit for a new member to serve, and for a backup.
 const LIMIT: Duration = Duration::from_secs(3600);
 
@@ -175,7 +179,10 @@ fn count(address: SocketAddr, prefix: &'static str) -> Result<usize> {
 fn fill(run: &mut Run<'_>) -> Result<()> {
     let all = (0..run.pods).map(pods::key).zip(run.values.iter().cloned().cycle());
     run.measure("fill", |leader| keys::put_in_batches(leader, all, FILL_BATCH))?;
-    std::thread::sleep(crate::count::FLUSHED);
+    // Freeing the gigabytes of WAL that the filling leaves can stall a disk, and is no part of the next phase.
+    let filler = std::iter::repeat_n((Bytes::from("filler"), Bytes::new()), KEPT_ENTRIES);
+    keys::put_in_batches(run.leader()?, filler, 1)?;
+    std::thread::sleep(PURGED);
     run.note_sizes("fill")
 }
 
