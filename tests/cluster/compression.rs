@@ -61,14 +61,22 @@ async fn members_and_replicas_store_a_snapshot_as_their_own_flag_says() -> Resul
     }
 
     cluster.terminate(member).await?;
-    for (value, succeeds, compressed) in [("zstd", true, true), ("gzip", false, true), ("none", true, false)]
-    {
+    for (value, succeeds, compressed) in [("", true, true), ("gzip", false, true), ("none", true, false)] {
         let mut defrag = Command::new(System::Cairn.binary()?);
+        defrag.env("ETCD_COMPRESSION", "zstd");
         defrag.args(["defrag", "--compression", value, "--data-dir"]).arg(cluster.data_directory(member));
         assert_eq!(defrag.output()?.status.success(), succeeds, "{value}");
         assert_eq!(is_compressed(&cluster, member)?, compressed, "{value}");
     }
     cluster.restart(member).await?;
+    cluster.terminate(0).await?;
+    cluster.restart(0).await?;
+    let mut status = Command::new(System::Cairn.binary()?);
+    status.args(["status", "--command-timeout=1m", "--endpoints", &cluster.endpoint(0)]);
+    let mut advises = || anyhow::Ok(String::from_utf8(status.output()?.stdout)?.contains("still compressed"));
+    assert!(advises()?);
+    cluster.client(&[0]).await?.defragment().await?;
+    assert!(!advises()? && !is_compressed(&cluster, 0)?);
     cluster.wait_for_same_data(&[0, member]).await.map(drop)
 }
 

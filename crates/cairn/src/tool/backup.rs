@@ -515,7 +515,7 @@ fn argument(call: &Call) -> Result<&str, Failure> {
     Ok(arguments(call)?.0)
 }
 
-fn or_variable(value: &str, variable: &str) -> String {
+pub(super) fn or_variable(value: &str, variable: &str) -> String {
     match value {
         "" => std::env::var(variable).unwrap_or_default(),
         value => value.to_owned(),

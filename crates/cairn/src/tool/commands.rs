@@ -201,8 +201,7 @@ static MIGRATE: [Command; 4] = [
     ctl::MIGRATE_FINISH,
 ];
 
-pub(super) const COMPRESSION: Flag =
-    flag("compression", Kind::Text, "none", "none or zstd, as on the member");
+pub(super) const COMPRESSION: Flag = text("compression", "none or zstd (default: $ETCD_COMPRESSION)");
 
 /// Where a member that is made from a backup is to be, and which members its cluster has.
 pub(super) const NEW_MEMBER: [Flag; 6] = [

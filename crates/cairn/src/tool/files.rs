@@ -45,8 +45,8 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
 
 /// Reads `--compression`.
 pub(super) fn compresses(call: &Call) -> Result<bool, Failure> {
-    match call.flags.text("compression") {
-        "none" => Ok(false),
+    match super::backup::or_variable(call.flags.text("compression"), "ETCD_COMPRESSION").as_str() {
+        "" | "none" => Ok(false),
         "zstd" => Ok(true),
         other => Err(Failure::args(format!("--compression must be none or zstd, not {other:?}"))),
     }

@@ -93,6 +93,12 @@ pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Re
     RpcOutput::response(response)
 }
 
+/// Whether compression is switched off, and no defragmentation has converted the file yet.
+pub(crate) fn is_still_compressed(member: &Member) -> bool {
+    member.config().compression == server::Compression::None
+        && member.backend().file().is_compressed() == Ok(true)
+}
+
 pub(crate) async fn defragment(
     member: &Arc<Member>,
     call: &Call,
@@ -100,7 +106,9 @@ pub(crate) async fn defragment(
 ) -> Result<DefragmentResponse, Status> {
     let _in_flight = admit(member, call)?;
     let member = Arc::clone(member);
-    let patience = call.deadline.map(|deadline| deadline.saturating_sub(member.now()));
+    // A rollback follows the success of a decompression, so that one never responds early.
+    let deadline = call.deadline.filter(|_| !is_still_compressed(&member));
+    let patience = deadline.map(|deadline| deadline.saturating_sub(member.now()));
     let pace = member.backend().pace();
     let work = move || {
         let started = Instant::now();

@@ -71,6 +71,10 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
             binary_size(overview.quota.unsigned_abs())
         ));
     }
+    if crate::maintenance::is_still_compressed(member) {
+        let what = "Its database is still compressed, which 0.2.0 cannot read.";
+        advice.push(format!("{what} Run `etcdctl defrag`, or set --compression zstd again."));
+    }
     let copy = member.backend().file().copy_bytes().cast_signed();
     if (1..copy / 4 * 5 + SPARE).contains(&overview.disk_free) {
         advice.push(format!(
