@@ -227,8 +227,8 @@ pub(crate) async fn catch_up(host: &impl RepairHost) {
     let Some(LastRepair { former, .. }) = last else { return };
     host.leadership().wait_for_leader().await;
     let clear = || set_alarm(host, AlarmType::Corrupt, former, AlarmAction::Deactivate);
-    // The response comes once this member has applied it.
-    while matches!(clear().await, Err(ProposalError::Failed(_))) || host.linearize().await.is_err() {
+    // The response comes once this member has applied the entry, and never if that is in its snapshot.
+    while host.linearize().await.is_err() || matches!(clear().await, Err(ProposalError::Failed(_))) {
         host.sleep(Duration::from_millis(100)).await;
     }
 }
