@@ -117,7 +117,7 @@ mod tests {
     fn a_transaction_takes_what_it_may_hold_and_at_least_one_put() {
         let sizes = |length: usize, count: u64| {
             let mut objects = (0..count).map(|number| (key("p/", number), value(length))).peekable();
-            let batches = std::iter::repeat_with(|| next_batch(&mut objects, batch).len());
+            let batches = std::iter::repeat_with(|| next_batch(&mut objects, BATCH).len());
             batches.take_while(|puts| *puts > 0).collect::<Vec<_>>()
         };
         assert_eq!(sizes(10, 250), [100, 100, 50]);

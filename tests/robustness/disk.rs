@@ -386,8 +386,8 @@ async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader() -> Re
     Ok(())
 }
 
-/// A member needs space for a snapshot twice: for the received file and for its store. Without space for either it
-/// refuses the snapshot and goes on, and it catches up once there is space.
+/// Without space for a snapshot a member refuses it and goes on. It catches up once the data fit, and needs no
+/// space for a second copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
@@ -415,23 +415,14 @@ async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
     std::os::unix::fs::symlink(disk.path().join("data"), cluster.data_directory(joining))?;
 
     cluster.start_member(joining)?;
-    let refused = async |why: &str| {
-        let found = || {
-            let log = cluster.log(joining);
-            let mut lines = log.lines();
-            lines.any(|line| line.contains(why) && line.contains("No space left on device"))
-        };
-        wait_for("it refuses", async || found().then_some(())).await.with_context(|| cluster.log_tails())
-    };
-    refused("failed to save incoming database snapshot").await?;
+    let is_refusal =
+        |line: &str| line.contains("refused a snapshot") && line.contains("No space left on device");
+    let refused = async || cluster.log(joining).lines().any(is_refusal).then_some(());
+    wait_for("it refuses", refused).await.with_context(|| cluster.log_tails())?;
     cluster.client(&[0]).await?.put("meanwhile", "v", None).await?;
-
-    // There is space for the received file now, but not for the new store.
-    disk.run(&["mount", "-o", "remount,size=84m"])?;
-    refused("refused a snapshot").await?;
     assert!(cluster.running().contains(&joining), "{}", cluster.log_tails());
 
-    disk.run(&["mount", "-o", "remount,size=300m"])?;
+    disk.run(&["mount", "-o", "remount,size=90m"])?;
     let (mut client, id) = (cluster.client(&[0]).await?, cluster.id(joining));
     wait_for("it has caught up", async || client.member_promote(id).await.ok()).await?;
     cluster.wait_for_same_data(&[0, joining]).await?;

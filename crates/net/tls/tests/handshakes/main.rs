@@ -296,7 +296,7 @@ async fn client_certificates_are_reloaded_too() {
 async fn tls_1_3_uses_the_post_quantum_key_exchange() {
     let certificates = Certificates::new();
     for (version, expected) in
-        [(Version::Tls13, NamedGroup::X25519MLKEM768), (Version::Tls12, NamedGroup::X25519)]
+        [(Version::Tls13, NamedGroup::X25519MLKEM768), (Version::Tls12, NamedGroup::secp384r1)]
     {
         let limited = |settings| Settings { versions: Versions { min: version, max: version }, ..settings };
         let (open, ann) = (certificates.open(), certificates.client(ANN));

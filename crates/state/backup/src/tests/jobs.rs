@@ -253,7 +253,7 @@ fn the_log_is_needed_from_the_first_full_backup_on_unless_writes_fail() {
         assert!(process.control.log_needed_after().is_some_and(|index| index < scene.cluster.index()));
         scene.run_for(50).await;
         assert_eq!(process.control.log_needed_after(), Some(process.control.status().newest.unwrap().index));
-        scene.client.capacity.store(0, Relaxed);
+        scene.client.capacity.store(1, Relaxed);
         scene.run_for(40).await;
         assert_eq!(process.control.log_needed_after(), None);
     });
