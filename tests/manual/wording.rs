@@ -26,7 +26,7 @@ fn commits(text: &str) -> Vec<&str> {
     let previous = std::iter::once("").chain(words.clone());
     let is_hash = |word: &str| {
         matches!(word.len(), 7..=12 | 40)
-            && word.chars().all(|c| c.is_ascii_hexdigit())
+            && word.chars().all(|c| matches!(c, '0'..='9' | 'a'..='f'))
             && word.contains(char::is_numeric)
             && word.contains(char::is_lowercase)
     };
