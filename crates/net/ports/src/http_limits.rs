@@ -16,7 +16,7 @@
 //! | h2: empty frames since the connection began | 100 | left out, unless nothing else comes (`join_frames`) | none |
 //! | h2: length of a frame | 16 KiB | the same | 16 KiB |
 //! | h2: size of the table of headers | 4 KiB | the same | 4 KiB |
-//! | h2: streams that are remembered once they were reset | 50, for 1 s | as it is; later frames of them count above | none |
+//! | h2: streams that are remembered once they were reset | twice the streams at a time, for 5 s | `REMEMBERED_RESETS`; later frames of others count above | none |
 //! | h2: an answer that waits for the client, bytes of a stream | 400 KiB | `SEND_BUFFER` | 64 KiB |
 //! | h2: short responses that wait for the client | any | the memory budget (`http2/response.rs`) | none |
 //! | h2: streams at a time | any | `--max-concurrent-streams` | the same |
@@ -49,6 +49,9 @@ const PENDING_RESETS: usize = 10_000;
 /// Frames for streams that have ended are harmless, but add up over months. Each reset that the client does not read costs
 /// some hundred bytes.
 const ERROR_RESETS: usize = 100_000;
+
+/// No budget counts these, and each costs some hundred bytes.
+pub(crate) const REMEMBERED_RESETS: usize = 50;
 
 /// Metadata hold tokens, traces and what proxies add.
 const METADATA: u32 = 16 << 20;
@@ -103,6 +106,7 @@ impl Http2 {
             .max_concurrent_streams(self.max_concurrent_streams)
             .max_pending_accept_reset_streams(PENDING_RESETS)
             .max_local_error_reset_streams(Some(ERROR_RESETS))
+            .max_concurrent_reset_streams(REMEMBERED_RESETS)
             .max_header_list_size(METADATA)
             .max_frame_size(MAX_FRAME_SIZE as u32)
             .max_send_buffer_size(SEND_BUFFER)

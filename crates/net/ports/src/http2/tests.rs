@@ -9,7 +9,7 @@ use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use http::{Request, Response};
 use prometheus::{IntCounter, IntGauge};
-use tokio::io::{AsyncWriteExt as _, DuplexStream};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tonic::Status;
@@ -20,6 +20,8 @@ use crate::traffic::Counted;
 use crate::{GrpcRequest, Reply, TrafficCounters};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
 /// The bytes for short calls in the budget, which is short of memory.
 const CALL_BYTES: usize = 2 << 20;
@@ -163,7 +165,6 @@ async fn responses_count_while_the_socket_is_not_read() {
 
 #[tokio::test(start_paused = true)]
 async fn any_frame_counts_as_a_response_to_the_keep_alive() {
-    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
     let (mut near, far) = tokio::io::duplex(64 << 10);
     let settings =
@@ -179,4 +180,27 @@ async fn any_frame_counts_as_a_response_to_the_keep_alive() {
     let silent_since = Instant::now();
     assert_eq!(server.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert_eq!(silent_since.elapsed().as_secs(), 3 + 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_latest_reset_streams_are_remembered() {
+    const RESET: u8 = 3;
+    let (mut near, far) = tokio::io::duplex(64 << 10);
+    start(far, &budget(), Http2::default());
+    near.write_all(&[crate::frames::PREFACE, &SETTINGS[..]].concat()).await.unwrap();
+    let mut stream_reset_after = async |frame: &[u8]| {
+        near.write_all(frame).await.unwrap();
+        let mut head = [0; 9];
+        while head[3] != RESET {
+            near.read_exact(&mut head).await.unwrap();
+            near.read_exact(&mut vec![0; head[2].into()]).await.unwrap();
+        }
+        head[8]
+    };
+    // Each POST gets its response before its body has ended.
+    for stream in (1..).step_by(2).take(crate::http_limits::REMEMBERED_RESETS + 1) {
+        assert_eq!(stream_reset_after(&[0, 0, 3, 1, 4, 0, 0, 0, stream, 0x83, 0x86, 0x84]).await, stream);
+    }
+    // Data of a remembered stream would be ignored.
+    assert_eq!(stream_reset_after(&[0, 0, 1, 0, 1, 0, 0, 0, 1, 7]).await, 1);
 }
