@@ -3,40 +3,34 @@
 //! A checksum is a polynomial over GF(2), with x⁰ in its highest bit. Appending `n` bytes multiplies it by x⁸ⁿ
 //! and adds their checksum. `crc32c::crc32c_combine` computes that power in each call; here it comes from a table.
 
-const POLYNOMIAL: u32 = 0x82f6_3b78;
+use std::sync::LazyLock;
+
 const ONE: u32 = 1 << 31;
 
 /// The factor for a length of `digit * 256^place` bytes is `POWERS[place][digit]`.
-static POWERS: [[u32; 256]; 4] = {
+static POWERS: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
     let mut powers = [[ONE; 256]; 4];
     let mut unit = ONE >> 8;
-    let mut place = 0;
-    while place < 4 {
-        let mut digit = 1;
-        while digit < 256 {
-            powers[place][digit] = multiply(powers[place][digit - 1], unit);
-            digit += 1;
+    for place in &mut powers {
+        for digit in 1..256 {
+            place[digit] = multiply(place[digit - 1], unit);
         }
-        unit = multiply(powers[place][255], unit);
-        place += 1;
+        unit = multiply(place[255], unit);
     }
     powers
-};
+});
 
 /// The checksum of two parts, of which the second has `length` bytes.
 pub(crate) fn concatenate(first: u32, second: u32, length: u32) -> u32 {
-    let digits = length.to_le_bytes().into_iter().zip(&POWERS).filter(|(digit, _)| *digit != 0);
+    let digits = length.to_le_bytes().into_iter().zip(&*POWERS).filter(|(digit, _)| *digit != 0);
     digits.fold(first, |product, (digit, powers)| multiply(product, powers[usize::from(digit)])) ^ second
 }
 
-const fn multiply(mut one: u32, mut other: u32) -> u32 {
-    let mut product = 0;
-    while one != 0 {
-        product ^= other * (one >> 31);
-        one <<= 1;
-        other = (other >> 1) ^ (POLYNOMIAL * (other & 1));
-    }
-    product
+fn multiply(one: u32, other: u32) -> u32 {
+    let terms = (0..32).map(|bit| u64::from(one) * u64::from(other & 1 << bit));
+    let product = terms.fold(0, |sum, term| sum ^ term) << 1;
+    // The low half has x³² and above. Its remainder is its checksum without the two inversions.
+    (product >> 32) as u32 ^ !crc32c::crc32c_append(!0, &(product as u32).to_le_bytes())
 }
 
 #[cfg(test)]
