@@ -114,7 +114,7 @@ impl Scrubber {
                 self.pass_began = now;
             }
             let elapsed = now.saturating_sub(std::mem::replace(&mut self.step_began, now));
-            let bytes = step_bytes(host.engine().backend().size(), elapsed);
+            let bytes = step_bytes(host.engine().backend().file().disk_bytes(), elapsed);
             checked = checked.and_then(|()| self.check_part(host, from, bytes)).map(|more| self.next = more);
             if self.next.is_none() {
                 let pass = pause * std::mem::take(&mut self.steps);
