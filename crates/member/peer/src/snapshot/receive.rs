@@ -356,3 +356,23 @@ where
         Ok((!all.is_empty()).then(|| all.freeze()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{StreamExt as _, stream};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_may_pause_longer_the_more_it_has_done() {
+        let piece = Bytes::from(vec![0; 1 << 20]);
+        for (pieces, seconds) in [(1, 5), (320, 15), (30_000, 65)] {
+            let frames = stream::repeat_with(|| io::Result::Ok(http_body::Frame::data(piece.clone())));
+            let body = http_body_util::StreamBody::new(frames.take(pieces).chain(stream::pending()));
+            let mut source = Source::new(body, Duration::from_secs(5));
+            let began = tokio::time::Instant::now();
+            while source.frame().await.is_ok() {}
+            assert_eq!(began.elapsed().as_secs(), seconds);
+        }
+    }
+}

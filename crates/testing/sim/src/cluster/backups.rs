@@ -362,6 +362,8 @@ impl Source for ThisMember {
         let dir = scratch().map_err(|error| backup::Error::Local(error.0))?;
         let expected = backups::expected_hash(&self.member.shared().store, &route);
         let restored = backup::rehearse(archive, &route, dir.path(), backup::Room::Unlimited).await?;
+        // Otherwise the drill would compare nothing.
+        assert!(expected.is_none_or(|own| own.revision == restored.revision), "{expected:?}, {restored:?}");
         self.view.lock().wrong_drill = backups::check_drill(expected, &route, &restored).err();
         Ok(())
     }

@@ -11,6 +11,7 @@
 //! | a replica that counts as current has all that was committed `--replica-max-lag` ago | |
 //! | a write enters the log at most once, and not at all if it was reported as not sent | |
 //! | a [`change_of_source`] without a fault loses no write | |
+//! | a source keeps its log from before it takes a snapshot | |
 //! | after the faults, all replicas are current and have the whole log | |
 //! | over a [`slow_link`] that is faster than the writes, one snapshot is enough | `slow-source-left` |
 
@@ -27,7 +28,7 @@ use bytes::Bytes;
 use clock::Clock as _;
 use duties::Latch;
 use raft::{Entry, EntryKind, Index, Term};
-use replica::wire::{Position, Response};
+use replica::wire::{Call, NextPiece, Position, Request, Response};
 use replica::{Feed, Forwarded, Learned, Upstream};
 use testkit::Random;
 use tokio::sync::oneshot;
@@ -149,6 +150,11 @@ pub fn slow_link(seed: u64) -> Result<Duration, String> {
     (0..100).for_each(|_| write());
     (1..MEMBERS).for_each(|number| world.start(number));
     world.executor.run_until(Duration::from_secs(1));
+    // A new replica asks for a snapshot before it has a position.
+    world.start(IMPOSTOR);
+    let first = Request { call: Some(Call::Snapshot(NextPiece::default())), ..Request::default() };
+    let source = world.process(IMPOSTOR).ok_or("the source does not run")?;
+    source.spawn(async move |source| drop(replica::respond(&*source, first).await));
     world.start(replica);
     let process = world.process(replica).ok_or("the replica does not run")?;
     let upstream = process.upstream.as_ref().ok_or("the replica has no source")?;

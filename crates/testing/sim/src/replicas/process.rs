@@ -153,6 +153,8 @@ impl Host for Process {
     async fn read_snapshot(&self, NextPiece { transfer, .. }: NextPiece) -> Result<Piece, Refusal> {
         // The transfer is named after its index, and has two pieces.
         let index = if transfer == 0 { self.applied.get() } else { transfer };
+        let is_kept = self.feed.needed_after(self.now()).is_some_and(|needed| needed <= index);
+        self.world.require(is_kept || transfer != 0, || "the log after a snapshot is not kept".to_owned());
         let meta = SnapshotMeta { index: Index(index), term: Term(1), ..SnapshotMeta::default() };
         let bytes = Bytes::from(vec![u8::from(self.number == IMPOSTOR)]);
         Ok(Piece {
