@@ -2,8 +2,11 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use api::etcdserverpb::DefragmentRequest;
+use api::etcdserverpb::maintenance_client::MaintenanceClient;
 use tests::{Cluster, Plan, System};
 
 use crate::backup::save;
@@ -75,9 +78,19 @@ async fn members_and_replicas_store_a_snapshot_as_their_own_flag_says() -> Resul
     status.args(["status", "--command-timeout=1m", "--endpoints", &cluster.endpoint(0)]);
     let mut advises = || anyhow::Ok(String::from_utf8(status.output()?.stdout)?.contains("still compressed"));
     assert!(advises()?);
-    cluster.client(&[0]).await?.defragment().await?;
-    assert!(!advises()? && !is_compressed(&cluster, 0)?);
-    cluster.wait_for_same_data(&[0, member]).await.map(drop)
+    // Other defragmentations report success shortly before the deadline, and go on.
+    let mut hurried = tonic::Request::new(DefragmentRequest {});
+    hurried.set_timeout(Duration::from_millis(20));
+    let channel = tonic::transport::Channel::from_shared(cluster.endpoint(0))?.connect().await?;
+    let mut maintenance = MaintenanceClient::new(channel);
+    if maintenance.defragment(hurried).await.is_err() {
+        maintenance.defragment(DefragmentRequest {}).await?;
+    }
+    assert!(!advises()? && !cluster.log(0).contains("longer than its client waits"));
+    cluster.wait_for_same_data(&[0, member]).await?;
+    cluster.kill(0)?;
+    assert!(!is_compressed(&cluster, 0)?);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -158,7 +158,9 @@ impl Cluster {
         let running = self.running();
         let leader = self.leader_of(&running).await?;
         self.client(&[leader]).await?.get("any", None).await.with_context(|| self.log_tails())?;
-        let mut client = self.client(through).await?;
+        // Replicas refuse changes of the members.
+        let members = through.iter().copied().filter(|index| self.members[*index].sources.is_empty());
+        let mut client = self.client(&members.collect::<Vec<_>>()).await?;
         wait_for("the members are connected for long enough", async || match ask(&mut client).await {
             Err(etcd_client::Error::GRpcStatus(status)) if status.message().contains("unhealthy cluster") => {
                 None
