@@ -153,6 +153,12 @@ impl Server {
         Ok(etcd_client::Client::connect([self.endpoint()], None).await?)
     }
 
+    /// A client for calls during which the server stops. hyper never ends a call that it queues just as the
+    /// connection closes.
+    pub async fn client_with_deadline(&self) -> Result<etcd_client::Client> {
+        connect(&[self.endpoint()], TIMEOUT).await
+    }
+
     /// The process's id.
     pub fn pid(&self) -> u32 {
         self.processes[0].id()

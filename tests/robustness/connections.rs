@@ -31,6 +31,7 @@ impl Client {
     fn connect(server: &Server) -> Result<Self> {
         let mut stream = TcpStream::connect(("127.0.0.1", server.client_port()))?;
         stream.set_nodelay(true)?;
+        stream.set_write_timeout(Some(tests::TIMEOUT))?;
         stream.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat())?;
         Ok(Self { stream, next: 1, rest: Vec::new(), data: BTreeMap::new(), ended: Vec::new() })
     }

@@ -204,7 +204,7 @@ async fn a_disk_without_space_is_reported_before_files_are_written() -> Result<(
 
 /// Puts values of this size until one fails. Returns the number of acknowledged ones.
 async fn put_until_refused(server: &Server, bytes: usize) -> Result<usize> {
-    let mut client = server.client().await?;
+    let mut client = server.client_with_deadline().await?;
     for number in 0..2_000 {
         if client.put(format!("k{number:04}"), vec![b'v'; bytes], None).await.is_err() {
             return Ok(number);

@@ -83,6 +83,8 @@ fn tcp(port: u16) -> io::Result<TcpStream> {
     stream.set_nodelay(true)?;
     // With a timeout, since the server may stop reading.
     stream.set_write_timeout(Some(Duration::from_millis(500)))?;
+    // After such a timeout, rustls reads.
+    stream.set_read_timeout(Some(tests::TIMEOUT))?;
     Ok(stream)
 }
 

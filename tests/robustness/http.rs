@@ -213,12 +213,18 @@ async fn metrics_have_etcds_names_and_change() -> Result<()> {
     let before = samples(port)?;
     let mut client = server.client().await?;
     let mut watch = client.watch("k", Some(WatchOptions::new().with_prefix())).await?;
+    assert!(watch.message().await?.context("a response")?.created());
     for key in ["k1", "k2", "k3", "k1"] {
         client.put(key, "v", None).await?;
     }
     client.put("", "v", None).await.unwrap_err();
     client.txn(Txn::new().and_then([TxnOp::put("k4", "v", None), TxnOp::delete("k3", None)])).await?;
     client.delete("k1", None).await?;
+    // Before the compaction, which would cancel a watcher that is behind.
+    let mut seen = 0;
+    while seen < 7 {
+        seen += watch.message().await?.context("the watch goes on")?.events().len();
+    }
     for _ in 0..3 {
         client.get("k", None).await?;
     }
@@ -233,10 +239,6 @@ async fn metrics_have_etcds_names_and_change() -> Result<()> {
     client.hash_kv(0).await?;
     client.defragment().await?;
     get(port, "/health")?;
-    let mut seen = 0;
-    while seen < 6 {
-        seen += watch.message().await?.context("the watch goes on")?.events().len();
-    }
 
     // Some metrics are recorded after the client has its response, for example by the compactor.
     let (mut after, mut missing) = (BTreeMap::new(), Vec::new());

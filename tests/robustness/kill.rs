@@ -195,7 +195,7 @@ async fn acknowledged_requests_take_effect_once() -> Result<()> {
         round.compacted.store(last_compacted, Ordering::Relaxed);
         let mut running = Vec::new();
         for writer in writers.drain(..) {
-            running.push(tokio::spawn(writer.run(server.client().await?, Arc::clone(&round))));
+            running.push(tokio::spawn(writer.run(server.client_with_deadline().await?, Arc::clone(&round))));
         }
         // Later rounds are longer, so that kills hit different phases of the flusher. In every third round the server
         // is idle when it is killed, so its state must be exactly the same after the restart.
@@ -305,7 +305,7 @@ async fn a_resumed_watcher_misses_nothing_and_saw_only_durable_events() -> Resul
         let done = Arc::new(AtomicU64::new(0));
         let mut writers = Vec::new();
         for number in 0..8 {
-            let (mut client, done) = (server.client().await?, Arc::clone(&done));
+            let (mut client, done) = (server.client_with_deadline().await?, Arc::clone(&done));
             writers.push(tokio::spawn(async move {
                 while client.put(format!("r{number}"), format!("{round}"), None).await.is_ok() {
                     done.fetch_add(1, Ordering::Relaxed);

@@ -48,7 +48,7 @@ async fn ends_well(signal: Signal) -> Result<()> {
     let total = Arc::new(AtomicUsize::new(0));
     let mut writers = Vec::new();
     for number in 0..16 {
-        let (mut client, key) = (server.client().await?, format!("k{number:02}"));
+        let (mut client, key) = (server.client_with_deadline().await?, format!("k{number:02}"));
         // Every key exists, however late its writer runs.
         client.put(key.clone(), "1", None).await?;
         writers.push(tokio::spawn(put(client, key, Arc::clone(&total))));
