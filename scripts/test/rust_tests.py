@@ -169,7 +169,8 @@ def run_tests(run: Run, executable: Executable, met: set[str], wanted: Tests) ->
     run.passed += passed
     run.failed += failed
     if passed + failed != len(selected) or (status != 0 and not failed):
-        run.fail(f"exit status {status}, with results for {passed + failed} of {len(selected)} tests")
+        ended = re.findall(r"^test (\S+) .*\.\.\. (?:ok|FAILED)", output, re.MULTILINE)
+        run.fail(f"exit status {status}; tests without a result: {sorted(set(selected) - set(ended))}")
 
 
 def list_tests(executable: Executable, filters: Sequence[str]) -> dict[str, str | None]:

@@ -13,8 +13,8 @@ from suite import SKIPPED
 from table import CACHE, TARGET, Step
 
 IS_CI = os.environ.get("CI") == "true"
-# A command counts as hung after this many seconds beyond twice its usual time.
-HUNG = 3600
+# A command counts as hung after this many seconds beyond three times its usual time.
+HUNG = 600
 # Linux may divide the CPU between sessions first, so the session needs the low priority too.
 YIELDING = ["sh", "-c", '(echo 19 > /proc/self/autogroup) 2> /dev/null; exec nice -n 19 "$@"', "sh"]
 
@@ -36,7 +36,7 @@ class Run:
         """Appends the output of a command to the log. Returns its exit status and that output."""
         began, offset = time.monotonic(), self.log.stat().st_size
         line = [*YIELDING, *command] if self.step.yields else command
-        limit = HUNG + 2 * 60 * self.step.minutes
+        limit = HUNG + 3 * 60 * self.step.minutes
         with self.log.open("a") as log:
             ended = children.run(line, cwd, self.environment | variables, log, log, limit)
         self.wall += time.monotonic() - began
