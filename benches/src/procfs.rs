@@ -190,8 +190,10 @@ fn allocated(path: &Path) -> u64 {
 fn read(path: &Path) {
     if let Ok(entries) = fs::read_dir(path) {
         entries.flatten().for_each(|entry| read(&entry.path()));
-    } else if let Ok(mut file) = fs::File::open(path) {
-        let _ = std::io::copy(&mut file, &mut std::io::sink());
+    } else if let Ok(file) = fs::File::open(path) {
+        // Read-ahead would cache many pages as one, and a later write to one would count for all.
+        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+        let _ = std::io::copy(&mut std::io::BufReader::with_capacity(1 << 20, file), &mut std::io::sink());
     }
 }
 

@@ -88,9 +88,9 @@ pub(crate) fn run(task: &Task) -> Result<()> {
         fill(&mut run)?;
         for (phase, work) in PHASES {
             if !task.skipped.iter().any(|skipped| skipped == phase) {
-                // The kernel would count a small write to a file that was read like this as a large one.
-                if matches!(phase, "list" | "snapshot" | "member") {
-                    run.server.member(run.server.leader()?).probe().warm();
+                // Some kernels evict idle pages within minutes, so a larger filling would end with a colder cache.
+                if !matches!(phase, "restart" | "restore") {
+                    run.server.probe().warm();
                 }
                 work(&mut run).with_context(|| format!("{name}, {phase}"))?;
             }
