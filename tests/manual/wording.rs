@@ -56,7 +56,7 @@ fn readmes() -> [String; 2] {
 #[test]
 fn the_manual_stays_within_its_word_limit() {
     let count = |page| fs::read_to_string(page).unwrap().split_whitespace().count();
-    let words: usize = pages_in_docs().into_iter().map(count).sum();
+    let words: usize = pages_in_docs().into_iter().chain([top().join("README.md")]).map(count).sum();
     assert!(words <= MAX_WORDS, "the manual has {words} words, of at most {MAX_WORDS}");
 }
 
