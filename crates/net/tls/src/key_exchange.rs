@@ -1,11 +1,11 @@
-//! The hybrid post-quantum key exchange X25519MLKEM768, which Go, and so etcd, prefers.
+//! The key exchanges. The first is the hybrid post-quantum X25519MLKEM768, which Go, and so etcd, prefers.
 //!
 //! rustls has it only with aws-lc, which needs more than a C compiler on some platforms. Here ML-KEM comes from the `ml-kem`
 //! crate and X25519 from ring. Each share and the secret are the ML-KEM part followed by the X25519 part.
 
 use ml_kem::ml_kem_768::{Ciphertext, DecapsulationKey, EncapsulationKey};
 use ml_kem::{B32, Decapsulate as _, KeyExport as _, Seed, TryKeyInit as _};
-use rustls::crypto::ring::kx_group::X25519;
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{ActiveKeyExchange, CompletedKeyExchange, SharedSecret, SupportedKxGroup};
 use rustls::ffdhe_groups::FfdheGroup;
 use rustls::{Error, NamedGroup, PeerMisbehaved, ProtocolVersion};
@@ -14,8 +14,19 @@ const X25519_BYTES: usize = 32;
 
 const INVALID: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeyShare);
 
+/// In Go's order of preference.
+pub(crate) static GROUPS: [&dyn SupportedKxGroup; 4] = [&X25519MlKem768, X25519, SECP256R1, SECP384R1];
+
+/// The post-quantum exchange, and the curve that a client prefers. Of several curves rustls would choose P-384, which is
+/// slower and costs most clients another round trip.
+pub(crate) fn for_client(offered: &[NamedGroup]) -> Vec<&'static dyn SupportedKxGroup> {
+    let [hybrid, curves @ ..] = GROUPS;
+    let preferred = offered.iter().find_map(|name| curves.into_iter().find(|curve| curve.name() == *name));
+    vec![hybrid, preferred.unwrap_or(X25519)]
+}
+
 #[derive(Debug)]
-pub(crate) struct X25519MlKem768;
+struct X25519MlKem768;
 
 impl SupportedKxGroup for X25519MlKem768 {
     /// The client's side.

@@ -1,6 +1,7 @@
 //! The server's side of a TLS connection.
 
 use std::fmt;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,10 +10,10 @@ use std::time::Duration;
 use rustls::crypto::CryptoProvider;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
-use rustls::{ServerConfig, SupportedProtocolVersion};
+use rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use crate::address::{self, System};
 use crate::certificate::Certificate;
@@ -20,7 +21,7 @@ use crate::material::{self, Revoked};
 use crate::reload::Reloading;
 use crate::revocation::Revocation;
 use crate::verify::{Clients, Rules, Why};
-use crate::{Error, Settings, Socket, Stream};
+use crate::{Error, Settings, Socket, Stream, key_exchange};
 
 /// How long a handshake may take (etcd's figure).
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -121,8 +122,10 @@ impl Server {
     async fn try_accept(&self, socket: Socket, remote: Option<SocketAddr>) -> Result<Stream, String> {
         let ready = self.0.ready.now_or_before().map_err(|error| error.to_string())?;
         let why = Why::default();
-        let config = ready.config(why.clone()).map_err(|error| error.to_string())?;
-        let accepting = TlsAcceptor::from(Arc::new(config)).accept(socket).into_fallible();
+        let start = read_hello(socket).await?;
+        let offered = start.client_hello().named_groups().unwrap_or_default();
+        let config = ready.config(offered, why.clone()).map_err(|error| error.to_string())?;
+        let accepting = start.into_stream(Arc::new(config)).into_fallible();
         let stream = match accepting.await {
             Ok(stream) => stream,
             Err((error, socket)) => {
@@ -141,6 +144,20 @@ impl Server {
         }
         Ok(Stream::Tls(Box::new(stream.into()), revocation))
     }
+}
+
+/// Reads the first message of a client.
+async fn read_hello(socket: Socket) -> Result<StartHandshake<Socket>, String> {
+    let mut reading = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), socket);
+    let read = (&mut reading).await;
+    // It still has the socket only after an error.
+    if let Some(socket) = reading.take_io() {
+        close(socket).await;
+    }
+    read.map_err(|error| match error.kind() {
+        ErrorKind::UnexpectedEof => "tls handshake eof".to_owned(),
+        _ => Why::default().of(&error),
+    })
 }
 
 /// Closes a connection after the client had time to read the last message. If unread bytes were left when it is closed, the
@@ -181,14 +198,16 @@ impl Ready {
             pair: Arc::new(SingleCertAndKey::from(material::pair(cert, key)?)),
             rules: rules.map(Arc::new),
         };
-        ready.config(Why::default()).map_err(|error| Error::Settings(error.to_string()))?;
+        ready.config(&[], Why::default()).map_err(|error| Error::Settings(error.to_string()))?;
         Ok(ready)
     }
 
     /// The configuration of one connection. If its client is refused, the reason is in `why`.
-    fn config(&self, why: Why) -> Result<ServerConfig, rustls::Error> {
-        let builder = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
-            .with_protocol_versions(&self.versions)?;
+    fn config(&self, offered: &[NamedGroup], why: Why) -> Result<ServerConfig, rustls::Error> {
+        let kx_groups = key_exchange::for_client(offered);
+        let provider = CryptoProvider { kx_groups, ..CryptoProvider::clone(&self.provider) };
+        let builder =
+            ServerConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&self.versions)?;
         let builder = match &self.rules {
             Some(rules) => {
                 builder.with_client_cert_verifier(Arc::new(Clients { rules: Arc::clone(rules), why }))

@@ -137,7 +137,7 @@ impl Settings {
         let mut provider = rustls::crypto::ring::default_provider();
         provider.cipher_suites.clone_from(&crate::record_limit::SUITES);
         provider.cipher_suites.retain(|suite| self.ciphers.allow(suite));
-        provider.kx_groups.insert(0, &crate::key_exchange::X25519MlKem768);
+        provider.kx_groups = crate::key_exchange::GROUPS.to_vec();
         Arc::new(provider)
     }
 }

@@ -296,7 +296,7 @@ async fn client_certificates_are_reloaded_too() {
 async fn tls_1_3_uses_the_post_quantum_key_exchange() {
     let certificates = Certificates::new();
     for (version, expected) in
-        [(Version::Tls13, NamedGroup::X25519MLKEM768), (Version::Tls12, NamedGroup::secp384r1)]
+        [(Version::Tls13, NamedGroup::X25519MLKEM768), (Version::Tls12, NamedGroup::X25519)]
     {
         let limited = |settings| Settings { versions: Versions { min: version, max: version }, ..settings };
         let (open, ann) = (certificates.open(), certificates.client(ANN));
@@ -306,6 +306,34 @@ async fn tls_1_3_uses_the_post_quantum_key_exchange() {
             };
             assert_eq!(stream.get_ref().1.negotiated_key_exchange_group().unwrap().name(), expected);
         }
+    }
+}
+
+#[tokio::test]
+async fn a_client_gets_its_preferred_curve_without_another_round_trip() {
+    use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
+    use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+    let certificates = Certificates::new();
+    let server = server(certificates.open());
+    let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(certificates.path("ca.crt")).unwrap()).unwrap();
+    for offered in [vec![X25519, SECP256R1, SECP384R1], vec![SECP256R1, X25519], vec![SECP384R1]] {
+        #[expect(deprecated, reason = "this client has no post-quantum key exchange")]
+        let mut provider = rustls::crypto::ring::default_provider();
+        provider.kx_groups.clone_from(&offered);
+        let builder = rustls::ClientConfig::builder_with_provider(provider.into());
+        let builder = builder.with_safe_default_protocol_versions().unwrap();
+        let config = builder.with_root_certificates(roots.clone()).with_no_client_auth();
+        let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config));
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (far, _) = listener.accept().await.unwrap();
+        let calling = connector.connect("localhost".try_into().unwrap(), near);
+        let (served, called) = tokio::join!(server.accept(far.into()), calling);
+        served.unwrap();
+        let (_, session) = called.unwrap().into_inner();
+        assert_eq!(session.negotiated_key_exchange_group().unwrap().name(), offered[0].name());
+        assert_eq!(session.handshake_kind(), Some(rustls::HandshakeKind::Full));
     }
 }
 
