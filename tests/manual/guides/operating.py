@@ -46,6 +46,15 @@ def grow(site: Site) -> None:
     witness.check(*endpoints(others))
 
 
+def change_urls(site: Site) -> None:
+    test = ADD_TLS.block("Change the URLs", "curl")
+    for machine in site.machines:
+        machine.execute(test)
+    first = site.machines[0]
+    assert first.attempt(test.text.replace("/peer.", "/server."))[0] != 0, "a wrong certificate passes"
+    first.execute(ADD_TLS.block("Change the URLs", "member update"))
+
+
 def add_tls(site: Site) -> None:
     witness = start_cluster(site)
     configure_tls(site)
@@ -53,7 +62,7 @@ def add_tls(site: Site) -> None:
         machine.append(SETTINGS, ADD_TLS.block("Accept both", "ETCD_"))
         machine.execute(RESTART)
         witness.check(*endpoints(site.machines))
-    site.machines[0].execute(ADD_TLS.block("Change the URLs"))
+    change_urls(site)
     for machine in site.machines:
         machine.append(SETTINGS, ADD_TLS.block("Require TLS"))
         machine.execute(RESTART)
@@ -72,7 +81,7 @@ def add_tls_after_an_outage(site: Site) -> None:
     for machine in site.machines:
         machine.append(SETTINGS, ADD_TLS.block("Accept both", "ETCD_"))
     at_once(site.machines, RESTART)
-    site.machines[0].execute(ADD_TLS.block("Change the URLs"))
+    change_urls(site)
     witness.check(*endpoints(site.machines, "https"))
 
 
@@ -88,6 +97,10 @@ def rescue(site: Site) -> None:
     machine.execute(RESCUE.block("The WAL"))
     witness.check(LOCAL)
     assert witness.ask(LOCAL, "get any")["header"]["revision"] > 10**9, "revisions can repeat"
+
+    # A second rescue must not restore the files of the first.
+    machine.attempt("set +e\n" + RESCUE.block("The WAL").text)
+    witness.check(LOCAL)
 
     machine.run("rm -r /var/lib/cairn-damaged /var/lib/cairn/member/cairn.redb")
     machine.execute(RESCUE.block("The database"))
