@@ -2,8 +2,9 @@
 //!
 //! A sync of the WAL waits for whatever the disk was given before it, and a request waits for a core. So a
 //! thread that holds a [`GivingWay`] works in steps of [`STEP`] bytes. While clients are active, it syncs what it
-//! has written in a step, and then rests for as long as the step occupied the core or the disk. It thus gets
-//! about half of either, and finishes under any load. Without clients it does not rest.
+//! has written in a step, and then rests for as long as the step occupied the core or the disk, less the time that
+//! it has waited already. It thus gets about half of either, and finishes under any load. Without clients it does
+//! not rest.
 //!
 //! The pace belongs to the thread, so the same code runs at full speed for a request, in an offline command and in
 //! the simulator. Reads and writes of any store count by themselves. Other work calls [`worked`] or [`on_disk`].
@@ -133,27 +134,33 @@ impl Drop for GivingWay {
     }
 }
 
-/// The work since the last rest. Waiting for another thread or the network is no work.
-#[derive(Default)]
+/// The work since the last rest.
 struct Step {
     bytes: usize,
+    began: Instant,
     cpu_before: Duration,
     disk: Duration,
 }
 
 impl Step {
     fn begin() -> Step {
-        Step { cpu_before: cpu_time(), ..Step::default() }
+        Step { bytes: 0, began: Instant::now(), cpu_before: cpu_time(), disk: Duration::ZERO }
     }
 
     fn rest(&self) -> Duration {
-        cpu_time().saturating_sub(self.cpu_before).max(self.disk).min(MAX_REST)
+        rest(self.began.elapsed(), cpu_time().saturating_sub(self.cpu_before), self.disk)
     }
+}
+
+/// The rest after a step. Waiting for a core, another thread or the network has left both resources to the clients.
+fn rest(elapsed: Duration, cpu: Duration, disk: Duration) -> Duration {
+    let waited = elapsed.saturating_sub(cpu + disk);
+    cpu.max(disk).saturating_sub(waited).min(MAX_REST)
 }
 
 thread_local! {
     static PACE: RefCell<Pace> = RefCell::default();
-    static CURRENT_STEP: RefCell<Step> = RefCell::default();
+    static CURRENT_STEP: RefCell<Step> = RefCell::new(Step::begin());
 }
 
 fn cpu_time() -> Duration {
@@ -268,6 +275,16 @@ mod tests {
         assert!(clients.are_active(now));
         assert!(clients.are_active(now + ACTIVE_FOR / 2), "a second job sees the same request");
         assert!(!clients.are_active(now + ACTIVE_FOR));
+    }
+
+    #[test]
+    fn a_step_rests_as_long_as_it_has_worked_and_waiting_counts_as_rest() {
+        let ms = Duration::from_millis;
+        assert_eq!(rest(ms(4), ms(4), ms(0)), ms(4));
+        assert_eq!(rest(ms(10), ms(2), ms(8)), ms(8), "waiting for the disk is work");
+        assert_eq!(rest(ms(7), ms(4), ms(0)), ms(1));
+        assert_eq!(rest(ms(50), ms(4), ms(4)), ms(0));
+        assert_eq!(rest(ms(900), ms(0), ms(900)), MAX_REST);
     }
 
     #[test]
