@@ -30,6 +30,11 @@ impl HeldPages {
         (begin + page.len() as u64 > offset).then_some(*begin)
     }
 
+    /// The pages with their offsets, in order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        self.pages.iter().map(|(offset, page)| (*offset, &**page))
+    }
+
     /// The lowest offset.
     pub(crate) fn first(&self) -> Option<u64> {
         self.pages.keys().next().copied()

@@ -102,6 +102,7 @@ mod tables;
 mod tombstones;
 mod values;
 mod view;
+mod write_behind;
 mod written;
 
 pub use advice::RandomReads;

@@ -7,13 +7,13 @@ use crate::checksums::Checksums;
 use crate::error::{Error, read_failed};
 use crate::held_pages::HeldPages;
 use crate::pace::{self, STEP};
-use parking_lot::{Mutex, RwLock};
+use crate::write_behind::WriteBehind;
+use parking_lot::RwLock;
 use redb::{BackendError, StorageBackend};
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::thread::{Builder, JoinHandle};
 
 /// The most bytes that are held back, unless redb's cache is smaller. A flush that gives way writes less.
 const HELD_BYTES: usize = 12 << 20;
@@ -24,20 +24,20 @@ pub(crate) struct Medium {
     checksums: Checksums,
     length: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
-    /// What a thread that gives way has written. These pages are not committed, so only the writer reads them.
+    /// What a thread that gives way or builds a draft has written. These pages are not committed, so only the writer
+    /// reads them.
     held: RwLock<HeldPages>,
     most_held: usize,
     unsynced: AtomicUsize,
     /// See [`Medium::is_draft`].
     is_draft: Arc<AtomicBool>,
-    /// The last sync of a draft.
-    syncing: Mutex<Option<JoinHandle<io::Result<()>>>>,
+    behind: RwLock<WriteBehind>,
 }
 
 impl Medium {
     pub(crate) fn new(inner: Box<dyn StorageBackend>, cache: usize) -> io::Result<Medium> {
         let length = Arc::new(AtomicU64::new(inner.len()?));
-        let (checksums, written, held, unsynced, is_draft, syncing) = Default::default();
+        let (checksums, written, held, unsynced, is_draft, behind) = Default::default();
         Ok(Medium {
             inner: inner.into(),
             checksums,
@@ -47,7 +47,7 @@ impl Medium {
             most_held: cache.min(HELD_BYTES),
             unsynced,
             is_draft,
-            syncing,
+            behind,
         })
     }
 
@@ -64,27 +64,29 @@ impl Medium {
         if self.unsynced.load(Ordering::Relaxed) + data.len() > STEP && pace::is_giving_way() {
             pace::on_disk(STEP, || self.sync())?;
         }
+        self.await_writes(offset, data.len())?;
         self.unsynced.fetch_add(data.len(), Ordering::Relaxed);
         self.inner.write(offset, data)
     }
 
     fn sync(&self) -> io::Result<()> {
         self.unsynced.store(0, Ordering::Relaxed);
-        let mut syncing = self.syncing.lock();
-        if let Some(last) = syncing.take() {
-            last.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        }
-        let inner = self.inner.clone();
-        let sync = move || platform::sync_data(|| inner.sync_data());
-        if !self.is_draft.load(Ordering::Relaxed) || pace::is_giving_way() {
-            return sync();
-        }
-        *syncing = Some(Builder::new().name("sync".to_owned()).spawn(sync)?);
-        Ok(())
+        self.behind.write().await_syncs()?;
+        platform::sync_data(|| self.inner.sync_data())
     }
 
-    /// While this is set, a sync runs beside the next writes, and the next sync reports its result. That is only
-    /// for a file that a crash discards.
+    /// Waits until no other thread has some of these bytes left to write.
+    fn await_writes(&self, offset: u64, length: usize) -> io::Result<()> {
+        let is_writing = self.behind.read().is_writing(offset, length);
+        if is_writing { self.behind.write().await_writes() } else { Ok(()) }
+    }
+
+    fn writes_behind(&self) -> bool {
+        self.is_draft.load(Ordering::Relaxed) && !pace::is_giving_way()
+    }
+
+    /// While this is set, a sync returns at once, and a later call reports its failure. That is only for a file
+    /// that a crash discards.
     pub(crate) fn is_draft(&self) -> Arc<AtomicBool> {
         self.is_draft.clone()
     }
@@ -109,6 +111,7 @@ impl StorageBackend for Medium {
         // redb passes this kind of error on, and `error::failed` makes it `Error::Corrupt`.
         let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         self.write_held(|held| held.overlapping(offset, out.len()))?;
+        self.await_writes(offset, out.len())?;
         let read = pace::on_disk(out.len(), || self.inner.read(offset, out));
         read.map_err(|error| match read_failed(offset, &error) {
             Error::Corrupt(what) => damaged(what),
@@ -119,12 +122,18 @@ impl StorageBackend for Medium {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.write_held(HeldPages::first)?;
+        self.behind.write().await_writes()?;
         self.inner.set_len(len)?;
         self.length.store(len, Ordering::Relaxed);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        if self.writes_behind() {
+            self.unsynced.store(0, Ordering::Relaxed);
+            let pages = std::mem::take(&mut *self.held.write());
+            return self.behind.write().push(self.inner.clone(), pages);
+        }
         self.write_held(HeldPages::first)?;
         pace::on_disk(self.unsynced.load(Ordering::Relaxed), || self.sync())
     }
@@ -133,7 +142,7 @@ impl StorageBackend for Medium {
         self.write_held(|held| held.overlapping(offset, data.len()))?;
         self.checksums.note_write(offset, data);
         self.written.fetch_add(data.len() as u64, Ordering::Relaxed);
-        if !pace::is_giving_way() {
+        if !self.writes_behind() && !pace::is_giving_way() {
             return self.write_in_steps(offset, data);
         }
         self.held.write().insert(offset, data);
@@ -142,7 +151,8 @@ impl StorageBackend for Medium {
     }
 
     fn close(&self) -> io::Result<()> {
-        // Pages that are still held belong to no commit.
+        // Pages that are still held belong to no commit, and nobody relies on a draft.
+        let _ = self.behind.write().await_syncs();
         self.inner.close()
     }
 
@@ -177,35 +187,95 @@ impl StorageBackend for Medium {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::page::PAGE;
+    use redb::backends::InMemoryBackend;
+    use std::collections::BTreeMap;
 
-    /// Fails every second sync, beginning with the first.
-    #[derive(Debug, Default)]
-    struct Flaky(AtomicBool);
+    /// A disk in memory whose call with the number `failing` fails. It counts writes and syncs.
+    #[derive(Debug)]
+    struct Disk {
+        bytes: InMemoryBackend,
+        calls: AtomicUsize,
+        failing: usize,
+    }
 
-    impl StorageBackend for Flaky {
+    impl Disk {
+        fn call(&self) -> io::Result<()> {
+            // The caller gets ahead of the threads that write behind it.
+            std::thread::yield_now();
+            let fails = self.calls.fetch_add(1, Ordering::Relaxed) == self.failing;
+            if fails { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        }
+    }
+
+    impl StorageBackend for Disk {
         fn len(&self) -> io::Result<u64> {
-            Ok(0)
+            self.bytes.len()
         }
-        fn read(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
-            Ok(())
+        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+            self.bytes.read(offset, out)
         }
-        fn set_len(&self, _: u64) -> io::Result<()> {
-            Ok(())
+        fn set_len(&self, length: u64) -> io::Result<()> {
+            self.bytes.set_len(length)
         }
-        fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
-            Ok(())
+        fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+            self.call().and_then(|()| self.bytes.write(offset, data))
         }
         fn sync_data(&self) -> io::Result<()> {
-            if self.0.fetch_not(Ordering::Relaxed) { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+            self.call()
+        }
+    }
+
+    /// A draft of eight pages after the header, which holds back at most four.
+    fn draft(failing: usize) -> Medium {
+        let disk = Disk { bytes: InMemoryBackend::new(), calls: AtomicUsize::new(0), failing };
+        let medium = Medium::new(Box::new(disk), 4 * PAGE).unwrap();
+        medium.set_len(9 * PAGE as u64).unwrap();
+        medium.is_draft().store(true, Ordering::Relaxed);
+        medium
+    }
+
+    #[test]
+    fn a_draft_reads_what_was_written_last() {
+        let medium = draft(usize::MAX);
+        let mut random = testkit::Random::new(1);
+        let mut pages = BTreeMap::new();
+        let mut found = [0; PAGE];
+        for step in 0..5000 {
+            let offset = (1 + random.below(8) as u64) * PAGE as u64;
+            match (random.below(4), pages.get(&offset)) {
+                (0, _) => medium.sync_data().unwrap(),
+                (1, Some(byte)) => {
+                    medium.read(offset, &mut found).unwrap();
+                    assert_eq!(found[0], *byte, "step {step}");
+                }
+                _ => {
+                    medium.write(offset, &[step as u8; PAGE]).unwrap();
+                    pages.insert(offset, step as u8);
+                }
+            }
+        }
+        medium.is_draft().store(false, Ordering::Relaxed);
+        medium.sync_data().unwrap();
+        for (offset, byte) in pages {
+            medium.inner.read(offset, &mut found).unwrap();
+            assert_eq!(found, [byte; PAGE]);
         }
     }
 
     #[test]
-    fn the_failed_sync_of_a_draft_fails_the_next_one() {
-        let medium = Medium::new(Box::new(Flaky::default()), 0).unwrap();
-        medium.is_draft().store(true, Ordering::Relaxed);
-        medium.sync_data().unwrap();
-        medium.is_draft().store(false, Ordering::Relaxed);
-        assert_eq!([(); 3].map(|()| medium.sync_data().is_ok()), [false, true, false]);
+    fn the_last_sync_of_a_draft_fails_if_any_earlier_call_has() {
+        // Three commits of one page, and the last sync.
+        const CALLS: usize = 7;
+        for failing in 0..=CALLS {
+            let medium = draft(failing);
+            for page in 1..=3 {
+                // redb ignores some errors.
+                let _ = medium.write(page * PAGE as u64, &[1; PAGE]).and_then(|()| medium.sync_data());
+            }
+            medium.is_draft().store(false, Ordering::Relaxed);
+            let failure = medium.sync_data().err().map(|error| error.kind());
+            assert_eq!(failure, (failing < CALLS).then_some(io::ErrorKind::StorageFull), "call {failing}");
+        }
     }
 }
