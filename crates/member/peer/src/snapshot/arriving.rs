@@ -6,7 +6,7 @@ use bytes::{Buf as _, Bytes};
 use tokio::sync::mpsc;
 
 /// The pieces that may wait for the reader.
-const AHEAD: usize = 4;
+const AHEAD: usize = 8;
 
 /// A database that is being received. Reads block. They report its end only if all of it has arrived and was
 /// verified, and an error otherwise.

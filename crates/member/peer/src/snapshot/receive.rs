@@ -114,7 +114,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
 async fn deliver(delivery: &Delivery, source: &mut Source<Incoming>) -> io::Result<(u64, Duration)> {
     let mut bytes = 0;
     let mut waited = Duration::ZERO;
-    while let Some(piece) = source.piece().await? {
+    while let Some(piece) = source.frame().await? {
         bytes += piece.len() as u64;
         let began = Instant::now();
         delivery.send(piece).await?;

@@ -41,7 +41,7 @@ pub(super) struct Pieces<'a, T, Wrap: FnMut(Bytes) -> T> {
 impl<'a, T, Wrap: FnMut(Bytes) -> T> Pieces<'a, T, Wrap> {
     pub(super) fn new(to: &'a mpsc::Sender<T>, size: usize, wrap: Wrap) -> io::Result<Self> {
         let channel = Channel { to, runtime: Builder::new_current_thread().enable_time().build()? };
-        Ok(Pieces { channel, wrap, size, piece: BytesMut::new() })
+        Ok(Pieces { channel, wrap, size, piece: BytesMut::with_capacity(size) })
     }
 
     /// Sends the rest, and returns the channel for what follows.
@@ -51,8 +51,8 @@ impl<'a, T, Wrap: FnMut(Bytes) -> T> Pieces<'a, T, Wrap> {
     }
 
     fn send_piece(&mut self) -> io::Result<()> {
-        let piece = self.piece.split().freeze();
-        self.channel.send((self.wrap)(piece))
+        let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(self.size));
+        self.channel.send((self.wrap)(piece.freeze()))
     }
 }
 
