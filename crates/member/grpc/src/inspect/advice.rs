@@ -73,7 +73,8 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     }
     if crate::maintenance::is_still_compressed(member) {
         let what = "Its database is still compressed, which 0.2.0 cannot read.";
-        advice.push(format!("{what} Run `etcdctl defrag`, or set --compression zstd again."));
+        let remedy = "Run `etcdctl defrag --command-timeout 1h`, or set --compression zstd again.";
+        advice.push(format!("{what} {remedy}"));
     }
     let copy = member.backend().file().copy_bytes().cast_signed();
     if (1..copy / 4 * 5 + SPARE).contains(&overview.disk_free) {
