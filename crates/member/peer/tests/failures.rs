@@ -308,7 +308,8 @@ fn pairs_need_no_file_and_end_only_if_they_are_complete() {
         drop(send);
         let mut read = Vec::new();
         let end = std::io::Read::read_to_end(&mut body, &mut read);
-        assert!(end.is_ok() == is_complete && (read == data) == is_complete, "{end:?}");
+        assert_eq!(end.ok(), is_complete.then_some(data.len()));
+        assert!(data.starts_with(&read));
         assert_eq!(two.files(), [""; 0]);
         receipt.taken();
         assert_eq!(one.record.once("the verdict", |seen| seen.sent.len() > at).sent[at], (2, is_complete));
