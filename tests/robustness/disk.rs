@@ -12,7 +12,7 @@ use etcd_client::{CompactionOptions, DeleteOptions, GetOptions};
 use tests::{Cluster, Plan, Server, System, wait_for};
 use tokio_stream::StreamExt as _;
 
-use crate::memory_limit::{has_history, wait_for_space_checks, write_history};
+use crate::memory_limit::{cairn, has_history, wait_for_space_checks, write_history};
 use crate::support::get;
 
 /// A file system that is visible to this test only.
@@ -266,6 +266,22 @@ async fn a_store_on_a_full_disk_stops_the_member_and_loses_nothing() -> Result<(
     let server = one(&disk.path().join("data"), &wal.path().join("wal"))?;
     disk.fill(512)?;
     stops_and_comes_back(server, 256 << 10, "No space left on device", || disk.empty()).await
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn status_warns_of_a_disk_without_a_free_byte() -> Result<()> {
+    let disk = Disk::small(4 << 20)?;
+    let wal = tempfile::tempdir()?;
+    let server = one(&disk.path().join("data"), &wal.path().join("wal"))?;
+    ensure!(!cairn(&server, &["status"]).contains("The disk has"));
+    // This flushes, so the member has nothing left to write.
+    server.client().await?.defragment().await?;
+    disk.run(&["mount", "-o", "remount,size=16m"])?;
+    disk.fill(0)?;
+    let status = cairn(&server, &["status"]);
+    ensure!(status.contains("The disk has 0 B left"), "{status}");
+    Ok(())
 }
 
 /// The disk has space for the first segment of the log, but not for a second one.

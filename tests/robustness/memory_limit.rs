@@ -9,7 +9,7 @@ use crate::support::metric;
 const DRILLS: &str = "--backup-drill-schedule=* * * * * *";
 
 /// The output of a command of the binary against this server.
-fn cairn(server: &Server, arguments: &[&str]) -> String {
+pub(crate) fn cairn(server: &Server, arguments: &[&str]) -> String {
     let flags = ["--endpoints", &server.endpoint(), "--command-timeout=1m", "--dial-timeout=1m"];
     let output = std::process::Command::new(tests::binary()).args(arguments).args(flags).output().unwrap();
     String::from_utf8(output.stdout).unwrap()

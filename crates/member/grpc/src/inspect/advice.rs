@@ -12,7 +12,7 @@ use server::{AutoCompaction, Member};
 const BEHIND: u64 = 5_000;
 
 /// Free space that the log and a copy of the store need.
-const SPARE: i64 = 1 << 30;
+const SPARE: u64 = 1 << 30;
 
 /// Old versions below this size are not worth a word.
 const OLD: u64 = 64 << 20;
@@ -76,11 +76,11 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         let remedy = "Run `etcdctl defrag --command-timeout 1h`, or set --compression zstd again.";
         advice.push(format!("{what} {remedy}"));
     }
-    let copy = member.backend().file().copy_bytes().cast_signed();
-    if (1..copy / 4 * 5 + SPARE).contains(&overview.disk_free) {
+    let copy = member.backend().file().copy_bytes();
+    if let Some(free) = server::disk_free(member).filter(|free| *free < copy / 4 * 5 + SPARE) {
         advice.push(format!(
             "The disk has {} left. The WAL and a copy of the store, which defragmentation makes, may need more.",
-            binary_size(overview.disk_free.unsigned_abs())
+            binary_size(free)
         ));
     }
     let sizes = member.store().sizes(&KeyRange::all());
