@@ -54,7 +54,12 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     }
     advice.extend(overview.peers.iter().filter_map(|peer| about_peer(member, overview, peer)));
     advice.extend(server::standby_advice(member).map(str::to_owned));
-    advice.extend(about_lone_member(member));
+    if !overview.is_replica {
+        advice.extend(about_missing_machines(
+            member.cluster().members.len(),
+            member.config().duties.join.len(),
+        ));
+    }
     if member.memory().budget().is_short() {
         advice.push("The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.".to_owned());
     }
@@ -157,13 +162,17 @@ fn about_certificate(
     Some(format!("The {description} {when}. Replace the file: that needs no restart."))
 }
 
-/// Machines that never joined are in no member list, so nothing else misses them.
-fn about_lone_member(member: &Member) -> Option<String> {
-    let machines = member.config().duties.join.len();
-    let is_alone = member.cluster().members.keys().eq([&member.id()]);
-    (is_alone && machines > 1).then(|| {
+/// Machines that never joined are in no member list, so nothing else misses them. A cluster that tolerates a failure may have shrunk
+/// on purpose, and kept its flags.
+fn about_missing_machines(members: usize, machines: usize) -> Option<String> {
+    let state = match members {
+        1 => "This is the only member",
+        2 => "Two members tolerate no failure",
+        _ => return None,
+    };
+    (machines > members).then(|| {
         format!(
-            "This is the only member, but --join names {machines} machines. Start the others, or read in their logs why they have not joined."
+            "{state}, but --join names {machines} machines. Start the others, or read in their logs why they have not joined."
         )
     })
 }
@@ -182,5 +191,20 @@ fn name(member: &Member, id: u64) -> String {
     match member.cluster().members.get(&id).map(|member| member.name.as_str()) {
         None | Some("") => format!("Member {id:x}"),
         Some(name) => format!("Member {name}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::about_missing_machines;
+
+    #[test]
+    fn machines_are_missed_until_the_cluster_tolerates_a_failure() {
+        let beginning = |members, machines| Some(about_missing_machines(members, machines)?[..11].to_owned());
+        assert_eq!(beginning(1, 3).as_deref(), Some("This is the"));
+        assert_eq!(beginning(2, 3).as_deref(), Some("Two members"));
+        for (members, machines) in [(1, 0), (1, 1), (2, 0), (2, 2), (3, 3), (3, 5)] {
+            assert_eq!(beginning(members, machines), None, "{members} of {machines}");
+        }
     }
 }
