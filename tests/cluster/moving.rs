@@ -106,6 +106,7 @@ async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
         cluster.start_member(joining)?;
         let (is_done, said) = migration.ends().await?;
         ensure!(is_done, "{said}\n{}", cluster.log_tails());
+        ensure!(said.contains("cluster secret refuse etcd") == (system != Cairn), "{said}");
         cluster.ended(leaving).await?;
         let mut client = cluster.client(&[joining]).await?;
         ensure!(client.get("k", None).await?.count() == 1, "{said}");

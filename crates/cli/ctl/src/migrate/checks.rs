@@ -55,6 +55,11 @@ pub(super) async fn all(
         let advice = "etcd has neither tenants nor --keep-history: switch them off first (docs/tenants.md)";
         print("tenants", Fail(advice.to_owned()))?;
     }
+    if to == Kind::Etcd {
+        // Members do not tell clients whether they have one.
+        let advice = "members with a cluster secret refuse etcd: remove it first (docs/migrate-from-etcd.md)";
+        print("secret", Note(advice.to_owned()))?;
+    }
     print("learners", learners(&all))?;
     // An earlier check reports members without an answer.
     if all.iter().all(|member| member.info.is_ok()) {
