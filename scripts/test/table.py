@@ -133,9 +133,10 @@ SUITES = {
     "backups": Suite(["stores"], Step(BACKUPS, 3), [Step(BACKUPS, 3, tools=["versitygw"])]),
     "benches": Suite(RUST, Step(Tests("benches"), 0.1, LIGHT)),
     "bit-flips": Suite(["optimised"], long=[
-        Step(Tests("server-tests", ["bit_flips::"], are_long=True), 120, 0, "member", {"SEED": "$SOAK_SEED"},
-             yields=True),
-        Step(Tests("backend-tests", ["compression::"], are_long=True), 60, 0, "compressed", yields=True),
+        # In memory, since it would otherwise keep the disk busy beside the steps that measure time.
+        Step(Tests("server-tests", ["bit_flips::"], are_long=True), 120, 0, "member",
+             {"SEED": "$SOAK_SEED", "TMPDIR": "/dev/shm"}, yields=True),
+        Step(Tests("backend-tests", ["compression::"], are_long=True), 3, 1, "compressed"),
     ]),
     "chart": Suite(["helm"], Step('scripts/test/chart "$(scripts/install/helm)"', 0.5, LIGHT)),
     "client": Suite(RUST, Step(Tests("client"), 0.2, LIGHT), [Step(Tests("client"), 0.5, LIGHT, variables=THREE)]),
