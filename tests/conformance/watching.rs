@@ -271,8 +271,9 @@ impl Watcher {
 }
 
 /// A progress notification for one watcher. Their number depends on timing, and Cairn sends more after a progress request.
+/// Clients may choose negative IDs, and only -1 stands for the stream.
 fn is_unrequested_progress(answer: &WatchResponse) -> bool {
-    answer.watch_id >= 0 && answer.events.is_empty() && !answer.created && !answer.canceled
+    answer.watch_id != -1 && answer.events.is_empty() && !answer.created && !answer.canceled
 }
 
 /// True if a response has no events, but concerns a watcher or the stream.
