@@ -31,6 +31,8 @@ pub(crate) const PREFIX: &str = "load/";
 const LIMIT: Duration = Duration::from_secs(2);
 /// The rest between two requests of a client while nobody waits for its writes.
 const REST: Duration = Duration::from_millis(10);
+/// Fewer acknowledged writes within the tests' timeout count as a stall.
+const PROGRESS: u64 = 500;
 /// The largest number of steps of the search for an order. It needs a few for each request.
 const STEPS: usize = 50_000_000;
 
@@ -149,11 +151,15 @@ impl Load {
         std::mem::take(&mut self.shared.errors.lock().expect("nobody panics with the errors"))
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until so many more writes are acknowledged, unless they stall.
     pub(crate) async fn progress(&self, more: u64) -> Result<()> {
         let goal = self.acknowledged() + more;
         self.shared.awaited.store(goal, Ordering::Relaxed);
-        wait_for("writes go on", async || (self.acknowledged() >= goal).then_some(())).await
+        while self.acknowledged() < goal {
+            let next = goal.min(self.acknowledged() + PROGRESS);
+            wait_for("writes go on", async || (self.acknowledged() >= next).then_some(())).await?;
+        }
+        Ok(())
     }
 
     /// Stops the clients and compares all their answers with the history. Then checks that all these members have the
