@@ -118,6 +118,8 @@ ETCD_SUITES = 'scripts/test/etcd-suites --server "$BUILT/etcd-suites/cairn"'
 LINEARIZABILITY = 'scripts/test/linearizability "$LOGS/histories"'
 # `cairn check linearizability`, with a second opinion. The histories stay only after a failure.
 HISTORIES = 'out=$(mktemp -d) && scripts/test/histories "$out" --seconds 300 {} && rm -r "$out"'
+# For steps that would keep the disk busy beside those that measure time, or that a busy disk would fail.
+IN_MEMORY = {"TMPDIR": "/dev/shm"}
 THREE = {"CAIRN_TEST_MEMBERS": "3"}
 CHAOS = {"CAIRN_TEST_CHAOS_TURNS": "200", "CAIRN_TEST_CHAOS_SEED": "$SOAK_SEED", "CAIRN_TEST_MOVES": "4"}
 STORMS = {"CAIRN_TEST_REQUESTS_TURNS": "20", "CAIRN_TEST_REQUESTS_SEED": "$SOAK_SEED"}
@@ -133,9 +135,8 @@ SUITES = {
     "backups": Suite(["stores"], Step(BACKUPS, 3), [Step(BACKUPS, 3, tools=["versitygw"])]),
     "benches": Suite(RUST, Step(Tests("benches"), 0.1, LIGHT)),
     "bit-flips": Suite(["optimised"], long=[
-        # In memory, since it would otherwise keep the disk busy beside the steps that measure time.
         Step(Tests("server-tests", ["bit_flips::"], are_long=True), 120, 0, "member",
-             {"SEED": "$SOAK_SEED", "TMPDIR": "/dev/shm"}, yields=True),
+             {"SEED": "$SOAK_SEED", **IN_MEMORY}, yields=True),
         Step(Tests("backend-tests", ["compression::"], are_long=True), 3, 1, "compressed"),
     ]),
     "chart": Suite(["helm"], Step('scripts/test/chart "$(scripts/install/helm)"', 0.5, LIGHT)),
@@ -169,8 +170,9 @@ SUITES = {
              variables={"RUSTDOCFLAGS": "-D warnings"}),
     ]),
     "etcd-suites": Suite(["etcd", "etcd-3.6.17", "etcd-suites"], long=[
-        Step(f"{ETCD_SUITES} common", 25, LIGHT, "common"),
-        Step(f"{ETCD_SUITES} e2e", 25, LIGHT, "e2e"),
+        # Their tests start hundreds of processes within fixed times, two tests at once.
+        Step(f"{ETCD_SUITES} common", 12, 2, "common", IN_MEMORY),
+        Step(f"{ETCD_SUITES} e2e", 12, 2, "e2e", IN_MEMORY),
         Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness", repeats=True),
     ]),
     "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 8, repeats=True)]),
