@@ -118,7 +118,7 @@ ETCD_SUITES = 'scripts/test/etcd-suites --server "$BUILT/etcd-suites/cairn"'
 LINEARIZABILITY = 'scripts/test/linearizability "$LOGS/histories"'
 # `cairn check linearizability`, with a second opinion. The histories stay only after a failure.
 HISTORIES = 'out=$(mktemp -d) && scripts/test/histories "$out" --seconds 300 {} && rm -r "$out"'
-# For steps that would keep the disk busy beside those that measure time, or that a busy disk would fail.
+# For a step that would keep the disk busy beside those that measure time.
 IN_MEMORY = {"TMPDIR": "/dev/shm"}
 THREE = {"CAIRN_TEST_MEMBERS": "3"}
 CHAOS = {"CAIRN_TEST_CHAOS_TURNS": "200", "CAIRN_TEST_CHAOS_SEED": "$SOAK_SEED", "CAIRN_TEST_MOVES": "4"}
@@ -171,8 +171,8 @@ SUITES = {
     ]),
     "etcd-suites": Suite(["etcd", "etcd-3.6.17", "etcd-suites"], long=[
         # Their tests start hundreds of processes within fixed times, two tests at once.
-        Step(f"{ETCD_SUITES} common", 12, 2, "common", IN_MEMORY),
-        Step(f"{ETCD_SUITES} e2e", 12, 2, "e2e", IN_MEMORY),
+        Step(f"{ETCD_SUITES} common", 12, 2, "common"),
+        Step(f"{ETCD_SUITES} e2e", 12, 2, "e2e"),
         Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness", repeats=True),
     ]),
     "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 8, repeats=True)]),
