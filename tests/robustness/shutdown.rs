@@ -1,13 +1,16 @@
 //! A stop by a signal: without waiting for clients, with exit code 0, and without losing data.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Result;
 use etcd_client::GetOptions;
 use rustix::process::Signal;
-use tests::{Server, wait_for};
+use tests::{Server, TIMEOUT, wait_for};
+
+use crate::frames::{DATA, END_HEADERS, GOAWAY, HEADERS, PREFACE, SETTINGS, block, call, frame, message};
 
 /// Puts to a key that was put once, until the server stops. Returns the number of all its acknowledged puts.
 async fn put(mut client: etcd_client::Client, key: String, total: Arc<AtomicUsize>) -> usize {
@@ -34,16 +37,15 @@ async fn ends_well(signal: Signal) -> Result<()> {
         keepers.push((keeper, answers));
     }
     // Silent connections, over HTTP/1.1 and HTTP/2.
-    let silent: Vec<_> = (0..20)
-        .map(|_| std::net::TcpStream::connect(("127.0.0.1", server.client_port())))
-        .collect::<Result<_, _>>()?;
-    let peers = std::net::TcpStream::connect(("127.0.0.1", server.peer_port()))?;
+    let silent: Vec<_> =
+        (0..20).map(|_| TcpStream::connect(("127.0.0.1", server.client_port()))).collect::<Result<_, _>>()?;
+    let peers = TcpStream::connect(("127.0.0.1", server.peer_port()))?;
     // A watcher that does not read its events, and an incomplete request.
     let deaf = server.client().await?.watch("big", None).await?;
     for _ in 0..20 {
         client.put("big", vec![b'x'; 1 << 20], None).await?;
     }
-    let mut half = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
+    let mut half = TcpStream::connect(("127.0.0.1", server.client_port()))?;
     half.write_all(b"POST /version HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\nhalf")?;
     let total = Arc::new(AtomicUsize::new(0));
     let mut writers = Vec::new();
@@ -98,6 +100,48 @@ async fn an_idle_server_ends_at_once_and_can_be_started_again() -> Result<()> {
         let (stopped, status) = server.terminate()?;
         assert_eq!(status.code(), Some(0), "round {round}");
         server = stopped.start()?;
+    }
+    Ok(())
+}
+
+/// Reads until a frame has one of these types, and returns its type.
+fn next_of(connection: &mut TcpStream, kinds: &[u8]) -> Result<u8> {
+    loop {
+        let mut head = [0; 9];
+        connection.read_exact(&mut head)?;
+        connection.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize])?;
+        if kinds.contains(&head[3]) {
+            return Ok(head[3]);
+        }
+    }
+}
+
+/// etcd's Go client logs in before it resumes a watch. A token of the stopping process would end that watch for good.
+#[test]
+fn a_client_is_sent_away_before_its_watch_ends() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let watch = [
+        PREFACE,
+        &frame(SETTINGS, 0, 0, &[]),
+        &frame(HEADERS, END_HEADERS, 1, &block(&call("/etcdserverpb.Watch/Watch"))),
+        // A request that creates a watcher of the key `k`.
+        &frame(DATA, 0, 1, &message(b"\x0a\x03\x0a\x01k")),
+    ]
+    .concat();
+    let mut connections = Vec::new();
+    for _ in 0..20 {
+        let mut connection = TcpStream::connect(("127.0.0.1", server.client_port()))?;
+        connection.set_read_timeout(Some(TIMEOUT))?;
+        connection.write_all(&watch)?;
+        next_of(&mut connection, &[DATA])?;
+        connections.push(connection);
+    }
+
+    server.signal(Signal::TERM)?;
+    for connection in &mut connections {
+        // The trailers of the watch are a HEADERS frame.
+        assert_eq!(next_of(connection, &[GOAWAY, HEADERS])?, GOAWAY);
     }
     Ok(())
 }

@@ -117,10 +117,18 @@ impl MemberPorts {
             sent: metrics.client_sent.clone(),
             open: metrics.client_connections.clone(),
         };
+        let connections = Connections::new(self.0.http2.clone(), counters);
+        // The shard ends its watches in this task, so the GOAWAY comes first. Otherwise a client would log in here once more,
+        // and resume its watch with a token that the next process does not know.
+        let stop = async {
+            self.0.member.stopping().await;
+            connections.close();
+            server::requests_abandoned(&self.0.member).await;
+        };
         tokio::select! {
             biased;
-            () = Connections::new(self.0.http2.clone(), counters).serve(queue) => {}
-            () = server::requests_abandoned(&self.0.member) => {}
+            () = connections.serve(queue) => {}
+            () = stop => {}
         }
     }
 

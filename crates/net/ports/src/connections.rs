@@ -97,7 +97,7 @@ impl Connections {
     }
 
     /// Serves the connections of a queue until it ends, and then until they have ended.
-    pub async fn serve<A: RequestHandler>(self, mut queue: Queue<A>) {
+    pub async fn serve<A: RequestHandler>(&self, mut queue: Queue<A>) {
         let (sender, mut secured) = unbounded_channel();
         loop {
             tokio::select! {
@@ -121,9 +121,14 @@ impl Connections {
                 Some((stream, protocols, answer)) = secured.recv() => self.connect(stream, protocols, answer),
             }
         }
-        self.closing.send_replace(true);
+        self.close();
         // Connections that remain are dropped with the runtime.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.closing.closed()).await;
+    }
+
+    /// Asks all clients to send no more requests. Over HTTP/2, that GOAWAY precedes whatever their streams send from now on.
+    pub fn close(&self) {
+        self.closing.send_replace(true);
     }
 
     /// Serves a connection in a task of its own.
