@@ -9,6 +9,7 @@ import pathlib
 import shutil
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 from deployment import HOSTS, MEMBERS, Deployment
 from monitor import SAVED
@@ -53,8 +54,11 @@ class Runbooks:
     def roll_back(self) -> None:
         for name in UPGRADE_ORDER:
             self.restart(name, [str(self.released), *self.without_compression(name)[1:]])
-        for name in UPGRADE_ORDER:
-            self.defragment(name, compresses=False)
+            # 0.2.0 hashes the password of every login, so quick restarts leave a queue that outlasts a session.
+            self.keep_all_sessions()
+        # 0.2.0 needs minutes for each.
+        with ThreadPoolExecutor(len(UPGRADE_ORDER)) as pool:
+            list(pool.map(functools.partial(self.defragment, compresses=False), UPGRADE_ORDER))
         self.expect_all_data()
 
     def upgrade(self) -> None:
