@@ -1,6 +1,6 @@
-//! Writes HTTP/2 frames that no library would send.
+//! Reads and writes single HTTP/2 frames, also those that no library would send.
 
-use std::io::{self, Write as _};
+use std::io::{self, Read, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +35,32 @@ pub(crate) fn lying(length: usize, kind: u8, flags: u8, stream: u32, payload: &[
     bytes.extend(stream.to_be_bytes());
     bytes.extend(payload);
     bytes
+}
+
+pub(crate) struct Frame {
+    pub(crate) kind: u8,
+    pub(crate) flags: u8,
+    pub(crate) stream: u32,
+    pub(crate) payload: Vec<u8>,
+}
+
+/// Reads until a frame is wanted, and returns it.
+pub(crate) fn read_until(from: &mut impl Read, is_wanted: impl Fn(&Frame) -> bool) -> io::Result<Frame> {
+    loop {
+        let frame = read(from)?;
+        if is_wanted(&frame) {
+            return Ok(frame);
+        }
+    }
+}
+
+pub(crate) fn read(from: &mut impl Read) -> io::Result<Frame> {
+    let mut head = [0; 9];
+    from.read_exact(&mut head)?;
+    let [a, b, c, kind, flags, stream @ ..] = head;
+    let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
+    from.read_exact(&mut payload)?;
+    Ok(Frame { kind, flags, stream: u32::from_be_bytes(stream), payload })
 }
 
 /// Encodes headers without compression.

@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 
 use crate::frames::{
     ACK, DATA, END_HEADERS, END_STREAM, HEADERS, Http2, INITIAL_WINDOW, PING, PREFACE, SETTINGS,
-    WINDOW_UPDATE, block, call, frame, message,
+    WINDOW_UPDATE, block, call, frame, message, read_until,
 };
 use crate::no_panics;
 use crate::other_client::OtherClient;
@@ -191,7 +191,7 @@ async fn a_client_that_does_not_read_loses_its_call_to_one_that_waits() -> Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_stream_is_ended_and_a_blocked_connection_is_closed() -> Result<()> {
-    use std::io::{Read as _, Write as _};
+    use std::io::Write as _;
     let directory = tempfile::tempdir()?;
     let server = with_pods(start_short(directory.path()).await?).await?;
     let lists = same_calls("/etcdserverpb.KV/Range", &all_pods().encode_to_vec(), 20);
@@ -204,11 +204,7 @@ async fn a_stalled_stream_is_ended_and_a_blocked_connection_is_closed() -> Resul
     stalled
         .write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(SETTINGS, ACK, 0, &[]), &lists].concat())?;
     for (kind, flag) in [(HEADERS, END_STREAM), (PING, ACK)] {
-        let mut head = [0; 9];
-        while head[3] != kind || head[4] & flag == 0 {
-            stalled.read_exact(&mut head)?;
-            stalled.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize])?;
-        }
+        read_until(&mut stalled, |frame| frame.kind == kind && frame.flags & flag != 0)?;
         stalled.write_all(&frame(PING, 0, 0, &[0; 8]))?;
     }
     drop(stalled);

@@ -1,6 +1,6 @@
 //! A stop by a signal: without waiting for clients, with exit code 0, and without losing data.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,7 +10,9 @@ use etcd_client::GetOptions;
 use rustix::process::Signal;
 use tests::{Server, TIMEOUT, wait_for};
 
-use crate::frames::{DATA, END_HEADERS, GOAWAY, HEADERS, PREFACE, SETTINGS, block, call, frame, message};
+use crate::frames::{
+    DATA, END_HEADERS, GOAWAY, HEADERS, PREFACE, SETTINGS, block, call, frame, message, read_until,
+};
 
 /// Puts to a key that was put once, until the server stops. Returns the number of all its acknowledged puts.
 async fn put(mut client: etcd_client::Client, key: String, total: Arc<AtomicUsize>) -> usize {
@@ -104,18 +106,6 @@ async fn an_idle_server_ends_at_once_and_can_be_started_again() -> Result<()> {
     Ok(())
 }
 
-/// Reads until a frame has one of these types, and returns its type.
-fn next_of(connection: &mut TcpStream, kinds: &[u8]) -> Result<u8> {
-    loop {
-        let mut head = [0; 9];
-        connection.read_exact(&mut head)?;
-        connection.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize])?;
-        if kinds.contains(&head[3]) {
-            return Ok(head[3]);
-        }
-    }
-}
-
 /// etcd's Go client logs in before it resumes a watch. A token of the stopping process would end that watch for good.
 #[test]
 fn a_client_is_sent_away_before_its_watch_ends() -> Result<()> {
@@ -134,14 +124,14 @@ fn a_client_is_sent_away_before_its_watch_ends() -> Result<()> {
         let mut connection = TcpStream::connect(("127.0.0.1", server.client_port()))?;
         connection.set_read_timeout(Some(TIMEOUT))?;
         connection.write_all(&watch)?;
-        next_of(&mut connection, &[DATA])?;
+        read_until(&mut connection, |frame| frame.kind == DATA)?;
         connections.push(connection);
     }
 
     server.signal(Signal::TERM)?;
     for connection in &mut connections {
         // The trailers of the watch are a HEADERS frame.
-        assert_eq!(next_of(connection, &[GOAWAY, HEADERS])?, GOAWAY);
+        assert_eq!(read_until(connection, |frame| [GOAWAY, HEADERS].contains(&frame.kind))?.kind, GOAWAY);
     }
     Ok(())
 }

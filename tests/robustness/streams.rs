@@ -22,8 +22,8 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use crate::frames::{
-    ACK, DATA, END_HEADERS, GOAWAY, HEADERS, INITIAL_WINDOW, PREFACE, RST_STREAM, SETTINGS, WINDOW_UPDATE,
-    block, call, frame, message,
+    ACK, DATA, END_HEADERS, Frame, GOAWAY, HEADERS, INITIAL_WINDOW, PREFACE, RST_STREAM, SETTINGS,
+    WINDOW_UPDATE, block, call, frame, message, read,
 };
 use crate::no_panics;
 use crate::other_client::{OtherClient, ROUNDS};
@@ -158,12 +158,7 @@ fn read_answers(
 ) -> Result<Vec<Vec<Vec<u8>>>> {
     let mut received = vec![(Vec::new(), Vec::new()); streams.len()];
     while received.iter().any(|(_, answers)| answers.len() < many) {
-        let mut head = [0; 9];
-        from.read_exact(&mut head)?;
-        let [a, b, c, kind, flags, stream @ ..] = head;
-        let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
-        from.read_exact(&mut payload)?;
-        let stream = u32::from_be_bytes(stream);
+        let Frame { kind, flags, stream, payload } = read(&mut from)?;
         ensure!(![RST_STREAM, GOAWAY].contains(&kind), "cut off: {}", payload.escape_ascii());
         if kind == SETTINGS && flags & ACK == 0 {
             let mut window = 65_535;
