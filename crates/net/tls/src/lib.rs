@@ -78,7 +78,7 @@ pub use gate::{Gate, Gated, Traffic};
 pub use listener::{INQUIRY, Incoming, Listener, Listening};
 pub use material::common_names;
 pub use self_signed::self_signed;
-pub use server::{Acceptor, Rejection, Server};
+pub use server::{Acceptor, Rejection, Server, close};
 pub use settings::{Settings, Version, Versions};
 pub use stream::{Socket, Stream};
 pub use trial::{Holder, issue};

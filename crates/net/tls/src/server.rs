@@ -26,7 +26,7 @@ use crate::{Error, Settings, Socket, Stream, key_exchange};
 /// How long a handshake may take (etcd's figure).
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// How long a refused client may take to read the reason.
+/// How long a client may take to read the last message (the figure of Go's gRPC).
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TIMED_OUT: &str = "TLS handshake timed out";
@@ -162,7 +162,7 @@ async fn read_hello(socket: Socket) -> Result<StartHandshake<Socket>, String> {
 
 /// Closes a connection after the client had time to read the last message. If unread bytes were left when it is closed, the
 /// system would reset the connection, and the client would lose that message.
-async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
+pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
     const MOST: u64 = 64 * 1024;
     let closing = async {
         connection.shutdown().await?;

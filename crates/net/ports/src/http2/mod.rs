@@ -58,25 +58,26 @@ const GOAWAY_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500
 /// Serves a connection until it ends. Once `closing` is ready, a first GOAWAY asks the client to send no more requests. A second one
 /// names the last request that is served, so that the client can repeat later ones elsewhere.
 pub(crate) async fn serve(
-    socket: impl AsyncRead + AsyncWrite + Unpin,
+    mut socket: impl AsyncRead + AsyncWrite + Unpin,
     settings: Http2,
     answer: impl RequestHandler,
     client: Arc<Client>,
     protocols: Protocols,
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let handshake = Box::pin(settings.builder(answer.budget().as_ref()).handshake(socket));
+    let handshake = Box::pin(settings.builder(answer.budget().as_ref()).handshake(&mut socket));
     let mut connection = handshake.await.map_err(io::Error::other)?;
     let mut keepalive =
         connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings, &client.connection));
     let (account, mut window) = (client.connection.clone(), CONNECTION_WINDOW);
-    let (mut closing, mut unconfirmed) = (pin!(closing.fuse()), None);
+    let (mut closing, mut unconfirmed, mut received_at_goaway) = (pin!(closing.fuse()), None, None);
     let (mut streams, mut requests) = (Streams::new(answer, client, protocols), VecDeque::new());
     // Ready with false once the connection has ended, and with true if it has more to do.
     let mut turn = |context: &mut Context<'_>| {
         if closing.as_mut().poll(context).is_ready() {
             connection.graceful_shutdown();
             unconfirmed = Some(Box::pin(tokio::time::sleep(GOAWAY_TIMEOUT)));
+            received_at_goaway = Some(account.received());
         }
         let mut work = 0;
         loop {
@@ -119,6 +120,11 @@ pub(crate) async fn serve(
     };
     while std::future::poll_fn(&mut turn).await? {
         tokio::task::yield_now().await;
+    }
+    drop(connection);
+    // A client that still reads also sends window updates. One that has ignored the GOAWAY is idle, and would only delay the stop.
+    if received_at_goaway.is_some_and(|received| account.received() > received) {
+        tls::close(socket).await;
     }
     Ok(())
 }

@@ -22,6 +22,7 @@ use crate::{GrpcRequest, Reply, TrafficCounters};
 const SECOND: Duration = Duration::from_secs(1);
 
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 
 /// The bytes for short calls in the budget, which is short of memory.
 const CALL_BYTES: usize = 2 << 20;
@@ -60,14 +61,22 @@ fn budget() -> Budget {
 
 /// Serves the far end of a pipe.
 fn start(far: DuplexStream, budget: &Budget, settings: Http2) -> JoinHandle<io::Result<()>> {
+    start_until(far, budget, settings, std::future::pending())
+}
+
+fn start_until(
+    far: DuplexStream,
+    budget: &Budget,
+    settings: Http2,
+    closing: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<io::Result<()>> {
     let connection = Connection::new(String::new());
     let bytes = IntCounter::new("bytes", "bytes").unwrap();
     let open = IntGauge::new("open", "connections").unwrap();
     let counters = TrafficCounters { received: bytes.clone(), sent: bytes, open };
     let socket = Counted::new(far, counters, connection.clone(), Some(budget.clone()));
     let client = Arc::new(Client { remote: None, is_secure: false, common_name: None, connection });
-    let (handler, closing) = (Handler(budget.clone()), std::future::pending());
-    tokio::spawn(serve(socket, settings, handler, client, Protocols::All, closing))
+    tokio::spawn(serve(socket, settings, Handler(budget.clone()), client, Protocols::All, closing))
 }
 
 /// A client whose streams have this window, and its connection, which reads the socket only while it is polled.
@@ -165,7 +174,6 @@ async fn responses_count_while_the_socket_is_not_read() {
 
 #[tokio::test(start_paused = true)]
 async fn any_frame_counts_as_a_response_to_the_keep_alive() {
-    const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
     let (mut near, far) = tokio::io::duplex(64 << 10);
     let settings =
         Http2 { keepalive_interval: 3 * SECOND, keepalive_timeout: 10 * SECOND, ..Http2::default() };
@@ -180,6 +188,32 @@ async fn any_frame_counts_as_a_response_to_the_keep_alive() {
     let silent_since = Instant::now();
     assert_eq!(server.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert_eq!(silent_since.elapsed().as_secs(), 3 + 10);
+}
+
+/// If a frame arrives at a closed socket, the system resets the connection, and drops what it has not yet delivered.
+#[tokio::test(start_paused = true)]
+async fn a_stopping_server_lets_a_client_that_reads_close_first() {
+    // Whether the client reads, whether it closes, and how long the server stays after its last byte.
+    for (reads, closes, stays) in
+        [(true, true, SECOND / 4), (true, false, SECOND), (false, false, Duration::ZERO)]
+    {
+        let (mut near, far) = tokio::io::duplex(64 << 10);
+        let server = start_until(far, &budget(), Http2::default(), sleep(SECOND));
+        near.write_all(&[crate::frames::PREFACE, &SETTINGS[..]].concat()).await.unwrap();
+        sleep(SECOND + GOAWAY_TIMEOUT / 2).await;
+        if reads {
+            near.write_all(&WINDOW_UPDATE).await.unwrap();
+        }
+        near.read_to_end(&mut Vec::new()).await.unwrap();
+        let last_byte = Instant::now();
+        if closes {
+            sleep(stays).await;
+            near.write_all(&WINDOW_UPDATE).await.unwrap();
+            near.shutdown().await.unwrap();
+        }
+        server.await.unwrap().unwrap();
+        assert_eq!(last_byte.elapsed(), stays, "{reads} {closes}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
