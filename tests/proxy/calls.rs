@@ -247,6 +247,39 @@ async fn a_proxy_waits_for_its_cluster() -> Result<()> {
     Ok(())
 }
 
+/// A proxy that waited for these calls would end them later, by closing their connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_proxy_ends_the_calls_that_never_end() -> Result<()> {
+    let Proxied { server, proxy, directory: _directory } = Proxied::start(System::Cairn, &[], &[])?;
+    let (mut direct, mut client) = (server.client().await?, proxy.client().await?);
+    let first = direct.lease_grant(600, None).await?.id();
+    direct.campaign("leader", "first", first).await?;
+    direct.lock("lock", Some(LockOptions::new().with_lease(first))).await?;
+
+    let lease = client.lease_grant(600, None).await?.id();
+    let mut watch = client.watch("k", None).await?;
+    watch.message().await?;
+    let (_keeper, mut renewals) = client.lease_keep_alive(lease).await?;
+    let mut leaders = client.observe("leader").await?;
+    leaders.message().await?;
+    let (mut locker, options) = (client.clone(), LockOptions::new().with_lease(lease));
+    let lock = tokio::spawn(async move { refusal(locker.lock("lock", Some(options)).await) });
+    let campaign = tokio::spawn(async move { refusal(client.campaign("leader", "second", lease).await) });
+    wait_for("both calls wait", async || {
+        let keys = direct.get("l", Some(GetOptions::new().with_prefix())).await.ok()?;
+        (keys.count() == 4).then_some(())
+    })
+    .await?;
+
+    assert!(proxy.terminate()?.success());
+    let streams =
+        [refusal(watch.message().await), refusal(renewals.message().await), refusal(leaders.message().await)];
+    for end in streams.into_iter().chain([lock.await?, campaign.await?]) {
+        assert_eq!(end, (14, "the proxy is stopping".to_owned()));
+    }
+    Ok(())
+}
+
 /// With `--experimental-serializable-ordering` a member that lags cannot make reads go back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serializable_ordering_keeps_reads_from_going_back() -> Result<()> {

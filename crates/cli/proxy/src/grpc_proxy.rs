@@ -153,11 +153,11 @@ impl Config {
         };
         let client = self.connect(resolver).await?;
         let metrics = Metrics::new();
-        let services = self.services(&client, &metrics)?;
+        let (stop, stopped) = watch::channel(false);
+        let services = self.services(&client, &metrics, stopped.clone())?;
         if self.in_order {
             self.recover_ordering(&services).await;
         }
-        let (stop, stopped) = watch::channel(false);
         let stopping = || {
             let mut stopped = stopped.clone();
             async move {
@@ -223,7 +223,12 @@ impl Config {
         Client::connect(&settings).await.map_err(|error| error.to_string())
     }
 
-    fn services(&self, client: &Client, metrics: &Metrics) -> Result<Services, String> {
+    fn services(
+        &self,
+        client: &Client,
+        metrics: &Metrics,
+        stopped: watch::Receiver<bool>,
+    ) -> Result<Services, String> {
         let upstream = Upstream {
             client: client.clone(),
             namespace: self.namespace.clone(),
@@ -261,6 +266,7 @@ impl Config {
             calls: ports::calls::RpcMetrics::new(&metrics.registry, false),
             pages,
             payloads: self.logs_payloads.then(|| Arc::new(Payloads::new())),
+            stopped,
         })))
     }
 

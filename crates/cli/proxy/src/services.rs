@@ -14,7 +14,7 @@ use api::v3lockpb::{LockRequest, UnlockRequest};
 use api::{Method, MethodKind};
 use bytes::Bytes;
 use client::Raw;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::Full;
 use ports::calls::{Messages, RpcMetrics, deadline, refused, unknown};
 use ports::{Client, GrpcRequest, Reply, RequestBody, RequestHandler};
@@ -63,6 +63,8 @@ pub(crate) struct Inner {
     pub(crate) pages: Pages,
     /// With `--experimental-enable-grpc-logging`.
     pub(crate) payloads: Option<Arc<Payloads>>,
+    /// Becomes true when the proxy stops.
+    pub(crate) stopped: tokio::sync::watch::Receiver<bool>,
 }
 
 impl RequestHandler for Services {
@@ -172,9 +174,9 @@ impl Services {
                 upstream.namespace.answer::<LeaseTimeToLiveResponse>(answer)
             }
             Method::MemberList => members.list(metadata, question).await,
-            Method::Lock => upstream.ask::<LockRequest>(metadata, question).await,
+            Method::Lock => self.until_stop(upstream.ask::<LockRequest>(metadata, question)).await,
             Method::Unlock => upstream.ask::<UnlockRequest>(metadata, question).await,
-            Method::Campaign => upstream.ask::<CampaignRequest>(metadata, question).await,
+            Method::Campaign => self.until_stop(upstream.ask::<CampaignRequest>(metadata, question)).await,
             Method::Proclaim => upstream.ask::<ProclaimRequest>(metadata, question).await,
             Method::Leader => upstream.ask::<LeaderRequest>(metadata, question).await,
             Method::Resign => upstream.ask::<ResignRequest>(metadata, question).await,
@@ -214,7 +216,7 @@ impl Services {
             } else {
                 upstream.converse(method, metadata, questions.boxed())
             };
-            return Ok(answers.inspect_ok(move |_| sent.inc()).boxed());
+            return Ok(self.stream_until_stop(answers).inspect_ok(move |_| sent.inc()).boxed());
         }
         let question = questions.message().await?;
         let question = question.ok_or_else(|| Status::internal("Missing request message."))?;
@@ -226,9 +228,37 @@ impl Services {
                 upstream.stream_keys::<RangeRequest, RangeStreamResponse>(method, metadata, question)
             }
             Method::Observe => {
-                upstream.stream_keys::<LeaderRequest, LeaderResponse>(method, metadata, question)
+                let answers =
+                    upstream.stream_keys::<LeaderRequest, LeaderResponse>(method, metadata, question)?;
+                Ok(self.stream_until_stop(answers))
             }
             _ => Ok(upstream.stream(method, metadata, question)),
         }
+    }
+
+    /// The error for calls that have no end of their own, once the proxy stops. Clients treat it like a lost connection.
+    fn stop(&self) -> impl Future<Output = Status> + use<> {
+        let mut stopped = self.0.stopped.clone();
+        async move {
+            // An error means that the sender has gone.
+            let _ = stopped.wait_for(|stopped| *stopped).await;
+            Status::unavailable("the proxy is stopping")
+        }
+    }
+
+    async fn until_stop(&self, answer: impl Future<Output = Result<Bytes, Status>>) -> Result<Bytes, Status> {
+        tokio::select! {
+            biased;
+            answer = answer => answer,
+            error = self.stop() => Err(error),
+        }
+    }
+
+    fn stream_until_stop(&self, answers: Answers) -> Answers {
+        let mut answers = answers.take_until(Box::pin(self.stop()));
+        stream::poll_fn(move |context| {
+            answers.poll_next_unpin(context).map(|next| next.or_else(|| answers.take_result().map(Err)))
+        })
+        .boxed()
     }
 }
