@@ -154,7 +154,7 @@ SUITES = {
                {"CAIRN_ETCD_BIN_DIR": f"$CACHE/etcd-{version}"}, [f"etcd-{version}"]) for version in OTHER_ETCDS),
     ]),
     "conformance": Suite(RUST, Step(Tests("conformance"), 1.5), [
-        Step("scripts/test/conformance", 3, 1, "one", builds="--test=conformance"),
+        Step("scripts/test/conformance", 7, 2, "one", builds="--test=conformance"),
         Step("env -u CAIRN_CLUSTER_ETCD_BIN_DIR scripts/test/conformance --members 3", 5, 1, "three",
              builds="--test=conformance"),
     ]),
