@@ -100,7 +100,8 @@ TOOLS = {
     "move": Tool(["scripts/test/move", "--install"]),
     "production": Tool(["scripts/test/production", "--install"]),
     "recipes": Tool(["scripts/test/recipes", "--install"]),
-    "release": Tool(["scripts/install/release", "0.2.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.2.0/cairn"),
+    "release": Tool(["scripts/install/release", "0.3.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.3.0/cairn"),
+    "release-0.2.0": Tool(["scripts/install/release", "0.2.0"]),
     "older-release": Tool(["scripts/install/release", "0.1.0"], "CAIRN_OLDER_BIN", CACHE / "cairn-0.1.0/cairn"),
     "optimised": Tool(["cargo", *OPTIMISED.split(), "--locked"]),
     "etcd-suites": Tool(["scripts/test/etcd-suites", "--install"]),
@@ -125,7 +126,7 @@ CHAOS = {"CAIRN_TEST_CHAOS_TURNS": "200", "CAIRN_TEST_CHAOS_SEED": "$SOAK_SEED",
 STORMS = {"CAIRN_TEST_REQUESTS_TURNS": "20", "CAIRN_TEST_REQUESTS_SEED": "$SOAK_SEED"}
 # The other modules are about a lone member's directory, name or version, or about its connections alone.
 OF_CLUSTERS = ["bad_input::", "expiry::", "extremes::", "forgers::", "kill::", "quota::", "settings::", "shutdown::"]
-WITH_LAST_RELEASE = ["upgrade::", "compression::", "a_tree_of_two_releases", "siblings_of_two", "write_rates_wait"]
+WITH_LAST_RELEASE = ["upgrade::", "a_tree_of_two_releases", "siblings_of_two"]
 
 # fmt: off
 SUITES = {
@@ -147,6 +148,9 @@ SUITES = {
         Step(Tests("cluster", ["a_member_with_a_damaged_store"], are_long=True), 2, LIGHT, "damage", repeats=True),
         Step(Tests("cluster", ["check_of_performance"], are_long=True), 1, ALONE, "check-perf"),
         Step(Tests("cluster", WITH_LAST_RELEASE, are_long=True), 2, LIGHT, "upgrade", tools=["release"]),
+        # That release has no compression and no write rates, and replicas of it read only etcd's snapshots.
+        Step(Tests("cluster", [*WITH_LAST_RELEASE, "compression::", "write_rates_wait"], are_long=True), 2, LIGHT,
+             "release-0.2.0", {"CAIRN_RELEASED_BIN": "$CACHE/cairn-0.2.0/cairn"}, ["release-0.2.0"]),
         # That release has no tenants, and its members do not become replicas after a handover.
         Step(Tests("cluster", ["two_releases"], are_long=True), 2, LIGHT, "older-release",
              {"CAIRN_RELEASED_BIN": "$CAIRN_OLDER_BIN"}, ["older-release"]),

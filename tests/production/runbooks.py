@@ -54,9 +54,7 @@ class Runbooks:
     def roll_back(self) -> None:
         for name in UPGRADE_ORDER:
             self.restart(name, [str(self.released), *self.without_compression(name)[1:]])
-            # 0.2.0 hashes the password of every login, so quick restarts leave a queue that outlasts a session.
-            self.keep_all_sessions()
-        # 0.2.0 needs minutes for each.
+        self.keep_all_sessions()
         with ThreadPoolExecutor(len(UPGRADE_ORDER)) as pool:
             list(pool.map(functools.partial(self.defragment, compresses=False), UPGRADE_ORDER))
         self.expect_all_data()
