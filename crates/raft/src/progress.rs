@@ -9,16 +9,24 @@
 //! ```
 //!
 //! `matched < next` always, and within a term `matched` goes back only if the member reports lost entries.
+//!
+//! An append without a response may be lost, or only slow. So entries are not sent again on suspicion: an empty append
+//! follows them, and its response shows whether they have arrived.
 
+use crate::message::Body;
 use crate::timing::Latency;
-use crate::types::{Index, NodeId};
+use crate::types::{Entry, Index, NodeId, Term};
 use std::collections::VecDeque;
 
 /// How appends are sent to a follower.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     /// One append at a time: a response or a heartbeat's response allows the next.
-    Probe { waiting: bool },
+    Probe {
+        waiting: bool,
+        /// An append for this place was sent, and may still be on its way.
+        sent: bool,
+    },
     /// Without waiting for responses, as much as the window holds.
     Replicate {
         window: Window,
@@ -37,18 +45,19 @@ pub(crate) enum Flow {
 /// Appends that are not acknowledged.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Window {
-    sent: VecDeque<(Index, usize)>,
+    /// The last entry and the bytes of each.
+    sent: VecDeque<(Index, Term, usize)>,
     bytes: usize,
 }
 
 impl Window {
-    fn add(&mut self, last: Index, bytes: usize) {
-        self.sent.push_back((last, bytes));
+    fn add(&mut self, last: &Entry, bytes: usize) {
+        self.sent.push_back((last.index, last.term, bytes));
         self.bytes += bytes;
     }
 
     fn free_to(&mut self, index: Index) {
-        while let Some((last, bytes)) = self.sent.front().copied()
+        while let Some((last, _, bytes)) = self.sent.front().copied()
             && last <= index
         {
             self.sent.pop_front();
@@ -92,6 +101,8 @@ pub(crate) struct Progress {
     pub(crate) compared: u64,
     /// The entries after this one are being read from the disk.
     pub(crate) reading: Option<Index>,
+    /// A loss was suspected in this heartbeat interval. Reads cause any number of further heartbeats.
+    pub(crate) suspected: bool,
 }
 
 impl Progress {
@@ -100,7 +111,7 @@ impl Progress {
         Progress {
             matched: Index(0),
             next: next.max(Index(1)),
-            flow: Flow::Probe { waiting: false },
+            flow: Flow::Probe { waiting: false, sent: false },
             snapshot: Index(0),
             commit_sent: Index(0),
             active,
@@ -109,6 +120,7 @@ impl Progress {
             round: 0,
             compared: 0,
             reading: None,
+            suspected: false,
         }
     }
 
@@ -157,7 +169,7 @@ impl Progress {
                 let waiting = prev == self.matched;
                 self.next = prev.min(hint.next()).max(self.matched.next());
                 self.commit_sent = self.commit_sent.min(self.next.prev());
-                self.flow = Flow::Probe { waiting };
+                self.flow = Flow::Probe { waiting, sent: false };
                 true
             }
             _ => false,
@@ -173,7 +185,7 @@ impl Progress {
     pub(crate) fn probe(&mut self) {
         self.next = self.matched.next();
         self.commit_sent = self.commit_sent.min(self.matched);
-        self.flow = Flow::Probe { waiting: false };
+        self.flow = Flow::Probe { waiting: false, sent: false };
     }
 
     /// Forgets all acknowledgements. The next append finds out where the member's log ends.
@@ -197,35 +209,48 @@ impl Progress {
     /// The sender of a snapshot at `index` says that it arrived. The append after the next heartbeat will show.
     pub(crate) fn snapshot_arrived(&mut self, index: Index) {
         self.next = self.matched.max(index).next();
-        self.flow = Flow::Probe { waiting: true };
+        self.flow = Flow::Probe { waiting: true, sent: false };
     }
 
     /// The snapshot was lost. The next attempt waits for a heartbeat's response.
     pub(crate) fn snapshot_lost(&mut self) {
         self.probe();
-        self.flow = Flow::Probe { waiting: true };
+        self.flow = Flow::Probe { waiting: true, sent: false };
     }
 
-    /// Notes an append after `next - 1` with so many entries and bytes.
-    pub(crate) fn sent(&mut self, entries: usize, bytes: usize, commit: Index) {
+    /// Makes the append after `next - 1`, and notes that it is sent. A repeated probe leaves the entries out.
+    pub(crate) fn append(&mut self, prev_term: Term, mut entries: Vec<Entry>, commit: Index) -> Body {
+        let prev_index = self.next.prev();
         self.commit_sent = commit;
         match &mut self.flow {
-            Flow::Probe { waiting } => *waiting = true,
+            Flow::Probe { waiting, sent } => {
+                *waiting = true;
+                if std::mem::replace(sent, true) {
+                    entries.clear();
+                }
+            }
             Flow::Replicate { window, check_lost } => {
                 *check_lost = false;
-                if entries > 0 {
-                    self.next = Index(self.next.0 + entries as u64);
-                    window.add(self.next.prev(), bytes);
+                if let Some(last) = entries.last() {
+                    self.next = last.index.next();
+                    window.add(last, entries.iter().map(Entry::size).sum());
                 }
             }
             Flow::Snapshot { .. } => unreachable!("appends are not sent beside a snapshot"),
         }
+        Body::Append { prev_index, prev_term, entries, commit }
     }
 
-    /// True if entries may be sent now.
+    /// The term of the entry before `next`, if that entry is in flight.
+    pub(crate) fn term_in_flight(&self) -> Option<Term> {
+        let Flow::Replicate { window, .. } = &self.flow else { return None };
+        window.sent.back().map(|(_, term, _)| *term)
+    }
+
+    /// True if more than a check may be sent now: entries, a probe or a snapshot.
     pub(crate) fn has_room(&self, limit: WindowLimit) -> bool {
         match &self.flow {
-            Flow::Probe { waiting } => !waiting,
+            Flow::Probe { waiting, .. } => !waiting,
             Flow::Replicate { window, .. } => window.len() < limit.messages && window.bytes() < limit.bytes,
             Flow::Snapshot { .. } => false,
         }
@@ -234,7 +259,7 @@ impl Progress {
     /// True if an append must be sent even without entries.
     pub(crate) fn wants_empty(&self, commit: Index) -> bool {
         match &self.flow {
-            Flow::Probe { waiting } => !waiting,
+            Flow::Probe { waiting, .. } => !waiting,
             // A follower cannot use a commit index beyond the entries that it was sent.
             Flow::Replicate { check_lost, .. } => {
                 *check_lost || commit > self.commit_sent && self.commit_sent < self.next.prev()
@@ -247,10 +272,12 @@ impl Progress {
     pub(crate) fn heartbeat_echoed(&mut self, last: Index) {
         self.active = true;
         match &mut self.flow {
-            Flow::Probe { waiting } => *waiting = false,
-            Flow::Replicate { check_lost, .. } => *check_lost = self.matched < last,
-            Flow::Snapshot { .. } => {}
+            _ if self.suspected => return,
+            Flow::Probe { waiting, .. } => *waiting = false,
+            Flow::Replicate { check_lost, .. } if self.matched < last => *check_lost = true,
+            _ => return,
         }
+        self.suspected = true;
     }
 
     pub(crate) fn check(&self, id: NodeId, last: Index) {

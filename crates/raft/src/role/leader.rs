@@ -202,6 +202,7 @@ impl Leader {
         if self.since_heartbeat >= state.config.heartbeat_ticks {
             state.dirty |= !self.progress.is_empty() || self.reads.len() > 0;
             self.since_heartbeat = 0;
+            self.progress.values_mut().for_each(|progress| progress.suspected = false);
             if let Some(transfer) = &mut self.transfer {
                 transfer.sent_timeout_now = false;
             }

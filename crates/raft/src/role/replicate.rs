@@ -29,9 +29,16 @@ impl Leader {
                     break;
                 }
                 let Some(prev_term) = log.term(prev_index) else {
-                    // The last append seems lost, and the entry before it is not in memory.
-                    if matches!(progress.flow, Flow::Replicate { check_lost: true, .. }) {
-                        progress.probe();
+                    if let Flow::Replicate { check_lost: true, .. } = progress.flow
+                        && let Some(prev_term) = progress.term_in_flight()
+                    {
+                        // Planted: heartbeat-resets-window.
+                        if planted::is("heartbeat-resets-window") {
+                            progress.probe();
+                            continue;
+                        }
+                        let body = progress.append(prev_term, Vec::new(), log.commit());
+                        state.out.messages.push(crate::Message { to: *id, from: me, term, body });
                     }
                     // The follower needs entries that only the disk may have. They are read only for a follower that
                     // was heard lately.
@@ -52,9 +59,7 @@ impl Leader {
                 if entries.is_empty() && !progress.wants_empty(log.commit()) {
                     break;
                 }
-                let bytes = entries.iter().map(crate::Entry::size).sum();
-                progress.sent(entries.len(), bytes, log.commit());
-                let body = Body::Append { prev_index, prev_term, entries, commit: log.commit() };
+                let body = progress.append(prev_term, entries, log.commit());
                 state.out.messages.push(crate::Message { to: *id, from: me, term, body });
             }
         }
@@ -160,8 +165,7 @@ impl Leader {
         }
         let follows = (prev.0.0 + 1..).zip(&entries).all(|(index, entry)| entry.index.0 == index);
         assert!(follows, "what was read after entry {} for member {to} does not follow it", prev.0);
-        progress.sent(entries.len(), entries.iter().map(Entry::size).sum(), commit);
-        let body = Body::Append { prev_index: prev.0, prev_term: prev.1, entries, commit };
+        let body = progress.append(prev.1, entries, commit);
         state.out.messages.push(crate::Message { to, from: me, term, body });
     }
 
