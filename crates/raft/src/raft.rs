@@ -90,6 +90,7 @@ impl Raft {
             declines: false,
             offers: Offers::default(),
             forwards: true,
+            read_ticks: config.election_ticks,
             last_forwarded: 0,
             last_round: 0,
             out: Ready::default(),
@@ -281,6 +282,12 @@ impl Raft {
         if !taken {
             self.state.out.reads.push(ReadOutcome::Dropped { id });
         }
+    }
+
+    /// Sets for how many ticks a follower accepts the leader's response to a read, which is an election timeout at first.
+    /// A caller that repeats its reads by itself sets the deadline of its clients, so that a slow response still counts.
+    pub fn set_read_timeout(&mut self, ticks: u64) {
+        self.state.read_ticks = ticks;
     }
 
     /// Campaigns without waiting for an election timeout: at once, or as soon as all committed configuration changes

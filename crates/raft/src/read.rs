@@ -3,8 +3,8 @@
 //! A leader may answer a read with its commit index once it knows that no other leader could have committed anything
 //! before the read arrived: a quorum must answer a heartbeat that was sent after it (thesis §6.4). All reads that wait
 //! at a moment share one such round. Rounds are numbered, and numbers are never used again, so a late response confirms
-//! the rounds up to its own and none after it. Reads that arrive during a round share the next one, which starts when
-//! this one ends, or with the next heartbeat if responses were lost.
+//! the rounds up to its own and none after it. Rounds overlap, so no read waits for the round of another. Every
+//! heartbeat repeats the newest round until it is confirmed.
 //!
 //! A new leader does not know the commit index until the first entry of its term is committed. Reads wait for that.
 
@@ -55,18 +55,11 @@ impl ReadQueue {
 
     /// True if a round should start now.
     pub(crate) fn wants_round(&self) -> bool {
-        !self.waiting.is_empty() && self.rounds.is_empty()
+        !self.waiting.is_empty()
     }
 
-    /// Starts a round for all reads that wait, if there are any. `commit` becomes their read index.
-    pub(crate) fn start_round(&mut self, commit: Index) {
-        if !self.waiting.is_empty() {
-            self.start_bare_round(commit);
-        }
-    }
-
-    /// Starts a round even if no read waits, and returns its number.
-    pub(crate) fn start_bare_round(&mut self, commit: Index) -> u64 {
+    /// Starts a round, even if no read waits, and returns its number. `commit` becomes the read index of those that do.
+    pub(crate) fn start_round(&mut self, commit: Index) -> u64 {
         self.newest += 1;
         let askers = std::mem::take(&mut self.waiting);
         self.rounds.push_back(Round { number: self.newest, index: commit, askers });

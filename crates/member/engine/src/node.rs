@@ -7,9 +7,8 @@ use raft::{Body, Config, Entry, Error, Index, NodeId, PersistId, Proposal, Raft,
 
 use crate::inbox::Inputs;
 
-/// Limits of proposals that are held for other members, in bytes and time. Their clients have given up by then.
+/// The limit of proposals that are held for other members.
 const MAX_HELD_BYTES: usize = 16 << 20;
-const MAX_HELD: Duration = Duration::from_secs(5);
 
 /// Election timeouts without progress in applying entries after which a leader offers its place to the others. These
 /// decline after one, so the leadership moves only to a member that applies its entries.
@@ -43,6 +42,7 @@ pub struct Node {
     /// Proposals of other members that no leader accepts at the moment, and when they came.
     held: Vec<(Entry, Duration)>,
     held_bytes: usize,
+    request_timeout: Duration,
     unconfirmed: Option<Unconfirmed>,
 }
 
@@ -88,6 +88,7 @@ impl Node {
             starts_at: Some(starts_at),
             held: Vec::new(),
             held_bytes: 0,
+            request_timeout: Duration::from_secs(5),
             unconfirmed: None,
         })
     }
@@ -96,6 +97,12 @@ impl Node {
     /// applies more slowly than the others would keep ever more of the log in memory. At most [`raft::Limits::applying_bytes`].
     pub fn limit_backlog(&mut self, bytes: usize) {
         self.max_backlog = Some(bytes);
+    }
+
+    /// Sets the time after which no client waits for a held proposal or a read index. A tick lasts for `tick`.
+    pub fn set_request_timeout(&mut self, timeout: Duration, tick: Duration) {
+        self.request_timeout = timeout;
+        self.raft.set_read_timeout(timeout.div_duration_f64(tick) as u64);
     }
 
     fn is_backlogged(&self) -> bool {
@@ -229,7 +236,7 @@ impl Node {
     /// Proposes what is held as soon as that is accepted, in this member's name: its sender may lead by now.
     fn propose_held(&mut self, now: Duration) {
         for (entry, since) in std::mem::take(&mut self.held) {
-            let is_late = now.saturating_sub(since) > MAX_HELD;
+            let is_late = now.saturating_sub(since) > self.request_timeout;
             if !is_late && !self.takes(std::slice::from_ref(&entry)) {
                 self.held.push((entry, since));
                 continue;

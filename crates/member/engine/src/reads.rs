@@ -1,8 +1,7 @@
 //! The linearizable reads of one shard, and the rounds that they share.
 //!
-//! A read that arrives during a round waits for the next one, since only a round that starts after a read arrived may
-//! confirm it. A round that failed, or was lost on its way to the leader, is started again with another number, for the
-//! reads that still wait.
+//! Any round that starts after a read arrived may confirm it, however late its result is. So rounds overlap, and none is
+//! ever given up: one that has failed or seems lost is only followed by another.
 
 use std::time::Duration;
 
@@ -11,104 +10,110 @@ use raft::ReadId;
 use crate::error::Error;
 use crate::waiter::Waiter;
 
-/// The time after which a round counts as lost (etcd's figure).
-pub(crate) const LOST: Duration = Duration::from_millis(500);
+/// The time after which a round without a result is followed by another one (etcd's figure).
+pub(crate) const REPEAT_AFTER: Duration = Duration::from_millis(500);
 
 /// The longest delay of a round while more reads arrive.
 const MAX_DEFERRAL: Duration = Duration::from_millis(2);
 
-/// The reads of the present round and of the next one. `R` is the reader; times are of a monotonic clock.
+/// The shortest time between two overlapping rounds. Nearby members respond sooner, and so serve one large round at a time.
+const MIN_GAP: Duration = Duration::from_millis(4);
+
+/// About so many rounds overlap at most: the gap is at least this fraction of the time that the oldest read has waited.
+const OVERLAP: u32 = 16;
+
+/// The reads that wait. `R` is the reader; times are of a monotonic clock.
 pub(crate) struct Reads<R> {
+    /// In the order of their arrival.
+    waiting: Vec<Read<R>>,
     /// The number of the last round.
     last: u64,
-    /// Since when each read waits for the next round.
-    waiting: Vec<(Duration, R)>,
-    round: Option<Round<R>>,
+    /// When it began, while its result is expected.
+    asked: Option<Duration>,
     /// Set after a round that failed: the next one does not start at once.
     pause: bool,
     /// While a round is delayed: since when, and the number of reads at the last call.
     deferring: Option<(Duration, usize)>,
 }
 
-/// The present round.
-struct Round<R> {
-    id: ReadId,
-    asked: Duration,
-    readers: Vec<(Duration, R)>,
+struct Read<R> {
+    since: Duration,
+    /// The first round that starts after it.
+    round: u64,
+    reader: R,
 }
 
 impl<R> Default for Reads<R> {
     fn default() -> Self {
-        Self { last: 0, waiting: Vec::new(), round: None, pause: false, deferring: None }
+        Self { waiting: Vec::new(), last: 0, asked: None, pause: false, deferring: None }
     }
 }
 
 impl<R: Waiter<Result<(), Error>>> Reads<R> {
     /// Adds a read.
     pub(crate) fn join(&mut self, reader: R, now: Duration) {
-        self.waiting.push((now, reader));
+        self.waiting.push(Read { since: now, round: self.last + 1, reader });
     }
 
     /// True if there are no reads.
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.round.is_none()
+        self.waiting.is_empty()
     }
 
-    /// True if a round may begin.
-    pub(crate) fn waits(&self) -> bool {
-        self.round.is_none() && !self.pause && !self.waiting.is_empty()
+    /// The time from which the next round may begin, if one is needed.
+    pub(crate) fn due(&self) -> Option<Duration> {
+        let (oldest, newest) = (self.waiting.first()?, self.waiting.last()?);
+        match self.asked {
+            _ if self.pause => None,
+            None => Some(Duration::ZERO),
+            Some(_) if newest.round <= self.last => None,
+            Some(asked) => Some(asked + MIN_GAP.max(asked.saturating_sub(oldest.since) / OVERLAP)),
+        }
+    }
+
+    /// The number of reads that a round confirms.
+    fn covered_by(&self, round: u64) -> usize {
+        self.waiting.partition_point(|read| read.round <= round)
     }
 
     /// True if the round should begin when the thread's other tasks have run: more reads have joined it since the last
     /// call, so more may follow. A round that other members confirm costs as much as several reads. A single read is
     /// never delayed.
     pub(crate) fn defers_round(&mut self, now: Duration) -> bool {
-        let waiting = self.waiting.len();
+        let waiting = self.waiting.len() - self.covered_by(self.last);
         let (since, before) = self.deferring.unwrap_or((now, 1));
         let goes_on = waiting > before && now.saturating_sub(since) < MAX_DEFERRAL;
         self.deferring = goes_on.then_some((since, waiting));
         goes_on
     }
 
-    /// Starts a round for all reads that wait, unless there is one already. Its id has the shard in the low 8 bits.
-    pub(crate) fn start(&mut self, shard: usize, now: Duration) -> Option<ReadId> {
-        if !self.waits() {
-            return None;
-        }
+    /// Starts a round for all reads that wait. Its id has the shard in the low 8 bits.
+    pub(crate) fn start(&mut self, shard: usize, now: Duration) -> ReadId {
         self.last += 1;
-        let id = ReadId(self.last << 8 | shard as u64);
-        self.round = Some(Round { id, asked: now, readers: std::mem::take(&mut self.waiting) });
-        Some(id)
+        self.asked = Some(now);
+        ReadId(self.last << 8 | shard as u64)
     }
 
-    /// Ends a round. Ignored unless it is the present one.
+    /// Takes the result of a round.
     pub(crate) fn finish(&mut self, id: ReadId, result: Result<(), Error>) {
-        let Some(round) = self.round.take_if(|round| round.id == id) else { return };
-        if result.is_ok() {
-            round.readers.into_iter().for_each(|(_, reader)| reader.complete(Ok(())));
-            return;
+        let round = id.0 >> 8;
+        // Planted: late-round-ignored.
+        if result.is_ok() && (round == self.last || !planted::is("late-round-ignored")) {
+            let confirmed = self.covered_by(round);
+            self.waiting.drain(..confirmed).for_each(|read| read.reader.complete(Ok(())));
         }
-        // There is no leader at the moment.
-        self.pause |= !round.readers.is_empty();
-        self.ask_again(round.readers);
+        self.asked.take_if(|_| round == self.last);
+        // Reads are left over if the last round has failed, because there is no leader at the moment.
+        self.pause = (self.pause || round == self.last) && self.covered_by(self.last) > 0;
     }
 
-    /// Gives up the present round if it is as old as `timeout`. True if a round may begin.
-    pub(crate) fn give_up(&mut self, now: Duration, timeout: Duration) -> bool {
-        let lost = self.round.take_if(|round| now.saturating_sub(round.asked) >= timeout);
-        self.ask_again(lost.map(|round| round.readers).unwrap_or_default());
-        self.waits()
-    }
-
-    /// Puts these reads before those that came later, and forgets all whose clients have disconnected.
-    fn ask_again(&mut self, readers: Vec<(Duration, R)>) {
-        self.waiting.splice(0..0, readers);
-        self.forget(|_, reader| reader.is_cancelled());
-    }
-
-    /// Ends the pause after a round that failed; true if there was one.
-    pub(crate) fn resume(&mut self) -> bool {
-        std::mem::take(&mut self.pause)
+    /// Allows another round if the last one has failed or is as old as `after`, and forgets the reads of clients that have
+    /// disconnected. True if a round is needed.
+    pub(crate) fn repeat(&mut self, now: Duration, after: Duration) -> bool {
+        self.pause = false;
+        self.asked.take_if(|asked| now.saturating_sub(*asked) >= after);
+        self.waiting.retain(|read| !read.reader.is_cancelled());
+        self.due().is_some()
     }
 
     /// Ends reads that have waited longer than `limit`. `changed` is the time of the last change of leader.
@@ -116,29 +121,12 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
     /// etcd answers a read with `leader changed` at each change, so that its client repeats it. Here the member repeats
     /// it, with the same guarantees, and returns that error only if there is no result in time.
     pub(crate) fn expire(&mut self, now: Duration, limit: Duration, changed: Option<Duration>) {
-        for error in [Error::LeaderChanged, Error::Timeout] {
-            let goes = |since: Duration| {
-                let is_due = error == Error::Timeout || changed.is_some_and(|changed| changed > since);
-                is_due && now.saturating_sub(since) > limit
-            };
-            for reader in self.forget(|since, _| goes(since)) {
-                reader.complete(Err(error));
-            }
+        let late = self.waiting.partition_point(|read| now.saturating_sub(read.since) > limit);
+        for Read { since, reader, .. } in self.waiting.drain(..late) {
+            let has_changed = changed.is_some_and(|changed| changed > since);
+            reader.complete(Err(if has_changed { Error::LeaderChanged } else { Error::Timeout }));
         }
-    }
-
-    /// Removes the readers for which `goes` is true, given when they arrived; and the present round if no reader is
-    /// left, so that the next one can start.
-    fn forget(&mut self, mut goes: impl FnMut(Duration, &mut R) -> bool) -> Vec<R> {
-        let mut goes = |(since, reader): &mut (Duration, R)| goes(*since, reader);
-        let mut gone: Vec<(Duration, R)> = self.waiting.extract_if(.., &mut goes).collect();
-        if let Some(round) = &mut self.round {
-            gone.extend(round.readers.extract_if(.., goes));
-            if round.readers.is_empty() {
-                self.round = None;
-            }
-        }
-        gone.into_iter().map(|(_, reader)| reader).collect()
+        self.waiting.shrink_to(2 * self.waiting.len());
     }
 }
 
@@ -165,54 +153,59 @@ mod tests {
     fn a_round_confirms_only_reads_that_came_before_it() {
         let mut reads = Reads::default();
         let before = join(&mut reads, NOW);
-        let first = reads.start(3, NOW).unwrap();
-        assert_eq!(first.0 & 0xff, 3);
+        let first = reads.start(3, NOW);
+        assert_eq!((first.0 & 0xff, reads.due()), (3, None));
         let during = join(&mut reads, NOW);
-        assert_eq!(reads.start(3, NOW), None, "one round at a time");
+        assert_eq!(reads.due(), Some(MIN_GAP));
         reads.finish(first, Ok(()));
-        assert_eq!((before.result(), during.result()), (Some(Ok(())), None));
-        let second = reads.start(3, NOW).unwrap();
-        assert!(second > first);
+        assert_eq!((before.result(), during.result(), reads.due()), (Some(Ok(())), None, Some(NOW)));
+        let second = reads.start(3, NOW);
         reads.finish(first, Ok(()));
         assert_eq!(during.result(), None, "an answer to an old round is no answer");
         reads.finish(second, Ok(()));
-        assert_eq!(during.result(), Some(Ok(())));
-        assert_eq!(reads.start(3, NOW), None, "nobody waits");
+        assert_eq!((during.result(), reads.due()), (Some(Ok(())), None));
     }
 
     #[test]
-    fn a_lost_round_is_retried_with_a_new_id() {
+    fn a_slow_round_is_repeated_and_either_result_counts() {
+        for answered in 0..2 {
+            let mut reads = Reads::default();
+            let read = join(&mut reads, NOW);
+            let first = reads.start(0, NOW);
+            assert!(!reads.repeat(NOW, REPEAT_AFTER), "not yet");
+            assert!(reads.repeat(REPEAT_AFTER, REPEAT_AFTER));
+            let rounds = [first, reads.start(0, REPEAT_AFTER)];
+            reads.finish(rounds[1 - answered], Err(Error::NoLeader));
+            assert_eq!(read.result(), None);
+            reads.finish(rounds[answered], Ok(()));
+            assert_eq!(read.result(), Some(Ok(())));
+            join(&mut reads, REPEAT_AFTER);
+            assert_eq!(reads.due(), Some(NOW), "the next read does not wait");
+        }
+    }
+
+    #[test]
+    fn few_rounds_overlap_while_none_ends() {
         let mut reads = Reads::default();
-        let before = join(&mut reads, NOW);
-        let first = reads.start(0, NOW).unwrap();
-        assert!(!reads.give_up(NOW, LOST), "not yet");
-        let during = join(&mut reads, NOW);
-        assert!(reads.give_up(LOST, LOST));
-        let second = reads.start(0, LOST).unwrap();
-        reads.finish(first, Ok(()));
-        assert_eq!((before.result(), during.result()), (None, None), "it came too late");
-        reads.finish(second, Ok(()));
-        assert_eq!((before.result(), during.result()), (Some(Ok(())), Some(Ok(()))));
+        for now in (0..7_000).map(Duration::from_millis) {
+            join(&mut reads, now);
+            if reads.due().unwrap() <= now {
+                reads.start(0, now);
+            }
+        }
+        assert!((50..100).contains(&reads.last), "{}", reads.last);
     }
 
     #[test]
     fn reads_of_disconnected_clients_are_not_retried() {
         let mut reads = Reads::default();
-        let patient = join(&mut reads, NOW);
-        join(&mut reads, NOW).cancel();
-        let first = reads.start(0, NOW).unwrap();
+        let read = join(&mut reads, NOW);
+        let first = reads.start(0, NOW);
         reads.finish(first, Err(Error::NoLeader));
-        assert_eq!(reads.start(0, NOW), None, "not at once");
-        assert!(reads.resume() && reads.waits());
-        let second = reads.start(0, NOW).unwrap();
-        reads.finish(first, Ok(()));
-        assert_eq!(patient.result(), None);
-        reads.finish(second, Ok(()));
-        assert_eq!(patient.result(), Some(Ok(())));
-        // A round for nobody is not asked for again either.
-        join(&mut reads, NOW).cancel();
-        assert!(reads.start(0, NOW).is_some());
-        assert!(!reads.give_up(LOST, LOST) && !reads.waits());
+        assert_eq!(reads.due(), None, "not at once");
+        assert!(reads.repeat(NOW, REPEAT_AFTER));
+        read.cancel();
+        assert!(!reads.repeat(NOW, REPEAT_AFTER));
     }
 
     #[test]
@@ -236,14 +229,14 @@ mod tests {
         let mut reads = Reads::default();
         let first = join(&mut reads, AT(0));
         let second = join(&mut reads, AT(3));
-        let lost = reads.start(0, AT(0)).unwrap();
+        let lost = reads.start(0, AT(3));
         let third = join(&mut reads, AT(6));
         reads.expire(AT(8), LIMIT, None);
         assert_eq!(first.result(), Some(Err(Error::Timeout)));
         assert_eq!(second.result(), None);
         reads.expire(AT(11), LIMIT, Some(AT(2)));
         assert_eq!(second.result(), Some(Err(Error::Timeout)), "the leader is the one that it asked first");
-        let next = reads.start(0, AT(0)).expect("a round that nobody waits for holds nobody up");
+        let next = reads.start(0, AT(11));
         reads.finish(lost, Ok(()));
         assert_eq!(third.result(), None);
         reads.finish(next, Ok(()));

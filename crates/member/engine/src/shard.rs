@@ -22,7 +22,7 @@ use crate::history_turns::HistoryTurns;
 use crate::host::Host;
 use crate::mailbox::Mail;
 use crate::proposal::{Answer, RequestId};
-use crate::reads::{LOST, Reads};
+use crate::reads::{REPEAT_AFTER, Reads};
 use crate::waiter::Waiter;
 
 /// How often the dispatcher looks for more mail before the thread's other tasks run.
@@ -142,6 +142,11 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         Some(next?.saturating_sub(now))
     }
 
+    /// The time at which [`Shard::poll`] must be called for the next read round, unless the last one ends before.
+    pub fn next_round(&self) -> Option<Duration> {
+        self.local.borrow().reads.due().filter(|due| !due.is_zero())
+    }
+
     /// Distributes the mail to the requests and watchers of this thread.
     fn open(&self, mail: &mut Mail, now: impl FnOnce() -> Duration) {
         let local = &mut *self.local.borrow_mut();
@@ -193,12 +198,14 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         let engine = host.engine();
         let mut round = None;
         // The clock is read only if a round may begin.
-        if local.reads.waits() {
-            let now = host.now();
+        if let Some(due) = local.reads.due()
+            && let now = host.now()
+            && now >= due
+        {
             // The only voter confirms its rounds by itself, at once.
             let is_free = engine.status.is_alone();
             if is_free || !*defers_round.get_or_insert_with(|| local.reads.defers_round(now)) {
-                round = local.reads.start(self.number, now);
+                round = Some(local.reads.start(self.number, now));
             }
         }
         if local.outbox.is_empty() && round.is_none() {
@@ -226,11 +233,11 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         let now = host.now();
         let local = &mut *self.local.borrow_mut();
         // Without Raft the host repeats lost rounds itself, and no change of leader reveals a lost proposal.
-        let (lost, longest_wait) = match host.engine().node {
-            Some(_) => (LOST, LONGEST_WAIT),
+        let (repeat_after, longest_wait) = match host.engine().node {
+            Some(_) => (REPEAT_AFTER, LONGEST_WAIT),
             None => (Duration::MAX, 4 * limit),
         };
-        local.ask_again(now, false, lost);
+        local.ask_again(now, false, repeat_after);
         // Progress notifications have the current revision.
         host.engine().mailboxes[self.number].publish_to(&mut local.hub);
         local.hub.tick(now);
@@ -402,11 +409,9 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
         }
     }
 
-    /// Proposes postponed requests again, and repeats the read round if it failed or was lost: one that is as old
-    /// as `lost`.
-    fn ask_again(&mut self, now: Duration, leader_changed: bool, lost: Duration) {
-        let resumed = self.reads.resume();
-        let again = self.reads.give_up(now, lost);
+    /// Proposes postponed requests again, and repeats the read round if it has failed or is as old as `repeat_after`.
+    fn ask_again(&mut self, now: Duration, leader_changed: bool, repeat_after: Duration) {
+        let again = self.reads.repeat(now, repeat_after);
         // Planted: proposed-twice.
         if planted::is("proposed-twice") && leader_changed {
             self.postponed = self.waiters.keys().copied().collect();
@@ -419,7 +424,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
                 waiter.proposal.clone()
             }));
         }
-        if resumed || again || postponed {
+        if again || postponed {
             self.schedule();
         }
     }

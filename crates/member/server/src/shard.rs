@@ -85,6 +85,7 @@ impl Shard {
         // Ends once all tasks and sockets of this thread that are ready were served.
         let mut turn = FuturesUnordered::new();
         let mut burst = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let (mut round, mut round_at) = (std::pin::pin!(tokio::time::sleep(Duration::ZERO)), None);
         std::future::poll_fn(|context| {
             // An idle thread sleeps until this task is woken for a request or a stream.
             while !shard.pipeline.is_idle() && sweep.poll_tick(context).is_ready() {
@@ -104,6 +105,15 @@ impl Shard {
                 burst.as_mut().reset(tokio::time::Instant::now() + pause);
                 if burst.as_mut().poll(context).is_pending() {
                     break;
+                }
+            }
+            if let Some(at) = shard.pipeline.next_round().filter(|_| !is_due) {
+                if round_at.replace(at) != Some(at) {
+                    round.as_mut().reset(tokio::time::Instant::now() + at.saturating_sub(shard.member.now()));
+                }
+                if round.as_mut().poll(context).is_ready() {
+                    round_at = None;
+                    context.waker().wake_by_ref();
                 }
             }
             if (is_due || shard.watch_rights.borrow().has_more()) && turn.is_empty() {

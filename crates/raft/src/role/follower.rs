@@ -223,9 +223,9 @@ impl Follower {
         true
     }
 
-    /// Drops reads that the leader has not answered within an election timeout: messages get lost.
+    /// Drops reads that the leader has not answered in time: messages get lost.
     pub(crate) fn age_forwarded_reads(&mut self, state: &mut State) {
-        let limit = state.config.election_ticks;
+        let limit = state.read_ticks;
         let forwarded = &mut self.forwarded;
         if forwarded.is_empty() {
             return;

@@ -109,7 +109,7 @@ impl Role {
         }
     }
 
-    /// Takes a read of another member. Only a leader answers; the follower drops the read after an election timeout.
+    /// Takes a read of another member. Only a leader answers; the follower drops the read after its timeout.
     pub(crate) fn step_read_index(&mut self, state: &mut State, from: NodeId, context: Context) {
         state.dirty = true;
         if self.step_survey(state, from, &context) {
@@ -205,10 +205,6 @@ impl Leader {
             self.progress.values_mut().for_each(|progress| progress.suspected = false);
             if let Some(transfer) = &mut self.transfer {
                 transfer.sent_timeout_now = false;
-            }
-            // If the responses to a round were lost, the reads after it must not wait for them.
-            if state.log.matches(state.log.commit(), state.term) {
-                self.reads.start_round(state.log.commit());
             }
             self.broadcast_heartbeat(state);
         }
@@ -318,13 +314,11 @@ impl Leader {
         if self.reads.len() == 0 || !knows {
             return;
         }
-        self.confirm_reads(state);
         if self.reads.wants_round() {
             self.reads.start_round(state.log.commit());
             self.broadcast_heartbeat(state);
-            // A lone voter needs no other member.
-            self.confirm_reads(state);
         }
+        self.confirm_reads(state);
     }
 
     fn confirm_reads(&mut self, state: &mut State) {
@@ -359,7 +353,7 @@ impl Leader {
                 let matched = |id| progress.get(&id).map_or(0, |p| p.matched.0);
                 let known = state.log.matches(state.log.commit(), state.term);
                 if known && reached_jointly(sides, matched) >= index.0 {
-                    *round = Some(self.reads.start_bare_round(state.log.commit()));
+                    *round = Some(self.reads.start_round(state.log.commit()));
                     self.broadcast_heartbeat(state);
                 }
             }

@@ -109,6 +109,9 @@ impl Member {
                 shard_thread.shard.begin_turn();
                 if shard_thread.shard.poll(thread, &mut shard_thread.mail.borrow_mut(), &shard_thread.waker) {
                     shard_thread.waker.wake_by_ref();
+                } else if let Some(at) = shard_thread.shard.next_round() {
+                    let wait = at.saturating_sub(engine::Host::now(thread)).as_micros() as Time;
+                    thread.after(|_| self.clock.get().real_time(wait) + 2, MemberEvent::PollShard(shard));
                 }
                 return Ok(());
             }
