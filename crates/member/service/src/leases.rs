@@ -15,6 +15,8 @@ use apply::Body;
 use apply::permission::{self, Need};
 use auth::Access;
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use lease::{LeaseId, Lessor};
 use parking_lot::Mutex;
 
@@ -189,9 +191,13 @@ pub async fn leaders_time_to_live(
             return time_to_live_as_leader(host, request).await;
         }
         let (pause, error) = if host.shared().cluster.get().members.contains_key(&host.status().leader()) {
-            // After an election timeout there may be another leader.
-            let limit = until.saturating_sub(host.now()).min(settings.election_timeout);
-            if let Some(response) = host.time_to_live_at_leader(request, limit).await? {
+            let attempt = |limit| async move {
+                match host.status().is_leader() {
+                    true => Some(time_to_live_as_leader(host, request).await),
+                    false => host.time_to_live_at_leader(request, limit).await.transpose(),
+                }
+            };
+            if let Some(response) = ask_leader(host, until, attempt).await.transpose()? {
                 return Ok(response);
             }
             (RETRY_INTERVAL, engine::Error::Timeout)
@@ -205,6 +211,28 @@ pub async fn leaders_time_to_live(
             return Err(engine::Error::Stopped.into());
         }
     }
+}
+
+/// Makes an `attempt`, with its time limit, and returns the first response. None if all have failed, or at the time `until`.
+///
+/// After an election timeout there may be another leader, so another attempt begins. The earlier ones go on, since they may
+/// only be slow.
+pub(crate) async fn ask_leader<T, F: Future<Output = Option<T>>>(
+    host: &impl ServiceHost,
+    until: Duration,
+    attempt: impl Fn(Duration) -> F,
+) -> Option<T> {
+    let mut attempts = FuturesUnordered::new();
+    while let Some(left) = until.checked_sub(host.now()).filter(|left| !left.is_zero()) {
+        attempts.push(attempt(left));
+        let wait = left.min(host.service().settings.election_timeout);
+        match clock::timeout(host, wait, attempts.next()).await.flatten() {
+            Some(None) if !attempts.is_empty() => host.sleep(RETRY_INTERVAL).await,
+            Some(response) => return response,
+            None => {}
+        }
+    }
+    None
 }
 
 /// The remaining time of a lease by this member's clock, or [`LeaseError::NotPrimary`].

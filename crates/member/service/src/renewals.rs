@@ -11,12 +11,14 @@ use std::time::Duration;
 
 use api::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use engine::Error;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use lease::{LeaseId, Renewal};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::consensus::propose_anonymously;
-use crate::leases::{LeaseError, PER_LOCK, RETRY_INTERVAL};
+use crate::leases::{LeaseError, PER_LOCK, RETRY_INTERVAL, ask_leader};
 use crate::{RequestEvent, ServiceHost};
 
 /// The most leases in one request to the leader.
@@ -83,9 +85,8 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
         }
         match clock::timeout(host, host.service().settings.request_timeout, renewed).await {
             Some(Ok(renewed)) => results.extend(renewed),
-            Some(Err(_)) => return Err(Error::Stopped.into()),
-            None if host.status().leader() == 0 => return Err(Error::NoLeader.into()),
-            None => return Err(Error::Timeout.into()),
+            _ if host.status().leader() == 0 => return Err(Error::NoLeader.into()),
+            _ => return Err(Error::Timeout.into()),
         }
     }
     Ok(results)
@@ -94,7 +95,7 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
 /// Renews leases by this member's clock, or returns [`LeaseError::NotPrimary`].
 pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
     let lessor = &host.shared().lessor;
-    // A member that forwards renewals gives up after a second, which a read round of an overloaded leader can exceed.
+    // A lease must not expire while its renewal waits for a slow read round.
     for part in ids.chunks(PER_LOCK) {
         let (mut lessor, now) = (lessor.lock(), host.now());
         part.iter().for_each(|&id| lessor.defer_expiry(LeaseId(id), now));
@@ -186,8 +187,8 @@ async fn clear_checkpoints(host: &impl ServiceHost, ids: Vec<i64>) -> Result<(),
     Ok(())
 }
 
-/// Renewals that wait for the leader's response. One request to the leader is in flight at a time, and those that arrive
-/// meanwhile share the next: thousands of clients may renew one lease each, all in the same moment.
+/// Renewals that wait for the leader's response. Those that arrive while a batch is in flight
+/// share the next: thousands of clients may renew one lease each, all in the same moment.
 #[derive(Default)]
 pub(crate) struct ForwardedRenewals(Mutex<RenewalQueue>);
 
@@ -225,36 +226,40 @@ impl ForwardedRenewals {
         queue.is_served = count > 0;
         (count > 0).then(|| queue.waiting.drain(..count).collect())
     }
-
-    /// Puts renewals back that have no response yet.
-    fn put_back(&self, waiting: Vec<QueuedRenewals>) {
-        let queue = &mut *self.0.lock();
-        waiting.into_iter().rev().for_each(|waiting| queue.waiting.push_front(waiting));
-    }
 }
 
 /// Forwards renewals to the leader until none wait.
 pub async fn forward(host: &impl ServiceHost) {
-    let service = host.service();
-    // After an election timeout there may be another leader. A paused one must not delay a short lease beyond that.
-    let limit = service.settings.election_timeout;
-    while let Some(batch) = service.forwarded.take() {
-        let ids: Vec<i64> = batch.iter().flat_map(|waiting| waiting.ids.iter().copied()).collect();
-        let renewed = if host.status().is_leader() {
-            clock::timeout(host, limit, renew_as_leader(host, &ids)).await.and_then(Result::ok)
-        } else {
-            host.renew_at_leader(&ids, limit).await
-        };
-        let Some(renewed) = renewed else {
-            service.forwarded.put_back(batch);
-            host.sleep(RETRY_INTERVAL).await;
-            continue;
-        };
-        assert_eq!(renewed.len(), ids.len(), "each lease has a result");
-        let mut rest = renewed.into_iter();
-        for QueuedRenewals { ids, sender } in batch {
-            // The client may have gone.
-            let _ = sender.send(rest.by_ref().take(ids.len()).collect());
+    let mut in_flight = FuturesUnordered::new();
+    while let Some(batch) = host.service().forwarded.take() {
+        in_flight.push(forward_batch(host, batch));
+        // A batch may wait for the revocation of an expired lease, which must not delay the short leases behind it.
+        clock::timeout(host, host.service().settings.election_timeout, in_flight.next()).await;
+    }
+    while in_flight.next().await.is_some() {}
+}
+
+/// Retries until the leader responds, or no client waits any more.
+async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
+    let ids: Vec<i64> = batch.iter().flat_map(|waiting| waiting.ids.iter().copied()).collect();
+    let (ids, until) = (&ids[..], host.now() + host.service().settings.request_timeout);
+    let attempt = |limit| async move {
+        match host.status().is_leader() {
+            true => renew_as_leader(host, ids).await.ok(),
+            false => host.renew_at_leader(ids, limit).await,
         }
+    };
+    let renewed = loop {
+        match ask_leader(host, until, attempt).await {
+            Some(renewed) => break renewed,
+            None if host.now() > until || batch.iter().all(|one| one.sender.is_closed()) => return,
+            None => host.sleep(RETRY_INTERVAL).await,
+        }
+    };
+    assert_eq!(renewed.len(), ids.len(), "each lease has a result");
+    let mut rest = renewed.into_iter();
+    for QueuedRenewals { ids, sender } in batch {
+        // The client may have gone.
+        let _ = sender.send(rest.by_ref().take(ids.len()).collect());
     }
 }

@@ -35,9 +35,6 @@ const MAX_REQUEST: usize = 64 * 1024;
 const LONGEST_ID: usize = 1 + 1 + 10;
 const _: () = assert!(MAX_FORWARDED * LONGEST_ID <= MAX_REQUEST);
 
-/// How long a request may wait until this member has caught up (etcd's number).
-const APPLY_LIMIT: Duration = Duration::from_secs(1);
-
 /// The requests to a leader that renews one lease at a time.
 const SINGLES_AT_ONCE: usize = 64;
 
@@ -55,7 +52,7 @@ pub(super) async fn answer(member: &Member, path: &str, request: &Bytes) -> Resp
             _ => time_to_live(member, request.clone()).await,
         }
     };
-    match timeout(APPLY_LIMIT, answer).await.unwrap_or(Err(Error::Timeout.into())) {
+    match timeout(member.config().request_timeout(), answer).await.unwrap_or(Err(Error::Timeout.into())) {
         Ok(Some(message)) => reply(StatusCode::OK, PROTOBUF, message),
         Ok(None) => error(StatusCode::BAD_REQUEST, "error unmarshalling request"),
         Err(LeaseError::NotFound) => error(StatusCode::NOT_FOUND, "lease not found"),
