@@ -25,7 +25,7 @@ use crate::membership::versions;
 const CATCH_UP_BYTES: usize = 16 << 20;
 
 /// The time after which Raft gives up a snapshot without a report. Every transfer reports its end long before, so this covers
-/// only a thread that has failed. At the slowest rate that a transfer may have, 30 GB take eight hours.
+/// only a thread that has failed. At 10 Mbit/s, 30 GB take seven hours.
 const SNAPSHOT_LIMIT: Duration = Duration::from_secs(12 * 3600);
 
 /// The files of a member besides its database.

@@ -52,7 +52,8 @@ struct Waiting {
     ready: Vec<Message>,
 }
 
-/// The time after which messages that a peer has posted before its streams were open have arrived.
+/// The time after which messages that a peer has posted before its streams were open have arrived, beyond the time
+/// for which they need to connect.
 const LAST_POSTS: Duration = Duration::from_secs(1);
 
 /// The addresses of a peer, and the one in use.
@@ -71,6 +72,8 @@ struct Connectivity {
     source: Option<(Address, Option<u64>)>,
     /// Since when there are both.
     both_since: Option<Instant>,
+    /// How long it took to open the newest one.
+    dialed_in: Duration,
     disconnects: u64,
     /// True if there was any stream, in either direction.
     was_seen: bool,
@@ -293,9 +296,10 @@ impl Link {
         }
     }
 
-    /// Notes where a new stream from the peer comes from.
-    pub(crate) fn reached_at(&self, address: &Address, process: Option<u64>) {
-        self.connectivity.lock().source = Some((address.clone(), process));
+    /// Notes where a new stream from the peer comes from, and how long it took to open.
+    pub(crate) fn reached_at(&self, address: &Address, process: Option<u64>, took: Duration) {
+        let connectivity = &mut *self.connectivity.lock();
+        (connectivity.source, connectivity.dialed_in) = (Some((address.clone(), process)), took);
     }
 
     /// The address and the process of the peer, while a stream from it is open.
@@ -339,7 +343,8 @@ impl Link {
     /// True if both streams from the peer are open, and no message that it has posted before is still under way. Then it
     /// posts neither proposals nor what a leader sends.
     pub(crate) fn has_both_streams(&self) -> bool {
-        self.connectivity.lock().both_since.is_some_and(|since| since.elapsed() >= LAST_POSTS)
+        let Connectivity { both_since, dialed_in, .. } = *self.connectivity.lock();
+        both_since.is_some_and(|since| since.elapsed() >= dialed_in + LAST_POSTS)
     }
 
     /// Notes a refused connection. True if that shows that the peer's process has ended: there were streams, none is

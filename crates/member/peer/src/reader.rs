@@ -104,6 +104,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
         hub.standing.wait_while_copy().await;
         let redialled = link.redial.notified();
         let Some(address) = link.address() else { return };
+        let began = Instant::now();
         let failure = match dial(&hub, &link, kind, &address).await {
             Ok(stream) => {
                 tracing::info!(
@@ -112,7 +113,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
                     "established stream"
                 );
                 last_error.clear();
-                link.reached_at(&address, stream.process);
+                link.reached_at(&address, stream.process, began.elapsed());
                 link.opened(true);
                 let since = Instant::now();
                 let failure = stream.read(&hub, &link, kind).await;

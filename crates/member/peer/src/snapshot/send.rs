@@ -12,8 +12,7 @@ use http::{HeaderValue, Method};
 use http_body::{Body, Frame};
 use http_body_util::{BodyExt as _, Limited};
 use raft::Message;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::connect::Address;
 use crate::connection::{Content, Requests, drive_with};
@@ -26,7 +25,7 @@ use crate::paths;
 use crate::signature::Seal;
 use crate::verdict::{Verdict, verdict};
 
-/// The time for the receiver to make a database durable and check it, once it has all of it.
+/// The time for the receiver to make a database durable and check it, once it has all of it. Each MiB adds a second.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A database that is made while it is sent.
@@ -101,7 +100,9 @@ async fn post(
     let mut head = BytesMut::new();
     put_framed(&mut head, message);
     let bytes = head.len() as u64 + length;
-    let body = Sent { head: Some(head.freeze()), pieces, left: length, checksum: Some(0), seal: None };
+    let (_sending, sent) = oneshot::channel();
+    let body =
+        Sent { head: Some(head.freeze()), pieces, left: length, checksum: Some(0), seal: None, _sending };
     let mut headers = hub.introduction(message.to.0);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(TRAILER, HeaderValue::from_name(DATABASE_CRC));
@@ -118,9 +119,15 @@ async fn post(
         let text = text.map_err(|error| error.to_string())?.to_bytes();
         Ok((verdict(status, &text), bytes))
     };
-    // The connection itself fails if the peer reads nothing. A large database may take long.
-    let limit = RECEIPT_TIMEOUT + Duration::from_secs(length >> 20);
-    timeout(limit, drive_with(driver, answer)).await.unwrap_or_else(|_| Err("timed out".to_owned()))
+    // The transfer may take any time: the connection itself fails if the peer reads nothing.
+    let is_late = async {
+        let _ = sent.await;
+        tokio::time::sleep(RECEIPT_TIMEOUT + Duration::from_secs(length >> 20)).await;
+    };
+    tokio::select! {
+        answer = drive_with(driver, answer) => answer,
+        () = is_late => Err("timed out".to_owned()),
+    }
 }
 
 /// The body of the request: the message, the database, and as trailers its checksum and the signature of all.
@@ -132,6 +139,8 @@ pub(crate) struct Sent {
     checksum: Option<u32>,
     /// If the members share a secret.
     pub(crate) seal: Option<Seal>,
+    /// Dropped with the body, when all of it is sent.
+    _sending: oneshot::Sender<()>,
 }
 
 impl Sent {
