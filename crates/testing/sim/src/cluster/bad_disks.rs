@@ -151,7 +151,7 @@ pub(crate) fn wrong_hashes(seed: u64) -> Checked {
 
 impl World {
     /// The machine and the term of the leader.
-    fn leadership(&self) -> Option<(usize, u64)> {
+    pub(crate) fn leadership(&self) -> Option<(usize, u64)> {
         let leader = self.leader()?;
         Some((leader, self.slots[leader].member()?.engine.status().term()))
     }

@@ -45,7 +45,8 @@ pub(crate) struct Env {
     pub(crate) damaged: BTreeMap<usize, Damage>,
     /// How often the process on each machine was started.
     pub(crate) starts: Vec<u64>,
-    /// Added to each sync, by machine.
+    /// Added to each sync, by machine: for good, and by a fault.
+    pub(crate) sync_time: Vec<Time>,
     pub(crate) sync_delay: Vec<Time>,
     /// Added to each run of entries that is applied, by machine.
     pub(crate) apply_delay: Vec<Time>,
@@ -87,6 +88,7 @@ impl Env {
             trace,
             damaged: BTreeMap::new(),
             starts: vec![0; machines],
+            sync_time: vec![0; machines],
             sync_delay: vec![0; machines],
             apply_delay: vec![0; machines],
             records: (0..machines).map(|_| RecordFile::default()).collect(),
@@ -106,6 +108,11 @@ impl Env {
 
     pub(crate) fn now(&self) -> Time {
         self.queue.now
+    }
+
+    /// What the disk of a machine adds to each sync at present.
+    pub(crate) fn sync(&self, machine: usize) -> Time {
+        self.sync_time[machine] + self.sync_delay[machine]
     }
 
     /// The process that was started last on a machine.

@@ -168,9 +168,9 @@ impl Host for Thread<'_> {
                 1..50 => env.random.below(300),
                 _ => 0,
             },
-            Pause::Sync => MILLISECOND / 4 + env.random.below(3 * MILLISECOND) + env.sync_delay[machine],
+            Pause::Sync => MILLISECOND / 4 + env.random.below(3 * MILLISECOND) + env.sync(machine),
             Pause::Apply => 20 + env.random.below(200) + env.apply_delay[machine],
-            Pause::Flush => MILLISECOND + env.random.below(20 * MILLISECOND) + 2 * env.sync_delay[machine],
+            Pause::Flush => MILLISECOND + env.random.below(20 * MILLISECOND) + 2 * env.sync(machine),
         });
         if time > 0 {
             self.sleep(time, before);
@@ -342,7 +342,11 @@ impl Member {
         env.check(checked);
         let receiver = env.process_on(machine);
         let now = env.now();
-        let [first, second] = env.network.send(self.process_id.0, machine, now, &mut env.random);
+        let [mut first, second] = env.network.send(self.process_id.0, machine, now, &mut env.random);
+        if let Body::Append { entries, .. } = &message.body {
+            let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
+            first = first.map(|at| env.network.link(self.process_id.0, machine).queue_append(bytes, at));
+        }
         // A transport may deliver a message twice if raft ignores the second copy. Raft would append a proposal again, so
         // the streams never send one twice.
         if let Some(time) = second.filter(|_| !matches!(message.body, Body::Propose { .. })) {

@@ -44,7 +44,7 @@ fn time_to_heal(world: &mut World, cut: &[(usize, usize)], lasts: Time) -> Resul
 
 impl World {
     /// The leader that all running members follow in the same term.
-    fn agreed_leader(&self) -> Option<u64> {
+    pub(crate) fn agreed_leader(&self) -> Option<u64> {
         let mut members = self.slots.iter().filter_map(Slot::member).map(|member| member.engine.status());
         let first = members.next()?;
         let agree = members.all(|status| (status.leader(), status.term()) == (first.leader(), first.term()));

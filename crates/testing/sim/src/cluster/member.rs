@@ -324,6 +324,7 @@ impl Member {
         let mut config = startup::raft_config(&flags, identity.id, seed);
         // Small, so that a follower needs several messages to catch up.
         config.limits.append_bytes = 4096;
+        config.limits.catch_up_bytes = plan.log_cache;
         let stored = recovered.hard_state;
         let node =
             startup::restore_node(config, &machine, (log_start, recovered), &loss_record(&disk), &flags)?;

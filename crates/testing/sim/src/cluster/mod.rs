@@ -64,6 +64,7 @@
 //! | `faults`, `joining` | the handling of faults, and of machines that find their cluster by themselves |
 //! | `healing`, `repairs`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, damaged members, a lease under many leaders, cut links, a store of backups that fails |
 //! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
+//! | `distance` | a run of its own: lasting round trips, bandwidths and sync times |
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
 //! | `locks` | a run of its own: clients of a lock and an election |
@@ -77,7 +78,7 @@
 //! in which a majority must make progress. A third of the faults hits the leader, a third the machine that was hit last. In half
 //! of the runs one member misses the end and returns when nobody writes any more. A third of the runs has authentication.
 //!
-//! Each seed then runs one of the other [`scenarios`], in turn. `cargo sim only NAME SEED` runs one alone.
+//! Each seed then runs over distance, and one of the other [`scenarios`], in turn. `cargo sim only NAME SEED` runs one alone.
 //!
 //! Known, and as in etcd: of two members of which one is removed and stops before the other has heard that the removal is committed, the
 //! other waits for ever.
@@ -87,6 +88,7 @@ mod authentication;
 mod backups;
 mod bad_disks;
 mod checks;
+mod distance;
 mod duty_host;
 mod env;
 mod event;
@@ -135,8 +137,9 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 26] = [
+const SCENARIOS: [(&str, Scenario); 27] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
+    ("distance", distance::run),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
     ("slow-link", |seed| crate::replicas::slow_link(seed).map(drop).map_err(checks::Violation)),
     ("promotion", |seed| crate::replicas::promotion::run(seed).map(drop).map_err(checks::Violation)),
@@ -169,14 +172,15 @@ pub fn scenarios() -> impl Iterator<Item = &'static str> {
     SCENARIOS.into_iter().map(|(name, _)| name)
 }
 
-/// Runs the storm of a seed, and then one of the other scenarios. Returns the report of the storm.
+/// Runs the storm of a seed, its run over distance, and then one of the other scenarios. Returns the report of the storm.
 ///
 /// # Errors
 /// A description of what was wrong.
 pub fn run(seed: u64) -> Result<Report, String> {
     let report = storm(seed)?;
+    run_scenario("distance", seed)?;
     // The clusters of the replicas and of the identities are models.
-    let others = &SCENARIOS[5..];
+    let others = &SCENARIOS[6..];
     run_scenario(others[(seed % others.len() as u64) as usize].0, seed).map(|()| report)
 }
 

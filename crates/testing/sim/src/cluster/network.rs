@@ -1,6 +1,6 @@
 //! The simulated network between machines.
 
-use super::plan::{MILLISECOND, Time};
+use super::plan::{MILLISECOND, SECOND, Time};
 use crate::Random;
 
 /// The address at which other members reach a machine.
@@ -34,6 +34,28 @@ pub(crate) struct Link {
     pub(crate) jitter: Time,
     /// When the last message without jitter arrives: the next one does not overtake it.
     last_arrival: Time,
+    pub(crate) line: Line,
+}
+
+/// What a link is like without faults. By default it has no latency and no limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Line {
+    latency: Time,
+    bytes_per_second: u64,
+    /// When the last append arrives.
+    busy_until: Time,
+    /// The bytes of all appends so far.
+    pub(crate) sent: u64,
+}
+
+impl Line {
+    pub(crate) fn new(latency: Time, bytes_per_second: u64) -> Line {
+        Line { latency, bytes_per_second, ..Line::default() }
+    }
+
+    pub(crate) fn time_for(&self, bytes: u64) -> Time {
+        (bytes * SECOND).checked_div(self.bytes_per_second).unwrap_or(0)
+    }
 }
 
 /// All links.
@@ -54,7 +76,7 @@ impl Network {
     /// Ends all faults of links.
     pub(crate) fn heal(&mut self) {
         for link in &mut self.links {
-            *link = Link { last_arrival: link.last_arrival, ..Link::default() };
+            *link = Link { last_arrival: link.last_arrival, line: link.line, ..Link::default() };
         }
     }
 
@@ -76,8 +98,20 @@ impl Network {
 }
 
 impl Link {
+    /// When an append of so many bytes arrives, which without a limit would arrive `at`. Appends have a stream of their own, so
+    /// they keep their order, and other messages overtake them.
+    pub(crate) fn queue_append(&mut self, bytes: u64, at: Time) -> Time {
+        let line = &mut self.line;
+        if line.bytes_per_second == 0 {
+            return at;
+        }
+        line.sent += bytes;
+        line.busy_until = line.busy_until.max(at) + line.time_for(bytes);
+        line.busy_until
+    }
+
     fn arrival(&mut self, now: Time, random: &mut Random) -> Time {
-        let at = now + self.delay + MILLISECOND / 10 + random.below(MILLISECOND);
+        let at = now + self.line.latency + self.delay + MILLISECOND / 10 + random.below(MILLISECOND);
         if self.jitter > 0 {
             return at + random.below(self.jitter);
         }

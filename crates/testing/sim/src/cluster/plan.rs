@@ -146,6 +146,8 @@ pub struct Plan {
     pub snapshot_count: u64,
     /// Applied entries that memory and log keep for followers.
     pub catch_up: u64,
+    /// The bytes of those entries that stay in memory.
+    pub log_cache: usize,
     /// The age at which applied changes are flushed.
     pub flush_age: Time,
     /// The interval of lease checkpoints.
@@ -206,6 +208,7 @@ impl Plan {
             log_kept: 0,
             snapshot_count: 5 + random.below(100),
             catch_up: random.below(60),
+            log_cache: 1 << 20,
             flush_age: (1 + random.below(20)) * SECOND,
             checkpoint: (1 + random.below(8)) * SECOND,
             drift: random.below(60),
@@ -238,6 +241,10 @@ impl Plan {
 
     pub(crate) fn allows(&self, fault: Fault) -> bool {
         self.faults.contains(&fault)
+    }
+
+    pub(crate) fn request_timeout(&self) -> Duration {
+        duties::request_timeout(Duration::from_micros(self.election_timeout()))
     }
 
     pub(crate) fn election_timeout(&self) -> Time {

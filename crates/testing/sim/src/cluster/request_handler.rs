@@ -59,7 +59,10 @@ pub(crate) fn root() -> Credentials {
 }
 
 /// Calls the function of a client's request.
-async fn serve(thread: &Thread<'_>, request: ClientRequest) -> Result<ClientAnswer, service::Error> {
+pub(crate) async fn serve(
+    thread: &Thread<'_>,
+    request: ClientRequest,
+) -> Result<ClientAnswer, service::Error> {
     let admit = |method| admit_root(thread, method);
     let done = |header: Option<ResponseHeader>, body| {
         ClientAnswer::Done(Reply { revision: header.unwrap_or_default().revision, body })

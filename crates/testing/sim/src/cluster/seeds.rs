@@ -88,6 +88,8 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("loss-forgotten-at-restart", "rolled-back-disk", "a member that has lost entries votes again after a restart"),
     ("alarm-trusts-the-leader", "wrong-hashes", "the alarm CORRUPT names the members that differ from a damaged leader"),
     ("hasty-elections", "slow-disks", "the election timer runs while a vote is being written"),
+    ("late-round-ignored", "distance", "only the last read round counts, so a slow member completes no read"),
+    ("heartbeat-resets-window", "distance", "a response to a heartbeat has all entries from the WAL sent again"),
     ("commit-beyond-match", "storm", "heartbeats carry a commit index beyond the match"),
     ("truncate-on-old-append", "storm", "5.3: an old append cuts the log"),
     ("range-without-round", "storm", "a linearizable range is read without a read round"),

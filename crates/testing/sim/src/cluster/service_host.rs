@@ -24,7 +24,7 @@ pub(crate) fn new_service(member_id: u64, plan: &Plan) -> Service {
         max_request_bytes: 1536 << 10,
         max_txn_ops: 128,
         election_timeout: Duration::from_micros(plan.election_timeout()),
-        request_timeout: Duration::from_secs(7),
+        request_timeout: plan.request_timeout(),
         auth_token: AuthToken::Simple,
         client_cert_auth: true,
         priority_prefix: String::new(),

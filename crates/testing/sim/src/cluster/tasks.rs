@@ -24,9 +24,6 @@ const BACKGROUND_INTERVAL: Time = 500 * MILLISECOND;
 /// How often a shard looks for requests that have waited too long.
 const SWEEP_INTERVAL: Time = 100 * MILLISECOND;
 
-/// How long a request may wait in a shard.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-
 /// Performs one task of a member, on its thread.
 pub(crate) fn perform(thread: &Thread<'_>, event: MemberEvent) -> Done {
     thread.member.perform(thread, event)
@@ -116,7 +113,7 @@ impl Member {
                 return Ok(());
             }
             MemberEvent::Sweep(shard) => {
-                self.shards[shard].shard.sweep(thread, REQUEST_TIMEOUT);
+                self.shards[shard].shard.sweep(thread, thread.env(|env| env.plan.request_timeout()));
                 let (auth, mut rights) = (&self.shared().auth, self.shards[shard].watch_rights.borrow_mut());
                 rights.begin_round(auth);
                 if rights.has_more() {
