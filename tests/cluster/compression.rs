@@ -96,7 +96,7 @@ async fn members_and_replicas_store_a_snapshot_as_their_own_flag_says() -> Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "scripts/soak runs it: it needs release 0.2.0 in CAIRN_RELEASED_BIN"]
-async fn the_last_release_refuses_a_compressed_file_until_it_is_defragmented() -> Result<()> {
+async fn an_earlier_release_refuses_a_compressed_file_until_it_is_defragmented() -> Result<()> {
     let released =
         PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);
     let mut cluster = filled().await?;
