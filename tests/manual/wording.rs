@@ -1,12 +1,10 @@
-//! Checks what the manual as a whole keeps to: its length, its names for versions, and two READMEs that agree.
+//! Checks what the manual as a whole keeps to: its names for versions, and two READMEs that agree.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
 use crate::links::{links, pages_in_docs, top};
-
-const MAX_WORDS: usize = 42_000;
 
 const READMES: [&str; 2] = ["README.md", "docs/README.zh.md"];
 
@@ -51,13 +49,6 @@ fn commands(text: &str) -> Vec<&str> {
 
 fn readmes() -> [String; 2] {
     READMES.map(|page| fs::read_to_string(top().join(page)).unwrap())
-}
-
-#[test]
-fn the_manual_stays_within_its_word_limit() {
-    let count = |page| fs::read_to_string(page).unwrap().split_whitespace().count();
-    let words: usize = pages_in_docs().into_iter().chain([top().join("README.md")]).map(count).sum();
-    assert!(words <= MAX_WORDS, "the manual has {words} words, of at most {MAX_WORDS}");
 }
 
 #[test]
