@@ -105,9 +105,7 @@ impl ApplyWorker {
         engine.status.set_applied(last.0);
         host.pause(Pause::Step);
         engine.release_reads(last);
-        let reconfigured = !self.conf_changes.is_empty();
-        engine.inbox.applied(last, &mut self.conf_changes);
-        if reconfigured {
+        if engine.inbox.applied(last, &mut self.conf_changes) {
             drive(host);
         }
         self.send_results(host);

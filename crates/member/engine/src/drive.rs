@@ -131,6 +131,9 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
         host.observe_ready(&ready);
         handle_ready(host, node.raft(), ready);
     }
+    if node.withheld.is_some() {
+        engine.inbox.await_applied();
+    }
 }
 
 /// A change of the members may have waited for another one, and was then checked against the members before that one. Two that

@@ -61,6 +61,8 @@ struct Inner {
     inputs: Inputs,
     /// True if raft must run. An applied index alone is no reason: it only lets raft drop entries from memory.
     is_due: bool,
+    /// True if the next applied index is a reason all the same.
+    awaits_applied: bool,
     /// The sizes of the proposals and of the messages.
     proposal_bytes: usize,
     message_bytes: usize,
@@ -116,16 +118,26 @@ impl Inbox {
         self.add(|inputs| inputs.persisted = Some(id));
     }
 
-    /// Adds that the log is applied up to `index`, with these configuration changes, and empties their list.
-    pub fn applied(&self, index: Index, changes: &mut Vec<ConfChangeV2>) {
+    /// Adds that the log is applied up to `index`, with these configuration changes, and empties their list. True if raft
+    /// waits for that.
+    pub fn applied(&self, index: Index, changes: &mut Vec<ConfChangeV2>) -> bool {
         let inner = &mut *self.inner.lock();
         assert!(index >= inner.applied, "entry {index} is applied after entry {}", inner.applied);
         inner.applied = index;
-        inner.is_due |= !changes.is_empty();
+        let is_awaited = std::mem::take(&mut inner.awaits_applied) || !changes.is_empty();
+        inner.is_due |= is_awaited;
         match inner.inputs.applied.last_mut() {
             Some((_, last)) if changes.is_empty() => *last = index,
             _ => inner.inputs.applied.push((std::mem::take(changes), index)),
         }
+        is_awaited
+    }
+
+    /// Has raft run as soon as more of the log is applied.
+    pub(crate) fn await_applied(&self) {
+        let inner = &mut *self.inner.lock();
+        inner.awaits_applied = true;
+        inner.is_due |= !inner.inputs.applied.is_empty();
     }
 
     /// Adds that a snapshot is installed. Raft waits for that.
@@ -238,7 +250,7 @@ mod tests {
         assert!(inbox.is_empty());
         assert_eq!(inbox.take().applied, [(vec![], Index(4))]);
         let posts: [fn(&Inbox); 8] = [
-            |inbox| inbox.applied(Index(1), &mut vec![ConfChangeV2::default()]),
+            |inbox| _ = inbox.applied(Index(1), &mut vec![ConfChangeV2::default()]),
             |inbox| inbox.installed(Index(1)),
             |inbox| inbox.persisted(PersistId(1)),
             |inbox| assert_eq!(inbox.submit(&mut Vec::new(), Some(ReadId(1))), Ok(())),

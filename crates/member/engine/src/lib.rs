@@ -62,7 +62,7 @@
 //!   to be faster. If all disks are slow there is none, and it stays.
 //! - A member declines the leadership while it cannot apply entries, or while the others cannot connect to it.
 //! - Proposals of other members wait while no leader accepts them.
-//! - A member that is far behind in applying takes no entries from the others ([`Node::limit_backlog`]).
+//! - A member that is far behind in applying delays its acknowledgements, and then takes no entries ([`Node::limit_backlog`]).
 //! - The only voter leads at once when it starts.
 //! - The commit index of a configuration change is synced, and a leader applies the change only when a majority has that
 //!   index on its disk.

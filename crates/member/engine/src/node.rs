@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft::{Body, Config, Entry, Error, Index, NodeId, PersistId, Proposal, Raft, Ready, Restored};
+use raft::{Body, Config, Entry, Error, Index, Message, NodeId, PersistId, Proposal, Raft, Ready, Restored};
 
 use crate::inbox::Inputs;
 
@@ -33,6 +33,8 @@ pub struct Node {
     backlog: VecDeque<(Index, usize)>,
     backlog_bytes: usize,
     max_backlog: Option<usize>,
+    /// The last acknowledgement of entries, while the backlog delays it.
+    pub(crate) withheld: Option<Message>,
     /// Ticks for which entries have waited to be applied while none was.
     apply_stall: u64,
     is_unreachable: bool,
@@ -83,6 +85,7 @@ impl Node {
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             max_backlog: None,
+            withheld: None,
             apply_stall: 0,
             is_unreachable: false,
             starts_at: Some(starts_at),
@@ -95,6 +98,8 @@ impl Node {
 
     /// Takes no entries from other members while so many bytes of committed ones wait to be applied. Otherwise a member that
     /// applies more slowly than the others would keep ever more of the log in memory. At most [`raft::Limits::applying_bytes`].
+    ///
+    /// From half of that on, acknowledgements wait. A leader whose window is the other half then sends nothing in vain.
     pub fn limit_backlog(&mut self, bytes: usize) {
         self.max_backlog = Some(bytes);
     }
@@ -250,7 +255,16 @@ impl Node {
 
     /// What is to be done now. Call it until it returns nothing.
     pub fn ready(&mut self) -> Option<Ready> {
+        let is_slow = self.max_backlog.is_some_and(|most| self.backlog_bytes >= most / 2);
+        if let Some(message) = self.withheld.take_if(|_| !is_slow) {
+            return Some(Ready { messages: vec![message], ..Ready::default() });
+        }
         let mut ready = self.raft.ready()?;
+        if is_slow {
+            let acknowledges =
+                |one: &mut Message| matches!(one.body, Body::AppendResponse { reject: None, .. });
+            self.withheld = ready.messages.extract_if(.., acknowledges).last().or(self.withheld.take());
+        }
         let change = ready.committed.iter().rfind(|entry| entry.is_conf_change());
         self.configured = change.map(|entry| entry.index).or(self.configured);
         if let Some(persist) = &mut ready.persist {

@@ -42,7 +42,7 @@ fn persisted(node: &mut Node, id: u64) -> Ready {
 }
 
 fn applied(node: &mut Node, index: u64, changes: &[ConfChangeV2]) -> Ready {
-    tell(node, |inbox| inbox.applied(Index(index), &mut changes.to_vec()))
+    tell(node, |inbox| _ = inbox.applied(Index(index), &mut changes.to_vec()))
 }
 
 fn tick(node: &mut Node) -> Ready {

@@ -219,3 +219,14 @@ fn a_member_that_is_far_behind_in_applying_takes_no_more_entries() {
     let fourth = receive(&mut node, 2, 1, append((3, 1), vec![entry(4)], 2));
     assert_eq!(indexes(&fourth.persist.unwrap().entries), [4]);
 }
+
+#[test]
+fn a_member_that_applies_slowly_stops_the_leaders_window_before_it_drops_entries() {
+    let mut node = member(3);
+    node.limit_backlog(4 * entry(1).size());
+    receive(&mut node, 2, 1, append((0, 0), vec![entry(1), entry(2)], 2));
+    assert_eq!(sent(&persisted(&mut node, 1)).len(), 1);
+    assert!(receive(&mut node, 2, 1, append((2, 1), vec![entry(3)], 3)).persist.is_some());
+    assert_eq!(sent(&persisted(&mut node, 2)).len(), 0);
+    assert_eq!(sent(&applied(&mut node, 2, &[])), [&Body::AppendResponse { index: Index(3), reject: None }]);
+}
