@@ -24,6 +24,9 @@ use crate::seal::Keys;
 /// The size of the pieces of an upload. The parts of a multipart upload are multiples of it.
 const PIECE: usize = 128 << 10;
 
+/// The most increments that are downloaded at the same time.
+const INCREMENTS_IN_FLIGHT: usize = 8;
+
 /// The backups of one cluster.
 #[derive(Clone, Debug)]
 pub struct Archive {
@@ -197,6 +200,24 @@ impl Archive {
         let encoded = encoded?;
         written?;
         encoded.ok_or_else(|| Error::local("the upload ended early"))
+    }
+
+    /// Reads increments in order. As many as fit into `bytes` are downloaded together, so that they share a round trip.
+    pub(crate) fn read_increments<'a>(
+        &'a self,
+        mut parts: &'a [Part],
+        bytes: u64,
+    ) -> impl Stream<Item = Result<Increment, Error>> + 'a {
+        let batches = std::iter::from_fn(move || {
+            let fitting = parts
+                .iter()
+                .take(INCREMENTS_IN_FLIGHT)
+                .scan(bytes, |left, part| left.checked_sub(part.size).map(|rest| *left = rest));
+            let batch;
+            (batch, parts) = parts.split_at_checked(fitting.count().max(1))?;
+            Some(futures_util::future::join_all(batch.iter().map(|part| self.read_increment(part))))
+        });
+        stream::iter(batches).buffered(1).flat_map(stream::iter)
     }
 
     pub(crate) async fn read_increment(&self, part: &Part) -> Result<Increment, Error> {

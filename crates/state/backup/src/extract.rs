@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
+use std::pin::pin;
 
 use api::etcdserverpb::compare::CompareTarget;
 use api::etcdserverpb::request_op::Request;
@@ -18,6 +19,7 @@ use api::mvccpb::KeyValue;
 use backend::Storage;
 use bolt::PAGE;
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::TryStreamExt as _;
 use mvcc::RangeQuery;
 use prost::Message as _;
 use raft::{Entry, EntryKind};
@@ -60,8 +62,8 @@ pub async fn get(
 
 async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Moment, Vec<KeyValue>), Error> {
     let mut needed = Needed { keys: HashSet::new(), ranges: vec![range.clone()] };
-    for part in &route.log {
-        let entries = archive.read_increment(part).await?.entries;
+    let mut increments = pin!(archive.read_increments(&route.log, Room::Unlimited.buffer_bytes() as u64));
+    while let Some(entries) = increments.try_next().await?.map(|increment| increment.entries) {
         entries.iter().filter_map(|entry| request_of(entry)?.txn).for_each(|txn| needed.add_compared(&txn));
     }
     let damaged = |why: String| Error::damaged(&route.full.name, why);

@@ -5,12 +5,14 @@
 use std::fs::File;
 use std::io::{BufWriter, Read, Seek, Write};
 use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
 use apply::snapshot::{self, Received};
 use apply::{Machine, Options, Shared};
 use backend::pace::{self, SteppedFile};
 use backend::{Backend, Storage};
+use futures_util::TryStreamExt as _;
 use mvcc::{HashKv, ProgressState};
 use raft::{ConfState, Entry, Index, SnapshotMeta, Term};
 use tempfile::NamedTempFile;
@@ -210,13 +212,16 @@ impl<'a> Replay<'a> {
         let (mut done, total) = (0, log.iter().map(|part| part.size).sum());
         let mut steps = self.room.steps();
         self.room.check_increments(log)?;
-        for part in log {
+        let applied = log.iter().take_while(|part| part.last <= self.state().index).count();
+        let mut increments = pin!(archive.read_increments(&log[applied..], self.room.buffer_bytes() as u64));
+        for (number, part) in log.iter().enumerate() {
             progress("applying", done, total);
             done += part.size;
-            if part.last <= self.state().index || target.is_reached_by(self.state()) {
+            if number < applied || target.is_reached_by(self.state()) {
                 continue;
             }
-            for entry in archive.read_increment(part).await?.entries {
+            let Some(increment) = increments.try_next().await? else { break };
+            for entry in increment.entries {
                 if entry.index.0 > self.state().index && !target.is_reached_by(self.state()) {
                     steps.advance(entry.size())?;
                     pace::worked(entry.size());

@@ -46,7 +46,7 @@ pub fn drill_memory(route: &Route, versions: usize, leases: usize) -> usize {
 }
 
 fn increment_memory(log: &[Part]) -> usize {
-    let largest = log.iter().map(|part| part.size).max().unwrap_or(0);
+    let largest = log.iter().map(|part| part.size).max().map_or(0, |size| size.max(STEP as u64));
     INCREMENT_COPIES * largest.min(u32::MAX.into()) as usize
 }
 
@@ -68,12 +68,17 @@ fn state_memory(state: &Incoming<'_>) -> Result<usize, backend::Error> {
 }
 
 impl<'a> Room<'a> {
-    /// The options of the replay's store. Rows are written and read in order, so a large cache gains nothing.
-    pub(crate) fn options(self) -> backend::Options {
-        let bytes = match self {
+    /// The bytes of each buffer, and of the increments that are downloaded together.
+    pub(crate) fn buffer_bytes(self) -> usize {
+        match self {
             Room::Unlimited => 16 * STEP,
             Room::Shared(_) => STEP,
-        };
+        }
+    }
+
+    /// The options of the replay's store. Rows are written and read in order, so a large cache gains nothing.
+    pub(crate) fn options(self) -> backend::Options {
+        let bytes = self.buffer_bytes();
         // A machine may have room for its data only compressed. A drill has no memory to train a dictionary.
         let compresses = matches!(self, Room::Unlimited);
         backend::Options { cache_bytes: bytes, flush_bytes: bytes, compresses, ..backend::Options::default() }

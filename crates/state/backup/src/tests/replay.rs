@@ -1,14 +1,17 @@
 //! The memory and the disk space of restores and drills.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
 
 use api::etcdserverpb::{CompactionRequest, InternalRaftRequest, PutRequest, RequestHeader};
 use api::key_range::KeyRange;
+use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 
 use super::cluster::{Cluster, State, open_snapshot, scratch};
-use super::{Bucket, keys, plan, simulate};
-use crate::{Archive, Error, Plan, Room, Route, Schedule, Until};
+use super::{Bucket, CLUSTER, keys, plan, simulate};
+use crate::{Archive, Error, Objects, Plan, Room, Route, Schedule, Until};
 
 const VALUE: usize = 300_000;
 
@@ -24,7 +27,10 @@ fn put(cluster: &Cluster, key: Vec<u8>, bytes: usize) {
 
 /// Writes a full backup of four long keys, and increments in which a value is overwritten and compacted so many times.
 async fn backed_up(overwrites: usize) -> (Archive, Route, State) {
-    let bucket = Bucket::new();
+    backed_up_to(&Bucket::new(), overwrites).await
+}
+
+async fn backed_up_to(bucket: &Bucket, overwrites: usize) -> (Archive, Route, State) {
     let archive = bucket.archive(keys(None));
     let cluster = Cluster::new(1, 0, bucket.began);
     (0..4).for_each(|key| put(&cluster, vec![key; VALUE], 0));
@@ -95,6 +101,23 @@ fn a_drill_is_skipped_at_whichever_check_room_is_refused() {
             let result = crate::rehearse(&archive, &route, scratch().path(), Room::Shared(&check)).await;
             assert!(matches!(&result, Err(Error::Skipped(why)) if why == "full"), "{refused}: {result:?}");
             assert_eq!(count.get(), refused + 1);
+        }
+    });
+}
+
+#[test]
+fn increments_share_a_round_trip_as_far_as_they_fit() {
+    const ROUND_TRIP: Duration = Duration::from_millis(80);
+    simulate(async || {
+        let bucket = Bucket::new();
+        let (_, route, _) = backed_up_to(&bucket, 1).await;
+        let far = bucket.store.client(|| tokio::time::sleep(ROUND_TRIP).map(|()| false));
+        let archive = Archive::of(&Objects::of(Arc::new(far)), CLUSTER, keys(None));
+        let parts = vec![route.log[0].clone(); 12];
+        for (fitting, round_trips) in [(0, 12), (3, 4), (100, 2)] {
+            let began = tokio::time::Instant::now();
+            let read = archive.read_increments(&parts, fitting * parts[0].size).map(Result::unwrap);
+            assert_eq!((read.count().await, began.elapsed()), (12, round_trips * ROUND_TRIP));
         }
     });
 }
