@@ -88,4 +88,33 @@ mod tests {
             assert_eq!(std::fs::read(file.path()).unwrap(), b"abc\0\0");
         }
     }
+
+    #[test]
+    fn a_removed_file_is_taken_only_without_a_reader() {
+        for is_read in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let (path, scratch) = (dir.path().join("file"), dir.path().join("scratch"));
+            std::fs::write(&path, "abc").unwrap();
+            std::fs::create_dir(&scratch).unwrap();
+            let _reader = is_read.then(|| File::open(&path).unwrap());
+            match remove_and_take(&path, &scratch) {
+                Ok(taken) => assert!(taken.is_none() == is_read && !path.exists() && !scratch.exists()),
+                Err(error) => assert!(error.kind() == io::ErrorKind::Unsupported && path.exists(), "{error}"),
+            }
+        }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn partitions_and_volumes_lead_to_their_devices() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path| dir.path().join(path);
+        for path in ["sda/sda1/partition", "sda/sda2/partition", "dm-0/slaves"] {
+            std::fs::create_dir_all(at(path)).unwrap();
+        }
+        std::os::unix::fs::symlink(at("sda/sda2"), at("dm-0/slaves/sda2")).unwrap();
+        assert_eq!(devices_below(&at("sda/sda1")), ["sda"]);
+        assert_eq!(devices_below(&at("dm-0")), ["sda", "dm-0"]);
+        assert!(devices_below(&at("unknown")).is_empty());
+    }
 }

@@ -1,16 +1,18 @@
 //! The calls that only Linux offers.
 
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, IoSliceMut, Write as _};
 use std::mem::MaybeUninit;
+use std::ops::Range;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 
-use rustix::fs::{self, FallocateFlags, MemfdFlags, OFlags, SealFlags};
-use rustix::io::Errno;
+use rustix::fs::{self, FallocateFlags, MemfdFlags, OFlags, SealFlags, SeekFrom, inotify};
+use rustix::io::{Errno, ReadWriteFlags, ioctl_fionread, preadv2};
 use rustix::mm::{MlockAllFlags, mlockall, munlockall};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::thread::{CapabilitySet, capabilities};
@@ -18,6 +20,12 @@ use rustix::thread::{CapabilitySet, capabilities};
 use crate::Advice;
 
 pub(crate) const CORRUPT_FILE_SYSTEM: Option<Errno> = Some(Errno::UCLEAN);
+
+/// The types of ext4, XFS and Btrfs.
+const LOCAL_FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
+
+/// The types of NFS, CIFS, SMB2, Ceph and tmpfs, which use no disk of this machine.
+const DISKLESS_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0102_1994];
 
 pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
     // On some file systems a signal interrupts the call. Under a profiler signals never stop, so retries are limited.
@@ -40,6 +48,61 @@ pub fn advise(file: &File, advice: Advice) {
         Advice::DontNeed => fs::Advice::DontNeed,
     };
     let _ = fs::fadvise(file, 0, None, advice);
+}
+
+/// Whether a part of a file is a hole, or each of 16 samples of it is in the page cache. Changes the file's position.
+pub fn is_cached(file: &File, part: Range<u64>) -> bool {
+    let data = fs::seek(file, SeekFrom::Data(part.start));
+    let is_hole = data.map_or_else(|error| error == Errno::NXIO, |data| data >= part.end);
+    let has = |at| preadv2(file, &mut [IoSliceMut::new(&mut [0])], at, ReadWriteFlags::NOWAIT).is_ok();
+    is_hole || (0..16).all(|sample| has(part.start + (part.end - part.start) / 16 * sample))
+}
+
+fn file_system(file: &File) -> u32 {
+    fs::fstatfs(file).map_or(0, |found| found.f_type as u32)
+}
+
+/// The names of the devices that store a file, below any partitions and volumes; empty if they are not known.
+pub fn devices_of(file: &File) -> Vec<OsString> {
+    let kind = file_system(file);
+    if DISKLESS_FILE_SYSTEMS.contains(&kind) {
+        return vec![kind.to_string().into()];
+    }
+    let device = file.metadata().map_or(0, |found| found.dev());
+    devices_below(format!("/sys/dev/block/{}:{}", fs::major(device), fs::minor(device)).as_ref())
+}
+
+pub(crate) fn devices_below(device: &Path) -> Vec<OsString> {
+    let Ok(mut device) = device.canonicalize() else { return Vec::new() };
+    if device.join("partition").exists() {
+        device.pop();
+    }
+    let parts = device.join("slaves").read_dir().into_iter().flatten().flatten();
+    parts.flat_map(|part| devices_below(&part.path())).chain(device.file_name().map(Into::into)).collect()
+}
+
+/// Removes a file, and returns it open for writing if no process has it open under this name. `scratch` is an empty
+/// directory in the same file system, which is removed too. After an error, the file is at `path`, in `scratch` or removed.
+///
+/// An open file keeps its directory alive, and inotify reports the deletion of a directory only after that. Each call
+/// checks this with a handle of its own. (`F_SETLEASE` would need unsafe code.)
+pub fn remove_and_take(path: &Path, scratch: &Path) -> io::Result<Option<File>> {
+    let reader = File::open(path)?;
+    // Readers on other machines cannot be seen.
+    if !LOCAL_FILE_SYSTEMS.contains(&file_system(&reader)) {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let (watched, link) = (scratch.join("watched"), scratch.join("link"));
+    std::fs::create_dir(&watched)?;
+    let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+    inotify::add_watch(&events, &watched, inotify::WatchFlags::DELETE_SELF)?;
+    std::fs::hard_link(path, &link)?;
+    let file = File::options().write(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(&link)?;
+    std::fs::rename(path, watched.join("file"))?;
+    std::fs::remove_dir_all(scratch)?;
+    let sees_readers = ioctl_fionread(&events)? == 0;
+    drop(reader);
+    Ok((sees_readers && ioctl_fionread(&events)? > 0).then_some(file))
 }
 
 /// Opens a file for reads that bypass the page cache.

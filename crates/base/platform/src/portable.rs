@@ -1,7 +1,9 @@
 //! The fallback for each call in `linux.rs`.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
@@ -20,6 +22,21 @@ pub(crate) fn allocate(file: &File, size: u64) -> io::Result<()> {
 
 /// Does nothing: advice is optional.
 pub fn advise(_: &File, _: Advice) {}
+
+/// False, so that the caller reads the part.
+pub fn is_cached(_: &File, _: Range<u64>) -> bool {
+    false
+}
+
+/// Empty: the devices are not known.
+pub fn devices_of(_: &File) -> Vec<OsString> {
+    Vec::new()
+}
+
+/// Fails, and leaves the file in place: its readers cannot be seen.
+pub fn remove_and_take(_: &Path, _: &Path) -> io::Result<Option<File>> {
+    Err(only_on_linux("checks for readers"))
+}
 
 /// Fails, so that the caller reads through the page cache.
 pub fn open_direct(_: &Path) -> io::Result<File> {

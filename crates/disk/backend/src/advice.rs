@@ -1,13 +1,17 @@
 //! Advises the kernel how the store's file will be read.
 
 use crate::error::is_lost;
-use crate::pace;
+use crate::pace::Disk;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
+use std::os::unix::fs::FileExt as _;
 
 /// Bytes that are read ahead at a time. If they are partly cached, the kernel reads the missing pages at the
 /// same time, so they must be few.
 const READ_BYTES: usize = 64 << 10;
+
+/// Bytes that are skipped together if they are cached already.
+const PART_BYTES: usize = 16 * READ_BYTES;
 
 /// Turns read-ahead off for the store's file until this is dropped. Reading only the rows skips the values
 /// between them, so read-ahead would read megabytes for nothing.
@@ -33,12 +37,15 @@ fn advise(file: &File, scattered: bool) {
 }
 
 /// Reads a file sequentially into the page cache, before its pages are read in another order.
-pub(crate) fn read_ahead(mut file: File) -> io::Result<()> {
+pub(crate) fn read_ahead(file: File) -> io::Result<()> {
     // The kernel would cache many pages as one. To change one of them later would then count as writing all.
     advise(&file, true);
     let mut buffer = vec![0; READ_BYTES];
-    loop {
-        match pace::on_disk(READ_BYTES, || file.read(&mut buffer)) {
+    let (disk, length) = (Disk::of(&file), file.metadata()?.len());
+    let parts = (0..length).step_by(PART_BYTES).map(|start| start..length.min(start + PART_BYTES as u64));
+    let missing = parts.filter(|part| !platform::is_cached(&file, part.clone()));
+    for offset in missing.flat_map(|part| part.step_by(READ_BYTES)) {
+        match disk.read(READ_BYTES, || file.read_at(&mut buffer, offset)) {
             Ok(0) => return Ok(()),
             Ok(_) => {}
             // The sector may be a free one. If it is not, the read that needs it reports the damage.
@@ -46,4 +53,5 @@ pub(crate) fn read_ahead(mut file: File) -> io::Result<()> {
             Err(error) => return Err(error),
         }
     }
+    Ok(())
 }

@@ -17,7 +17,7 @@ use crate::error::{Error, failed};
 use crate::flush::{self, Live, Packing};
 use crate::health::{Closing, Health};
 use crate::open::{self, Opened};
-use crate::pace::{Clients, GivingWay, Pace};
+use crate::pace::{Clients, Disk, GivingWay, Pace};
 use crate::tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_bytes};
 use crate::tombstones::Tombstones;
 use crate::view::{Durable, Snapshot, View};
@@ -206,7 +206,7 @@ impl Backend {
     /// # Panics
     /// If `index` is lower than that of the previous seal.
     pub fn seal(&self, seal: Seal) {
-        self.shared.clients.note_use();
+        self.shared.clients.note_write();
         {
             let mut queue = self.shared.queue.lock();
             let memory = queue.seal(seal, &mut self.shared.overlay.lock());
@@ -437,7 +437,7 @@ impl Backend {
     /// # Errors
     /// If the store has failed.
     pub fn view(&self) -> Result<View, Error> {
-        self.shared.clients.note_use();
+        self.shared.clients.note_read();
         self.shared.health.check()?;
         Ok(View::new(self.shared.snapshot(), self.shared.health.clone()))
     }
@@ -538,6 +538,11 @@ impl Backend {
     /// The [pace](crate::pace) of work that gives way to the clients of this store.
     pub fn pace(&self) -> Pace {
         self.shared.clients.pace()
+    }
+
+    /// Names the disk of the WAL, once. Until then, work gives way to writes on any disk.
+    pub fn set_wal_disk(&self, disk: Disk) {
+        self.shared.clients.set_wal(disk);
     }
 
     /// Lets the calling thread work at that pace until the result is dropped.

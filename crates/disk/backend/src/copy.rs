@@ -27,7 +27,7 @@ use std::ops::Bound;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Maximum number of rows or entries per transaction of a copy.
@@ -130,11 +130,11 @@ impl StoreFile<'_> {
         self.0.shared.was_copying
     }
 
-    /// The memory of a defragmentation, in bytes: a second cache, a chunk, its pages, and the checksums of the copy.
+    /// The memory of a defragmentation, in bytes: a second cache, a chunk, the pages of two, and the checksums of the copy.
     pub fn defragment_memory(&self) -> usize {
         let options = self.0.shared.options;
         let training = if options.compresses { 2 * options.sample_bytes + TRAINING_BYTES } else { 0 };
-        options.cache_bytes + 2 * options.flush_bytes + training + (self.copy_bytes() / 256) as usize
+        options.cache_bytes + 3 * options.flush_bytes + training + (self.copy_bytes() / 256) as usize
     }
 
     /// The disk space of unfinished copies and received states beside the store.
@@ -281,7 +281,8 @@ impl StoreFile<'_> {
         path: &Path,
         temporary: &Path,
     ) -> Result<(), Error> {
-        let Copy { database, length, written, live, packing, density, .. } = copy;
+        let Copy { database, length, written, live, packing, density, is_draft, .. } = copy;
+        assert!(!is_draft.load(Ordering::Relaxed), "a finished copy is durable");
         assert_eq!(live.bytes, writer.live.bytes, "live bytes of the copy, and as counted by the store");
         let durable = Durable::of(&database, &length)?;
         failpoints::hit("defragBeforeRename");
@@ -309,6 +310,7 @@ struct Copy<'a> {
     database: Arc<Database>,
     length: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
+    is_draft: Arc<AtomicBool>,
     live: Live,
     packing: Packing,
     /// File bytes per live byte.
@@ -317,10 +319,12 @@ struct Copy<'a> {
 
 impl<'a> Copy<'a> {
     fn create(path: &Path, of: &'a Backend) -> Result<Copy<'a>, Error> {
-        let Opened { database, length, written, .. } = open::create_at(path, of.shared.options.cache_bytes)?;
+        let Opened { database, length, written, is_draft, .. } =
+            open::create_at(path, of.shared.options.cache_bytes)?;
+        is_draft.store(true, Ordering::Relaxed);
         let database = Arc::new(database);
         let packing = Packing::new(&of.shared.options);
-        Ok(Copy { of, database, length, written, live: Live::default(), packing, density: 1.0 })
+        Ok(Copy { of, database, length, written, is_draft, live: Live::default(), packing, density: 1.0 })
     }
 
     /// Fails if a received snapshot waits to be installed.
@@ -382,13 +386,15 @@ impl<'a> Copy<'a> {
         Ok(())
     }
 
-    /// Truncates the copy, whose file was doubled as it grew, and measures its density.
+    /// Truncates the copy, whose file was doubled as it grew, makes it durable, and measures its density.
     fn compact(&mut self, path: &Path) -> Result<(), Error> {
         if self.live.stored() <= MAX_TRUNCATED || !pace::is_background() {
             let database = Arc::get_mut(&mut self.database);
             let database = database.ok_or_else(|| Error::Storage("the copy is being read".into()))?;
             database.compact().map_err(failed)?;
         }
+        self.is_draft.store(false, Ordering::Relaxed);
+        self.commit(|_, _| Ok(()))?;
         if self.live.stored() >= MIN_DENSITY_SAMPLE {
             self.density = allocated(path) as f64 / self.live.stored() as f64;
         }

@@ -78,13 +78,13 @@ pub(crate) fn append_stored(
     long_values: LongValues,
     reader: &mut RowReader<'_>,
 ) -> Result<u32, Error> {
-    if long_values == LongValues::Read {
-        let (tombstone, record) = reader.record(key, stored)?;
-        return Ok(append_row(hash, key, tombstone, record));
-    }
     Ok(match decode_row(key, stored)? {
         Stored::Whole { tombstone, record } => append_row(hash, key, tombstone, record),
         Stored::Apart { rest, field, checksum, at } => {
+            if long_values == LongValues::Read {
+                // This compares the value with `checksum`.
+                reader.record(key, stored)?;
+            }
             let hash = append_row(hash, key, false, &rest[..at]);
             let hash = crc::concatenate(hash, checksum, field.length);
             crc32c::crc32c_append(hash, &rest[at..])

@@ -98,6 +98,7 @@ mod page;
 mod pairs;
 mod removal;
 mod scrub;
+mod sync_step;
 mod tables;
 mod tombstones;
 mod values;

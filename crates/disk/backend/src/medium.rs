@@ -6,9 +6,10 @@
 use crate::checksums::Checksums;
 use crate::error::{Error, read_failed};
 use crate::held_pages::HeldPages;
-use crate::pace::{self, STEP};
+use crate::pace;
+use crate::sync_step::{MAX_STEP, SyncStep};
 use crate::write_behind::WriteBehind;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use redb::{BackendError, StorageBackend};
 use std::io;
 use std::ops::Bound;
@@ -28,6 +29,8 @@ pub(crate) struct Medium {
     /// reads them.
     held: RwLock<HeldPages>,
     most_held: usize,
+    disk: pace::Disk,
+    step: Mutex<SyncStep>,
     unsynced: AtomicUsize,
     /// See [`Medium::is_draft`].
     is_draft: Arc<AtomicBool>,
@@ -35,7 +38,7 @@ pub(crate) struct Medium {
 }
 
 impl Medium {
-    pub(crate) fn new(inner: Box<dyn StorageBackend>, cache: usize) -> io::Result<Medium> {
+    pub(crate) fn new(inner: Box<dyn StorageBackend>, disk: pace::Disk, cache: usize) -> io::Result<Medium> {
         let length = Arc::new(AtomicU64::new(inner.len()?));
         let (checksums, written, held, unsynced, is_draft, behind) = Default::default();
         Ok(Medium {
@@ -45,6 +48,8 @@ impl Medium {
             written,
             held,
             most_held: cache.min(HELD_BYTES),
+            disk,
+            step: Mutex::default(),
             unsynced,
             is_draft,
             behind,
@@ -61,8 +66,9 @@ impl Medium {
     }
 
     fn write_in_steps(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        if self.unsynced.load(Ordering::Relaxed) + data.len() > STEP && pace::is_giving_way() {
-            pace::on_disk(STEP, || self.sync())?;
+        let unsynced = self.unsynced.load(Ordering::Relaxed);
+        if unsynced > 0 && unsynced + data.len() > self.step.lock().bytes() && self.disk.is_needed() {
+            self.sync()?;
         }
         self.await_writes(offset, data.len())?;
         self.unsynced.fetch_add(data.len(), Ordering::Relaxed);
@@ -70,9 +76,9 @@ impl Medium {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.unsynced.store(0, Ordering::Relaxed);
         self.behind.write().await_syncs()?;
-        platform::sync_data(|| self.inner.sync_data())
+        let bytes = self.unsynced.swap(0, Ordering::Relaxed);
+        self.disk.sync(bytes, &self.step, || platform::sync_data(|| self.inner.sync_data()))
     }
 
     /// Waits until no other thread has some of these bytes left to write.
@@ -81,12 +87,8 @@ impl Medium {
         if is_writing { self.behind.write().await_writes() } else { Ok(()) }
     }
 
-    fn writes_behind(&self) -> bool {
-        self.is_draft.load(Ordering::Relaxed) && !pace::is_giving_way()
-    }
-
-    /// While this is set, a sync returns at once, and a later call reports its failure. That is only for a file
-    /// that a crash discards.
+    /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a failure.
+    /// That is only for a file that a crash discards.
     pub(crate) fn is_draft(&self) -> Arc<AtomicBool> {
         self.is_draft.clone()
     }
@@ -112,7 +114,7 @@ impl StorageBackend for Medium {
         let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         self.write_held(|held| held.overlapping(offset, out.len()))?;
         self.await_writes(offset, out.len())?;
-        let read = pace::on_disk(out.len(), || self.inner.read(offset, out));
+        let read = self.disk.read(out.len(), || self.inner.read(offset, out));
         read.map_err(|error| match read_failed(offset, &error) {
             Error::Corrupt(what) => damaged(what),
             _ => error,
@@ -129,24 +131,27 @@ impl StorageBackend for Medium {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if self.writes_behind() {
-            self.unsynced.store(0, Ordering::Relaxed);
+        let is_draft = self.is_draft.load(Ordering::Relaxed);
+        if is_draft && !self.disk.is_needed() {
             let pages = std::mem::take(&mut *self.held.write());
-            return self.behind.write().push(self.inner.clone(), pages);
+            let unsynced = self.unsynced.load(Ordering::Relaxed) + pages.bytes();
+            let syncs = unsynced >= MAX_STEP;
+            self.unsynced.store(if syncs { 0 } else { unsynced }, Ordering::Relaxed);
+            return self.behind.write().push(self.inner.clone(), pages, syncs);
         }
         self.write_held(HeldPages::first)?;
-        pace::on_disk(self.unsynced.load(Ordering::Relaxed), || self.sync())
+        if is_draft { Ok(()) } else { self.sync() }
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.write_held(|held| held.overlapping(offset, data.len()))?;
         self.checksums.note_write(offset, data);
         self.written.fetch_add(data.len() as u64, Ordering::Relaxed);
-        if !self.writes_behind() && !pace::is_giving_way() {
+        pace::worked(data.len());
+        if !self.is_draft.load(Ordering::Relaxed) && !self.disk.is_needed() {
             return self.write_in_steps(offset, data);
         }
         self.held.write().insert(offset, data);
-        pace::worked(data.len());
         self.write_held(|held| held.first().filter(|_| held.bytes() > self.most_held))
     }
 
@@ -229,7 +234,7 @@ mod tests {
     /// A draft of eight pages after the header, which holds back at most four.
     fn draft(failing: usize) -> Medium {
         let disk = Disk { bytes: InMemoryBackend::new(), calls: AtomicUsize::new(0), failing };
-        let medium = Medium::new(Box::new(disk), 4 * PAGE).unwrap();
+        let medium = Medium::new(Box::new(disk), pace::Disk::default(), 4 * PAGE).unwrap();
         medium.set_len(9 * PAGE as u64).unwrap();
         medium.is_draft().store(true, Ordering::Relaxed);
         medium
@@ -265,11 +270,12 @@ mod tests {
 
     #[test]
     fn the_last_sync_of_a_draft_fails_if_any_earlier_call_has() {
-        // Three commits of one page, and the last sync.
-        const CALLS: usize = 7;
+        // Three commits of one page, of which only the second completes a step, and the last sync.
+        const CALLS: usize = 5;
         for failing in 0..=CALLS {
             let medium = draft(failing);
             for page in 1..=3 {
+                medium.unsynced.fetch_add(MAX_STEP / 2, Ordering::Relaxed);
                 // redb ignores some errors.
                 let _ = medium.write(page * PAGE as u64, &[1; PAGE]).and_then(|()| medium.sync_data());
             }

@@ -7,6 +7,7 @@
 use crate::error::{Error, NOT_REDB, failed, io_failed, read_failed};
 use crate::flush::{Commit, Live};
 use crate::medium::Medium;
+use crate::pace::Disk;
 use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
 use crate::scrub::read_format;
 use crate::tables::{
@@ -86,7 +87,7 @@ pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result
             disk.set_len(0).map_err(broken)?;
         }
     }
-    let opened = open_medium(disk, cache)?;
+    let opened = open_medium(disk, Disk::default(), cache)?;
     let reads = opened.database.begin_read().map_err(failed)?;
     if reads.list_tables().map_err(failed)?.next().is_none() {
         initialize(&opened.database)?;
@@ -107,7 +108,7 @@ pub(crate) fn create_at(path: &Path, cache: usize) -> Result<Opened, Error> {
     {
         let _ = fchown(&file, Some(above.uid()), Some(above.gid()));
     }
-    let opened = open_medium(file_medium(file)?, cache)?;
+    let opened = open_file_medium(file, cache)?;
     initialize(&opened.database)?;
     Ok(opened)
 }
@@ -175,19 +176,20 @@ fn existing(path: &Path, cache: usize) -> Result<Opened, Error> {
     let file = OpenOptions::new().read(true).write(true).open(path);
     let file = file.map_err(|error| io_failed("cannot open", path, &error))?;
     let same = file.try_clone().ok();
-    let opened = open_medium(file_medium(file)?, cache).map_err(|error| match error {
+    let opened = open_file_medium(file, cache).map_err(|error| match error {
         Error::InUse(_) => Error::InUse(path.display().to_string()),
         other => other,
     })?;
     Ok(Opened { file: same, ..opened })
 }
 
-fn file_medium(file: File) -> Result<Box<dyn StorageBackend>, Error> {
-    Ok(Box::new(FileBackend::new(file).map_err(failed)?))
+fn open_file_medium(file: File, cache: usize) -> Result<Opened, Error> {
+    let disk = Disk::of(&file);
+    open_medium(Box::new(FileBackend::new(file).map_err(failed)?), disk, cache)
 }
 
-fn open_medium(disk: Box<dyn StorageBackend>, cache: usize) -> Result<Opened, Error> {
-    let medium = Medium::new(disk, cache).map_err(|error| Error::Storage(error.to_string()))?;
+fn open_medium(inner: Box<dyn StorageBackend>, disk: Disk, cache: usize) -> Result<Opened, Error> {
+    let medium = Medium::new(inner, disk, cache).map_err(|error| Error::Storage(error.to_string()))?;
     let (length, written) = (medium.length(), medium.written());
     let is_draft = medium.is_draft();
     // redb may panic on a damaged file. Nothing is shared with it yet, so the panic can be caught and

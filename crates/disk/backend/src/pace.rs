@@ -1,31 +1,36 @@
 //! The one way in which background work gives way to clients.
 //!
 //! A sync of the WAL waits for whatever the disk was given before it, and a request waits for a core. So a
-//! thread that holds a [`GivingWay`] works in steps of [`STEP`] bytes. While clients are active, it syncs what it
-//! has written in a step, and then rests for as long as the step occupied the core or the disk, less the time that
-//! it has waited already. It thus gets about half of either, and finishes under any load. Without clients it does
-//! not rest.
+//! thread that holds a [`GivingWay`] works in steps, and then rests for as long as the step occupied what clients
+//! need, less the time that it has waited already. It thus gets at least about half of either, and finishes under any load.
+//!
+//! - Clients need the core for a moment after each request. A step processes [`STEP`] bytes.
+//! - They need the [`Disk`] of the WAL for a second after each write. A step that writes to it ends with a sync, and
+//!   its size follows the disk (`sync_step.rs`).
 //!
 //! The pace belongs to the thread, so the same code runs at full speed for a request, in an offline command and in
-//! the simulator. Reads and writes of any store count by themselves. Other work calls [`worked`] or [`on_disk`].
+//! the simulator. Reads and writes of any store count by themselves. Other work calls [`worked`] or uses a [`Disk`].
 //! All of these may rest, so the caller must hold no lock that a request needs.
 //!
 //! Work for which something waits stops giving way after a while: see [`Pace::hurry_after`].
 
 #![expect(clippy::disallowed_methods, reason = "rests as long as work took, and waits for nothing")]
 
+use crate::sync_step::SyncStep;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::RefCell;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
 use std::marker::PhantomData;
-use std::os::unix::fs::MetadataExt as _;
-use std::sync::Arc;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// The bytes that are read, processed or synced in one step.
+/// The bytes that are read or processed in one step, and synced in one on a fast disk.
 pub const STEP: usize = 256 << 10;
 
 /// The bytes per sync of a [`SteppedFile`] while its thread does not give way.
@@ -43,9 +48,19 @@ const MAX_REST: Duration = Duration::from_millis(200);
 /// Clients count as active for this long after a request.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
-/// Whether clients use a store. Clones share it.
+/// They need the core for this long after a request. Rarer requests would hardly ever meet a rest.
+const CORE_NEEDED_FOR: Duration = Duration::from_millis(10);
+
+/// How clients use a store. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Clients(Arc<Activity>);
+pub(crate) struct Clients(Arc<Uses>);
+
+#[derive(Debug, Default)]
+struct Uses {
+    requests: Activity,
+    writes: Activity,
+    wal: OnceLock<Disk>,
+}
 
 #[derive(Debug, Default)]
 struct Activity {
@@ -54,21 +69,36 @@ struct Activity {
     noticed: Mutex<Option<Instant>>,
 }
 
-impl Clients {
+impl Activity {
     /// Notes a use of the store, unless this thread does background work.
-    pub(crate) fn note_use(&self) {
+    fn note(&self) {
         // All requests read this, so it is written only if it changes.
-        if !self.0.is_new.load(Ordering::Relaxed) && !is_background() {
-            self.0.is_new.store(true, Ordering::Relaxed);
+        if !self.is_new.load(Ordering::Relaxed) && !is_background() {
+            self.is_new.store(true, Ordering::Relaxed);
         }
     }
 
-    fn are_active(&self, now: Instant) -> bool {
-        let mut noticed = self.0.noticed.lock();
-        if self.0.is_new.swap(false, Ordering::Relaxed) {
+    fn is_within(&self, period: Duration, now: Instant) -> bool {
+        let mut noticed = self.noticed.lock();
+        if self.is_new.swap(false, Ordering::Relaxed) {
             *noticed = Some(now);
         }
-        noticed.is_some_and(|noticed| now < noticed + ACTIVE_FOR)
+        noticed.is_some_and(|noticed| now < noticed + period)
+    }
+}
+
+impl Clients {
+    pub(crate) fn note_read(&self) {
+        self.0.requests.note();
+    }
+
+    pub(crate) fn note_write(&self) {
+        self.0.requests.note();
+        self.0.writes.note();
+    }
+
+    pub(crate) fn set_wal(&self, disk: Disk) {
+        let _ = self.0.wal.set(disk);
     }
 
     pub(crate) fn pace(&self) -> Pace {
@@ -111,13 +141,25 @@ impl Pace {
         GivingWay { before: PACE.replace(self), _on_one_thread: PhantomData }
     }
 
-    fn gives_way(&self) -> bool {
-        let Some(clients) = &self.clients else { return false };
-        let now = Instant::now();
+    /// The clients to which the work gives way, unless it hurries.
+    fn uses(&self, now: Instant) -> Option<&Uses> {
+        let clients = self.clients.as_ref()?;
         let is_late = self.deadline.is_some_and(|deadline| now >= deadline);
         let is_behind =
             self.backlog.as_ref().is_some_and(|(bytes, most)| bytes.load(Ordering::Relaxed) >= *most);
-        !is_late && !is_behind && clients.are_active(now)
+        (!is_late && !is_behind).then_some(&*clients.0)
+    }
+
+    /// The rest after a step. Any time in which it occupied nothing that clients need has been a rest already.
+    fn rest(&self, spent: Spent, now: Instant) -> Duration {
+        let Some(uses) = self.uses(now) else { return Duration::ZERO };
+        // A read from the page cache occupies no disk, however long it is preempted.
+        let asleep = spent.elapsed.saturating_sub(spent.cpu + spent.preempted);
+        let disk = spent.writing + spent.reading.min(asleep);
+        let disk = disk * u32::from(uses.writes.is_within(ACTIVE_FOR, now));
+        let cpu = spent.cpu * u32::from(uses.requests.is_within(CORE_NEEDED_FOR, now));
+        let waited = spent.elapsed.saturating_sub(cpu + disk);
+        cpu.max(disk).saturating_sub(waited).min(MAX_REST)
     }
 }
 
@@ -139,32 +181,55 @@ struct Step {
     bytes: usize,
     began: Instant,
     cpu_before: Duration,
-    disk: Duration,
+    preempted_before: Duration,
+    spent: Spent,
+}
+
+/// The times of a step.
+#[derive(Clone, Copy, Default)]
+struct Spent {
+    elapsed: Duration,
+    cpu: Duration,
+    preempted: Duration,
+    /// In calls to the disk of the WAL.
+    reading: Duration,
+    writing: Duration,
 }
 
 impl Step {
     fn begin() -> Step {
-        Step { bytes: 0, began: Instant::now(), cpu_before: cpu_time(), disk: Duration::ZERO }
+        let (cpu_before, preempted_before) = (cpu_time(), preempted_time());
+        Step { bytes: 0, began: Instant::now(), cpu_before, preempted_before, spent: Spent::default() }
     }
 
-    fn rest(&self) -> Duration {
-        rest(self.began.elapsed(), cpu_time().saturating_sub(self.cpu_before), self.disk)
+    fn spent_until(&self, next: &Step) -> Spent {
+        Spent {
+            elapsed: next.began - self.began,
+            cpu: next.cpu_before.saturating_sub(self.cpu_before),
+            preempted: next.preempted_before.saturating_sub(self.preempted_before),
+            ..self.spent
+        }
     }
-}
-
-/// The rest after a step. Waiting for a core, another thread or the network has left both resources to the clients.
-fn rest(elapsed: Duration, cpu: Duration, disk: Duration) -> Duration {
-    let waited = elapsed.saturating_sub(cpu + disk);
-    cpu.max(disk).saturating_sub(waited).min(MAX_REST)
 }
 
 thread_local! {
     static PACE: RefCell<Pace> = RefCell::default();
     static CURRENT_STEP: RefCell<Step> = RefCell::new(Step::begin());
+    static SCHEDULER_TIMES: Option<File> = File::open("/proc/thread-self/schedstat").ok();
 }
 
 fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// How long this thread has waited for a core; zero if the system does not report it.
+fn preempted_time() -> Duration {
+    let nanos = SCHEDULER_TIMES.with(|file| {
+        let mut text = [0; 64];
+        let length = file.as_ref()?.read_at(&mut text, 0).ok()?;
+        std::str::from_utf8(&text[..length]).ok()?.split(' ').nth(1)?.parse().ok()
+    });
+    Duration::from_nanos(nanos.unwrap_or(0))
 }
 
 /// Whether this thread would give way if clients were active.
@@ -174,7 +239,12 @@ pub(crate) fn is_background() -> bool {
 
 /// Whether this thread gives way at this moment.
 pub fn is_giving_way() -> bool {
-    PACE.with_borrow(Pace::gives_way)
+    gives_way_to(|uses| &uses.requests)
+}
+
+fn gives_way_to(activity: fn(&Uses) -> &Activity) -> bool {
+    let now = Instant::now();
+    PACE.with_borrow(|pace| pace.uses(now).is_some_and(|uses| activity(uses).is_within(ACTIVE_FOR, now)))
 }
 
 /// Counts processed bytes, and rests if they complete a step.
@@ -185,23 +255,75 @@ pub fn worked(bytes: usize) {
     CURRENT_STEP.with_borrow_mut(|step| {
         step.bytes += bytes;
         if step.bytes >= STEP {
-            if is_giving_way() {
-                std::thread::sleep(step.rest());
+            let ended = std::mem::replace(step, Step::begin());
+            let rest = PACE.with_borrow(|pace| pace.rest(ended.spent_until(step), step.began));
+            if !rest.is_zero() {
+                std::thread::sleep(rest);
+                *step = Step::begin();
             }
-            *step = Step::begin();
         }
     });
 }
 
-/// As [`worked`], for a call that waits for the disk.
-pub fn on_disk<T>(bytes: usize, call: impl FnOnce() -> T) -> T {
-    if !is_background() {
-        return call();
+/// The devices that store a file. The default is an unknown disk, which counts as that of the WAL.
+#[derive(Clone, Debug, Default)]
+pub struct Disk(Vec<OsString>);
+
+impl Disk {
+    /// The disk of an open file.
+    pub fn of(file: &File) -> Disk {
+        Disk(platform::devices_of(file))
     }
-    let (done, took) = timed(call);
-    CURRENT_STEP.with_borrow_mut(|step| step.disk += took);
-    worked(bytes);
-    done
+
+    /// The disk of a file or a directory.
+    pub fn at(path: &Path) -> Disk {
+        File::open(path).map(|file| Disk::of(&file)).unwrap_or_default()
+    }
+
+    /// As [`worked`], for a call that reads from this disk or from the page cache.
+    pub fn read<T>(&self, bytes: usize, call: impl FnOnce() -> T) -> T {
+        self.count(bytes, call, |spent| &mut spent.reading)
+    }
+
+    /// As [`worked`], for a call that syncs or frees bytes.
+    pub fn write<T>(&self, bytes: usize, call: impl FnOnce() -> T) -> T {
+        self.count(bytes, call, |spent| &mut spent.writing)
+    }
+
+    fn count<T>(&self, bytes: usize, call: impl FnOnce() -> T, sum: fn(&mut Spent) -> &mut Duration) -> T {
+        if !is_background() {
+            return call();
+        }
+        let (done, took) = timed(call);
+        if self.has_wal() {
+            CURRENT_STEP.with_borrow_mut(|step| *sum(&mut step.spent) += took);
+        }
+        worked(bytes);
+        done
+    }
+
+    /// Runs a sync of `bytes`, and adapts `step` to it if this thread gives way.
+    pub(crate) fn sync<T>(&self, bytes: usize, step: &Mutex<SyncStep>, sync: impl FnOnce() -> T) -> T {
+        if !self.is_needed() {
+            return self.write(bytes, sync);
+        }
+        // A step of whole pages may be a little short, and must end with a rest all the same.
+        let (done, took) = self.write(2 * bytes, || timed(sync));
+        step.lock().record(bytes, took);
+        done
+    }
+
+    /// Whether this thread gives way to a WAL on this disk at this moment.
+    pub(crate) fn is_needed(&self) -> bool {
+        self.has_wal() && gives_way_to(|uses| &uses.writes)
+    }
+
+    fn has_wal(&self) -> bool {
+        let overlaps = |wal: &Disk| {
+            self.0.is_empty() || wal.0.is_empty() || self.0.iter().any(|device| wal.0.contains(device))
+        };
+        PACE.with_borrow(|pace| pace.clients.as_ref().is_some_and(|of| of.0.wal.get().is_none_or(overlaps)))
+    }
 }
 
 /// Returns the result of `work` and its duration.
@@ -211,29 +333,32 @@ pub(crate) fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (done, began.elapsed())
 }
 
-/// Writes to a file, and syncs after each [`STEP`] while its thread gives way, otherwise after 8 MiB. The caller
+/// Writes to a file, and syncs after each step while clients need its disk, otherwise after 8 MiB. The caller
 /// syncs the rest if it has to be durable.
 #[derive(Debug)]
 pub struct SteppedFile<'a> {
     file: &'a File,
+    disk: Disk,
+    step: Mutex<SyncStep>,
     unsynced: usize,
 }
 
 impl<'a> SteppedFile<'a> {
     /// Writes at the position of `file`.
     pub fn new(file: &'a File) -> Self {
-        SteppedFile { file, unsynced: 0 }
+        SteppedFile { file, disk: Disk::of(file), step: Mutex::default(), unsynced: 0 }
     }
 }
 
 impl Write for SteppedFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let step = if is_giving_way() { STEP } else { UNPACED_STEP };
-        if self.unsynced >= step {
-            on_disk(self.unsynced, || platform::sync_data(|| self.file.sync_data()))?;
+        let is_needed = self.disk.is_needed();
+        let step = || if is_needed { self.step.lock().bytes() } else { UNPACED_STEP };
+        if self.unsynced >= step() {
+            self.disk.sync(self.unsynced, &self.step, || platform::sync_data(|| self.file.sync_data()))?;
             self.unsynced = 0;
         }
-        let written = self.file.write(&bytes[..bytes.len().min(step - self.unsynced)])?;
+        let written = self.file.write(&bytes[..bytes.len().min(step() - self.unsynced)])?;
         self.unsynced += written;
         Ok(written)
     }
@@ -252,9 +377,23 @@ pub fn free_space(file: &File) -> io::Result<()> {
     // A file with another hard link is kept.
     let mut length = if metadata.nlink() == 0 { metadata.len() } else { 0 };
     let _hurry = Pace::current().hurry_after(Duration::from_secs_f64(length as f64 / FREE_RATE)).enter();
+    let disk = Disk::of(file);
     while length > 0 {
-        length = length.saturating_sub(if is_giving_way() { FREE_STEP } else { UNPACED_FREE_STEP });
-        on_disk(STEP, || file.set_len(length))?;
+        length = length.saturating_sub(if disk.is_needed() { FREE_STEP } else { UNPACED_FREE_STEP });
+        disk.write(STEP, || file.set_len(length))?;
+    }
+    Ok(())
+}
+
+/// Removes a file that other processes may be reading, and frees its space in steps if none is. `scratch` is as for
+/// [`platform::remove_and_take`].
+///
+/// # Errors
+/// The readers cannot be seen, or the file system fails. The file may still exist then.
+pub fn remove_shared(path: &Path, scratch: &Path) -> io::Result<()> {
+    if let Some(file) = platform::remove_and_take(path, scratch)? {
+        // If this fails, the space is freed when the file is closed.
+        let _ = free_space(&file);
     }
     Ok(())
 }
@@ -267,31 +406,69 @@ mod tests {
     fn clients_are_active_for_a_while_and_background_work_is_no_client() {
         let clients = Clients::default();
         let now = Instant::now();
+        let are_active = |now| clients.0.requests.is_within(ACTIVE_FOR, now);
         let giving_way = clients.pace().enter();
-        clients.note_use();
-        assert!(!clients.are_active(now));
+        clients.note_read();
+        assert!(!are_active(now));
         drop(giving_way);
-        clients.note_use();
-        assert!(clients.are_active(now));
-        assert!(clients.are_active(now + ACTIVE_FOR / 2), "a second job sees the same request");
-        assert!(!clients.are_active(now + ACTIVE_FOR));
+        clients.note_read();
+        assert!(are_active(now));
+        assert!(are_active(now + ACTIVE_FOR / 2), "a second job sees the same request");
+        assert!(!are_active(now + ACTIVE_FOR));
     }
 
     #[test]
     fn a_step_rests_as_long_as_it_has_worked_and_waiting_counts_as_rest() {
-        let ms = Duration::from_millis;
-        assert_eq!(rest(ms(4), ms(4), ms(0)), ms(4));
-        assert_eq!(rest(ms(10), ms(2), ms(8)), ms(8), "waiting for the disk is work");
-        assert_eq!(rest(ms(7), ms(4), ms(0)), ms(1));
-        assert_eq!(rest(ms(50), ms(4), ms(4)), ms(0));
-        assert_eq!(rest(ms(900), ms(0), ms(900)), MAX_REST);
+        let (clients, now) = (Clients::default(), Instant::now());
+        clients.note_write();
+        let rest = |times| rest(&clients, times, now);
+        assert_eq!(rest([4, 4, 0, 0, 0]), 4);
+        assert_eq!(rest([10, 2, 0, 0, 8]), 8, "waiting for the disk is work");
+        assert_eq!(rest([10, 2, 0, 9, 0]), 8);
+        assert_eq!(rest([10, 2, 8, 9, 0]), 0, "a preempted read has not waited for the disk");
+        assert_eq!(rest([7, 4, 0, 0, 0]), 1);
+        assert_eq!(rest([50, 4, 0, 0, 4]), 0);
+        assert_eq!(rest([900, 0, 0, 0, 900]), MAX_REST.as_millis());
+    }
+
+    fn rest(clients: &Clients, milliseconds: [u64; 5], now: Instant) -> u128 {
+        let [elapsed, cpu, preempted, reading, writing] = milliseconds.map(Duration::from_millis);
+        clients.pace().rest(Spent { elapsed, cpu, preempted, reading, writing }, now).as_millis()
+    }
+
+    #[test]
+    fn a_step_rests_only_for_what_clients_need() {
+        let (clients, now) = (Clients::default(), Instant::now());
+        let core_and_disk = |now| [[4, 4, 0, 0, 0], [8, 0, 0, 0, 8]].map(|times| rest(&clients, times, now));
+        clients.note_read();
+        assert_eq!(core_and_disk(now), [4, 0]);
+        clients.note_write();
+        assert_eq!(core_and_disk(now), [4, 8]);
+        assert_eq!(core_and_disk(now + CORE_NEEDED_FOR), [0, 8]);
+        assert_eq!(core_and_disk(now + ACTIVE_FOR), [0, 0]);
+    }
+
+    #[test]
+    fn only_the_disk_of_a_wal_that_is_written_is_needed() {
+        let disk = |devices: &[&str]| Disk(devices.iter().map(Into::into).collect());
+        let clients = Clients::default();
+        clients.set_wal(disk(&["sda", "sdb"]));
+        let is_needed = |note: fn(&Clients), devices| {
+            note(&clients);
+            let _giving_way = clients.pace().enter();
+            disk(devices).is_needed()
+        };
+        assert!(!is_needed(Clients::note_read, &["sda"]));
+        assert!(is_needed(Clients::note_write, &["sdb", "sdc"]));
+        assert!(!is_needed(Clients::note_write, &["sdc"]));
+        assert!(is_needed(Clients::note_write, &[]), "an unknown disk may be the same");
     }
 
     #[test]
     fn work_hurries_only_while_it_is_late_or_behind() {
         let clients = Clients::default();
         let gives_way = || {
-            clients.0.is_new.store(true, Ordering::Relaxed);
+            clients.0.requests.is_new.store(true, Ordering::Relaxed);
             is_giving_way()
         };
         assert!(!gives_way(), "this thread serves requests");

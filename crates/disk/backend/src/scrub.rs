@@ -6,6 +6,7 @@
 
 use crate::StoreFile;
 use crate::error::{Error, io_failed, read_failed};
+use crate::pace::Disk;
 use crate::page::{Damage, Header, Link, PAGE, Page};
 use crate::tables::{FORMAT, OWN};
 use redb::TableHandle as _;
@@ -59,7 +60,8 @@ impl StoreFile<'_> {
         let Some(path) = &self.0.shared.path else { return Ok(None) };
         let open = || {
             let file = open_uncached(path).map_err(|error| io_failed("cannot open", path, &error))?;
-            Ok(move |bytes: &mut [u8], offset| file.read_exact_at(bytes, offset))
+            let disk = Disk::of(&file);
+            Ok(move |bytes: &mut [u8], offset| disk.read(bytes.len(), || file.read_exact_at(bytes, offset)))
         };
         self.scrub_with(open, from, bytes).map_err(|error| error.in_file(path))
     }
@@ -199,8 +201,7 @@ impl Reader<'_> {
         buffer.resize(length + PAGE, 0);
         let padding = buffer.as_ptr().addr().wrapping_neg() % PAGE;
         let bytes = &mut buffer[padding..][..length];
-        let read = crate::pace::on_disk(length, || (self.read_at)(bytes, offset));
-        read.map_err(|error| read_failed(offset, &error))?;
+        (self.read_at)(bytes, offset).map_err(|error| read_failed(offset, &error))?;
         Ok(bytes)
     }
 }

@@ -10,26 +10,35 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
 type Task<T> = JoinHandle<io::Result<T>>;
+type Syncing = Option<Task<()>>;
 
 /// The commits that are not durable yet. After a failure, every call fails, since their pages are lost.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBehind {
-    /// Its thread returns the one that syncs the pages.
-    writing: Option<(Arc<HeldPages>, Task<Task<()>>)>,
-    syncing: Option<Task<()>>,
+    /// Its thread returns the one of the latest sync.
+    writing: Option<(Arc<HeldPages>, Task<Syncing>)>,
+    syncing: Syncing,
     failure: Option<Arc<io::Error>>,
 }
 
 impl WriteBehind {
-    /// Begins to write and sync `pages`, once the earlier ones are written.
-    pub(crate) fn push(&mut self, disk: Arc<dyn StorageBackend>, pages: HeldPages) -> io::Result<()> {
+    /// Begins to write `pages` once the earlier ones are written, and then to sync the file if `syncs` is set.
+    pub(crate) fn push(
+        &mut self,
+        disk: Arc<dyn StorageBackend>,
+        pages: HeldPages,
+        syncs: bool,
+    ) -> io::Result<()> {
         self.await_writes()?;
         let pages = Arc::new(pages);
         let (unwritten, last_sync) = (pages.clone(), self.syncing.take());
         let write = move || {
             let written = unwritten.iter().try_for_each(|(offset, page)| disk.write(offset, page));
+            if written.is_ok() && !syncs {
+                return Ok(last_sync);
+            }
             last_sync.map_or(Ok(()), join).and(written)?;
-            spawn("sync", move || platform::sync_data(|| disk.sync_data()))
+            spawn("sync", move || platform::sync_data(|| disk.sync_data())).map(Some)
         };
         self.writing = Some((pages, self.check(spawn("write", write))?));
         Ok(())
@@ -43,11 +52,11 @@ impl WriteBehind {
     /// Waits until the file has all pages.
     pub(crate) fn await_writes(&mut self) -> io::Result<()> {
         let Some((_, writing)) = self.writing.take() else { return self.check(Ok(())) };
-        self.syncing = Some(self.check(join(writing))?);
+        self.syncing = self.check(join(writing))?;
         Ok(())
     }
 
-    /// Waits until all pages are durable.
+    /// Waits until all writes and syncs have ended.
     pub(crate) fn await_syncs(&mut self) -> io::Result<()> {
         self.await_writes()?;
         let synced = self.syncing.take().map_or(Ok(()), join);

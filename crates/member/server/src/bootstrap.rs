@@ -208,6 +208,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     let stored = startup::recover(&mut files, &config.duties, &backend, machine_options(config));
     let StoredMember { id, cluster_id, mut machine, shared, mut wal, mut log, log_start } =
         stored.map_err(|error| error.into_start_error(config))?;
+    backend.set_wal_disk(backend::pace::Disk::at(&config.wal_dir()));
     if config.duties.force_new_cluster && !new {
         force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
     }

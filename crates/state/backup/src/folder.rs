@@ -10,13 +10,16 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use backend::pace::{self, Pace, STEP, SteppedFile};
+use backend::pace::{self, Disk, Pace, STEP, SteppedFile};
 use bytes::Bytes;
 
 /// Increments must keep up with the clients' writes, also where each sync is slow. So a file of up to this size gives way only
 /// for so long.
 const SMALL_FILE: u64 = 16 << 20;
 const SMALL_FILE_PATIENCE: Duration = Duration::from_millis(150);
+
+/// How the name of a folder begins through which a large file passes while it is removed.
+const REMOVING: &str = ".removing";
 
 /// Creates a folder with those above it. Only its owner may read them: backups have everything.
 pub(crate) fn create(dir: &Path) -> io::Result<()> {
@@ -88,10 +91,22 @@ fn fill(
 }
 
 /// Reads the next step of a file. It is empty at the end.
-pub(crate) fn read_step(file: &File) -> io::Result<Bytes> {
+pub(crate) fn read_step(file: &File, disk: &Disk) -> io::Result<Bytes> {
     let mut step = Vec::with_capacity(STEP);
-    pace::on_disk(STEP, || file.take(STEP as u64).read_to_end(&mut step))?;
+    disk.read(STEP, || file.take(STEP as u64).read_to_end(&mut step))?;
     Ok(step.into())
+}
+
+/// Removes a file below `dir`. Freeing a large one at once would stall the disk. A copy in progress stays whole.
+pub(crate) fn remove(dir: &Path, disk: &Disk, path: &Path) -> io::Result<()> {
+    let size = path.symlink_metadata()?.len();
+    if size > SMALL_FILE
+        && let Ok(scratch) = tempfile::TempDir::with_prefix_in(REMOVING, dir)
+        && pace::remove_shared(path, scratch.path()).is_ok()
+    {
+        return Ok(());
+    }
+    disk.write(size.min(SMALL_FILE) as usize, || std::fs::remove_file(path))
 }
 
 fn sync(dir: &Path) -> io::Result<()> {
@@ -103,6 +118,11 @@ pub(crate) fn remove_unfinished(dir: &Path) -> io::Result<()> {
     for folder in std::fs::read_dir(dir)? {
         let folder = folder?;
         if !folder.file_type()?.is_dir() {
+            continue;
+        }
+        if folder.file_name().to_string_lossy().starts_with(REMOVING) {
+            // Another process may still be at it.
+            let _ = std::fs::remove_dir_all(folder.path());
             continue;
         }
         for file in std::fs::read_dir(folder.path())? {
@@ -147,5 +167,25 @@ mod tests {
         assert_eq!(names(&dir.path().join("full")), ["one.db", "one.db#1"]);
         remove_unfinished(dir.path()).unwrap();
         assert_eq!(names(&dir.path().join("full")), ["one.db"]);
+    }
+
+    #[test]
+    fn a_removed_file_stays_whole_for_a_reader_and_under_another_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name| dir.path().join(name);
+        let files = ["unused", "read", "linked"].map(at);
+        files.iter().for_each(|path| File::create(path).unwrap().set_len(2 * SMALL_FILE).unwrap());
+        let reader = File::open(at("read")).unwrap();
+        std::fs::hard_link(at("linked"), at("link")).unwrap();
+        files.iter().for_each(|path| remove(dir.path(), &Disk::default(), path).unwrap());
+        assert_eq!(
+            [reader.metadata(), at("link").metadata()].map(|of| of.unwrap().len()),
+            [2 * SMALL_FILE; 2]
+        );
+        assert_eq!(names(dir.path()), ["link"]);
+        // A leader has died during a removal.
+        std::fs::create_dir_all(at(REMOVING).join("watched")).unwrap();
+        remove_unfinished(dir.path()).unwrap();
+        assert_eq!(names(dir.path()), ["link"]);
     }
 }

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use backend::pace::Pace;
+use backend::pace::{Disk, Pace};
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use object_store::local::LocalFileSystem;
@@ -37,7 +37,13 @@ use bucket::{Bucket, Environment, Service, SingleDeletes};
 const MOST_PARTS: u64 = 9_000;
 
 /// The smallest part; S3 requires 5 MiB for all but the last.
-const SMALLEST_PART: u64 = 8 << 20;
+const SMALLEST_PART: u64 = 5 << 20;
+
+/// The largest object that is uploaded in one request.
+const LARGEST_WHOLE: u64 = 8 << 20;
+
+/// The parts of an upload that are in memory. One uses the link while the other is produced or awaits its response.
+const PARTS_IN_FLIGHT: usize = 2;
 
 /// The folder with the ids of uploads under way.
 const UPLOADS: &str = "upload";
@@ -230,7 +236,7 @@ impl Objects {
         let part = SMALLEST_PART.max(size.div_ceil(MOST_PARTS).next_multiple_of(1 << 20));
         let mut content = Content { name, size, pieces, rest: Bytes::new(), received: 0, is_closed: false };
         match &self.parts {
-            Some(parts) if size > part => {
+            Some(parts) if size > LARGEST_WHOLE => {
                 self.put_parts(&**parts, usize::try_from(part).map_err(Error::local)?, content).await
             }
             _ => {
@@ -246,7 +252,7 @@ impl Objects {
         &self,
         store: &dyn MultipartStore,
         part: usize,
-        mut content: Content<'_>,
+        content: Content<'_>,
     ) -> Result<(), Error> {
         let name = content.name;
         let path = self.path(name);
@@ -255,19 +261,23 @@ impl Objects {
         let note = format!("{UPLOADS}/{}", name.replace('/', "_"));
         let written = async {
             self.put(&note, id.clone().into_bytes()).await?;
-            let mut done = Vec::new();
-            while let Some(bytes) = content.next_part(part).await? {
-                let mut attempts = 0;
-                let sent = loop {
-                    attempts += 1;
-                    match store.put_part(&path, &id, done.len(), bytes.clone().into()).await {
-                        Err(StoreError::Generic { .. }) if attempts < PART_ATTEMPTS => {}
-                        sent => break sent,
+            let (path, id) = (&path, &id);
+            let uploads = stream::try_unfold((content, 0), |(mut content, number)| async move {
+                let upload = |bytes: Bytes| async move {
+                    let mut attempts = 0;
+                    loop {
+                        attempts += 1;
+                        match store.put_part(path, id, number, bytes.clone().into()).await {
+                            Err(StoreError::Generic { .. }) if attempts < PART_ATTEMPTS => {}
+                            sent => return sent.map_err(words()),
+                        }
                     }
                 };
-                done.push(sent.map_err(words())?);
-            }
-            store.complete_multipart(&path, &id, done).await.map(drop).map_err(words())
+                let next = content.next_part(part).await?;
+                Ok::<_, Error>(next.map(|bytes| (upload(bytes), (content, number + 1))))
+            });
+            let done = uploads.try_buffered(PARTS_IN_FLIGHT).try_collect().await?;
+            store.complete_multipart(path, id, done).await.map(drop).map_err(words())
         };
         let written = written.await;
         if written.is_ok() || is_ended(store, &path, &id).await {
@@ -392,8 +402,9 @@ impl Objects {
     pub(crate) async fn delete_all(&self, names: &[String]) -> (Vec<String>, Option<Error>) {
         let paths: Vec<Path> = names.iter().map(|name| self.path(name)).collect();
         let single = self.single_deletes.as_deref();
-        let (mut removed, mut refused) = match single {
-            Some(single) if self.rejected.bulk_deletes.load(Ordering::Relaxed) => {
+        let (mut removed, mut refused) = match (single, &self.dir) {
+            (_, Some(dir)) => delete_files(dir.clone(), paths.clone()).await,
+            (Some(single), _) if self.rejected.bulk_deletes.load(Ordering::Relaxed) => {
                 delete_singly(single, paths.clone()).await
             }
             _ => delete_paths(&*self.store, paths.clone()).await,
@@ -431,6 +442,24 @@ async fn delete_paths(store: &dyn ObjectStore, paths: Vec<Path>) -> (BTreeSet<Pa
         path.truncate(path.find(',').unwrap_or(path.len()));
     }
     (removed, refused)
+}
+
+/// As [`delete_paths`], for the files below `dir`. The library would not give way.
+async fn delete_files(dir: PathBuf, paths: Vec<Path>) -> (BTreeSet<Path>, Option<StoreError>) {
+    let deleting = on_disk_thread(move || {
+        let (files, disk) = (LocalFileSystem::new(), Disk::at(&dir));
+        let is_removed = |path: &Path| {
+            files.path_to_filesystem(path).is_ok_and(|file| folder::remove(&dir, &disk, &file).is_ok())
+        };
+        paths.into_iter().partition::<Vec<_>, _>(is_removed)
+    });
+    let (gone, left) = match deleting.await {
+        Ok(paths) => paths,
+        Err(error) => return (BTreeSet::new(), Some(error.into())),
+    };
+    // The library reports why these cannot be removed.
+    let (removed, refused) = delete_paths(&LocalFileSystem::new(), left).await;
+    (removed.into_iter().chain(gone).collect(), refused)
 }
 
 /// As [`delete_paths`], with one request for each.
@@ -476,9 +505,9 @@ async fn put_file(
 
 /// Reads a file in steps. The library would change threads for every 8 KiB, and not give way.
 fn file_pieces(file: File) -> impl Stream<Item = Result<Bytes, StoreError>> {
-    let steps = stream::try_unfold(file, |file| async {
-        let (step, file) = on_disk_thread(move || (folder::read_step(&file), file)).await?;
-        step.map(|step| (!step.is_empty()).then_some((step, file)))
+    let steps = stream::try_unfold((Disk::of(&file), file), |(disk, file)| async {
+        let (step, open) = on_disk_thread(move || (folder::read_step(&file, &disk), (disk, file))).await?;
+        step.map(|step| (!step.is_empty()).then_some((step, open)))
     });
     steps.map_err(|error| StoreError::Generic { store: "folder", source: error.into() })
 }

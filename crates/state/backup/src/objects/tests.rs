@@ -3,11 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::time::Duration;
 
 use http::{HeaderMap, Method, Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use object_store::multipart::PartId;
+use object_store::{MultipartId, PutPayload, PutResult};
 use parking_lot::Mutex;
 
 use super::*;
@@ -207,6 +210,46 @@ async fn a_producer_that_stops_early_leaves_no_object() {
             "{all:?}"
         );
     }
+}
+
+/// A store that responds to a part after a second.
+struct Distant(Arc<object_store::memory::InMemory>);
+
+#[async_trait::async_trait]
+impl MultipartStore for Distant {
+    async fn create_multipart(&self, path: &Path) -> Result<MultipartId, StoreError> {
+        self.0.create_multipart(path).await
+    }
+    async fn put_part(
+        &self,
+        path: &Path,
+        id: &MultipartId,
+        at: usize,
+        part: PutPayload,
+    ) -> Result<PartId, StoreError> {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        self.0.put_part(path, id, at, part).await
+    }
+    async fn complete_multipart(
+        &self,
+        path: &Path,
+        id: &MultipartId,
+        parts: Vec<PartId>,
+    ) -> Result<PutResult, StoreError> {
+        self.0.complete_multipart(path, id, parts).await
+    }
+    async fn abort_multipart(&self, path: &Path, id: &MultipartId) -> Result<(), StoreError> {
+        self.0.abort_multipart(path, id).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_parts_are_in_flight() {
+    let (store, pieces) = (Distant(Arc::default()), pieces(&["abcdefghijk"]));
+    let (objects, began) = (Objects::of(store.0.clone()), tokio::time::Instant::now());
+    let content = Content { name: "a", size: 11, pieces, rest: Bytes::new(), received: 0, is_closed: false };
+    objects.put_parts(&store, 2, content).await.unwrap();
+    assert_eq!((objects.get("a").await.unwrap(), began.elapsed().as_secs()), ("abcdefghijk".into(), 3));
 }
 
 #[tokio::test]

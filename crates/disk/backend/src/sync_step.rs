@@ -1,0 +1,99 @@
+//! How many bytes a job writes per sync while it gives way to the WAL.
+//!
+//! A sync costs a fixed latency and the transfer of its bytes. The step is sized so that both are equal: a smaller one would
+//! hardly shorten the WAL's wait, and a larger one could at most double the job's rate. An occasional tiny step, a *probe*,
+//! measures the latency. A sync without data would not, since it skips the journal and often the device.
+
+use crate::pace::STEP;
+use std::time::Duration;
+
+pub(crate) const MAX_STEP: usize = 4 << 20;
+const PROBE: usize = 32 << 10;
+const STEPS_PER_PROBE: usize = 16;
+
+/// Below this, times depend on the scheduler as much as on the disk, and the smallest step is fast enough.
+const MIN_LATENCY: Duration = Duration::from_millis(2);
+
+/// The step of one file.
+#[derive(Debug)]
+pub(crate) struct SyncStep {
+    bytes: usize,
+    /// The times of the last probes, oldest first. Their median is the latency.
+    probes: [Duration; 3],
+    until_probe: usize,
+}
+
+impl Default for SyncStep {
+    fn default() -> Self {
+        // The latency is zero at first, and then that of the first probe.
+        SyncStep { bytes: STEP, probes: [Duration::ZERO, Duration::MAX, Duration::ZERO], until_probe: 1 }
+    }
+}
+
+impl SyncStep {
+    /// The bytes after which the next sync is due.
+    pub(crate) fn bytes(&self) -> usize {
+        if self.until_probe == 0 { PROBE } else { self.bytes }
+    }
+
+    /// Adapts the step to a sync of `bytes`. The short remainder of a commit is ignored.
+    pub(crate) fn record(&mut self, bytes: usize, took: Duration) {
+        if self.until_probe == 0 && bytes >= PROBE / 2 {
+            self.probes = [self.probes[1], self.probes[2], took];
+            self.until_probe = STEPS_PER_PROBE;
+        } else if bytes >= STEP / 2 {
+            // A fast disk needs no probes.
+            self.until_probe -= usize::from(took >= MIN_LATENCY);
+            // A probe that was slower than a step has waited for something else.
+            self.probes = self.probes.map(|probe| probe.min(took));
+            let mut sorted = self.probes;
+            sorted.sort_unstable();
+            let factor = if sorted[1] < MIN_LATENCY { 0.0 } else { 2.0 * sorted[1].div_duration_f64(took) };
+            let fitting = (bytes.min(self.bytes) as f64 * factor) as usize;
+            let least = if factor < 1.0 { self.bytes / 2 } else { self.bytes };
+            self.bytes = fitting.max(least).clamp(STEP, MAX_STEP);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The steps in which 60 MB are written to a disk with this rate. `latency` returns the milliseconds of each sync.
+    fn write(step: &mut SyncStep, rate: f64, latency: impl Fn(usize) -> f64) -> Vec<usize> {
+        let mut steps = Vec::new();
+        while steps.iter().sum::<usize>() < 60_000_000 {
+            let bytes = step.bytes();
+            step.record(bytes, Duration::from_secs_f64(latency(steps.len()) / 1e3 + bytes as f64 / rate));
+            steps.push(bytes);
+        }
+        steps
+    }
+
+    #[test]
+    fn a_step_follows_the_disk_until_its_transfer_costs_as_much_as_its_sync() {
+        let mut step = SyncStep::default();
+        assert!(write(&mut step, 125e6, |_| 20.0).len() < 35);
+        for (rate, latency, expected) in [
+            (125e6, 20.0, 2_500_000),
+            (30e6, 20.0, 600_000),
+            (125e6, 700.0, MAX_STEP),
+            (2e9, 0.3, STEP),
+            (125e6, 8.0, 1_000_000),
+            (10e6, 3.0, STEP),
+        ] {
+            (0..3).for_each(|_| drop(write(&mut step, rate, |_| latency)));
+            assert!(step.bytes.abs_diff(expected) < expected / 8, "{rate} B/s, {latency} ms: {step:?}");
+        }
+    }
+
+    #[test]
+    fn stalls_do_not_enlarge_the_steps_of_a_fast_disk() {
+        for period in 3..40 {
+            let latency = |sync| if sync % period < 2 { 100.0 } else { 0.3 };
+            let steps = write(&mut SyncStep::default(), 1e9, latency);
+            assert_eq!(steps.into_iter().max(), Some(STEP), "every {period} syncs");
+        }
+    }
+}
