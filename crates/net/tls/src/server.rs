@@ -26,7 +26,7 @@ use crate::{Error, Settings, Socket, Stream, key_exchange};
 /// How long a handshake may take (etcd's figure).
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// How long a client may take to read the last message (the figure of Go's gRPC).
+/// How long a client may be silent while it reads the last message (the figure of Go's gRPC).
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TIMED_OUT: &str = "TLS handshake timed out";
@@ -161,14 +161,14 @@ async fn read_hello(socket: Socket) -> Result<StartHandshake<Socket>, String> {
 }
 
 /// Closes a connection after the client had time to read the last message. If unread bytes were left when it is closed, the
-/// system would reset the connection, and the client would lose that message.
+/// system would reset the connection, and the client would lose that message. A client that still sends is still reading, so
+/// the caller must limit the total time.
 pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
     const MOST: u64 = 64 * 1024;
-    let closing = async {
-        connection.shutdown().await?;
-        tokio::io::copy(&mut connection.take(MOST), &mut tokio::io::sink()).await
-    };
-    let _ = timeout(CLOSE_TIMEOUT, closing).await;
+    if let Ok(Ok(())) = timeout(CLOSE_TIMEOUT, connection.shutdown()).await {
+        let (mut rest, mut ignored) = (connection.take(MOST), vec![0; 4096]);
+        while let Ok(Ok(1..)) = timeout(CLOSE_TIMEOUT, rest.read(&mut ignored)).await {}
+    }
 }
 
 /// The contents of a server's files.
