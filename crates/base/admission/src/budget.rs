@@ -16,8 +16,8 @@ use crate::refusals::Refusals;
 /// The memory of a call that waits, without its messages.
 pub const CALL_BYTES: usize = 8 << 10;
 
-/// The most that [`Budget::stream_window`] returns.
-pub const MAX_STREAM_WINDOW: usize = 256 << 10;
+/// The window of a stream whose request is not expected to wait: as much as Linux's default socket buffer has in flight.
+pub const WIDE_STREAM_WINDOW: usize = 4 << 20;
 
 /// The keys that the long writes in the log may visit together: some milliseconds of applying.
 const WRITE_KEYS: usize = 200_000;
@@ -178,6 +178,23 @@ impl Permit {
     }
 }
 
+/// Free memory that a client could fill without a reservation. It delays and refuses no call, so its holder must return it once
+/// it is no longer free.
+pub struct Headroom(Arc<Gauge>, usize);
+
+impl Headroom {
+    /// Whether this and all other headroom is still free.
+    pub fn is_free(&self) -> bool {
+        self.0.has(self.0.headroom.load(Relaxed))
+    }
+}
+
+impl Drop for Headroom {
+    fn drop(&mut self) {
+        self.0.headroom.fetch_sub(self.1, Relaxed);
+    }
+}
+
 /// All resources of a member. Clones share them.
 #[derive(Clone)]
 pub struct Budget(Arc<Shared>);
@@ -258,7 +275,17 @@ impl Budget {
     /// The bytes that a client may send on a stream before they are read, which is what a request occupies while it waits.
     /// Five hundred such requests take a quarter of a small limit. etcd's streams begin with the minimum.
     pub fn stream_window(&self) -> usize {
-        (self.0.limit.load(Relaxed) / 2048).clamp(64 << 10, MAX_STREAM_WINDOW)
+        match self.0.mode {
+            Mode::Enforce => (self.0.limit.load(Relaxed) / 2048).clamp(64 << 10, 256 << 10),
+            Mode::Report | Mode::Off => WIDE_STREAM_WINDOW,
+        }
+    }
+
+    /// Claims bytes that are free, and that no other [`Headroom`] has.
+    pub fn try_headroom(&self, bytes: usize) -> Option<Headroom> {
+        let gauge = &self.0.gauge;
+        let add = |all: usize| Some(all + bytes).filter(|&all| gauge.has(all));
+        gauge.headroom.fetch_update(Relaxed, Relaxed, add).ok().map(|_| Headroom(Arc::clone(gauge), bytes))
     }
 
     /// The most memory that one decoded request may occupy.

@@ -30,6 +30,7 @@ struct Account {
     held: [[AtomicUsize; 2]; POOLS.len()],
     lists: AtomicUsize,
     received: AtomicU64,
+    longest_upload: AtomicUsize,
     is_blocked: AtomicBool,
     unblocked: Notify,
 }
@@ -97,6 +98,16 @@ impl Connection {
     /// The bytes that were read from the socket.
     pub fn received(&self) -> u64 {
         self.0.received.load(Relaxed)
+    }
+
+    /// Records that a request of so many bytes has its memory, and is arriving.
+    pub fn record_upload(&self, bytes: usize) {
+        self.0.longest_upload.fetch_max(bytes, Relaxed);
+    }
+
+    /// The bytes of the longest such request.
+    pub fn longest_upload(&self) -> usize {
+        self.0.longest_upload.load(Relaxed)
     }
 
     /// Records a write to the socket, which is blocked if the socket had no room.

@@ -43,7 +43,9 @@ mod stream_buffer;
 #[cfg(test)]
 mod tests;
 
-pub use budget::{Budget, CALL_BYTES, Class, Client, MAX_STREAM_WINDOW, Mode, Overloaded, Permit, Resource};
+pub use budget::{
+    Budget, CALL_BYTES, Class, Client, Headroom, Mode, Overloaded, Permit, Resource, WIDE_STREAM_WINDOW,
+};
 pub use connection::{Connection, OpenList, SMALL};
 pub use limit::{MemoryLimit, Shares, parse_size, system_limit};
 pub use pace::PACED_KEYS;

@@ -119,8 +119,8 @@ impl Requests {
         };
         memory.fit(prefix.length, prefix.length.min(member.memory().budget().stream_window())).await?;
         if prefix.length >= SHORT && !waits_long(call.method) && !self.body.is_end_stream() {
-            self.upload =
-                Some(Box::new(ports::Upload::new(member.memory().budget().clone(), connection.clone())));
+            let budget = member.memory().budget().clone();
+            self.upload = Some(Box::new(ports::Upload::new(budget, connection.clone(), prefix.length)));
         }
         let mut message = match self.data.len() == prefix.length {
             true => std::mem::take(&mut self.data),

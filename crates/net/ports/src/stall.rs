@@ -39,8 +39,9 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// An upload on this connection.
-    pub fn new(budget: Budget, connection: Connection) -> Upload {
+    /// An upload of `length` bytes on this connection.
+    pub fn new(budget: Budget, connection: Connection, length: usize) -> Upload {
+        connection.record_upload(length);
         Upload { budget, received: connection.received(), connection, stall: Stall::default() }
     }
 

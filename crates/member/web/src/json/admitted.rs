@@ -137,8 +137,9 @@ where
         loop {
             if let State::Waiting(permit, frame) = &mut this.state {
                 let (permit, frame) = (ready!(permit.as_mut().poll(context)), frame.take());
+                let connection = this.client.connection.clone();
                 this.state =
-                    State::Reserved(ports::Upload::new(this.budget.clone(), this.client.connection.clone()));
+                    State::Reserved(ports::Upload::new(this.budget.clone(), connection, this.length));
                 *this.reservation.lock() = permit.map_err(refusal)?;
                 return Poll::Ready(frame.map(Ok));
             }

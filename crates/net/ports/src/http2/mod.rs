@@ -10,6 +10,7 @@
 //! | `streams`, `wakers` | run the requests of a connection, with their deadlines |
 //! | `head`, `body` | the parts of a request; equal heads are shared |
 //! | `response` | sends a response as the windows allow, and counts it while the client does not read |
+//! | `window` | lets long requests arrive in one round trip while memory is free |
 //! | `keepalive` | pings a silent client |
 
 mod body;
@@ -20,6 +21,7 @@ mod streams;
 #[cfg(test)]
 mod tests;
 mod wakers;
+mod window;
 
 use std::collections::VecDeque;
 use std::io;
@@ -42,6 +44,7 @@ use crate::handler::{Client, Protocols, RequestHandler};
 use crate::http_limits::CONNECTION_WINDOW;
 use keepalive::Keepalive;
 use streams::Streams;
+use window::StreamWindow;
 
 /// The work of a connection before the other connections of its thread are served. Polling a stream counts as one.
 const WORK_PER_TURN: usize = 256;
@@ -65,7 +68,8 @@ pub(crate) async fn serve(
     protocols: Protocols,
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let handshake = Box::pin(settings.builder(answer.budget().as_ref()).handshake(&mut socket));
+    let (budget, mut stream_window) = (answer.budget(), StreamWindow::default());
+    let handshake = Box::pin(settings.builder(budget.as_ref()).handshake(&mut socket));
     let mut connection = handshake.await.map_err(io::Error::other)?;
     let mut keepalive =
         connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings, &client.connection));
@@ -89,6 +93,11 @@ pub(crate) async fn serve(
             while let Poll::Ready(next) = connection.poll_accept(context) {
                 let Some(request) = next else { return Poll::Ready(Ok(false)) };
                 requests.push_back(request.map_err(io::Error::other)?);
+            }
+            let announce = |size| connection.set_initial_window_size(size as u32).is_ok();
+            if budget.as_ref().is_some_and(|budget| stream_window.adjust(budget, &account, announce)) {
+                // The next turn sends it.
+                context.waker().wake_by_ref();
             }
             if unconfirmed
                 .take_if(|timer| timer.poll_unpin(context).is_ready() && !connection.has_streams())

@@ -28,17 +28,30 @@ const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 const CALL_BYTES: usize = 2 << 20;
 
 /// Serves calls by their path: `/stream` returns the request piece by piece, `/4k` returns 4,000 bytes, and others never end.
+/// Of those, `/upload` has the memory for a long request, and `/queued` waits for it.
 #[derive(Clone)]
 struct Handler(Budget);
 
 impl RequestHandler for Handler {
-    fn call(&self, _: &Client, request: GrpcRequest) -> impl Future<Output = Reply> + Send + 'static + use<> {
+    fn call(
+        &self,
+        client: &Client,
+        request: GrpcRequest,
+    ) -> impl Future<Output = Reply> + Send + 'static + use<> {
         let is_backlogged = request.is_backlogged;
+        let (budget, connection) = (self.0.clone(), client.connection.clone());
+        let client = admission::Client { connection, user: String::new(), class: admission::Class::Normal };
         async move {
             match request.head.parts.uri.path() {
                 "/stream" => Response::new(Body::new(request.body)).into(),
                 _ if is_backlogged => Status::resource_exhausted("").into_http().into(),
                 "/4k" => Reply::Message(vec![7; 4_000].into()),
+                path @ ("/upload" | "/queued") => {
+                    let resource = if path == "/upload" { Resource::Requests } else { Resource::Queue };
+                    let _permit = budget.charge(resource, &client, 1 << 20).unwrap();
+                    let _upload = crate::Upload::new(budget, client.connection, 1 << 20);
+                    std::future::pending().await
+                }
                 _ => std::future::pending().await,
             }
         }
@@ -84,7 +97,7 @@ async fn connect(budget: &Budget, window: u32) -> (SendRequest<Bytes>, impl Futu
     let (near, far) = tokio::io::duplex(64 << 10);
     start(far, budget, Http2::default());
     let mut builder = h2::client::Builder::new();
-    builder.initial_window_size(window).initial_connection_window_size(1 << 30);
+    builder.max_send_buffer_size(1 << 30).initial_window_size(window).initial_connection_window_size(1 << 30);
     let (client, connection) = builder.handshake(near).await.unwrap();
     (client, connection.map(drop))
 }
@@ -95,6 +108,35 @@ fn request(path: &str) -> http::request::Builder {
 
 fn call(client: &mut SendRequest<Bytes>, request: http::request::Builder) -> ResponseFuture {
     client.send_request(request.body(()).unwrap(), true).unwrap().0
+}
+
+/// The bytes that a new request may send before it is read.
+async fn upload_window(client: &mut SendRequest<Bytes>) -> usize {
+    let (_response, mut body) = client.send_request(request("/").body(()).unwrap(), false).unwrap();
+    body.reserve_capacity(1 << 30);
+    sleep(SECOND).await;
+    body.capacity()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_with_long_requests_has_a_wide_window_while_memory_is_free_and_none_waits() {
+    const LIMIT: Option<usize> = Some(256 << 20);
+    let budget = Budget::new(Mode::Enforce, LIMIT, 1);
+    // There is headroom for one connection.
+    budget.measured(LIMIT, Some(70 << 20));
+    let (narrow, wide) = (budget.stream_window(), admission::WIDE_STREAM_WINDOW);
+    let ((mut one, first), (mut other, second)) = tokio::join!(connect(&budget, 100), connect(&budget, 100));
+    tokio::spawn(futures_util::future::join(first, second));
+    assert_eq!(upload_window(&mut one).await, narrow);
+    let upload = call(&mut one, request("/upload"));
+    assert_eq!(upload_window(&mut one).await, wide);
+    drop(upload);
+    let _upload = call(&mut other, request("/upload"));
+    assert_eq!((upload_window(&mut other).await, upload_window(&mut one).await), (narrow, wide));
+    let _queued = call(&mut one, request("/queued"));
+    assert_eq!((upload_window(&mut one).await, upload_window(&mut other).await), (narrow, wide));
+    budget.measured(LIMIT, Some(120 << 20));
+    assert_eq!(upload_window(&mut other).await, narrow);
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,9 +236,12 @@ async fn any_frame_counts_as_a_response_to_the_keep_alive() {
 #[tokio::test(start_paused = true)]
 async fn a_stopping_server_lets_a_client_that_reads_close_first() {
     // Whether the client reads, whether it closes, and how long the server stays after its last byte.
-    for (reads, closes, stays) in
-        [(true, true, SECOND / 4), (true, false, SECOND), (false, false, Duration::ZERO)]
-    {
+    for (reads, closes, stays) in [
+        (true, true, SECOND / 4),
+        (true, true, 3 * SECOND),
+        (true, false, SECOND),
+        (false, false, Duration::ZERO),
+    ] {
         let (mut near, far) = tokio::io::duplex(64 << 10);
         let server = start_until(far, &budget(), Http2::default(), sleep(SECOND));
         near.write_all(&[crate::frames::PREFACE, &SETTINGS[..]].concat()).await.unwrap();
@@ -207,8 +252,10 @@ async fn a_stopping_server_lets_a_client_that_reads_close_first() {
         near.read_to_end(&mut Vec::new()).await.unwrap();
         let last_byte = Instant::now();
         if closes {
-            sleep(stays).await;
-            near.write_all(&WINDOW_UPDATE).await.unwrap();
+            for _ in 0..5 {
+                sleep(stays / 5).await;
+                near.write_all(&WINDOW_UPDATE).await.unwrap();
+            }
             near.shutdown().await.unwrap();
         }
         server.await.unwrap().unwrap();
