@@ -90,6 +90,8 @@ impl Config {
             keepalive_while_idle: flags.is_set("permit-without-stream"),
             max_request_bytes: size("max-send-bytes", 2 << 20),
             max_recv_bytes: size("max-recv-bytes", i32::MAX as usize),
+            // Each stream of a slow client occupies this much, and there can be thousands.
+            stream_window: 1 << 20,
             secure,
             report,
             ..Settings::default()

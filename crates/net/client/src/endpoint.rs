@@ -22,9 +22,8 @@ use go::system_words;
 /// seconds.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// The bytes that the server may send before they are read: on each stream, and on the whole connection. The latter is HTTP/2's
-/// maximum, so that one slow reader does not block the other streams.
-const STREAM_WINDOW: u32 = 1 << 20;
+/// The bytes that the server may send on all streams before they are read: HTTP/2's maximum, so that one slow reader does not
+/// block the other streams.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// The address of a server.
@@ -151,7 +150,7 @@ impl Endpoint {
             .origin(origin(if is_secure { "https" } else { "http" })?)
             .user_agent(settings.user_agent.as_str())
             .map_err(|error| format!("{}: {error}", settings.user_agent))?
-            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_stream_window_size(settings.stream_window)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .keep_alive_timeout(settings.keepalive_timeout);
         if let Some(interval) = keepalive_interval(settings.keepalive_time) {
@@ -212,6 +211,23 @@ fn keepalive_interval(flag: Duration) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_server_may_send_a_gigabit_per_second_over_100_ms() -> Result<(), Box<dyn std::error::Error>> {
+        const IN_FLIGHT: usize = 12_500_000;
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let client =
+            crate::Client::connect(&Settings::default().at(&listener.local_addr()?.to_string())).await;
+        tokio::spawn(async { client?.ask(api::etcdserverpb::StatusRequest {}, None).await });
+        let socket = listener.accept().await?.0;
+        let mut server =
+            h2::server::Builder::new().max_send_buffer_size(IN_FLIGHT).handshake::<_, &[u8]>(socket).await?;
+        let (_request, mut respond) = server.accept().await.ok_or("no request")??;
+        let mut body = respond.send_response(http::Response::new(()), false)?;
+        body.reserve_capacity(IN_FLIGHT);
+        assert_eq!(body.capacity(), IN_FLIGHT);
+        Ok(())
+    }
 
     #[test]
     fn keepalive_pings_are_as_rare_as_servers_demand() {

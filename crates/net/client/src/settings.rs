@@ -21,6 +21,9 @@ pub struct Settings {
     pub max_request_bytes: usize,
     /// The longest answer, in bytes.
     pub max_recv_bytes: usize,
+    /// The bytes of a response that can arrive per round trip, and that wait in memory if it is not read. The default is the most
+    /// that Go's gRPC grows to. A fixed window needs no pings, which servers limit.
+    pub stream_window: u32,
     /// The client's certificate, and the trusted authorities.
     pub tls: Tls,
     /// Whether endpoints without a scheme use TLS.
@@ -66,6 +69,7 @@ impl Default for Settings {
             keepalive_while_idle: false,
             max_request_bytes: 2 * 1024 * 1024,
             max_recv_bytes: i32::MAX as usize,
+            stream_window: 16 << 20,
             tls: Tls::default(),
             secure: false,
             user: String::new(),

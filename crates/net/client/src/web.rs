@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use tls::Client as Tls;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::Settings;
@@ -29,7 +29,7 @@ pub async fn reach(settings: &Settings, endpoint: &str) -> Result<(), String> {
 /// The body at a path. `tls` must offer HTTP/1, unlike that of the settings.
 ///
 /// # Errors
-/// The status is not 200, or it takes longer than `limit`.
+/// The status is not 200, or nothing arrives for `limit`.
 pub async fn get(
     settings: &Settings,
     tls: &Tls,
@@ -38,18 +38,38 @@ pub async fn get(
     limit: Duration,
 ) -> io::Result<String> {
     let place = Endpoint::parse(endpoint);
-    let asked = async {
-        let mut stream = place.dial(place.is_secure(settings).then_some(tls)).await?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(LONGEST).read_to_end(&mut answer).await?;
-        let answer = String::from_utf8_lossy(&answer).into_owned();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
-        match head.split(' ').nth(1) {
-            Some("200") => Ok(body.to_owned()),
-            _ => Err(io::Error::other(head.lines().next().unwrap_or("no HTTP").to_owned())),
+    let mut stream = timeout(limit, place.dial(place.is_secure(settings).then_some(tls))).await??;
+    let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    timeout(limit, stream.write_all(request.as_bytes())).await??;
+    read_body(stream, limit).await
+}
+
+async fn read_body(stream: impl AsyncRead + Unpin, limit: Duration) -> io::Result<String> {
+    let (mut stream, mut answer) = (stream.take(LONGEST), Vec::new());
+    while timeout(limit, stream.read_buf(&mut answer)).await?? > 0 {}
+    let answer = String::from_utf8_lossy(&answer);
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+    match head.split(' ').nth(1) {
+        Some("200") => Ok(body.to_owned()),
+        _ => Err(io::Error::other(head.lines().next().unwrap_or("no HTTP").to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_silence_ends_a_slow_response() {
+        for (pause, expected) in [(1, Ok("page".to_owned())), (3, Err(io::ErrorKind::TimedOut))] {
+            let (near, mut far) = tokio::io::duplex(64);
+            tokio::spawn(async move {
+                for byte in b"HTTP/1.0 200 OK\r\n\r\npage" {
+                    tokio::time::sleep(Duration::from_secs(pause)).await;
+                    let _ = far.write_u8(*byte).await;
+                }
+            });
+            assert_eq!(read_body(near, Duration::from_secs(2)).await.map_err(|error| error.kind()), expected);
         }
-    };
-    timeout(limit, asked).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    }
 }
