@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use tests::{Cluster, Plan, Server, System, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::commands::{put, run, twin_of};
 use crate::tls::certificates;
@@ -40,6 +40,30 @@ async fn a_dead_member_is_named_through_a_replica_and_a_shared_address() -> Resu
     says("migrate cluster", &cluster.endpoints(&[0]), 1, &format!("m2 does not respond: {dead}")).await?;
     says("replica promote --dry-run", &cluster.endpoints(&[standby]), 1, &dead).await?;
     says("replica promote --dry-run", &cluster.endpoints(&[0]), 1, "this is a member").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_distant_member_that_responds_to_its_peers_is_not_silent() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(plan(System::Cairn, 3)).await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let distant = format!("http://{}", listener.local_addr()?);
+    let address = cluster.endpoint(2).replace("http://", "");
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            let address = address.clone();
+            tokio::spawn(async move {
+                // The handshakes of a long link.
+                tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+                tokio::io::copy_bidirectional(&mut near, &mut TcpStream::connect(address).await?).await
+            });
+        }
+    });
+    cluster.flags_mut().push(format!("--advertise-client-urls={distant}"));
+    cluster.terminate(2).await?;
+    cluster.restart(2).await?;
+    says("ctl member list", &cluster.endpoints(&[0]), 0, &distant).await?;
+    says("top --once", &cluster.endpoints(&[0]), 0, "").await?;
+    says("top --once", &[cluster.endpoint(0), distant], 0, "").await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -29,7 +29,8 @@ use crate::command::Call;
 use crate::failure::{BAD_CONNECTION, ERROR, Failure};
 use crate::output::Output;
 
-/// How long the other endpoints may take to report their cluster ID, once one of them can be used.
+/// How long the other endpoints may take to report their cluster ID, once one of them can be used. They also get as long again as
+/// that one took.
 const IDENTITY_GRACE: Duration = Duration::from_millis(250);
 
 /// Flags that limit what a command does. An empty value, as from an unset shell variable, must not remove the limit.
@@ -561,7 +562,7 @@ async fn choose(surveyor: &Surveyor, wanted: Option<u64>, needs: Needs) -> Resul
     let is_good = |result: &Result<(Link, u8), Failure>| {
         result.as_ref().is_ok_and(|(link, _)| link.has_quorum && link.doubt() != Some(Doubt::Damaged))
     };
-    let results = gather(attempts, is_good, |_| IDENTITY_GRACE).await;
+    let results = gather(attempts, is_good, |took| IDENTITY_GRACE + took).await;
     let identities = identities.take();
     check_identities(&identities, wanted)?;
     // Of equal ones the last is the maximum, so this prefers the endpoint that was named first.

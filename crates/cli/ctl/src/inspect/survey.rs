@@ -123,12 +123,27 @@ impl Surveyor {
         // A command that works on a replica has no use for the members.
         let needs_members = !is_given || !own.is_replica();
         let missing = first.members.into_iter().filter(|row| needs_members && row.absence.is_some());
-        let mut addresses: BTreeSet<String> = missing.flat_map(|row| row.listed.client_ur_ls).collect();
-        addresses.extend(opened.keys().cloned());
-        // A named learner may have refused the login.
-        addresses.retain(|address| opened.get(address).is_none_or(|link| link.is_err() && token.is_some()));
+        let (mut addresses, mut distant) = (BTreeSet::from_iter(opened.keys().cloned()), BTreeSet::new());
+        for Row { listed, .. } in missing {
+            // A member that responds to the anchor is not frozen, so it gets the whole timeout.
+            if !self.is_patient && reports.iter().any(|report| report.id == listed.id && report.is_reachable)
+            {
+                distant.extend(listed.client_ur_ls.clone());
+            }
+            addresses.extend(listed.client_ur_ls);
+        }
+        addresses.retain(|address| match opened.get(address) {
+            // A named learner may have refused the login.
+            Some(Err(failure)) => {
+                token.is_some() || distant.contains(address) && failure.message == Some(silence(address))
+            }
+            link => link.is_none(),
+        });
         let limit = anchor.took + self.grace(anchor.took);
-        let opening = addresses.iter().map(|address| timeout(limit, self.open(address, token.as_deref())));
+        let opening = addresses.iter().map(|address| {
+            let limit = if distant.contains(address) { limit.max(self.timeout) } else { limit };
+            timeout(limit, self.open(address, token.as_deref()))
+        });
         let links = join_all(opening).await;
         let mut more = by_address(&addresses, links.into_iter().map(Result::ok));
         more.values_mut().flatten().for_each(|link| link.has_quorum = false);

@@ -267,13 +267,13 @@ impl Trial<'_> {
     /// Grants a short lease with a key, and waits until the key is gone.
     async fn lease(&self, member: &Member) -> Finding {
         let (seen, wrong) = match self.end_of_lease(member).await {
-            Ok((ttl, lived)) if lived < ttl => {
+            Ok((ttl, lived, _)) if lived < ttl => {
                 (String::new(), vec![format!("a lease of {ttl:?} ended after {lived:.1?}")])
             }
-            Ok((ttl, lived)) if lived > ttl + LEASE_LATE => {
+            Ok((ttl, lived, slack)) if lived > ttl + slack => {
                 (String::new(), vec![format!("a lease of {ttl:?} was there for {lived:.1?}")])
             }
-            Ok((ttl, lived)) => (format!("a lease of {ttl:?} ended after {lived:.1?}"), Vec::new()),
+            Ok((ttl, lived, _)) => (format!("a lease of {ttl:?} ended after {lived:.1?}"), Vec::new()),
             Err(why) => (String::new(), vec![format!("{} does not end one: {why}", member.name)]),
         };
         Finding {
@@ -284,18 +284,21 @@ impl Trial<'_> {
         }
     }
 
-    async fn end_of_lease(&self, member: &Member) -> Result<(Duration, Duration), String> {
+    /// Returns the time to live of a lease, how long it lived, and how much longer than the former that may be.
+    async fn end_of_lease(&self, member: &Member) -> Result<(Duration, Duration, Duration), String> {
         let key = format!("{}lease", self.prefix);
         let asked = Instant::now();
         let granted = self.ask(&member.client, LeaseGrantRequest { ttl: SHORT_LEASE, id: 0 }).await?;
+        // The revocation, and the read that finds it, take about as long as the grant.
+        let slack = LEASE_LATE + 3 * asked.elapsed();
         let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
         let put = PutRequest { key: key.clone().into(), lease: granted.id, ..Default::default() };
         self.ask(&member.client, put).await?;
         // Longer than that it is late in any case.
-        while self.value(member, &key).await?.is_some() && asked.elapsed() < ttl + 2 * LEASE_LATE {
+        while self.value(member, &key).await?.is_some() && asked.elapsed() < ttl + 2 * slack {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        Ok((ttl, asked.elapsed()))
+        Ok((ttl, asked.elapsed(), slack))
     }
 
     /// Compares the hashes of all members at one revision.

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::cluster::{Doubt, Link};
 use super::landmark::Landmark;
 
-/// How long a comparison may take. A member waits up to a second for the reports of its peers.
+/// How long a comparison may take besides its round trips. By default, a member waits a second for the reports of its peers.
 const COMPARISON_TIME: Duration = Duration::from_secs(2);
 
 /// By how many seconds two reports of the start of one process can differ.
@@ -25,7 +25,9 @@ pub(super) async fn reports(link: &Link) -> Vec<MemberReport> {
 
 /// Whether two connections with one cluster ID lead to different clusters. `peers` are the [`reports`] of `one`, or empty.
 pub(super) async fn are_twins(one: &Link, other: &Link, peers: &[MemberReport]) -> bool {
-    timeout(COMPARISON_TIME, compare(one, other, peers)).await.ok().flatten().unwrap_or(false)
+    // Connecting took at least two round trips, and a comparison takes up to six on each connection.
+    let limit = COMPARISON_TIME + 3 * (one.took + other.took);
+    timeout(limit, compare(one, other, peers)).await.ok().flatten().unwrap_or(false)
 }
 
 async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<bool> {

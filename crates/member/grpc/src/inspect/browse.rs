@@ -58,7 +58,7 @@ pub(crate) async fn browse(
     let mut response = response.map_err(status::store)?;
     reader.check_again(&**member).map_err(status::of)?;
     let leases = response.entries.iter().map(|entry| entry.lease).filter(|lease| *lease != 0).collect();
-    let ttls = ttls::of(member, leases).await;
+    let ttls = ttls::of(member, call, leases).await;
     for entry in &mut response.entries {
         entry.ttl = ttls.get(&entry.lease).copied().unwrap_or(0);
     }

@@ -18,9 +18,6 @@ use super::{overview, top};
 use crate::load::Load;
 use crate::record::Observers;
 
-/// How long a peer may take to report.
-const REPORT_TIME: Duration = Duration::from_secs(1);
-
 /// The first byte of a request to a peer. A `TopRequest` follows the second.
 const OVERVIEW: u8 = 1;
 const TOP: u8 = 2;
@@ -40,6 +37,18 @@ pub(crate) fn report_to_peers(member: &Member, observers: Arc<Observers>) {
     });
 }
 
+/// How long a call waits for other members, before it responds without them.
+pub(super) fn peer_timeout(member: &Member, call: &Call) -> Duration {
+    let left = call.deadline.map(|deadline| deadline.saturating_sub(member.now()));
+    timeout_within(member.config().duties.election_timeout, left)
+}
+
+/// An election timeout lasts several round trips, enough for a new connection with TLS. Half of the caller's time is left for the
+/// response. A busy peer gets a second in any case.
+fn timeout_within(election_timeout: Duration, left: Option<Duration>) -> Duration {
+    election_timeout.min(left.unwrap_or(Duration::MAX) / 2).max(Duration::from_secs(1))
+}
+
 async fn fetch<R: Message + Default>(
     member: &Member,
     id: u64,
@@ -47,7 +56,7 @@ async fn fetch<R: Message + Default>(
     call: &Call,
 ) -> Result<R, ReportError> {
     let token = call.credentials.token.as_deref();
-    let report = Reports::fetch(member, id, request, token, REPORT_TIME).await?;
+    let report = Reports::fetch(member, id, request, token, peer_timeout(member, call)).await?;
     R::decode(report).map_err(|error| ReportError::Unexpected(error.to_string()))
 }
 
@@ -166,6 +175,14 @@ mod tests {
         let row = |name: &str, reads| TopRow { name: name.to_owned(), reads, ..TopRow::default() };
         let rows = rows.iter().map(|&(name, reads)| row(name, reads)).collect();
         TopResponse { seconds, rows, total: Some(row("", total)), ..TopResponse::default() }
+    }
+
+    #[test]
+    fn peers_get_an_election_timeout_if_the_caller_has_the_time() {
+        let seconds = Duration::from_secs;
+        for (election, left, expected) in [(4, None, 4), (4, Some(60), 4), (4, Some(4), 2), (0, Some(5), 1)] {
+            assert_eq!(timeout_within(seconds(election), left.map(seconds)), seconds(expected));
+        }
     }
 
     #[test]

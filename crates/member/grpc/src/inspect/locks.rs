@@ -9,6 +9,7 @@ use bytes::Bytes;
 use lease::LeaseId;
 use mvcc::{KeyInfo, KeyRange, RangeQuery, ReadError};
 use server::Member;
+use service::Call;
 
 use super::ttls;
 
@@ -19,7 +20,7 @@ const MAX_SESSIONS: usize = 100_000;
 const VALUES: usize = 1 << 20;
 
 /// Fills in the remaining times that only the leader knows, those of the holders first.
-pub(super) async fn add_leaders_ttls(member: &Arc<Member>, locks: &mut [Lock]) {
+pub(super) async fn add_leaders_ttls(member: &Arc<Member>, call: &Call, locks: &mut [Lock]) {
     let waiters = locks.iter().flat_map(|lock| lock.waiters.iter().enumerate());
     let mut unknown: Vec<(bool, i64)> = waiters
         .filter(|(_, waiter)| waiter.ttl < 0)
@@ -27,7 +28,7 @@ pub(super) async fn add_leaders_ttls(member: &Arc<Member>, locks: &mut [Lock]) {
         .collect();
     unknown.sort_unstable();
     let leases = unknown.into_iter().map(|(_, lease)| lease).collect();
-    let ttls = ttls::of(member, leases).await;
+    let ttls = ttls::of(member, call, leases).await;
     for waiter in locks.iter_mut().flat_map(|lock| &mut lock.waiters) {
         waiter.ttl = ttls.get(&waiter.lease).copied().unwrap_or(waiter.ttl);
     }

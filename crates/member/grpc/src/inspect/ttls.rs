@@ -2,22 +2,23 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::etcdserverpb::LeaseTimeToLiveRequest;
 use futures_util::{StreamExt as _, stream};
 use lease::LeaseId;
 use server::Member;
+use service::Call;
+
+use super::cluster::peer_timeout;
 
 /// The remaining time of a lease that the leader did not report.
 pub(super) const UNKNOWN: i64 = -1;
 
-/// A follower asks the leader about so many leases at once, and for so long in total.
+/// A follower asks the leader about so many leases at once.
 const PARALLEL: usize = 8;
-const TIME: Duration = Duration::from_secs(1);
 
 /// The remaining seconds of each lease. If the time runs out, the last ones are [`UNKNOWN`].
-pub(super) async fn of(member: &Arc<Member>, leases: Vec<i64>) -> HashMap<i64, i64> {
+pub(super) async fn of(member: &Arc<Member>, call: &Call, leases: Vec<i64>) -> HashMap<i64, i64> {
     let mut ttls = HashMap::new();
     let mut unknown = Vec::new();
     for id in leases {
@@ -35,7 +36,8 @@ pub(super) async fn of(member: &Arc<Member>, leases: Vec<i64>) -> HashMap<i64, i
         }
     };
     let responses = stream::iter(unknown).map(ask).buffer_unordered(PARALLEL);
-    let responses: Vec<_> = responses.take_until(tokio::time::sleep(TIME)).collect().await;
+    let responses: Vec<_> =
+        responses.take_until(tokio::time::sleep(peer_timeout(member, call))).collect().await;
     ttls.extend(responses.into_iter().flatten().map(|lease| (lease.id, lease.ttl)));
     ttls
 }
