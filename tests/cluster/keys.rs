@@ -97,6 +97,34 @@ async fn work_without_root(desk: &Desk) -> Result<String> {
     Ok(imported)
 }
 
+/// Imports 1,000 keys, of which one is written during the question. Returns the output.
+async fn import_many(desk: &Desk) -> Result<String> {
+    let client = &mut desk.server.client().await?;
+    desk.file(&Vec::from_iter((1_000..2_000).map(|n| format!("/many/{n}"))), "file")?;
+    let asking = until_question(&desk.line("import f"))?;
+    let before = put(client, "/many/1777", "other").await?;
+    let ran = type_and_wait(asking, "y\n")?;
+    ensure!(ran.out.contains("/many/1777  (changed after") && ran.out.contains("999 created"), "{ran:?}");
+    let found = client.get("/many/", Some(GetOptions::new().with_prefix())).await?;
+    let imported = found.kvs().iter().filter(|pair| pair.value() == b"file");
+    let mut revisions = Vec::from_iter(imported.map(|pair| pair.mod_revision() - before));
+    assert_eq!(revisions.len(), 999);
+    revisions.dedup();
+    assert_eq!(revisions, [1, 2, 3, 4]);
+    Ok(ran.out)
+}
+
+#[tokio::test]
+async fn many_keys_are_imported_in_order_and_undone_in_few_round_trips() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let undo = printed_after(&import_many(&desk).await?, "To undo it: ")?;
+    let reads = desk.range_requests()?;
+    run(&format!("{} --yes", undo.trim()))?.ok()?;
+    assert_eq!(desk.range_requests()? - reads, 1, "a write returns the current revision");
+    assert_eq!(count(&mut desk.server.client().await?, "/many/").await?, 1);
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_permissions_for_the_keys_are_enough() -> Result<()> {
     let desk = Desk::new(&["--bcrypt-cost=4"])?;
@@ -111,7 +139,10 @@ async fn the_permissions_for_the_keys_are_enough() -> Result<()> {
 async fn the_commands_work_against_etcd() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let server = Server::start_etcd(&folder.path().join("data"), &["--bcrypt-cost=4"])?;
-    ensure!(work_without_root(&Desk { server, folder }).await?.contains("etcd has no undo"));
+    let desk = Desk { server, folder };
+    import_many(&desk).await?;
+    desk.ok("ctl del /many/ --prefix")?;
+    ensure!(work_without_root(&desk).await?.contains("etcd has no undo"));
     Ok(())
 }
 

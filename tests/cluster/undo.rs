@@ -498,11 +498,17 @@ async fn undoing_an_undo_keeps_what_other_clients_wrote_before_and_meanwhile() -
         _ = barrier.wait() => {}
         ran = &mut undo => anyhow::bail!("nothing was written: {ran:?}"),
     }
+    let history_requests = || {
+        let page = tests::support::get(server.client_port(), "/metrics")?.body;
+        printed_after(&page, "grpc_server_started_total{grpc_method=\"History\",")
+    };
+    let planned = history_requests()?;
     // Key 2 is back, and the request for key 3 is under way.
     put(client, "/shop/4", "value 4").await?;
     put(client, "/shop/new", "v").await?;
     barrier.wait().await;
     let report = undo.await??.ok()?;
+    assert_eq!(history_requests()?, planned, "no key was deleted meanwhile");
     assert_eq!(count(client, "/shop/").await?, 6);
     run(&printed_after(&report, "To undo this undo: ")?)?.ok()?;
     let left = Vec::from_iter(shop(client, 0).await?.into_keys());

@@ -460,7 +460,7 @@ impl<'a> Undo<'a> {
         UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }.text(self.cluster)
     }
 
-    /// The most steps in a request.
+    /// The most steps in the first request.
     fn batch(&self) -> usize {
         write::batch(&self.call.flags)
     }

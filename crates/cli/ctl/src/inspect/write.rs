@@ -2,9 +2,13 @@
 //!
 //! Each key has a small transaction that compares its revision with the one that was seen, and many of these are sent in one request.
 //! So a key that was written meanwhile stays, the others are still put back, and repeating a request or the whole command is safe.
+//!
+//! Only one request is in flight, so the keys that are written are always the first ones of the plan. To need few round trips,
+//! requests grow while they are quick, and nest their transactions in groups to stay within `--max-txn-ops`.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use api::UnaryRequest;
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -12,6 +16,7 @@ use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    TxnResponse,
 };
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
@@ -25,8 +30,12 @@ use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::sheet;
 use crate::signals::Signals;
 
-/// The bytes of keys and values in one request, well below `--max-request-bytes`. A longer value is sent alone.
+/// The bytes of keys and values in the first request. Later ones have up to twice as many, which is still below
+/// `--max-request-bytes`. A longer value is sent alone.
 const BATCH_BYTES: usize = 512 << 10;
+
+/// A request has at most so many times the steps of the first. The writes of other clients wait while it is applied.
+const MAX_GROWTH: usize = 8;
 
 /// How often a request is retried because a lease has expired meanwhile.
 const ATTEMPTS: usize = 10;
@@ -46,7 +55,7 @@ pub(super) async fn leases(cluster: &Cluster) -> Result<BTreeSet<i64>, Failure> 
     Ok(response.leases.into_iter().map(|lease| lease.id).collect())
 }
 
-/// The most steps in a request, by `--max-txn-ops`.
+/// The most steps in a request without groups, by `--max-txn-ops`.
 pub(super) fn batch(flags: &Flags) -> usize {
     usize::try_from(flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX)
 }
@@ -55,8 +64,7 @@ pub(super) fn batch(flags: &Flags) -> usize {
 pub(super) struct Batches<'a> {
     signals: Signals,
     is_interrupted: bool,
-    /// The most steps in a request.
-    batch: usize,
+    size: RequestSize,
     /// The command that resumes the plan, until it is printed.
     resume: Option<&'a str>,
     total: usize,
@@ -64,9 +72,9 @@ pub(super) struct Batches<'a> {
 }
 
 impl<'a> Batches<'a> {
-    pub(super) fn new(total: usize, batch: usize, resume: Option<&'a str>) -> Result<Self, Failure> {
+    pub(super) fn new(total: usize, size: RequestSize, resume: Option<&'a str>) -> Result<Self, Failure> {
         let signals = Signals::catch()?;
-        Ok(Batches { signals, is_interrupted: false, batch, resume, total, progress: Progress::default() })
+        Ok(Batches { signals, is_interrupted: false, size, resume, total, progress: Progress::default() })
     }
 
     /// Passes the steps to `send`, a request's worth at a time. After a signal it finishes the request that is under way, and
@@ -83,13 +91,14 @@ impl<'a> Batches<'a> {
                 break;
             }
             let rest = &mut steps[self.progress.steps - first..];
-            let count = batch_length(rest, self.batch);
+            let count = self.size.of(rest);
             let writes = |steps: &[Step]| steps.iter().any(|step| step.action.writes());
             if let Some(resume) = self.resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
                 // Printed first, because a process that is killed prints nothing.
                 let erase = if takes_escapes() { "\r\x1b[K" } else { "" };
                 eprintln!("{erase}If it is interrupted, this resumes it: {resume}");
             }
+            let began = Instant::now();
             let mut writing = pin!(send(&mut rest[..count]));
             let written = tokio::select! {
                 written = &mut writing => written,
@@ -100,8 +109,13 @@ impl<'a> Batches<'a> {
             };
             match written {
                 // The members have a low `--max-request-bytes` or `--max-txn-ops`.
-                Ok(Written::TooLarge) => self.batch = count / 2,
-                Ok(Written::Done(_)) => self.progress.steps += count,
+                Ok(Written::TooLarge) => self.size.accepted = count / 2,
+                Ok(Written::Done(revision)) => {
+                    self.progress.steps += count;
+                    if revision.is_some() {
+                        self.size.adapt(began.elapsed());
+                    }
+                }
                 Err(failure) => self.progress.stop = Some(failure),
             }
             if takes_escapes() {
@@ -115,15 +129,38 @@ impl<'a> Batches<'a> {
     }
 }
 
-/// How many of the first steps fit into one request; at least one.
-fn batch_length(steps: &[Step], batch: usize) -> usize {
-    let mut bytes = 0;
-    let fitting = steps.iter().take(batch).take_while(|step| {
-        // The key is in the comparison, the write and the read.
-        bytes += 3 * step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64;
-        bytes <= BATCH_BYTES && step.stage == steps[0].stage
-    });
-    fitting.count().max(1)
+/// The size of the next request.
+pub(super) struct RequestSize {
+    /// The most steps in the first request.
+    first: usize,
+    /// The most steps that the members accept, as far as is known.
+    accepted: usize,
+    growth: usize,
+    timeout: Duration,
+}
+
+impl RequestSize {
+    /// For the result of [`batch`], and requests with this timeout.
+    pub(super) fn new(batch: usize, timeout: Duration) -> RequestSize {
+        RequestSize { first: batch, accepted: (batch / 2).saturating_pow(2).max(batch), growth: 1, timeout }
+    }
+
+    /// How many of the first steps fit into the request; at least one.
+    fn of(&self, steps: &[Step]) -> usize {
+        let (most, mut bytes) = (self.first.saturating_mul(self.growth).min(self.accepted), 0);
+        let fitting = steps.iter().take(most).take_while(|step| {
+            // The key is in the comparison, the write and the read.
+            bytes += 3 * step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64;
+            bytes <= BATCH_BYTES * self.growth.min(2) && step.stage == steps[0].stage
+        });
+        fitting.count().max(1)
+    }
+
+    /// Doubles the size if that leaves half of the timeout to spare, and halves it otherwise.
+    fn adapt(&mut self, took: Duration) {
+        self.growth =
+            if took < self.timeout / 4 { self.growth * 2 } else { self.growth / 2 }.clamp(1, MAX_GROWTH);
+    }
 }
 
 /// The result of a request.
@@ -187,17 +224,10 @@ async fn write_compared(
 ) -> Result<Written, Failure> {
     for _ in 0..ATTEMPTS {
         let each: Vec<TxnRequest> = steps.iter().filter(|step| step.action.writes()).map(request).collect();
-        let is_nested = each.len() > 1;
-        // A single one is not nested, so that it fits any `--max-txn-ops`.
-        let all = match <[TxnRequest; 1]>::try_from(each) {
-            Ok([one]) => one,
-            Err(each) if each.is_empty() => return Ok(Written::Done(None)),
-            Err(each) => {
-                let success = each.into_iter().map(|one| operation(Request::RequestTxn(one))).collect();
-                TxnRequest { success, ..TxnRequest::default() }
-            }
-        };
-        let response = match send(cluster, all).await {
+        if each.is_empty() {
+            return Ok(Written::Done(None));
+        }
+        let response = match send(cluster, grouped(each)).await {
             Ok(Some(response)) => response,
             Ok(None) => return Ok(Written::TooLarge),
             Err(error) if error.is(api::Error::LeaseNotFound) => {
@@ -207,13 +237,8 @@ async fn write_compared(
             }
             Err(error) => return Err(quota::explain(cluster, steps, error).await),
         };
-        let nested = response.responses.iter().filter_map(|result| match &result.response {
-            Some(Response::ResponseTxn(txn)) => Some(txn),
-            _ => None,
-        });
-        let results: Vec<_> = if is_nested { nested.collect() } else { vec![&response] };
         let mut revision = None;
-        for (step, txn) in steps.iter_mut().filter(|step| step.action.writes()).zip(results) {
+        for (step, txn) in steps.iter_mut().filter(|step| step.action.writes()).zip(results(&response)) {
             match txn.responses.first().and_then(|first| first.response.as_ref()) {
                 Some(Response::ResponseRange(found)) => step.overtaken_by(found.kvs.first()),
                 _ => revision = response.header.map(|header| header.revision),
@@ -222,6 +247,31 @@ async fn write_compared(
         return Ok(Written::Done(revision));
     }
     Err(Failure::new(ERROR, "leases expire faster than their keys can be put back"))
+}
+
+/// One transaction that runs these in their order. `--max-txn-ops` limits the sum of the lengths of nested lists, so there are as
+/// many groups as each has transactions.
+fn grouped(each: Vec<TxnRequest>) -> TxnRequest {
+    // A single one is not nested, so that it fits any `--max-txn-ops`.
+    let nest = |each: Vec<TxnRequest>| match <[TxnRequest; 1]>::try_from(each) {
+        Ok([one]) => one,
+        Err(each) => {
+            let success = each.into_iter().map(Request::RequestTxn).map(operation).collect();
+            TxnRequest { success, ..TxnRequest::default() }
+        }
+    };
+    let (count, mut each) = (each.len(), each.into_iter());
+    let length = count.isqrt().max(1);
+    nest((0..count.div_ceil(length)).map(|_| nest(each.by_ref().take(length).collect())).collect())
+}
+
+/// The responses to the transactions that were [`grouped`].
+fn results(response: &TxnResponse) -> Vec<&TxnResponse> {
+    let nested = response.responses.iter().flat_map(|result| match &result.response {
+        Some(Response::ResponseTxn(txn)) => results(txn),
+        _ => vec![response],
+    });
+    nested.collect()
 }
 
 /// The transaction for one key. It only reads the key if that is no longer what was seen.
@@ -248,4 +298,46 @@ fn put(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
 
 pub(super) fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(4);
+
+    fn steps(count: usize) -> Vec<Step> {
+        (0..count).map(|key| Step::new(key.to_string().into(), Action::Delete, None, 1)).collect()
+    }
+
+    /// The `--max-txn-ops` that a transaction needs. Adds its keys in their order.
+    fn needed(txn: &TxnRequest, keys: &mut Vec<Bytes>) -> usize {
+        keys.extend(txn.compare.iter().map(|compare| compare.key.clone()));
+        let nested = txn.success.iter().map(|one| match &one.request {
+            Some(Request::RequestTxn(nested)) => needed(nested, keys),
+            _ => 0,
+        });
+        txn.success.len() + nested.max().unwrap_or(0)
+    }
+
+    #[test]
+    fn groups_keep_the_order_and_the_limit_of_operations() {
+        for batch in 1..20 {
+            for steps in (1..=RequestSize::new(batch, TIMEOUT).accepted).map(steps) {
+                let mut keys = Vec::new();
+                let operations = needed(&grouped(steps.iter().map(request).collect()), &mut keys);
+                assert!(operations <= batch + 1, "{} steps need {operations}", steps.len());
+                assert!(keys.iter().eq(steps.iter().map(|step| &step.key)));
+            }
+        }
+    }
+
+    #[test]
+    fn requests_grow_only_while_they_are_quick() {
+        let (mut size, steps) = (RequestSize::new(127, TIMEOUT), steps(2_000));
+        for (length, seconds) in [(127, 1), (127, 0), (254, 0), (508, 0), (1_016, 0), (1_016, 1), (508, 0)] {
+            assert_eq!(size.of(&steps), length);
+            size.adapt(Duration::from_secs(seconds));
+        }
+    }
 }

@@ -18,7 +18,7 @@ use api::undo::is_lock;
 use go::text;
 
 use self::formats::Entry;
-use self::probe::Probe;
+use self::probe::{Found, Probe};
 use self::reverse::Reverse;
 use self::source::Source;
 use super::meter::Meter;
@@ -28,7 +28,7 @@ use crate::failure::Failure;
 use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::consent::{self, Consent, Plan};
 use crate::inspect::plan::{Action, Rules, Step};
-use crate::inspect::write::{self, Batches, Written};
+use crate::inspect::write::{self, Batches, RequestSize, Written};
 use crate::inspect::{quota, sheet, shell, tenant};
 use crate::output;
 
@@ -115,15 +115,10 @@ impl<'a> Import<'a> {
         let mut meter = Meter::new("Comparing");
         for part in source.parts() {
             let part = part?;
-            let mut rest = &part[..];
-            while !rest.is_empty() {
-                let found = self.probe().read(rest).await?;
-                for (entry, now) in rest.iter().zip(&found) {
-                    self.decide(entry, now.as_ref())?;
-                }
-                rest = &rest[found.len()..];
-                meter.show(self.decisions.len(), Some(source.count));
+            for (entry, now) in part.iter().zip(self.probe().read(&part).await?) {
+                self.decide(entry, now)?;
             }
+            meter.show(self.decisions.len(), Some(source.count));
         }
         Ok(())
     }
@@ -142,12 +137,12 @@ impl<'a> Import<'a> {
         }
     }
 
-    fn decide(&mut self, entry: &Entry, now: Option<&KeyValue>) -> Result<(), Failure> {
+    fn decide(&mut self, entry: &Entry, now: Option<Found>) -> Result<(), Failure> {
         let flags = &self.call.flags;
         let lease = now.map_or(0, |now| now.lease);
         let lacks_lease = entry.lease != 0 && lease == 0;
         let action = match now {
-            Some(now) if now.value == entry.value => Action::AlreadyDone,
+            Some(now) if now.has_same_value => Action::AlreadyDone,
             _ if is_compaction_counter(&entry.key) => Action::Spared,
             _ if is_lock(&entry.key, entry.lease) || is_lock(&entry.key, lease) => Action::Lock,
             _ if lease != 0 && !flags.is_set("include-leased") => Action::Leased,
@@ -168,8 +163,7 @@ impl<'a> Import<'a> {
         let size = (entry.key.len() + entry.value.len()) as i64;
         self.bytes += size + ROW_OVERHEAD;
         self.has_leased |= lacks_lease;
-        let growth =
-            now.map_or(size + TENANT_OVERHEAD, |now| size - (now.key.len() + now.value.len()) as i64);
+        let growth = now.map_or(size + TENANT_OVERHEAD, |now| size - now.size as i64);
         for (_, added) in self.tenants.iter_mut().filter(|(tenant, _)| entry.key.starts_with(&tenant.prefix))
         {
             *added += growth;
@@ -221,7 +215,8 @@ impl<'a> Import<'a> {
     async fn write(&mut self, granted: i64, reverse: &mut Reverse) -> Result<Option<Failure>, Failure> {
         let cluster = self.cluster;
         let mut rules = Rules::default();
-        let mut batches = Batches::new(self.source.count, write::batch(&self.call.flags), None)?;
+        let size = RequestSize::new(write::batch(&self.call.flags), cluster.timeout);
+        let mut batches = Batches::new(self.source.count, size, None)?;
         for part in self.source.parts() {
             let decisions = &mut self.decisions[batches.progress.steps..];
             let pairs = part?.into_iter().zip(decisions.iter());

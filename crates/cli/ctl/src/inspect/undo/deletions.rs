@@ -5,18 +5,18 @@
 //!
 //! Whenever other clients write, the histories of a request's
 //! keys are read before it is sent. If a write came between that and the request, they are read again, and a key that was put back
-//! over a deletion is deleted again.
+//! over a deletion is deleted again. No history is read as long as the log shows no deletion between the first and the last key.
 
 use std::collections::BTreeSet;
 
-use api::cairnpb::HistoryRequest;
+use api::cairnpb::{HistoryRequest, LogFilter, LogRequest};
 use api::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 
 use super::plan::{Action, Rules, Step};
 use super::revisions::Revisions;
-use super::write::{Batches, Progress, Written, request, write_batch};
+use super::write::{Batches, Progress, RequestSize, Written, request, write_batch};
 use crate::failure::Failure;
 use crate::inspect::cluster::{Cluster, failure};
 
@@ -39,7 +39,7 @@ pub(super) struct Deletions<'a> {
 }
 
 impl Deletions<'_> {
-    /// Writes the steps, at most `batch` in a request. The revisions that it creates are added to `written`.
+    /// Writes the steps, at most `batch` in the first request. The revisions that it creates are added to `written`.
     pub(super) async fn write(
         &self,
         steps: &mut [Step],
@@ -48,8 +48,12 @@ impl Deletions<'_> {
         written: &mut Revisions,
         resume: Option<&str>,
     ) -> Result<Progress, Failure> {
-        let mut writer = Writer { deletions: self, checked: self.cluster.revision, written };
-        let mut batches = Batches::new(steps.len(), batch, resume)?;
+        let absent = || steps.iter().filter(|step| step.action == Action::PutBack).map(|step| &step.key);
+        let untouched =
+            absent().min().cloned().zip(absent().max().map(|last| [last, &b"\0"[..]].concat().into()));
+        let mut writer =
+            Writer { deletions: self, checked: self.cluster.revision, untouched, latest: None, written };
+        let mut batches = Batches::new(steps.len(), RequestSize::new(batch, self.cluster.timeout), resume)?;
         batches.write(steps, async |steps: &mut [Step]| writer.write(steps, rules).await).await;
         Ok(batches.progress)
     }
@@ -78,6 +82,10 @@ struct Writer<'a> {
     deletions: &'a Deletions<'a>,
     /// Up to this revision, the deletions of all remaining keys are known.
     checked: i64,
+    /// The range of the keys to put back, until another client may have deleted a key in it.
+    untouched: Option<(Bytes, Bytes)>,
+    /// The revision of the last write, if no request has followed it. A read would not be more recent when it arrives.
+    latest: Option<i64>,
     written: &'a mut Revisions,
 }
 
@@ -86,20 +94,49 @@ impl Writer<'_> {
         if !steps.iter().any(|step| step.action.writes()) {
             return Ok(Written::Done(None));
         }
-        let before = revision(self.deletions.cluster).await?;
-        if before != self.checked {
-            self.deletions.mark(steps, before).await?;
-        }
+        let before = match self.latest.take() {
+            Some(latest) => latest,
+            None => revision(self.deletions.cluster).await?,
+        };
+        self.mark(steps, before).await?;
         let written = write_batch(self.deletions.cluster, steps, rules).await?;
         let Written::Done(Some(revision)) = written else { return Ok(written) };
         self.written.add(revision..=revision);
         if revision > before + 1 {
-            let keys = self.deletions.mark(steps, revision - 1).await?;
+            let keys = self.mark(steps, revision - 1).await?;
             self.delete_again(keys, revision).await?;
-        } else if before == self.checked {
+        } else {
+            self.latest = Some(revision);
+        }
+        if self.checked == revision - 1 {
             self.checked = revision;
         }
         Ok(written)
+    }
+
+    /// As [`Deletions::mark`], unless no key can have been deleted.
+    async fn mark(&mut self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {
+        if let Some(range) = self.untouched.take_if(|_| at > self.checked) {
+            let (key, range_end) = range.clone();
+            let filter = Some(LogFilter { deletions_only: true, ..LogFilter::default() });
+            let (from_revision, to_revision) = (self.checked + 1, at);
+            let request = LogRequest {
+                key,
+                range_end,
+                from_revision,
+                to_revision,
+                limit: 1,
+                oldest_first: true,
+                filter,
+            };
+            let log = self.deletions.cluster.ask(request).await;
+            if log.is_ok_and(|log| {
+                log.entries.is_empty() && log.next_revision == 0 && log.compact_revision < from_revision
+            }) {
+                (self.checked, self.untouched) = (at, Some(range));
+            }
+        }
+        if at == self.checked { Ok(Vec::new()) } else { self.deletions.mark(steps, at).await }
     }
 
     /// Deletes the keys that were put back at `revision`, unless they were written since.

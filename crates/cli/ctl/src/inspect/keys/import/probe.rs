@@ -3,7 +3,7 @@
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest};
-use api::mvccpb::KeyValue;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::formats::Entry;
 use super::source::Source;
@@ -11,6 +11,19 @@ use crate::failure::Failure;
 use crate::inspect::cluster::{Cluster, failure};
 use crate::inspect::keys::pages::is_too_long;
 use crate::inspect::write::{self, operation};
+
+/// The requests that are in flight at once.
+const CONCURRENT: usize = 8;
+
+/// What a key of the file is in the cluster. Its value is not kept, since it can be much longer than that in the file.
+#[derive(Clone, Copy)]
+pub(super) struct Found {
+    pub(super) has_same_value: bool,
+    /// The bytes of its key and value.
+    pub(super) size: usize,
+    pub(super) mod_revision: i64,
+    pub(super) lease: i64,
+}
 
 pub(super) struct Probe<'a> {
     pub(super) cluster: &'a Cluster,
@@ -20,8 +33,8 @@ pub(super) struct Probe<'a> {
 }
 
 impl Probe<'_> {
-    /// What the first of these keys are now: as many as fit into a request, and at least one.
-    pub(super) async fn read(&self, entries: &[Entry]) -> Result<Vec<Option<KeyValue>>, Failure> {
+    /// What these keys are now.
+    pub(super) async fn read(&self, entries: &[Entry]) -> Result<Vec<Option<Found>>, Failure> {
         let request = |entries: &[Entry]| {
             let reads =
                 entries.iter().map(|entry| RangeRequest { key: entry.key.clone(), ..Default::default() });
@@ -30,28 +43,21 @@ impl Probe<'_> {
                 ..Default::default()
             }
         };
-        let (count, responses) = self.send_first(entries, "read", request).await?;
-        if responses.len() != count {
+        let found = self.send_all(entries, "read", request).await?;
+        if found.len() != entries.len() {
             return Err(Failure::from("the response to a transaction is incomplete".to_owned()));
         }
-        let found = responses.into_iter().map(|one| match one.response {
-            Some(Response::ResponseRange(mut range)) => range.kvs.pop(),
-            _ => None,
-        });
-        Ok(found.collect())
+        Ok(found)
     }
 
     /// Fails unless the user may write these keys.
-    pub(super) async fn check_permissions(&self, mut entries: &[Entry]) -> Result<(), Failure> {
+    pub(super) async fn check_permissions(&self, entries: &[Entry]) -> Result<(), Failure> {
         let request = |entries: &[Entry]| {
             let puts =
                 entries.iter().map(|entry| PutRequest { key: entry.key.clone(), ..Default::default() });
             never_run(puts.map(Request::RequestPut).map(operation).collect())
         };
-        while !entries.is_empty() {
-            entries = &entries[self.send_first(entries, "write", request).await?.0..];
-        }
-        Ok(())
+        self.send_all(entries, "write", request).await.map(drop)
     }
 
     /// Fails unless the members accept a request as large as the one that writes this key.
@@ -64,6 +70,26 @@ impl Probe<'_> {
         self.send_first(std::slice::from_ref(entry), "write", request).await.map(drop)
     }
 
+    /// Sends the requests for all keys, several at once. Returns what they have read, or the failure of the first key that has one.
+    async fn send_all(
+        &self,
+        entries: &[Entry],
+        verb: &str,
+        request: impl Fn(&[Entry]) -> TxnRequest,
+    ) -> Result<Vec<Option<Found>>, Failure> {
+        let request = &request;
+        let batches = entries.chunks(self.batch).map(|mut rest| async move {
+            let mut all = Vec::new();
+            while !rest.is_empty() {
+                let (count, responses) = self.send_first(rest, verb, request).await?;
+                all.extend(rest.iter().zip(responses).map(|(entry, response)| found(entry, response)));
+                rest = &rest[count..];
+            }
+            Ok(all)
+        });
+        stream::iter(batches).buffered(CONCURRENT).try_concat().await
+    }
+
     /// Sends the request for as many of the first keys as the members accept, and returns their number with the responses.
     async fn send_first(
         &self,
@@ -71,7 +97,7 @@ impl Probe<'_> {
         verb: &str,
         request: impl Fn(&[Entry]) -> TxnRequest,
     ) -> Result<(usize, Vec<ResponseOp>), Failure> {
-        let mut count = entries.len().min(self.batch);
+        let mut count = entries.len();
         loop {
             let why = match write::send(self.cluster, request(&entries[..count])).await {
                 Ok(Some(response)) => return Ok((count, response.responses)),
@@ -88,6 +114,16 @@ impl Probe<'_> {
             count /= 2;
         }
     }
+}
+
+fn found(entry: &Entry, response: ResponseOp) -> Option<Found> {
+    let Response::ResponseRange(range) = response.response? else { return None };
+    range.kvs.first().map(|now| Found {
+        has_same_value: now.value == entry.value,
+        size: now.key.len() + now.value.len(),
+        mod_revision: now.mod_revision,
+        lease: now.lease,
+    })
 }
 
 /// Members check both branches of a transaction. One without comparisons always succeeds.
