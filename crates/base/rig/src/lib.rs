@@ -6,7 +6,7 @@
 //! |---|---|
 //! | build the command line of a member of Cairn or etcd | [`Member`], [`Port`] |
 //! | start, pause and kill it | [`Launch`], [`Process`] |
-//! | cut, stall and delay the links between members | [`Links`] |
+//! | cut, stall and delay the links between members | [`Links`], [`Distance`] |
 //! | draw numbers that a seed repeats | [`Random`] |
 
 mod links;
@@ -17,7 +17,7 @@ mod random;
 
 use std::time::Duration;
 
-pub use links::{Link, Links};
+pub use links::{Distance, Link, Links};
 pub use member::{Member, agreed_leader, member_flags};
 pub use ports::Port;
 pub use process::{Launch, Process, signal};

@@ -4,20 +4,53 @@
 //! front knows the caller from the header `X-Server-From`, so each direction of a link can be set separately: bytes
 //! from member 0 to member 1 can be stalled while those from member 1 to member 0 pass, whichever of them has opened
 //! the connection.
+//!
+//! Faults add to a lasting [`Distance`]. TCP ends at the front, so its handshake, slow start and losses are not modelled.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::Port;
+
+/// The most bytes in flight in one direction of a connection: the default limit of Linux's send buffer.
+const WINDOW: usize = 4 << 20;
+/// A connection may book the bandwidth this far ahead, so that a late wake-up does not leave the link idle.
+const BACKLOG: Duration = Duration::from_millis(10);
+
+/// How far the members are from each other. The default adds nothing to loopback.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Distance {
+    /// The members use these in turn. A link has the longer round trip of its two ends.
+    pub round_trips: Vec<Duration>,
+    /// For each pair of members and each direction, shared by their connections.
+    pub bits_per_second: Option<u64>,
+}
+
+impl Distance {
+    /// The longest round trip.
+    pub fn longest(&self) -> Duration {
+        self.round_trips.iter().copied().max().unwrap_or_default()
+    }
+
+    /// The flags that etcd advises: a heartbeat per round trip, but at most one per `shortest`, and an election after ten.
+    pub fn timeout_flags(&self, shortest: Duration) -> [String; 2] {
+        let heartbeat = self.longest().max(shortest).as_millis();
+        [format!("--heartbeat-interval={heartbeat}"), format!("--election-timeout={}", 10 * heartbeat)]
+    }
+
+    fn round_trip_of(&self, member: usize) -> Duration {
+        member.checked_rem(self.round_trips.len()).map_or(Duration::ZERO, |at| self.round_trips[at])
+    }
+}
 
 /// The state of one direction of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,16 +69,29 @@ pub enum Link {
 /// From one member to another, by index.
 type Way = (usize, usize);
 
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 struct State {
     /// All links that are not open.
     links: BTreeMap<Way, Link>,
     /// Indexes by member id.
     indexes: BTreeMap<u64, usize>,
-    obstructions: Arc<AtomicU64>,
+    obstructions: AtomicU64,
+    distance: Distance,
+    /// Until when the bandwidth of each link is booked.
+    booked: Mutex<BTreeMap<Way, Instant>>,
 }
 
 impl State {
+    /// Books the bandwidth for `length` bytes. Returns when they have left, and when they arrive.
+    fn book(&self, (from, to): Way, length: usize, now: Instant) -> (Instant, Instant) {
+        let distance = &self.distance;
+        let seconds = distance.bits_per_second.map_or(0.0, |rate| 8.0 * length as f64 / rate as f64);
+        let mut booked = self.booked.lock().expect("nothing panics under this lock");
+        let sent = booked.entry((from, to)).or_insert(now);
+        *sent = now.max(*sent) + Duration::from_secs_f64(seconds);
+        (*sent, *sent + distance.round_trip_of(from).max(distance.round_trip_of(to)) / 2)
+    }
+
     /// The state of the link between the member behind a front and its caller.
     fn between(&self, owner: usize, caller: Option<u64>, inward: bool) -> Link {
         let caller = caller.and_then(|id| self.indexes.get(&id).copied());
@@ -70,11 +116,17 @@ pub struct Links {
 impl Links {
     /// Links without fronts.
     pub fn new() -> Result<Self> {
+        Self::over(Distance::default())
+    }
+
+    /// As [`Links::new`], between distant members.
+    pub fn over(distance: Distance) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (alive, dropped) = oneshot::channel();
         std::thread::Builder::new().name("links".to_owned()).spawn(move || runtime.block_on(dropped))?;
-        Ok(Self { state: watch::Sender::default(), runtime: handle, _alive: alive })
+        let state = watch::Sender::new(State { distance, ..State::default() });
+        Ok(Self { state, runtime: handle, _alive: alive })
     }
 
     /// Starts the front of a member that listens on `target`.
@@ -159,6 +211,14 @@ async fn refusal(owner: usize, name: &OnceLock<u64>, mut state: watch::Receiver<
     }
 }
 
+/// Tokio's timer rounds up to milliseconds, which would double the round trip between two zones.
+async fn sleep_until(time: Instant) {
+    if time > Instant::now() {
+        let sleep = move || std::thread::sleep(time.saturating_duration_since(Instant::now()));
+        let _ = tokio::task::spawn_blocking(sleep).await;
+    }
+}
+
 /// One direction of one connection.
 struct Pump {
     owner: usize,
@@ -172,15 +232,42 @@ struct Pump {
 impl Pump {
     async fn run(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
         let mut buffer = vec![0; 64 << 10];
-        let mut head = Vec::new();
-        while let Ok(length @ 1..) = from.read(&mut buffer).await {
-            if self.inward && self.name.get().is_none() {
-                self.read_name(&mut head, &buffer[..length]);
+        // Without a distance nothing is in flight, so a member that does not read soon blocks the sender.
+        let is_near = self.state.borrow().distance == Distance::default();
+        let window = &Semaphore::new(if is_near { buffer.len() } else { WINDOW });
+        let (departures, mut in_flight) = mpsc::unbounded_channel();
+        let send = async move {
+            let mut head = Vec::new();
+            while let Ok(length @ 1..) = from.read(&mut buffer).await {
+                if self.inward && self.name.get().is_none() {
+                    self.read_name(&mut head, &buffer[..length]);
+                }
+                if !self.may_pass().await {
+                    break;
+                }
+                let room = window.acquire_many(length as u32).await;
+                let (sent, arrival) = self.book(length);
+                let _ = departures.send((arrival, buffer[..length].to_vec(), room));
+                sleep_until(sent - BACKLOG).await;
             }
-            if !self.may_pass().await || to.write_all(&buffer[..length]).await.is_err() {
-                return;
+            Ok(())
+        };
+        let deliver = async {
+            while let Some((arrival, bytes, _room)) = in_flight.recv().await {
+                sleep_until(arrival).await;
+                to.write_all(&bytes).await?;
             }
-        }
+            std::io::Result::Ok(())
+        };
+        let _ = tokio::try_join!(send, deliver);
+    }
+
+    /// Callers that are not identified share one link, which has the owner's round trip.
+    fn book(&self, length: usize) -> (Instant, Instant) {
+        let state = self.state.borrow();
+        let caller = self.name.get().and_then(|id| state.indexes.get(id).copied()).unwrap_or(self.owner);
+        let way = if self.inward { (caller, self.owner) } else { (self.owner, caller) };
+        state.book(way, length, Instant::now())
     }
 
     /// Looks for the header in the bytes so far.
@@ -240,8 +327,12 @@ mod tests {
     }
 
     async fn call(head: &[u8]) -> Call {
+        call_over(Distance::default(), head).await
+    }
+
+    async fn call_over(distance: Distance, head: &[u8]) -> Call {
         let ports = [Port::reserve().unwrap(), Port::reserve().unwrap()];
-        let links = Links::new().unwrap();
+        let links = Links::over(distance).unwrap();
         links.identify(0xa, 0);
         links.add_front(1, &ports[0], &ports[1]).unwrap();
         let member = TcpListener::bind((Ipv4Addr::LOCALHOST, ports[1].number())).await.unwrap();
@@ -305,10 +396,31 @@ mod tests {
         assert!(read(&mut call.stream, 1).await.is_err());
     }
 
+    #[test]
+    fn bytes_queue_for_the_bandwidth_of_their_link_but_not_for_its_delay() {
+        let round_trips = [2, 2, 80].map(Duration::from_millis).into();
+        let distance = Distance { round_trips, bits_per_second: Some(8_000) };
+        let (state, now) = (State { distance, ..State::default() }, Instant::now());
+        let arrival = |way| (state.book(way, 1_000, now).1 - now).as_millis();
+        assert_eq!([(0, 2), (0, 2), (2, 0), (0, 1)].map(arrival), [1_040, 2_040, 1_040, 1_001]);
+    }
+
+    #[tokio::test]
+    async fn a_distance_outlasts_healing_and_is_no_fault() {
+        let far = Duration::from_millis(50);
+        let distance = Distance { round_trips: vec![far, Duration::ZERO], bits_per_second: None };
+        let mut call = call_over(distance, NAMED).await;
+        call.links.heal();
+        let begun = Instant::now();
+        echoes(&mut call).await;
+        assert!(begun.elapsed() >= far);
+        assert_eq!(call.links.obstructions(), 0);
+    }
+
     #[tokio::test]
     async fn a_slow_link_delays() {
         let mut call = call(NAMED).await;
-        let begun = std::time::Instant::now();
+        let begun = Instant::now();
         call.links.set(0, 1, Link::Slow(Duration::from_millis(50)));
         call.stream.write_all(b"x").await.unwrap();
         read(&mut call.stream, 1).await.unwrap();

@@ -20,6 +20,7 @@ mod wait;
 pub use corpus::corpus;
 pub use etcd::{Etcd, etcd_binaries, etcd_directory, output};
 pub use rig::{
-    Launch, Link, Links, Member, Port, Process, Random, Signal, TIMEOUT, agreed_leader, member_flags, signal,
+    Distance, Launch, Link, Links, Member, Port, Process, Random, Signal, TIMEOUT, agreed_leader,
+    member_flags, signal,
 };
 pub use wait::wait_until;
