@@ -10,7 +10,7 @@ import { chromium } from 'playwright-core';
 import { ALONE, BINARY } from './members.js';
 
 const MARKUP = '<img src=x>';
-const JOURNAL = `{:time 0 :f :setup :value {:subject "${MARKUP}" :command "" :servers 3 :workloads ["registers"] :faults ["pause"]}}
+const JOURNAL = `{:time 0 :f :setup :value {:subject "${MARKUP}" :command "" :servers 3 :nodes ["${MARKUP}"] :workloads ["registers"] :faults ["pause"]}}
 {:time 3000000000 :f :fault :value {:name "pause" :target "${MARKUP}" :begun 2000000000}}
 {:time 5000000000 :f :exit :value {:node "m2" :status "exit status: 2" :log "panic: ${MARKUP}"}}
 {:time 6000000000 :f :stop}
@@ -52,6 +52,7 @@ test('the report explains a violation, offline and on any screen', async (t) => 
   for (const part of ['although 8 had replaced it', 'pause\t1\t2.00 s', `panic: ${MARKUP}`, 'Clock faults']) {
     assert.ok(text.includes(part), `${part} is not in ${text}`);
   }
+  assert.ok(text.includes('m1\t1\t2.0 ms\t2.0 ms\t39\t2.0 ms') && text.includes(`${MARKUP} completed no reads`), text);
   assert.equal(await page.locator('img').count(), 0);
   assert.deepEqual(await page.locator('#stale-read code').allInnerTexts(), [
     'write 7 → ok',

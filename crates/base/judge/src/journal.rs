@@ -24,6 +24,8 @@ pub struct Journal {
     pub command: String,
     /// The number of servers that the run started; 0 with `--endpoints`.
     pub servers: u64,
+    /// The servers that clients were to use. Releases up to 0.3.0 record none.
+    pub(crate) nodes: Vec<String>,
     /// The chosen workloads.
     pub workloads: Vec<Workload>,
     /// The chosen faults.
@@ -90,6 +92,7 @@ impl Journal {
                 self.subject = value.take("subject").text()?;
                 self.command = value.take("command").text()?;
                 self.servers = value.take("servers").unsigned()?;
+                self.nodes = names(value.take("nodes")).unwrap_or_default();
                 self.faults = names(value.take("faults"))?;
                 self.planted = names(value.take("planted"))?;
                 for name in names(value.take("workloads"))? {

@@ -35,7 +35,7 @@ mod workload;
 pub use findings::{Finding, Witness};
 pub use journal::{Exit, Injection, JOURNAL, Journal};
 pub use members::MEMBERS;
-pub use traffic::{Interval, Traffic};
+pub use traffic::{Interval, Latencies, NodeTraffic, Traffic};
 pub use verdict::{Judgment, Tally, Verdict, judge};
 pub use workload::Workload;
 

@@ -224,6 +224,30 @@ fn an_outage_lasts_until_the_next_acknowledged_write() {
 }
 
 #[test]
+fn each_member_has_its_latency_and_those_without_reads_are_named() {
+    let journal = r#"{:time 0 :f :setup :value {:subject "" :command "" :servers 3 :nodes ["m1" "m2" "m3"] :workloads ["leases"]}}"#;
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir(directory.path().join("leases")).unwrap();
+    std::fs::write(directory.path().join(JOURNAL), journal).unwrap();
+    for (node, script) in [
+        ("m1", "read nil > []; read nil > []; ~read nil > []"),
+        ("m2", "grant 1 > 2; renew 1 > 2; read nil > !"),
+    ] {
+        let text = edn(script).replace(":invoke", &format!(":invoke, :node \"{node}\""));
+        let text = text.replace(":fail", ":fail, :error \"late\"");
+        std::fs::write(directory.path().join(format!("leases/{node}.edn")), text).unwrap();
+    }
+    let traffic = judge(directory.path(), None).unwrap().traffic;
+    assert_eq!(traffic.without_reads(), ["m2", "m3"]);
+    let [m1, m2] = ["m1", "m2"].map(|name| &traffic.nodes[name]);
+    assert_eq!(
+        [50, 99].map(|percent| m1.reads.percentile(percent)),
+        [SECOND / 10_000, 100 * SECOND].map(Some)
+    );
+    assert_eq!((m2.reads.percentile(50), m2.writes.count(), m2.errors), (None, 1, 1));
+}
+
+#[test]
 fn strings_survive_and_damaged_lines_are_rejected() {
     let text = "a \"b\" \\n \\\n é\\";
     assert_eq!(Value::parse(&string(text)).unwrap().text().unwrap(), text);

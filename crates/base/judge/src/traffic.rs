@@ -1,4 +1,4 @@
-//! Latency, throughput and availability over time.
+//! Latency, throughput and availability over time, and latency by member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,8 @@ const TICK: u64 = SECOND / 100;
 pub struct Traffic {
     /// By their number. Those without operations are left out.
     pub intervals: BTreeMap<u64, Interval>,
+    /// By the name of the server.
+    pub nodes: BTreeMap<String, NodeTraffic>,
     /// The ticks in which a write was acknowledged.
     writes: BTreeSet<u64>,
 }
@@ -31,6 +33,44 @@ impl Interval {
     pub const LENGTH: u64 = SECOND / 2;
 }
 
+/// The operations at one server, except those that wait for other clients.
+#[derive(Debug, Default)]
+pub struct NodeTraffic {
+    /// The reads that got a response. Renewals are neither reads nor writes.
+    pub reads: Latencies,
+    /// The writes that got a response.
+    pub writes: Latencies,
+    /// The number of errors and timeouts.
+    pub errors: u64,
+}
+
+/// The number of operations by their latency, rounded up to 0.1 ms.
+#[derive(Debug, Default)]
+pub struct Latencies(BTreeMap<u64, u64>);
+
+impl Latencies {
+    const STEP: u64 = SECOND / 10_000;
+
+    fn add(&mut self, latency: u64) {
+        *self.0.entry(latency.div_ceil(Self::STEP)).or_default() += 1;
+    }
+
+    /// The number of operations.
+    pub fn count(&self) -> u64 {
+        self.0.values().sum()
+    }
+
+    /// The latency that so many percent of the operations do not exceed, if there are any.
+    pub fn percentile(&self, percent: u64) -> Option<u64> {
+        let rank = (self.count() * percent).div_ceil(100);
+        let mut seen = 0;
+        self.0.iter().find_map(|(steps, count)| {
+            seen += count;
+            (seen >= rank).then_some(steps.saturating_mul(Self::STEP))
+        })
+    }
+}
+
 impl Traffic {
     pub(crate) fn add(&mut self, operation: &Operation<'_>) {
         if operation.is_ok() && operation.is_write() {
@@ -40,10 +80,24 @@ impl Traffic {
             return;
         }
         let interval = self.intervals.entry(operation.ended / Interval::LENGTH).or_default();
-        match operation.error {
-            Some(_) => interval.errors += 1,
-            None => interval.latencies.push(crate::seconds(operation.ended - operation.begun) as f32),
+        let node = self.nodes.entry(operation.node.clone()).or_default();
+        if operation.error.is_some() {
+            interval.errors += 1;
+            node.errors += 1;
+            return;
         }
+        let latency = operation.ended - operation.begun;
+        interval.latencies.push(crate::seconds(latency) as f32);
+        if operation.is_write() {
+            node.writes.add(latency);
+        } else if operation.function != "renew" {
+            node.reads.add(latency);
+        }
+    }
+
+    /// The servers that completed no reads.
+    pub fn without_reads(&self) -> Vec<&str> {
+        self.nodes.iter().filter(|(_, node)| node.reads.count() == 0).map(|(name, _)| name.as_str()).collect()
     }
 
     /// The longest time without an acknowledged write that begins between `from` and `to`. It ends by `stopped`.

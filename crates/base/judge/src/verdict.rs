@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::findings::Findings;
 use crate::history::{self, Operation, Outcome};
-use crate::{Finding, JOURNAL, Journal, MEMBERS, SECOND, Traffic, Workload};
+use crate::{Finding, JOURNAL, Journal, MEMBERS, NodeTraffic, SECOND, Traffic, Workload};
 use crate::{leases, members, models, observers, revisions, set};
 
 /// The result of a run. Its number is the exit code.
@@ -110,6 +110,7 @@ pub fn judge(directory: &Path, chosen: Option<&[Workload]>) -> Result<Judgment, 
     }
     let mut findings = Findings { doubts: journal.doubts.clone(), ..Findings::default() };
     let mut traffic = Traffic::default();
+    traffic.nodes.extend(journal.nodes.iter().map(|name| (name.clone(), NodeTraffic::default())));
     let mut workloads = Vec::new();
     for &workload in chosen.unwrap_or(&journal.workloads) {
         let violations = findings.count();

@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 use crate::run::Run;
 use crate::{Options, child, progress};
 
-/// Settings under which elections, snapshots and progress notifications are frequent. A server gets those that its
+/// The heartbeat interval, unless a round trip is longer. It is short, so that elections are frequent.
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(50);
+/// Settings under which snapshots and progress notifications are frequent. A server gets those that its
 /// `--help` lists, with or without the prefix `experimental-`.
-const TUNING: [(&str, &str); 6] = [
-    ("heartbeat-interval", "50"),
-    ("election-timeout", "500"),
+const TUNING: [(&str, &str); 4] = [
     ("snapshot-count", "100"),
     ("snapshot-catchup-entries", "100"),
     ("watch-progress-notify-interval", "200ms"),
@@ -91,14 +91,14 @@ impl Cluster {
             std::fs::create_dir_all(directory)
                 .with_context(|| format!("cannot create {}", directory.display()))?;
         }
-        let mut flags = options.server_flags.clone();
+        let mut flags = [&options.distance.timeout_flags(HEARTBEAT)[..], &options.server_flags].concat();
         if options.has_replicas {
             std::fs::write(data.join("secret"), format!("the-secret-of-{}", options.prefix))?;
             flags.push(format!("--cluster-secret-file={}", data.join("secret").display()));
         }
         servers.iter_mut().for_each(|server| server.flags.extend_from_slice(&flags));
 
-        let links = Links::new()?;
+        let links = Links::over(options.distance.clone())?;
         let members = options.members;
         let mut all: Vec<Member> = Vec::new();
         for index in 0..members + if options.has_replicas { REPLICAS } else { 0 } {
@@ -178,7 +178,7 @@ impl Cluster {
             .saturating_add(setting("-snapshot-count", 10_000).saturating_mul(3))
     }
 
-    /// Starts all servers, and waits until they serve.
+    /// Starts all servers, and waits until they have a leader. If one then completes no reads, the report shows that.
     pub(crate) async fn boot(&self, run: &Run) -> Result<()> {
         self.heal()?;
         let deadline = Instant::now() + rig::TIMEOUT;
@@ -250,11 +250,10 @@ impl Cluster {
         }
     }
 
-    /// The leader, if all members agree on it and all servers answer a linearizable read.
+    /// The leader, if all members agree on it and all servers respond.
     pub(crate) async fn leader(&self, run: &Run) -> Option<usize> {
         let ask = async |index| {
             let connection = run.connect(index).await.ok()?;
-            connection.revision(&run.options.prefix, false).await.ok()?;
             let status = connection.ask(StatusRequest {}).await.ok()?;
             self.identify(index, status.header?.member_id);
             Some((self.id(index), status.leader, status.raft_term))

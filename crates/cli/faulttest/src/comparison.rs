@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::etcdserverpb::HashKvRequest;
-use futures_util::future::join_all;
 use judge::MEMBERS;
 use judge::edn::vector;
 
@@ -21,9 +20,8 @@ pub(crate) async fn compare(worker: &mut Worker) {
     let mut obstacles = Vec::new();
     for _ in 0..ATTEMPTS {
         // Waiting for a dead member between the others would leave time for a compaction.
-        let probe = async |index| run.connect(index).await?.revision(&run.options.prefix, false).await;
-        let answers = join_all((0..run.names.len()).map(probe)).await;
-        let (alive, dead): (Vec<_>, Vec<_>) = (0..answers.len()).partition(|&index| answers[index].is_ok());
+        let answers = run.probe().await;
+        let (alive, dead): (Vec<_>, Vec<_>) = (0..answers.len()).partition(|&index| answers[index]);
         let silent =
             |index: &usize| format!("{} did not answer at the end, and was not compared.", run.names[*index]);
         obstacles = dead.iter().map(silent).collect();

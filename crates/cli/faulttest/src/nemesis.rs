@@ -18,7 +18,7 @@ use judge::edn::string;
 use rig::{Link, Random, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, HEARTBEAT};
 use crate::requests::{delete, put, revision};
 use crate::run::{LIMIT, LONG_LIMIT, Run};
 use crate::schedule::{Fault, Turn, turns};
@@ -52,6 +52,7 @@ impl<'a> Nemesis<'a> {
         // A member that is cut off is sure to have stale data.
         let first = run.options.plants("serializable").then_some(Fault::Partition);
         for turn in turns(&run.options.faults, run.options.seed, first) {
+            let turn = Turn { calm: self.stretch(turn.calm), length: self.stretch(turn.length), ..turn };
             run.rest(turn.calm / 2).await;
             // Watches on a lagging member survive its snapshot only if their history is kept.
             self.may_compact.set(turn.fault != Fault::Snapshot);
@@ -78,6 +79,11 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
+    /// Lengthens a time as much as the distance has lengthened the election timeout.
+    fn stretch(&self, time: Duration) -> Duration {
+        time.mul_f64(self.run.options.distance.longest().div_duration_f64(HEARTBEAT).max(1.0))
+    }
+
     fn record(&self, fault: Fault, target: &str, begun: Duration, result: Result<()>) {
         let error = result
             .err()
@@ -100,7 +106,9 @@ impl<'a> Nemesis<'a> {
                 ensure!(restarts <= 2, "a server exits again after each restart");
                 self.cluster.heal()?;
             }
-            if let Some(leader) = self.cluster.leader(self.run).await {
+            if !self.run.probe().await.contains(&false)
+                && let Some(leader) = self.cluster.leader(self.run).await
+            {
                 return Ok(leader);
             }
             ensure!(Instant::now() < deadline, "not all members served again within {RECOVERY:?}");
@@ -203,7 +211,8 @@ impl<'a> Nemesis<'a> {
         let leaves_one_out =
             matches!(turn.fault, Fault::Partition | Fault::PartitionLeader | Fault::PauseLeader);
         if leaves_one_out && self.cluster.members >= 3 {
-            let deadline = (self.run.recorder.now() + 2 * LIMIT).min(self.run.options.length - LIMIT / 2);
+            let deadline =
+                (self.run.recorder.now() + 2 * self.run.limit()).min(self.run.options.length - LIMIT / 2);
             while writes.get() < goal && self.run.recorder.now() < deadline {
                 sleep(POLL).await;
             }
@@ -211,7 +220,8 @@ impl<'a> Nemesis<'a> {
     }
 
     async fn ask<Q: UnaryRequest>(&self, index: usize, request: Q) -> Result<Q::Response> {
-        let result = async { self.run.connect(index).await?.ask_within(request, 2 * LIMIT).await }.await;
+        let result =
+            async { self.run.connect(index).await?.ask_within(request, 2 * self.run.limit()).await }.await;
         result.map_err(|error| anyhow!("{error}"))
     }
 
@@ -221,7 +231,7 @@ impl<'a> Nemesis<'a> {
         let applied =
             async || self.ask(leader, StatusRequest {}).await.map(|status| status.raft_applied_index);
         // A leader may keep entries for a follower until it has been silent for a while.
-        sleep(LIMIT * 3 / 4).await;
+        sleep(self.stretch(LIMIT * 3 / 4)).await;
         let goal = applied().await?.saturating_add(self.cluster.log_length(leader));
         let deadline = Instant::now() + LONG_LIMIT;
         let nothing = delete(&self.run.key("nothing"));

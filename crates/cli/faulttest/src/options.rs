@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use go::flags::{Flag, Flags, Kind, flag, switch, text};
 use judge::Workload;
+use rig::Distance;
 
 use crate::schedule::Fault;
 
@@ -26,10 +27,11 @@ pub const EXAMPLES: &str = "  cairn check linearizability
   cairn check linearizability --server /usr/bin/etcd --faults kill,partition -- --pre-vote=false";
 
 /// The flags of the command, besides those of etcdctl.
-pub static FLAGS: [Flag; 15] = [
+pub static FLAGS: [Flag; 16] = [
     flag("seconds", Kind::Uint, "60", "how long the clients work"),
     flag("members", Kind::Uint, "3", "number of members, from 1 to 9"),
     text("server", "test this binary of etcd or Cairn; repeat it for a mixed cluster"),
+    text("round-trip", "round trip between members, such as 40ms, or one for each: 2ms,2ms,80ms"),
     flag("workloads", Kind::Words, "", "workloads to run or judge (default: all)"),
     flag("faults", Kind::Words, "", "faults to inject, or none (default: all)"),
     flag("seed", Kind::Uint, "0", "repeat the schedule of faults of an earlier run"),
@@ -51,7 +53,7 @@ pub static FLAGS: [Flag; 15] = [
 ];
 
 /// The flags that describe servers of the run's own.
-const OWN_CLUSTER: [&str; 4] = ["members", "server", "faults", "replicas"];
+const OWN_CLUSTER: [&str; 5] = ["members", "server", "round-trip", "faults", "replicas"];
 
 /// Server flags that would turn the faults against real data.
 const PLACES: [&str; 4] = ["data-dir", "wal-dir", "config-file", "initial-cluster"];
@@ -59,6 +61,9 @@ const PLACES: [&str; 4] = ["data-dir", "wal-dir", "config-file", "initial-cluste
 /// The mistakes that clients can make on purpose: reads ask no leader, holders of a lock write without comparing their
 /// token, and watchers do not say what they have seen.
 const PLANTED: [&str; 3] = ["serializable", "unguarded", "from-now"];
+
+/// With its election timeout of 5 s, a cluster still recovers within the time that the nemesis allows.
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 
 /// What to record or judge.
 #[derive(Clone, Debug)]
@@ -73,6 +78,7 @@ pub struct Options {
     pub(crate) workloads: Option<Vec<Workload>>,
     pub(crate) length: Duration,
     pub(crate) members: usize,
+    pub(crate) distance: Distance,
     /// Whether the clients use six replicas instead of the members.
     pub(crate) has_replicas: bool,
     pub(crate) servers: Vec<PathBuf>,
@@ -115,6 +121,7 @@ impl Options {
             workloads: choose(flags, "workloads", &Workload::ALL.map(|one| (one, one.name())))?,
             length: Duration::from_secs(number("seconds", 1..=86_400)?),
             members,
+            distance: Distance { round_trips: round_trips(flags, members)?, bits_per_second: None },
             has_replicas: flags.is_set("replicas"),
             servers,
             server_flags: server_flags.to_vec(),
@@ -190,6 +197,24 @@ fn choose<T: Copy>(flags: &Flags, flag: &str, all: &[(T, &str)]) -> Result<Optio
     Ok(Some(chosen.map(|(item, _)| *item).collect()))
 }
 
+fn round_trips(flags: &Flags, members: usize) -> Result<Vec<Duration>> {
+    if !flags.is_given("round-trip") {
+        return Ok(Vec::new());
+    }
+    ensure!(members > 1 || flags.is_set("replicas"), "--round-trip has no effect with one member");
+    let parse = |word: &str| {
+        let nanos = go::duration::parse(word).ok().and_then(|nanos| u64::try_from(nanos).ok());
+        let time = nanos.map(Duration::from_nanos).filter(|time| *time <= MAX_ROUND_TRIP);
+        time.with_context(|| format!("--round-trip must be from 0ms to {MAX_ROUND_TRIP:?}, not {word:?}"))
+    };
+    let times: Vec<Duration> = flags.text("round-trip").split(',').map(parse).collect::<Result<_>>()?;
+    ensure!(
+        [1, members].contains(&times.len()),
+        "--round-trip needs one time, or one for each of the {members} members"
+    );
+    Ok(times)
+}
+
 fn faults(flags: &Flags, members: usize) -> Result<Vec<Fault>> {
     if flags.is_given("endpoints") || flags.text("faults") == "none" {
         return Ok(Vec::new());
@@ -252,6 +277,11 @@ mod tests {
             ("--workloads sets", "--workloads all"),
             ("--workloads=", "--seed 0"),
             ("--seconds 0", "--seconds 1"),
+            ("--round-trip 40", "--round-trip 40ms"),
+            ("--round-trip 40s", "--round-trip 0.5s"),
+            ("--round-trip 2ms,80ms", "--round-trip 2ms,2ms,80ms"),
+            ("--round-trip 2ms --members 1", "--round-trip 2ms --members 2"),
+            ("--round-trip 2ms --endpoints x", "--round-trip 0"),
             ("d", "--out d"),
             ("--endpoints=", "--endpoints x --password="),
             ("-- --data-dir=/var/lib/etcd", "-- --initial-cluster-token=data-dir"),

@@ -5,7 +5,7 @@ mod charts;
 use judge::{Finding, Injection, Judgment, seconds};
 
 use crate::schedule::Fault;
-use crate::summary::{counted, facts, headline, word};
+use crate::summary::{counted, facts, headline, latencies, word};
 
 const STYLE: &str = include_str!("report/style.css");
 
@@ -45,7 +45,11 @@ pub(crate) fn html(judgment: &Judgment) -> String {
             seconds(exit.time)
         );
     }
-    page + &faults(judgment) + &workloads(judgment) + &omissions(judgment) + "</main></html>\n"
+    page + &members(judgment)
+        + &faults(judgment)
+        + &workloads(judgment)
+        + &omissions(judgment)
+        + "</main></html>\n"
 }
 
 fn violation(finding: &Finding) -> String {
@@ -81,6 +85,20 @@ fn violation(finding: &Finding) -> String {
     )
 }
 
+fn members(judgment: &Judgment) -> String {
+    let without_reads = judgment.traffic.without_reads();
+    let mut table = String::new();
+    for (index, row) in latencies(judgment).iter().enumerate() {
+        table += if without_reads.contains(&row[0].as_str()) { "<tr class=undecided>" } else { "<tr>" };
+        let tag = if index == 0 { "<th>" } else { "<td>" };
+        table.extend(row.iter().map(|cell| format!("{tag}{}", escape(cell))));
+    }
+    format!(
+        "\n<h2>Latency by member</h2><p class=dim>Of the operations that got a response, also during faults. Some consist of \
+         several requests. Errors include timeouts.<div class=wide><table>{table}</table></div>"
+    )
+}
+
 fn faults(judgment: &Judgment) -> String {
     let Judgment { journal, traffic, .. } = judgment;
     if journal.effective().next().is_none() {
@@ -107,7 +125,7 @@ fn faults(judgment: &Judgment) -> String {
     });
     format!(
         "\n<h2>Unavailability</h2><p class=dim>The longest time in which no member acknowledged a write, from a fault to the \
-         next one. It includes the fault itself, the clients' pauses, and their timeout of 2 s.\
+         next one. It includes the fault itself, the clients' pauses, and their timeout of 2 s and four round trips.\
          <table><tr><th>Fault<th>Injected<th>Longest unavailability{}</table>",
         rows.collect::<String>()
     )

@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::UnaryRequest;
 use api::etcdserverpb::{AuthenticateRequest, RangeRequest};
 use client::{Client, Error, Settings};
+use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -16,7 +17,7 @@ use crate::Options;
 use crate::recorder::Recorder;
 use crate::requests::{get, revision};
 
-/// After this time the outcome of a request counts as unknown.
+/// [`Run::limit`] on loopback.
 pub(crate) const LIMIT: Duration = Duration::from_secs(2);
 /// The limit of requests that may read a whole store.
 pub(crate) const LONG_LIMIT: Duration = Duration::from_secs(15);
@@ -72,6 +73,17 @@ impl Run {
         (if self.options.has_replicas { self.options.members } else { 0 })..self.names.len()
     }
 
+    /// After this time the outcome of a request counts as unknown. A follower needs two round trips, and may first wait for two.
+    pub(crate) fn limit(&self) -> Duration {
+        LIMIT + 4 * self.options.distance.longest()
+    }
+
+    /// Whether each endpoint completes a linearizable read.
+    pub(crate) async fn probe(&self) -> Vec<bool> {
+        let read = async |index| self.connect(index).await?.revision(&self.options.prefix, false).await;
+        join_all((0..self.names.len()).map(read)).await.iter().map(Result::is_ok).collect()
+    }
+
     pub(crate) fn stop(&self) {
         if !self.is_stopped.replace(true) {
             self.recorder.journal("stop", "nil");
@@ -120,7 +132,7 @@ impl Run {
                 sleep(POLL).await;
             }
             let client = log_in(self.settings.at(endpoint)).await?;
-            let connection = Connection { client, is_broken: Rc::default() };
+            let connection = Connection { client, limit: self.limit(), is_broken: Rc::default() };
             connection.revision(&self.options.prefix, true).await?;
             Ok(slot.insert(connection).clone())
         };
@@ -162,12 +174,13 @@ async fn log_in(mut settings: Settings) -> Result<Client, Error> {
 #[derive(Clone)]
 pub(crate) struct Connection {
     pub(crate) client: Client,
+    pub(crate) limit: Duration,
     is_broken: Rc<Cell<bool>>,
 }
 
 impl Connection {
     pub(crate) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
-        self.ask_within(request, LIMIT).await
+        self.ask_within(request, self.limit).await
     }
 
     pub(crate) async fn ask_within<Q: UnaryRequest>(

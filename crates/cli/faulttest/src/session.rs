@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::Cluster;
 use crate::nemesis::Nemesis;
 use crate::requests::{delete, end_of, get, list};
-use crate::run::{LIMIT, Run};
+use crate::run::Run;
 use crate::worker::{PROCESSES, Worker};
 use crate::{Options, comparison, progress, workloads};
 
@@ -127,10 +127,11 @@ fn announce(run: &Run, cluster: Option<&Cluster>) -> Result<()> {
         None => format!("with keys below {prefix}. Inject your faults now."),
     };
     let setup = format!(
-        "{{:subject {}, :command {}, :servers {}, :workloads {}, :faults {}, :planted {}}}",
+        "{{:subject {}, :command {}, :servers {}, :nodes {}, :workloads {}, :faults {}, :planted {}}}",
         string(&subject),
         string(command),
         cluster.map_or(0, Cluster::size),
+        vector(run.names[run.served()].iter().map(|name| string(name))),
         vector(run.options.workloads().iter().map(|workload| string(workload.name()))),
         vector(faults.iter().map(|fault| string(fault.name()))),
         vector(planted.iter().map(|name| string(name))),
@@ -187,7 +188,7 @@ async fn wait_for(run: &Run, clients: &mut JoinSet<()>) {
             }
         }
     };
-    let _ = timeout(LIMIT, all).await;
+    let _ = timeout(run.limit(), all).await;
     clients.shutdown().await;
 }
 

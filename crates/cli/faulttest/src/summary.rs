@@ -1,6 +1,6 @@
 //! The result in words, for the terminal and the report.
 
-use judge::{Judgment, Verdict, seconds};
+use judge::{Judgment, Latencies, Verdict, seconds};
 
 use crate::schedule::Fault;
 
@@ -19,6 +19,13 @@ pub(crate) fn text(judgment: &Judgment) -> String {
             tally.failed,
             tally.unknown
         ));
+    }
+    lines.push(String::new());
+    let rows = latencies(judgment);
+    let width = rows.iter().map(|row| row[0].len()).max().unwrap_or(0);
+    for row in &rows {
+        let cells: Vec<String> = row[1..].iter().map(|cell| format!("{cell:>9}")).collect();
+        lines.push(format!("{:<width$} {}", row[0], cells.join(" ")));
     }
     lines.push(String::new());
     lines.extend(facts(judgment));
@@ -44,6 +51,22 @@ pub(crate) fn text(judgment: &Judgment) -> String {
     lines
         .extend((doubts.len() > SHOWN).then(|| format!("  and {} more in the report", doubts.len() - SHOWN)));
     lines.join("\n") + "\n"
+}
+
+/// The headings, and a row for each member.
+pub(crate) fn latencies(judgment: &Judgment) -> Vec<Vec<String>> {
+    let cells = |all: &Latencies| {
+        let time = |percent| {
+            all.percentile(percent)
+                .map_or_else(|| "-".to_owned(), |time| format!("{:.1} ms", 1e3 * seconds(time)))
+        };
+        vec![all.count().to_string(), time(50), time(99)]
+    };
+    let rows = judgment.traffic.nodes.iter().map(|(name, node)| {
+        [vec![name.clone()], cells(&node.reads), cells(&node.writes), vec![node.errors.to_string()]].concat()
+    });
+    let headings = ["Member", "Reads", "median", "p99", "Writes", "median", "p99", "Errors"];
+    std::iter::once(headings.map(str::to_owned).into()).chain(rows).collect()
 }
 
 pub(crate) fn word(verdict: Verdict) -> &'static str {
@@ -78,6 +101,7 @@ pub(crate) fn facts(judgment: &Judgment) -> Vec<String> {
     };
     let outage = seconds(traffic.longest_outage(0, journal.stopped, journal.stopped));
     let mut facts = vec![format!("{injected} The longest time without a write was {outage:.1} s.")];
+    facts.extend(traffic.without_reads().iter().map(|name| format!("{name} completed no reads.")));
     if *agreeing > 1 {
         facts.push(format!("At the end, {agreeing} members had the same revision and hash."));
     }

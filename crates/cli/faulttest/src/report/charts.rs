@@ -50,7 +50,10 @@ pub(super) fn draw(judgment: &Judgment) -> String {
             Some((f64::from(*latency).log10() + 4.0) / 5.0)
         });
     }
-    svg += &legend(LATENCY_TOP + 14.0, "Latency", "median", "99th percentile");
+    // Between distant members, the curves leave room below them instead of above.
+    let is_far = points.iter().filter_map(|point| point.latencies.last()).all(|slowest| *slowest > 0.03);
+    let legend_top = LATENCY_TOP + if is_far { HEIGHT - 10.0 } else { 14.0 };
+    svg += &legend(legend_top, "Latency", "median", "99th percentile");
 
     let step =
         round_up(points.iter().map(|point| point.responses.max(point.errors)).fold(4.0, f64::max) / 4.0);

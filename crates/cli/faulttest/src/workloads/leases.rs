@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::{Round, set};
 use crate::requests::put;
-use crate::run::{Connection, LIMIT};
+use crate::run::Connection;
 use crate::worker::Undone::{Failed, Rejected, Unknown};
 use crate::worker::{Outcome, Worker, done};
 
@@ -36,7 +36,9 @@ pub(super) async fn hold(mut worker: Worker) {
         for _ in 0..worker.random.pick(&[0, 0, 1, 4]) {
             let pause = worker.between(300, 900);
             worker.run.rest(pause).await;
-            let work = async |to| timeout(LIMIT, renew(to, id)).await.unwrap_or(Err(Unknown(Error::Late)));
+            let work = async |to: Connection| {
+                timeout(to.limit, renew(to, id)).await.unwrap_or(Err(Unknown(Error::Late)))
+            };
             worker.operate(&round.file, "renew", &name, work).await;
         }
         if worker.random.one_in(3) {

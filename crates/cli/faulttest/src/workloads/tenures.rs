@@ -30,8 +30,6 @@ use crate::worker::{Worker, done, done_if};
 const ROUND: u64 = 6;
 /// The lease in seconds, which the server may lengthen.
 const TTL: i64 = 2;
-/// The longest wait in the queue.
-const WAIT: Duration = Duration::from_secs(4);
 
 /// What rivals want to hold.
 struct Prize {
@@ -87,15 +85,16 @@ async fn take(worker: &mut Worker, prize: &Prize) -> Option<LeaderKey> {
         let lease = to.ask(LeaseGrantRequest { ttl: TTL, id: 0 }).await.map_err(Failed)?.id;
         granted = Some(lease);
         let name = prize.name.clone();
+        let wait = 2 * to.limit;
         let key = if prize.is_lock {
             // A client that learns no token holds nothing.
-            let key = to.ask_within(LockRequest { name, lease }, WAIT).await.map_err(Failed)?.key;
+            let key = to.ask_within(LockRequest { name, lease }, wait).await.map_err(Failed)?.key;
             let found = to.ask(get(&String::from_utf8_lossy(&key))).await.map_err(Failed)?;
             LeaderKey { key, rev: found.kvs.first().ok_or(Rejected)?.create_revision, ..LeaderKey::default() }
         } else {
             // It may have been elected, and others may have seen it.
             let campaign = CampaignRequest { name, lease, value: bytes(&value) };
-            to.ask_within(campaign, WAIT).await.map_err(Unknown)?.leader.unwrap_or_default()
+            to.ask_within(campaign, wait).await.map_err(Unknown)?.leader.unwrap_or_default()
         };
         done(taken.insert(key).rev)
     };
