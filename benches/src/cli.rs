@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use testkit::Distance;
 
 use crate::compare::{CAIRN, ETCD, Source, System};
+use crate::conditions::Conditions;
 use crate::count;
 use crate::endure;
 use crate::failover;
@@ -29,7 +31,7 @@ Examples:
   CAIRN_ETCD_BIN_DIR=/path/to/bin benches compare --quick
   benches compare --rows put-1000,get-1000 --rounds 5 --json result.json
   benches run --endpoint 127.0.0.1:2379 --pid 4711 --data-dir default.etcd
-  benches compare --members 3
+  benches compare --members 3 --round-trip 40ms --bandwidth 100Mbit --sync-time 2ms
   benches run --start cairn --gigabytes 10
   benches failover
   benches takeover
@@ -82,6 +84,8 @@ pub(crate) struct Measure {
     pub(crate) rounds: usize,
     /// Durations and sizes.
     pub(crate) settings: Settings,
+    /// The network and the disks of the servers.
+    pub(crate) conditions: Conditions,
     /// The file for the JSON output; `-` writes it to standard output, instead of the table.
     pub(crate) json: Option<PathBuf>,
     /// Fail when a target is missed or a row fails.
@@ -108,7 +112,12 @@ fn command() -> Command {
         .arg(flag("check", "exit with 1 when a target is missed or a row fails"));
     let run = measuring(Command::new("run"))
         .about("measure one system: a running endpoint, or a server that the driver starts")
-        .arg(Arg::new("endpoint").long("endpoint").value_name("HOST:PORT").conflicts_with("start"))
+        .arg(Arg::new("endpoint").long("endpoint").value_name("HOST:PORT").conflicts_with_all([
+            "start",
+            "round-trip",
+            "bandwidth",
+            "sync-time",
+        ]))
         .arg(
             Arg::new("pid")
                 .long("pid")
@@ -392,6 +401,12 @@ fn measuring(command: Command) -> Command {
         )
         .arg(count("warmup", "seconds of load before each window [default: 3, quick 0.3]"))
         .arg(count("members", "members of each system that is started here [default: 1]"))
+        .arg(quantity("round-trip", "ms", 5e3, "between any two servers, such as 40ms").requires("members"))
+        .arg(
+            quantity("bandwidth", "Mbit", 1e5, "per second, from each server to each other, such as 100Mbit")
+                .requires("members"),
+        )
+        .arg(quantity("sync-time", "ms", 5e3, "added to each sync of a server, such as 2ms; needs strace"))
         .arg(count("threads", "driver threads [default: one per core, at most 4]"))
         .arg(count("clients", "clients in the rows with 1,000 [default: 1000]"))
         .arg(flag("quick", "short windows, one round, a tenth of the keys in the big rows"))
@@ -407,6 +422,29 @@ fn measuring(command: Command) -> Command {
                 .value_parser(value_parser!(PathBuf))
                 .help("where servers started here keep their data [default: the temporary directory]"),
         )
+}
+
+/// A positive number that is followed by its unit.
+fn quantity(name: &'static str, unit: &'static str, most: f64, help: &'static str) -> Arg {
+    let parse = move |text: &str| {
+        let number = text.strip_suffix(unit).and_then(|number| number.parse::<f64>().ok());
+        number
+            .filter(|number| (0.001..=most).contains(number))
+            .with_context(|| format!("must be from 0.001{unit} to {most}{unit}"))
+    };
+    Arg::new(name).long(name).value_name("AMOUNT").value_parser(parse).help(help)
+}
+
+fn conditions(matches: &ArgMatches) -> Conditions {
+    let time = |name| optional::<f64>(matches, name).map(|millis| Duration::from_secs_f64(millis / 1e3));
+    let distance = Distance {
+        round_trips: Vec::from_iter(time("round-trip")),
+        bits_per_second: optional::<f64>(matches, "bandwidth").map(|megabits| (megabits * 1e6) as u64),
+    };
+    Conditions {
+        distance: (distance != Distance::default()).then_some(distance),
+        sync_time: time("sync-time").unwrap_or_default(),
+    }
 }
 
 fn gigabytes(help: &'static str) -> Arg {
@@ -530,6 +568,7 @@ fn measure(matches: &ArgMatches, systems: Vec<System>, check: bool) -> Result<Me
         rows: rows(matches.get_one::<String>("rows").map(String::as_str), gigabytes.is_some())?,
         rounds: number(matches, "rounds").unwrap_or(if quick || gigabytes.is_some() { 1 } else { 3 }),
         settings,
+        conditions: conditions(matches),
         json: matches.get_one("json").cloned(),
         check,
     })
@@ -557,7 +596,14 @@ fn started(name: &'static str, matches: &ArgMatches, argument: &str) -> Result<S
     let version = Some(version(&binary).with_context(|| missing(name, &binary))?);
     let (scratch, members) = (optional(matches, "scratch"), members(matches));
     let gigabytes = optional(matches, "gigabytes").unwrap_or(0.0);
-    let program = Program { binary, scratch, members, flags: vec![quota(gigabytes)], wrapper: Vec::new() };
+    let program = Program {
+        binary,
+        scratch,
+        members,
+        flags: vec![quota(gigabytes)],
+        wrapper: Vec::new(),
+        conditions: conditions(matches),
+    };
     Ok(System { name, version, source: Source::Start(program) })
 }
 
@@ -695,6 +741,27 @@ mod tests {
         for wrong in ["--gigabytes=0", "--gigabytes=x", "--minutes=0", "--rate=0", "--end-every=0"] {
             assert!(parsed(&[&base[..], &[wrong]].concat()).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn both_servers_get_the_network_and_the_disks() {
+        let base = ["benches", "compare", "--etcd=/bin/true", "--cairn=/bin/true", "--members=3"];
+        let given = ["--round-trip=350ms", "--bandwidth=100Mbit", "--sync-time=2.5ms"];
+        let Ok(Task::Measure(measure)) = parsed(&[&base[..], &given].concat()) else { panic!("refused") };
+        assert!(measure.conditions.describe().contains("350ms and 100 Mbit/s"));
+        for system in measure.systems {
+            let Source::Start(program) = system.source else { panic!("running") };
+            let launch = testkit::Member::new("m", Path::new("d")).unwrap().launch(&program.binary, &[]);
+            let line = program.conditions.apply(launch).arguments.join(" ");
+            assert!(
+                line.contains("=2500us /bin/true --heartbeat-interval=350 --election-timeout=3500"),
+                "{line}"
+            );
+        }
+        for wrong in ["--round-trip=40", "--bandwidth=0Mbit", "--sync-time=NaNms"] {
+            assert!(parsed(&[&base[..], &[wrong]].concat()).is_err(), "{wrong}");
+        }
+        assert!(parsed(&["benches", "run", "--endpoint=127.0.0.1:1", "--sync-time=2ms"]).is_err());
     }
 
     #[test]

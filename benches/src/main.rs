@@ -30,13 +30,14 @@
 //!
 //! # Limits
 //!
-//! Only [`saturate`] measures TLS. Authentication and networks are not measured: all members run on this machine. The disk cache is not flushed.
+//! Only [`saturate`] measures TLS. Authentication is not measured, and networks are only imitated ([`conditions`]). The disk cache is not flushed.
 //! Both servers write to the same file system. A row with a failed request or a wrong number of keys is reported as
 //! failed and not judged.
 
 mod cli;
 mod client;
 mod compare;
+mod conditions;
 mod count;
 mod endure;
 mod engine;
@@ -138,7 +139,12 @@ fn main() -> ExitCode {
 /// Runs all rows, and prints each when it is done. Returns false if `--check` found a missed target or a failed row.
 fn measure(task: &Measure) -> Result<bool> {
     interrupt::watch()?;
-    let head = Head { systems: &task.systems, settings: &task.settings, rounds: task.rounds };
+    let head = Head {
+        systems: &task.systems,
+        settings: &task.settings,
+        conditions: &task.conditions,
+        rounds: task.rounds,
+    };
     let only_json = task.json.as_deref() == Some(Path::new("-"));
     let say = |text: String| {
         if !only_json && !text.is_empty() {

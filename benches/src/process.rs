@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -13,9 +14,10 @@ use api::etcdserverpb::{
     MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, PutRequest, RangeRequest, StatusRequest,
 };
 use tempfile::TempDir;
-use testkit::{Port, Process, Signal, agreed_leader};
+use testkit::{Links, Port, Process, Signal, agreed_leader};
 
 use crate::client::{Connection, run_calls};
+use crate::conditions::Conditions;
 use crate::interrupt;
 use crate::procfs::Probe;
 
@@ -38,12 +40,16 @@ pub(crate) struct Program {
     pub(crate) flags: Vec<String>,
     /// A command that starts the members, such as `taskset`, with its arguments.
     pub(crate) wrapper: Vec<String>,
+    /// The network and the disks.
+    pub(crate) conditions: Conditions,
 }
 
 /// A running server. It is ended when dropped, and its data are removed unless they are to stay.
 pub(crate) struct Server {
     program: Program,
     members: Vec<Member>,
+    /// The proxies between distant members.
+    pub(crate) links: Option<Arc<Links>>,
     home: PathBuf,
     /// Removes `home`, after the members have been dropped.
     temporary: Option<TempDir>,
@@ -57,17 +63,27 @@ pub(crate) struct Member {
     added: Option<u64>,
     /// The port for HTTP, if the client ports serve only gRPC.
     http: Option<Port>,
+    /// They know it by the number of its peer port.
+    links: Option<Arc<Links>>,
 }
 
 impl Member {
-    pub(crate) fn new(settings: testkit::Member) -> Member {
-        Member { settings, process: None, added: None, http: None }
+    pub(crate) fn new(mut settings: testkit::Member, links: Option<Arc<Links>>) -> Result<Member> {
+        if let Some(links) = &links {
+            links.add_front(
+                settings.peer.number().into(),
+                settings.front.insert(Port::reserve()?),
+                &settings.peer,
+            )?;
+            testkit::Member::found([&mut settings]);
+        }
+        Ok(Member { settings, process: None, added: None, http: None, links })
     }
 
     /// Starts its process. If the driver is interrupted, it removes the directory `removed`.
     pub(crate) fn spawn(&mut self, program: &Program, removed: Option<&Path>) -> Result<()> {
         self.kill();
-        let mut launch = self.settings.launch(&program.binary, &program.flags);
+        let mut launch = program.conditions.apply(self.settings.launch(&program.binary, &program.flags));
         launch
             .arguments
             .extend(self.http.iter().map(|port| format!("--listen-client-http-urls={}", port.url())));
@@ -79,8 +95,17 @@ impl Member {
     }
 
     /// Waits for the response to its first request.
-    pub(crate) fn await_answer(&self, first: First) -> Result<()> {
-        self.process()?.ready_when(START_LIMIT, || run_calls(ask(self.address(), first)).is_ok())
+    pub(crate) fn await_answer(&self, program: &Program, first: First) -> Result<()> {
+        let patience = program.conditions.patience();
+        self.process()?.ready_when(START_LIMIT, || {
+            run_calls(ask(self.address(), first, patience)).map(|id| self.identify(id)).is_ok()
+        })
+    }
+
+    fn identify(&self, id: u64) {
+        if let Some(links) = &self.links {
+            links.identify(id, self.settings.peer.number().into());
+        }
     }
 
     /// Its client address.
@@ -153,21 +178,22 @@ impl Server {
         temporary: Option<TempDir>,
         ports: Vec<(Port, Port)>,
     ) -> Result<Server> {
-        let mut server = Server { program: program.clone(), members: Vec::new(), home, temporary };
-        ports.into_iter().for_each(|(client, peer)| server.push(client, peer));
+        let links = program.conditions.distance.clone().map(Links::over).transpose()?.map(Arc::new);
+        let mut server = Server { program: program.clone(), members: Vec::new(), links, home, temporary };
+        for (client, peer) in ports {
+            server.members.push(server.next_member(client, peer)?);
+        }
         testkit::Member::found(server.members.iter_mut().map(|member| &mut member.settings));
         server.start_again(First::Read)?;
         Ok(server)
     }
 
-    fn push(&mut self, client: Port, peer: Port) {
+    fn next_member(&self, client: Port, peer: Port) -> Result<Member> {
         let number = self.size();
         let (name, data) = (format!("m{number}"), self.home.join(format!("data{number}")));
         let log = Some(self.home.join(format!("log{number}")));
-        self.members.push(Member::new(testkit::Member {
-            log,
-            ..testkit::Member::on_ports(&name, &data, client, peer)
-        }));
+        let settings = testkit::Member { log, ..testkit::Member::on_ports(&name, &data, client, peer) };
+        Member::new(settings, self.links.clone())
     }
 
     /// The directory with the data of all members.
@@ -278,13 +304,14 @@ impl Server {
     /// # Errors
     /// The cluster refuses it, or it cannot be started.
     pub(crate) fn add_learner(&mut self) -> Result<SocketAddr> {
-        let (client, peer) = (Port::reserve()?, Port::reserve()?);
-        let add = MemberAddRequest { peer_ur_ls: vec![peer.url()], is_learner: true };
+        let learner = self.next_member(Port::reserve()?, Port::reserve()?)?;
+        let add = MemberAddRequest { peer_ur_ls: vec![learner.settings.advertised()], is_learner: true };
         let at = self.address(self.leader()?);
         let added = run_calls(async { Ok(Connection::open(at).await?.cluster().member_add(add).await?) })?;
         let id = added.into_inner().member.context("the response does not list the new member")?.id;
         let last = self.size();
-        self.push(client, peer);
+        learner.identify(id);
+        self.members.push(learner);
         let founders =
             format!("{},{}", self.members[last - 1].settings.founders, self.members[last].settings.founders);
         let learner = &mut self.members[last];
@@ -391,7 +418,7 @@ impl Server {
         self.kill();
         let begun = Instant::now();
         (0..self.size()).try_for_each(|member| self.spawn(member))?;
-        self.members.iter().try_for_each(|member| member.await_answer(first))?;
+        self.members.iter().try_for_each(|member| member.await_answer(&self.program, first))?;
         Ok(begun.elapsed())
     }
 
@@ -401,7 +428,7 @@ impl Server {
     /// Those of [`Server::start`].
     pub(crate) fn start_member(&mut self, member: usize) -> Result<()> {
         self.spawn(member)?;
-        self.members[member].await_answer(First::Read)
+        self.members[member].await_answer(&self.program, First::Read)
     }
 
     /// Checks that a member has not ended by itself.
@@ -432,20 +459,21 @@ async fn status(address: SocketAddr) -> Result<(u64, u64, u64)> {
     tokio::time::timeout(Duration::from_secs(1), asking).await?
 }
 
-/// Sends the first request, with a timeout of a second.
-async fn ask(address: SocketAddr, first: First) -> Result<()> {
+/// Sends the first request, and returns the id of the member.
+async fn ask(address: SocketAddr, first: First, patience: Duration) -> Result<u64> {
     let asking = async {
         let mut kv = Connection::open(address).await?.kv();
         let key = bytes::Bytes::from_static(b"benches/first");
-        match first {
-            First::Read => drop(kv.range(RangeRequest { key, ..Default::default() }).await?),
+        let header = match first {
+            First::Read => kv.range(RangeRequest { key, ..Default::default() }).await?.into_inner().header,
             First::Put => {
-                drop(kv.put(PutRequest { key: key.clone(), value: key, ..Default::default() }).await?);
+                let put = PutRequest { key: key.clone(), value: key, ..Default::default() };
+                kv.put(put).await?.into_inner().header
             }
-        }
-        Ok(())
+        };
+        Ok(header.map_or(0, |header| header.member_id))
     };
-    tokio::time::timeout(Duration::from_secs(1), asking).await?
+    tokio::time::timeout(patience, asking).await?
 }
 
 /// Client and peer ports for new members.
@@ -496,7 +524,14 @@ mod tests {
     use super::*;
 
     fn program(binary: &str) -> Program {
-        Program { binary: binary.into(), scratch: None, members: 1, flags: Vec::new(), wrapper: Vec::new() }
+        Program {
+            binary: binary.into(),
+            scratch: None,
+            members: 1,
+            flags: Vec::new(),
+            wrapper: Vec::new(),
+            conditions: Conditions::default(),
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::compare::{CAIRN, ETCD, Outcome, System};
+use crate::conditions::Conditions;
 use crate::metric::{COLUMNS, Metric, Sample, Verdict};
 use crate::rows::Settings;
 use crate::rows::kv::MANY;
@@ -13,6 +14,8 @@ pub(crate) struct Head<'a> {
     pub(crate) systems: &'a [System],
     /// Length and size.
     pub(crate) settings: &'a Settings,
+    /// The network and the disks.
+    pub(crate) conditions: &'a Conditions,
     /// Rounds per row.
     pub(crate) rounds: usize,
 }
@@ -38,6 +41,7 @@ pub(crate) fn head(head: &Head<'_>) -> String {
             head.settings.members
         );
     }
+    text += &head.conditions.describe();
     if head.settings.clients != MANY {
         text += &format!("{} clients in the rows with {MANY}\n", head.settings.clients);
     }
@@ -174,6 +178,7 @@ pub(crate) fn json(head: &Head<'_>, outcomes: &[Outcome]) -> Value {
         "reduced": head.settings.reduced,
         "gigabytes": head.settings.gigabytes,
         "members": head.settings.members,
+        "conditions": head.conditions.json(),
         "systems": systems,
         "rows": outcomes.iter().map(row_json).collect::<Vec<_>>(),
     })

@@ -1,6 +1,9 @@
 //! Rows for replicas: what they cost the leader, how far they lag, and how many watchers one serves.
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result};
+use testkit::Links;
 
 use super::subject::{Settings, Subject};
 use super::{kv, watch};
@@ -18,6 +21,7 @@ struct Tree {
     /// The leader's peer URL.
     leader: String,
     replicas: Vec<Member>,
+    links: Option<Arc<Links>>,
     home: tempfile::TempDir,
 }
 
@@ -26,13 +30,14 @@ impl Tree {
     fn add(&mut self, source: Option<usize>) -> Result<&Member> {
         let name = format!("r{}", self.replicas.len());
         let data = self.home.path().join(&name);
-        let mut replica = Member::new(testkit::Member {
+        let settings = testkit::Member {
             sources: source.map_or(self.leader.clone(), |at| self.replicas[at].settings.advertised()),
             log: Some(data.with_extension("log")),
             ..testkit::Member::new(&name, &data)?
-        });
+        };
+        let mut replica = Member::new(settings, self.links.clone())?;
         replica.spawn(&self.program, None)?;
-        replica.await_answer(First::Read).context("a replica does not start")?;
+        replica.await_answer(&self.program, First::Read).context("a replica does not start")?;
         self.replicas.push(replica);
         self.replicas.last().context("it was added")
     }
@@ -56,6 +61,7 @@ fn with_tree(
         home,
         leader: server.member(leader).settings.advertised(),
         replicas: Vec::new(),
+        links: server.links.clone(),
     };
     (subject.addresses, subject.probe) = (vec![server.address(leader)], server.member(leader).probe());
     let sample = row(subject, &mut tree);

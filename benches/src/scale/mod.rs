@@ -339,9 +339,9 @@ fn restore(run: &mut Run<'_>) -> Result<()> {
         .arg(&settings.directory)
         .output()?;
     ensure!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
-    let mut member = Member::new(testkit::Member { log: Some(home.join("log-restored")), ..settings });
+    let mut member = Member::new(testkit::Member { log: Some(home.join("log-restored")), ..settings }, None)?;
     member.spawn(&program, Some(&home))?;
-    member.await_answer(First::Read)?;
+    member.await_answer(&program, First::Read)?;
     run.note("restore", "s", began.elapsed().as_secs_f64());
     run.check_pods(member.address())
 }
