@@ -50,7 +50,8 @@ class Fault:
 class Network:
     """Namespaces 1 to `size`, with addresses that the machine can reach."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, subnet: str = "") -> None:
+        """`subnet` has the first three numbers of the addresses. By default, it is a free one."""
         if os.geteuid() != 0 or not os.path.exists("/dev/net/tun") or not shutil.which("ip"):
             raise RuntimeError("network namespaces need root, /dev/net/tun and iproute2")
         self.size = size
@@ -59,7 +60,7 @@ class Network:
         self.taps: dict[int, int] = {}
         self.lock = threading.Lock()
         remove_stale()
-        self.subnet = free_subnet()
+        self.subnet = subnet or f"10.77.{free_subnet()}"
         self.wake, self.woken = os.pipe()
         self.thread: threading.Thread | None = None
         try:
@@ -72,7 +73,7 @@ class Network:
         self.thread.start()
 
     def address(self, place: int) -> str:
-        return f"10.77.{self.subnet}.{place if place else 254}"
+        return f"{self.subnet}.{place if place else 254}"
 
     def inside(self, place: int) -> list[str]:
         """What a command line begins with that is to run in a namespace."""

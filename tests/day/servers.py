@@ -7,7 +7,7 @@ import re
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from suite import HUNG, Process, free_port, member_flags
 
@@ -47,8 +47,8 @@ class Servers:
         self.plain: list[str] = []
         self.endpoints: list[str] = []
 
-    def run(self, name: str, arguments: list[str], is_ready: Callable[[], bool]) -> Process:
-        process = Process([self.binary, *arguments], self.directory / f"{name}.log", is_ready)
+    def run(self, name: str, arguments: list[str], is_ready: Callable[[], bool], inside: Sequence[str] = ()) -> Process:
+        process = Process([*inside, self.binary, *arguments], self.directory / f"{name}.log", is_ready)
         self.stack.callback(process.kill)
         self.processes.append(process)
         return process

@@ -19,8 +19,9 @@ MIB = 1 << 20
 CONTAINER = int(re.findall(r"at least (\d+) MiB of memory", MANUAL)[0]) * MIB
 MEMORY_LIMIT = CONTAINER * 9 // 10
 MEMBERS = ["m1", "m2", "m3"]
-# The addresses of the manual, which exist only in the network namespace of the suite.
-HOSTS = {name: f"10.0.0.{number}" for number, name in enumerate([*MEMBERS, "standby"], 1)}
+# The addresses of the manual, which exist only in the network namespaces of the suite.
+SUBNET = "10.0.0"
+HOSTS = {name: f"{SUBNET}.{number}" for number, name in enumerate([*MEMBERS, "standby"], 1)}
 PASSWORD = "made-up"
 
 
@@ -31,7 +32,15 @@ def endpoint(name: str) -> str:
 class Deployment:
     """The servers, by name. They end with `stack`."""
 
-    def __init__(self, stack: contextlib.ExitStack, binary: pathlib.Path, folder: pathlib.Path) -> None:
+    def __init__(
+        self,
+        stack: contextlib.ExitStack,
+        binary: pathlib.Path,
+        folder: pathlib.Path,
+        inside: dict[str, list[str]] | None = None,
+    ) -> None:
+        """`inside` is from network.py. Without it, all servers are on loopback."""
+        self.inside = inside or {}
         self.stack, self.binary, self.folder = stack, binary, folder
         self.servers = Servers(stack, str(binary), folder, [])
         self.processes: dict[str, Process] = {}
@@ -44,7 +53,7 @@ class Deployment:
         self.backups.mkdir(parents=True)
         (folder / "secret").touch(0o600)
         (folder / "secret").write_text(secrets.token_hex(32) + "\n")
-        for host in HOSTS.values():
+        for host in [] if inside else HOSTS.values():
             ip("address", "add", f"{host}/32", "dev", "lo")
         for kind in ("server", "peer"):
             self.cairn("cert", kind, *HOSTS.values())
@@ -80,7 +89,8 @@ class Deployment:
 
     def launch(self, name: str, more: dict[str, str]) -> None:
         flags = [f"--{flag}={value}" for flag, value in (self.settings(name) | more).items()]
-        self.processes[name] = self.servers.run(name, flags, functools.partial(self.is_ready, name))
+        is_ready = functools.partial(self.is_ready, name)
+        self.processes[name] = self.servers.run(name, flags, is_ready, self.inside.get(name, []))
 
     def start(self, names: list[str], more: dict[str, str]) -> None:
         for name in names:

@@ -1,12 +1,13 @@
 """Runs three members and a standby as docs/production.md sets them up, with every feature on: mutual TLS, passwords,
 backups with the drill, kept history, tenants, compression on two members, and the manual's memory, above which a watchdog
 kills. A real kube-apiserver runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
+The members are 2 ms from each other, and 40 ms from the standby.
 
   scripts/test/production            350 MB for about three minutes
   scripts/test/production --long     1 GB for an hour, then a rollback, an upgrade and the runbooks; needs 35 GB in TMPDIR
   scripts/test/production --memory   a light load for two hours, in which memory must level off
 
-It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for a network namespace.
+It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for network namespaces.
 """
 
 import argparse
@@ -26,6 +27,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import leaks
+import network
 from deployment import CONTAINER, HOSTS, MEMBERS, MEMORY_LIMIT, MIB, Deployment
 from monitor import JOBS, REVISION, SAVED, Monitor
 from runbooks import Runbooks
@@ -344,6 +346,9 @@ def main() -> None:
     form = dataclasses.replace(form, has_runbooks=options.long or options.runbooks)
     if options.minutes is not None:
         form = dataclasses.replace(form, seconds=60 * options.minutes)
+    if not os.path.exists("/dev/net/tun"):
+        skip("the network between the servers needs /dev/net/tun")
+        finish()
     isolate()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     released = last_release() if options.long or options.upgrade else None
@@ -351,8 +356,9 @@ def main() -> None:
     print(f"the logs are in {folder}", flush=True)
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, folder / "data")
+        inside = stack.enter_context(network.apart())
         operator = stack.enter_context(ThreadPoolExecutor(1))
-        run = Run(Deployment(stack, options.binary.resolve(), folder), form)
+        run = Run(Deployment(stack, options.binary.resolve(), folder, inside), form)
         try:
             with run.step("the run"):
                 run.set_up(options.go, options.kubernetes)

@@ -53,7 +53,9 @@ class Runbooks:
 
     def roll_back(self) -> None:
         for name in UPGRADE_ORDER:
-            self.restart(name, [str(self.released), *self.without_compression(name)[1:]])
+            command = self.without_compression(name)
+            command[command.index(str(self.deployment.binary))] = str(self.released)
+            self.restart(name, command)
         self.keep_all_sessions()
         with ThreadPoolExecutor(len(UPGRADE_ORDER)) as pool:
             list(pool.map(functools.partial(self.defragment, compresses=False), UPGRADE_ORDER))
