@@ -42,7 +42,7 @@ const TEXT: &str = "text/plain";
 
 /// Sends HTTP requests to peer URLs.
 pub trait Transport {
-    /// Sends a request, and waits at most for `limit`.
+    /// Sends a request, and fails if nothing arrives for `limit`.
     fn send(
         &self,
         url: &str,

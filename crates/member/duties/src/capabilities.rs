@@ -19,9 +19,6 @@ use crate::{MembershipHost, Signing, membership};
 /// Members report this number, which rises with each new [`Capability`]. Release 0.2.0 has 0.
 pub(crate) const LOG_LEVEL: u32 = 1;
 
-/// How long a member may take to return a greeting. The replica that has caused it waits twice as long.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// A group of entries that a member understands or does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Capability {
@@ -95,7 +92,7 @@ async fn require(host: &impl MembershipHost, other: &Member, capability: Capabil
 async fn greet(host: &impl MembershipHost, other: &Member) -> Result<(), Obstacle> {
     let greeting = wire::encode(&wire::Request::default());
     let request = client::post(wire::PATH, "application/octet-stream", greeting);
-    let body = probe(host, other, request, GREETING_TIMEOUT).await?;
+    let body = probe(host, other, request, host.settings().peer_timeout()).await?;
     let source = wire::decode::<wire::Response>(&body).map(|response| response.source);
     match source.filter(|source| source.id == other.id) {
         Some(source) if source.incarnation == host.cluster().lineage.incarnation => Ok(()),

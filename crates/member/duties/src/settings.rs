@@ -129,6 +129,11 @@ impl DutySettings {
         u64::try_from(ticks).unwrap_or(u64::MAX).max(2)
     }
 
+    /// How long a peer may be silent on a request that needs no work: the election timeout, and at least a second.
+    pub fn peer_timeout(&self) -> Duration {
+        self.election_timeout.max(Duration::from_secs(1))
+    }
+
     pub(crate) fn request_timeout(&self) -> Duration {
         request_timeout(self.election_timeout)
     }

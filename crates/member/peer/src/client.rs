@@ -1,6 +1,9 @@
 //! Small requests to a peer's URL, for whatever is not raft's. They run on the tokio runtime that
 //! awaits them. Each thread keeps its connections for later requests: a follower forwards the renewals of all its
 //! clients' leases every few seconds.
+//!
+//! A time limit applies to each step: connecting, the greeting, the head of the response, and each part of its body. So a distant
+//! peer or a slow link is not taken for a lost one.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -17,6 +20,7 @@ use http_body_util::{BodyExt as _, Limited};
 use crate::connect::Address;
 pub use crate::connection::Credentials;
 use crate::connection::{Content, Requests, UNSIGNED_RESPONSE, drive_with};
+use crate::paths;
 use crate::serve::HEAD;
 use crate::signature::SignedBody;
 
@@ -87,7 +91,7 @@ impl Unused {
 pub enum ClientError {
     /// The URL has another form than `http://host:port` or the like.
     Url(String),
-    /// The time was over.
+    /// Nothing has arrived within the time limit.
     TimedOut,
     /// The peer could not be reached, or the connection broke.
     Io(io::Error),
@@ -150,11 +154,13 @@ pub async fn requires_signatures(
     limit: Duration,
 ) -> Result<bool, ClientError> {
     let address = Address::of(url).map_err(ClientError::Url)?;
-    let exchange = async {
-        let (mut requests, driver) = Requests::connect(&address, credentials, (limit, WRITE_TIMEOUT)).await?;
-        Ok(drive_with(driver, requests.requires_signatures()).await?)
-    };
-    tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ClientError::TimedOut))
+    let connecting = Requests::connect(&address, credentials, (limit, WRITE_TIMEOUT));
+    let (mut requests, driver) = step(limit, connecting).await??;
+    Ok(step(limit, drive_with(driver, requests.requires_signatures())).await??)
+}
+
+async fn step<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, ClientError> {
+    tokio::time::timeout(limit, step).await.map_err(|_| ClientError::TimedOut)
 }
 
 /// Sends a request to a peer's URL, as in `http://10.0.0.1:2380`. It is signed if the credentials have a secret and the peer
@@ -165,8 +171,7 @@ pub async fn send(
     request: Request<Bytes>,
     limit: Duration,
 ) -> Result<Response<Bytes>, ClientError> {
-    let exchange = exchange(credentials.into(), Address::of(url).map_err(ClientError::Url)?, request);
-    tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ClientError::TimedOut))
+    exchange(credentials.into(), Address::of(url).map_err(ClientError::Url)?, request, limit).await
 }
 
 /// The future is boxed, so that the HTTP client is compiled only here, and not in each crate that awaits it.
@@ -174,6 +179,7 @@ fn exchange(
     credentials: Credentials<'_>,
     address: Address,
     request: Request<Bytes>,
+    limit: Duration,
 ) -> BoxFuture<'_, Result<Response<Bytes>, ClientError>> {
     let key = (credentials.tls.number(), credentials.secret.is_some(), address);
     Box::pin(async move {
@@ -185,39 +191,53 @@ fn exchange(
         let mut kept = Unused::take(&key);
         let answer = match &mut kept {
             // The peer may have closed it, which only the next request shows.
-            Some(requests) => Some(send(requests).await).filter(|answer| !was_not_sent(answer)),
+            Some(requests) => Some(step(limit, send(requests)).await?).filter(|answer| !was_not_sent(answer)),
             None => None,
         };
         let (mut requests, answer) = match (kept, answer) {
             (Some(requests), Some(answer)) => (requests, answer?),
             _ => {
-                // The caller has a limit for all of it.
                 let limits = (Duration::MAX, WRITE_TIMEOUT);
-                let (mut requests, driver) = Requests::connect(&key.2, credentials, limits).await?;
+                let (mut requests, driver) =
+                    step(limit, Requests::connect(&key.2, credentials, limits)).await??;
                 // Ends with the requests.
                 tokio::spawn(async move { drop(driver.await) });
-                let answer = send(&mut requests).await?;
+                if !paths::is_open(request.uri().path()) {
+                    step(limit, requests.fellow()).await??;
+                }
+                let answer = step(limit, send(&mut requests)).await??;
                 (requests, answer)
             }
         };
         let (head, body) = answer.into_parts();
         let longest = request.extensions().get::<LongestResponse>().map_or(LONGEST, |longest| longest.0);
-        let body = Limited::new(body, longest).collect().await.map_err(|error| {
-            match error.downcast::<hyper::Error>() {
-                Ok(error) => ClientError::from(io::Error::other(*error)),
-                Err(other) => ClientError::Malformed(other.to_string()),
-            }
-        })?;
-        let body = body.to_bytes();
+        let body = collect(body, longest, limit).await?;
         if head.extensions.get::<SignedBody>().is_some_and(|signed| !signed.covers(&body)) {
             return Err(ClientError::Malformed(UNSIGNED_RESPONSE.to_owned()));
         }
         // A peer that refuses a request may not have read all of it.
-        if head.status.is_success() && requests.ready().await.is_ok() {
+        if head.status.is_success() && matches!(step(limit, requests.ready()).await, Ok(Ok(()))) {
             Unused::put(key, requests);
         }
         Ok(Response::from_parts(head, body))
     })
+}
+
+/// Reads a body of at most `longest` bytes, which may pause for `limit`.
+async fn collect(
+    body: impl http_body::Body<Data = Bytes, Error = hyper::Error>,
+    longest: usize,
+    limit: Duration,
+) -> Result<Bytes, ClientError> {
+    let (mut body, mut parts) = (std::pin::pin!(Limited::new(body, longest)), Vec::new());
+    while let Some(frame) = step(limit, body.frame()).await? {
+        let frame = frame.map_err(|error| match error.downcast::<hyper::Error>() {
+            Ok(error) => ClientError::from(io::Error::other(*error)),
+            Err(other) => ClientError::Malformed(other.to_string()),
+        })?;
+        parts.extend(frame.into_data().ok());
+    }
+    Ok(parts.concat().into())
 }
 
 /// True if the connection was closed before the request went out, so that the peer has not seen it.
@@ -226,4 +246,25 @@ fn was_not_sent<T>(answer: &io::Result<T>) -> bool {
     cause
         .and_then(|cause| cause.downcast_ref::<hyper::Error>())
         .is_some_and(|error| error.is_canceled() || error.is_closed())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{StreamExt as _, stream};
+    use http_body_util::StreamBody;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_times_out_only_while_nothing_arrives() {
+        let read = |pauses: [u64; 3]| {
+            let parts = stream::iter(pauses).then(async |seconds| {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                Ok(http_body::Frame::data(Bytes::from("x")))
+            });
+            collect(StreamBody::new(parts), LONGEST, Duration::from_secs(3))
+        };
+        assert_eq!(read([2, 2, 2]).await.ok(), Some(Bytes::from("xxx")));
+        assert!(matches!(read([0, 4, 0]).await, Err(ClientError::TimedOut)));
+    }
 }

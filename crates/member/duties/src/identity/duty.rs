@@ -25,9 +25,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The same while its start waits for the result.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// The time limit of the last probes before a member serves. A machine that is switched off has delayed it once already.
-const LAST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// What the checks of identity need of a running member.
 pub trait IdentityHost: RepairHost {
     /// What it knows about its identity.
@@ -178,7 +175,8 @@ pub(crate) async fn check_start(host: &impl IdentityHost) -> Result<(), DutyFail
 /// The last check before a member serves that has caught up. Another cluster may have started during the election.
 pub(crate) async fn check_caught_up(host: &impl IdentityHost) -> Result<(), DutyFailure> {
     outdated::wait_for_unknown_peers(host).await;
-    wait_until_only_cluster(host, LAST_PROBE_TIMEOUT).await?;
+    // A machine that is switched off has delayed the start once already.
+    wait_until_only_cluster(host, PROBE_TIMEOUT.min(host.settings().peer_timeout() / 2)).await?;
     host.shared_identity().serves_since.get_or_init(|| host.now());
     Ok(())
 }

@@ -88,7 +88,8 @@ impl Reports {
         let mut failure = ReportError::Unreachable("it has no peer URL".to_owned());
         for url in &urls {
             let limit = limit.div_f64(urls.len() as f64);
-            failure = match client::send(member.credentials(), url, request.clone(), limit).await {
+            let sent = client::send(member.credentials(), url, request.clone(), limit);
+            failure = match tokio::time::timeout(limit, sent).await.unwrap_or(Err(ClientError::TimedOut)) {
                 Ok(response) => match response.status() {
                     StatusCode::OK => return Ok(response.into_body()),
                     StatusCode::NOT_FOUND => ReportError::Unsupported,

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::cairnpb::promote_replica_request::Action;
 use api::cairnpb::promotion_check::Verdict;
@@ -26,9 +25,6 @@ use super::{change_record, random_id};
 use crate::config::Config;
 use crate::member::Member;
 use crate::spawn;
-
-/// How long a question about the state waits for the replica to catch up.
-const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// Why a step was not taken.
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +82,7 @@ async fn report(member: &Member, dry_run: Action) -> Result<Vec<PromotionCheck>,
     };
     // A promotion follows, which must not be overtaken by a revert that has ended before it.
     if follower.upstream.is_current(member.now()) {
-        let _ = timeout(CATCH_UP, member.linearize()).await;
+        let _ = timeout(member.config().duties.peer_timeout(), member.linearize()).await;
     }
     Ok(match dry_run {
         Action::Planned => {
@@ -132,7 +128,8 @@ async fn take_step(
     if action == Action::Unplanned {
         let failover = Failover { predecessor: lineage.incarnation, at: member.unix_millis() };
         // A copy of a running cluster does not replace it.
-        let is_copy = force && matches!(timeout(CATCH_UP, follower.upstream.read_index()).await, Ok(Some(_)));
+        let limit = 2 * member.config().duties.peer_timeout();
+        let is_copy = force && matches!(timeout(limit, follower.upstream.read_index()).await, Ok(Some(_)));
         let (checks, _) =
             passed(checks::run(member, follower, if force { Plan::Forced } else { Plan::Unplanned }).await)?;
         let (incarnation, promoted) =
