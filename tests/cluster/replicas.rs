@@ -582,3 +582,51 @@ async fn a_cluster_and_a_standby_of_two_releases_move_in_both_directions() -> Re
     }
     cluster.wait_for_same_data(&[0, old, reader]).await.map(drop)
 }
+
+/// The balancer leads each connection to another member, and its delay makes requests overlap.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_distant_replica_follows_members_behind_a_load_balancer() -> Result<()> {
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::{TcpListener, TcpStream};
+
+    let mut cluster = Cluster::start_with_secret(Plan::of(3)).await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let replica = cluster.expect_replica(&[])?;
+    cluster.set_source_urls(replica, &[format!("http://{}", listener.local_addr()?)]);
+    let members = [0, 1, 2].map(|at| cluster.advertised_peer(at).replace("http://", ""));
+    tokio::spawn(async move {
+        for member in members.iter().cycle() {
+            let (mut requests, mut to_replica) = listener.accept().await?.0.into_split();
+            let (mut responses, mut to_member) = TcpStream::connect(member).await?.into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut responses, &mut to_replica).await });
+            tokio::spawn(async move {
+                let mut bytes = Vec::with_capacity(1 << 16);
+                while tokio::io::AsyncReadExt::read_buf(&mut requests, &mut bytes).await? > 0 {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                    to_member.write_all(&bytes).await?;
+                    bytes.clear();
+                }
+                anyhow::Ok(())
+            });
+        }
+        anyhow::Ok(())
+    });
+    let mut client = cluster.client(&[0]).await?;
+    for key in 0..6 {
+        client.put(key.to_string(), vec![key; 1 << 20], None).await?;
+    }
+    cluster.restart(replica).await?;
+    let mut writers = tokio::task::JoinSet::new();
+    for _ in 0..4 {
+        let mut client = cluster.client_within(&[replica], TIMEOUT).await?;
+        writers.spawn(async move {
+            for _ in 0..10 {
+                client.put("counted", "", None).await?;
+            }
+            anyhow::Ok(())
+        });
+    }
+    writers.join_all().await.into_iter().collect::<Result<()>>().with_context(|| cluster.log_tails())?;
+    ensure!(client.get("counted", None).await?.kvs()[0].version() == 40);
+    Ok(())
+}

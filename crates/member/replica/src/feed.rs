@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use raft::Entry;
 use tokio::sync::watch;
 
+use crate::series::Turns;
 use crate::wire::Position;
 
 /// The bytes of entries in memory. A replica that is further behind is served from the log on disk.
@@ -40,6 +41,7 @@ pub struct Feed {
     positions: Mutex<BTreeMap<u64, (Duration, u64)>>,
     /// The peer URLs of the direct followers, and when each was last reported.
     follower_urls: Mutex<BTreeMap<String, Duration>>,
+    pub(crate) turns: Turns,
 }
 
 /// The ID and the name of a replica. Copies of a data directory share an ID.

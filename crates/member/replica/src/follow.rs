@@ -1,16 +1,20 @@
 //! The tasks of a replica: it follows the log, forwards reads and writes, measures its lag, and chooses its source.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use apply::Succession;
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use raft::Entry;
 
 use crate::feed::REPORT_INTERVAL;
 use crate::host::{Error, ReplicaHost};
+use crate::series::Series;
+use crate::source::MAX_ENTRIES;
 use crate::sources::prefer;
-use crate::upstream::{Forwarded, LONGEST_LIMIT, SHORTEST_LIMIT, Upstream, Url};
-use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Request, Response};
+use crate::upstream::{Forwarded, LONGEST_LIMIT, Reader, SHORTEST_LIMIT, Upstream, Url, Writer};
+use crate::wire::{Call, Commands, Position, Reason, Refusal, Reports, Request, Response, Turn};
 
 /// The pause after all sources have failed, and the longest one, for sources that refuse.
 const RETRY: Duration = Duration::from_millis(100);
@@ -21,6 +25,10 @@ const RETRY_DISK: Duration = Duration::from_secs(10);
 const PACE: Duration = Duration::from_millis(3);
 /// The bytes of commands in one request.
 const BATCH_BYTES: usize = 1 << 20;
+/// No more commands are sent while so many bytes of them are in flight.
+const WRITE_WINDOW: usize = 2 << 20;
+/// Responses that have arrived share a sync, until they have so many bytes.
+const SYNC_BYTES: usize = 4 << 20;
 
 /// Runs a replica until the future is dropped.
 pub async fn run(host: &impl ReplicaHost, upstream: &Upstream) {
@@ -81,49 +89,71 @@ async fn is_only_slow(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) -
 
 /// Follows the source `url` until it fails, or hands over.
 async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) -> Error {
-    let mut reported: Option<Duration> = None;
     loop {
-        let began = host.now();
-        let is_due = reported.is_none_or(|reported| began >= reported + REPORT_INTERVAL);
-        reported = if is_due { Some(began) } else { reported };
-        let reports = match is_due {
-            true => Reports { replicas: upstream.reports(host), peer_urls: host.peer_urls() },
-            false => Reports::default(),
-        };
-        let needed = upstream.state.lock().read_index;
-        let request = upstream.request(host, Some(Call::Feed(reports)));
-        let before = request.position;
-
-        let response = match upstream.send(host, url, request).await {
-            Ok(response) => response,
-            Err(Error::Refused(refusal)) if refusal.reason() == Reason::NeedsSnapshot => {
-                match catch_up(host, upstream, url, apply::from_json(&refusal.succession)).await {
-                    Ok(()) => {
-                        reported = None;
-                        continue;
-                    }
-                    Err(error) => return error,
+        match follow_log(host, upstream, url).await {
+            Error::Refused(refusal) if refusal.reason() == Reason::NeedsSnapshot => {
+                if let Err(error) = catch_up(host, upstream, url, apply::from_json(&refusal.succession)).await
+                {
+                    return error;
                 }
             }
-            Err(Error::TimedOut) if is_only_slow(host, upstream, url).await && raise_limit(upstream) => {
-                continue;
-            }
+            Error::TimedOut if is_only_slow(host, upstream, url).await && raise_limit(upstream) => {}
+            error => return error,
+        }
+    }
+}
+
+/// Fetches and stores entries until a request fails.
+async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url: &'a Url) -> Error {
+    let mut reported: Option<Duration> = None;
+    // The note of a request is an index that the source must reach while it holds the request.
+    let mut ask = |series: &mut Series<'a, H, u64, _>, position| {
+        // The first request only checks the position, since nothing overlaps it.
+        let turn = Some(if reported.is_some() { series.turn() } else { Turn::default() });
+        let (reports, needed) = if reported.is_none_or(|at| host.now() >= at + REPORT_INTERVAL) {
+            reported = Some(host.now());
+            (Reports { replicas: upstream.reports(host), peer_urls: host.peer_urls() }, 0)
+        } else {
+            (Reports::default(), upstream.state.lock().read_index)
+        };
+        let request = Request { position, turn, ..upstream.request(host, Some(Call::Feed(reports))) };
+        series.push(needed, upstream.send(host, url, request));
+    };
+    let (mut series, mut received) = (Series::new(host), upstream.position());
+    let (mut batch, mut is_busy) = (Vec::new(), false);
+    loop {
+        let Some((needed, took, response)) = series.next(series.room(is_busy || series.is_empty())).await
+        else {
+            ask(&mut series, received);
+            continue;
+        };
+        let (began, response) = match response {
+            Ok(response) => (host.now() - took, response),
             Err(error) => return error,
         };
-        let Some(entries) = decode(&response, before) else {
+        let Some(entries) = decode(&response, received) else {
             return Error::Failed("its entries do not continue this replica's log".to_owned());
         };
-        let (count, is_stuck) =
-            (entries.len(), !is_due && response.source.applied <= before.index && needed > before.index);
-        attach(upstream, url, response, host.now() - began);
+        is_busy = response.source.applied > received.index;
+        let is_stuck = !is_busy && needed > received.index;
+        received = entries.last().map_or(received, Position::of);
+        batch.extend(entries);
+        series.address(Some(&response.source));
+        attach(upstream, url, response, took);
         publish(host, upstream);
-        if let Some(last) = entries.last().map(Position::of) {
-            host.append(entries).await;
-            upstream.state.lock().position = last;
-            // One response is fetched while the previous one is applied. Behind a fence, the next entry may be the handover.
-            host.feed()
-                .wait_for(if host.lineage().fence.is_some() { last.index } else { before.index })
-                .await;
+
+        let count = batch.len();
+        if series.peek().is_some_and(|next| count + next.entries.len() <= MAX_ENTRIES)
+            && batch.iter().map(Entry::size).sum::<usize>() < SYNC_BYTES
+        {
+            continue;
+        }
+        let is_far = series.width() > 1;
+        if count > 0 {
+            let mut stored = pin!(store(host, upstream, std::mem::take(&mut batch), received).map(|()| true));
+            while !series.drive(clock::race(&mut stored, series.room(is_far).map(|()| false))).await {
+                ask(&mut series, received);
+            }
         }
         if host.lineage().successor().is_some() {
             return Error::Refused(Refusal::new(Reason::Unavailable, "has handed over"));
@@ -131,10 +161,18 @@ async fn follow_source(host: &impl ReplicaHost, upstream: &Upstream, url: &Url) 
         if is_stuck {
             return Error::Refused(Refusal::new(Reason::Unavailable, "is behind the cluster"));
         }
-        if count != 1 {
-            host.sleep((began + PACE).saturating_sub(host.now())).await;
+        if count != 1 && !is_far {
+            series.drive(host.sleep((began + PACE).saturating_sub(host.now()))).await;
         }
     }
+}
+
+/// Makes the entries up to `last` durable, and waits until the previous ones are applied.
+async fn store(host: &impl ReplicaHost, upstream: &Upstream, entries: Vec<Entry>, last: Position) {
+    host.append(entries).await;
+    let before = std::mem::replace(&mut upstream.state.lock().position, last);
+    // Behind a fence, the next entry may be the handover.
+    host.feed().wait_for(if host.lineage().fence.is_some() { last.index } else { before.index }).await;
 }
 
 /// The entries of a response, if they continue the log after `position`.
@@ -159,9 +197,7 @@ fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, too
         state.problems.remove(url);
         state.learned.note_role(&upstream.named, url, source.path.is_empty());
     }
-    if took < state.limit / 8 {
-        state.limit = (state.limit / 2).max(SHORTEST_LIMIT);
-    }
+    state.limit = (3 * took).max(state.limit * 7 / 8).clamp(SHORTEST_LIMIT, LONGEST_LIMIT);
     state.source = Some(source);
     state.diverged.remove(url);
     drop(state);
@@ -211,77 +247,127 @@ async fn catch_up(
     Ok(())
 }
 
-/// Sends one request for all reads that wait. A read that arrives meanwhile waits for the next one.
+/// Sends one request for all reads that wait.
 async fn forward_reads(host: &impl ReplicaHost, upstream: &Upstream) {
+    let (mut series, mut used) = (Series::new(host), None);
     loop {
-        upstream.has_readers.notified().await;
-        let source = upstream.source(host).await;
-        let mut readers = std::mem::take(&mut *upstream.readers.lock());
-        let mut index = None;
-        if let Ok(url) = source
-            && !readers.is_empty()
-        {
-            match upstream.send(host, &url, upstream.request(host, Some(Call::ReadIndex(())))).await {
-                Ok(response) => index = Some(response.read_index),
-                Err(error) if error.reason() == Some(Reason::NeedsSnapshot) => {}
-                Err(Error::TimedOut) if upstream.is_catching_up() => {}
-                Err(error) => upstream.give_up(&url, &error),
-            }
+        while series.next(series.room(true).then(|()| upstream.has_readers.notified())).await.is_some() {}
+        let source = series.drive(upstream.source(host)).await;
+        if series.is_empty() && used.replace(source.clone()).as_ref() != Some(&source) {
+            series = Series::new(host);
+            series.overlaps = true;
         }
-        // Planted: replica-stale-read.
-        if planted::is("replica-stale-read") {
-            readers.append(&mut upstream.readers.lock());
+        let readers = std::mem::take(&mut *upstream.readers.lock());
+        match source {
+            Ok(url) if !readers.is_empty() => series.push((), read(host, upstream, url, readers)),
+            _ => readers.into_iter().for_each(|reader| reader(None)),
         }
-        if let Some(index) = index {
-            let known = &mut upstream.state.lock().read_index;
-            *known = index.max(*known);
-        }
-        readers.into_iter().for_each(|reader| reader(index));
     }
 }
 
-/// Sends the commands that wait, one request at a time, so that they keep their order.
+/// Gets a read index for `readers`. If that takes long, the replica turns to another source, or keeps waiting if it has none.
+async fn read(
+    host: &impl ReplicaHost,
+    upstream: &Upstream,
+    url: Url,
+    mut readers: Vec<Reader>,
+) -> Result<Response, Error> {
+    let patience = upstream.state.lock().limit.max(host.timeouts().0);
+    let leave_if_slow = async {
+        host.sleep(patience).await;
+        if !upstream.is_catching_up() {
+            upstream.give_up(&url, &Error::TimedOut);
+        }
+        std::future::pending().await
+    };
+    let request = upstream.request(host, Some(Call::ReadIndex(())));
+    let result = clock::race(upstream.send(host, &url, request), leave_if_slow).await;
+    match &result {
+        Ok(response) => {
+            let known = &mut upstream.state.lock().read_index;
+            *known = response.read_index.max(*known);
+        }
+        Err(error) if error.reason() == Some(Reason::NeedsSnapshot) => {}
+        Err(Error::TimedOut) if upstream.is_catching_up() => {}
+        Err(error) => upstream.give_up(&url, error),
+    }
+    // Planted: replica-stale-read.
+    if planted::is("replica-stale-read") {
+        readers.append(&mut upstream.readers.lock());
+    }
+    readers.into_iter().for_each(|reader| reader(result.as_ref().ok().map(|response| response.read_index)));
+    result
+}
+
+/// Sends the commands that wait, in their order. After a failure or a change of source, all requests end before the next one.
 async fn forward_writes(host: &impl ReplicaHost, upstream: &Upstream) {
+    let (mut series, mut used) = (Series::new(host), Err(Error::TimedOut));
     loop {
-        let (data, writers): (Vec<_>, Vec<_>) = {
-            let (queue, queued_bytes) = &mut *upstream.writers.lock();
-            let (mut count, mut bytes) = (0, 0);
-            while let Some((data, _)) = queue.get(count).filter(|_| bytes < BATCH_BYTES) {
-                (count, bytes) = (count + 1, bytes + data.len());
+        let room = series.room(series.notes().sum::<usize>() < WRITE_WINDOW);
+        let due = async {
+            room.await;
+            while upstream.writers.lock().0.is_empty() {
+                upstream.has_writers.notified().await;
             }
-            *queued_bytes -= bytes;
-            queue.drain(..count).unzip()
         };
-        if data.is_empty() {
-            upstream.has_writers.notified().await;
+        if let Some((_, _, result)) = series.next(due).await {
+            series.overlaps &= result.is_ok();
             continue;
         }
-        let result = propose(host, upstream, data).await;
-        for (at, writer) in (0..).zip(writers) {
-            writer(match &result {
-                Ok(response) if response.too_large.contains(&at) => Forwarded::TooLarge,
-                Ok(_) | Err(Error::TimedOut) => Forwarded::Sent,
-                Err(Error::Unreachable(_)) => Forwarded::NotSent,
-                Err(error) => match error.reason() {
-                    // A response without a valid signature counts as incompatible, too.
-                    None | Some(Reason::Unknown | Reason::Incompatible) => Forwarded::Interrupted,
-                    Some(Reason::Busy) => Forwarded::Busy,
-                    Some(_) => Forwarded::NotSent,
-                },
-            });
+        if series.is_empty() {
+            let source = upstream.source(host).await;
+            if source != used {
+                (series, used) = (Series::new(host), source);
+            }
+            // A replica relays one request after the other, so more of them would only queue there.
+            series.address(upstream.state.lock().source.as_ref().filter(|source| source.path.is_empty()));
+        } else if upstream.source_url().as_ref() != used.as_ref().ok() {
+            series.overlaps = false;
+            continue;
         }
+        let (queue, queued_bytes) = &mut *upstream.writers.lock();
+        let (mut count, mut bytes) = (0, 0);
+        while let Some((data, _)) = queue.get(count).filter(|_| bytes < BATCH_BYTES) {
+            (count, bytes) = (count + 1, bytes + data.len());
+        }
+        *queued_bytes -= bytes;
+        series
+            .push(bytes, propose(host, upstream, used.clone(), series.turn(), queue.drain(..count).unzip()));
     }
 }
 
 /// Sends commands. If the source is gone or stops, the replica turns to the next one at once.
-async fn propose(host: &impl ReplicaHost, upstream: &Upstream, data: Vec<Bytes>) -> Result<Response, Error> {
-    let url = upstream.source(host).await?;
-    let request = upstream.request(host, Some(Call::Propose(Commands { data })));
-    upstream.send(host, &url, request).await.inspect_err(|error| {
-        if matches!(error, Error::Unreachable(_)) || error.reason() == Some(Reason::Unavailable) {
-            upstream.give_up(&url, error);
-        }
-    })
+async fn propose(
+    host: &impl ReplicaHost,
+    upstream: &Upstream,
+    source: Result<Url, Error>,
+    turn: Turn,
+    (data, writers): (Vec<Bytes>, Vec<Writer>),
+) -> Result<Response, Error> {
+    let request =
+        Request { turn: Some(turn), ..upstream.request(host, Some(Call::Propose(Commands { data }))) };
+    let result = match source {
+        Ok(url) => upstream.send(host, &url, request).await.inspect_err(|error| {
+            if matches!(error, Error::Unreachable(_)) || error.reason() == Some(Reason::Unavailable) {
+                upstream.give_up(&url, error);
+            }
+        }),
+        Err(error) => Err(error),
+    };
+    for (at, writer) in (0..).zip(writers) {
+        writer(match &result {
+            Ok(response) if response.too_large.contains(&at) => Forwarded::TooLarge,
+            Ok(_) | Err(Error::TimedOut) => Forwarded::Sent,
+            Err(Error::Unreachable(_)) => Forwarded::NotSent,
+            Err(error) => match error.reason() {
+                // A response without a valid signature counts as incompatible, too.
+                None | Some(Reason::Unknown | Reason::Incompatible) => Forwarded::Interrupted,
+                Some(Reason::Busy) => Forwarded::Busy,
+                Some(_) => Forwarded::NotSent,
+            },
+        });
+    }
+    result
 }
 
 /// Makes a linearizable read at each interval. Only a round trip to a quorum shows that no entries are missing.

@@ -39,7 +39,10 @@ impl Error {
 
 /// Sends requests to peer URLs.
 pub trait Link: Clock {
-    /// Sends a request, and waits at most for `limit`. The response may hold a refusal.
+    /// A random number.
+    fn random(&self) -> u64;
+
+    /// Sends a request, and fails if nothing arrives for `limit`. The response may hold a refusal.
     fn send(
         &self,
         url: &str,
@@ -61,6 +64,12 @@ pub trait Host: Link {
 
     /// The term and its leader. The leader is 0 if there is none, or if this process does not keep up with it.
     fn leadership(&self) -> (u64, u64);
+
+    /// The election timeout, and the time for which a client's request waits.
+    fn timeouts(&self) -> (Duration, Duration);
+
+    /// Why this process must not be a source at the moment.
+    fn obstacle(&self) -> Option<Refusal>;
 
     /// The recent entries and the known replicas.
     fn feed(&self) -> &Feed;

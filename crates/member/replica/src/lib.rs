@@ -37,6 +37,7 @@
 //! | `upstream` | what a replica knows about its sources, and the requests that wait for one |
 //! | `follow` | the tasks of a replica |
 //! | `sources` | which sources and siblings a replica knows, and which source it prefers |
+//! | `series` | keeps several requests to a distant source in flight, and in order |
 //! | `download` | fetches a snapshot |
 //! | [`fence`] | the steps of a planned promotion |
 
@@ -45,6 +46,7 @@ mod feed;
 pub mod fence;
 mod follow;
 mod host;
+mod series;
 mod source;
 mod sources;
 mod upstream;

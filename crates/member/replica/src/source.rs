@@ -6,13 +6,14 @@ use api::cairnpb::Replica;
 use raft::SnapshotMeta;
 
 use crate::host::{Error, Host};
+use crate::series::Cursor;
 use crate::upstream::relay;
 use crate::wire::{Call, NextPiece, Position, Reason, Refusal, Reports, Request, Response, Source};
 
 /// How long a request for entries is held if there are none.
 pub(crate) const HOLD: Duration = Duration::from_millis(500);
 /// The limits of the entries in one response. A replica refuses writes while 5,000 entries wait to be applied.
-const MAX_ENTRIES: usize = 2_000;
+pub(crate) const MAX_ENTRIES: usize = 2_000;
 const MAX_BYTES: usize = 1 << 20;
 /// The most relays of a request. It can pass through a circle before the replicas in it have noticed that.
 const MAX_HOPS: u32 = 64;
@@ -23,7 +24,12 @@ pub(crate) const CHOICE: &str = "This replica may have newer data: to go on with
 
 /// Responds to a request whose sender has a peer's credentials.
 pub async fn respond(host: &impl Host, request: Request) -> Response {
-    let response = match serve(host, request).await {
+    let (turn, mut cursor) = (request.turn, Cursor { position: request.position, ..Cursor::default() });
+    let served = serve(host, request, &mut cursor).await;
+    if let Some(turn) = turn.filter(|turn| turn.source != 0) {
+        host.feed().turns.end(turn, served.as_ref().map(|_| cursor).map_err(Refusal::clone), host.now());
+    }
+    let response = match served {
         Ok(response) => response,
         Err(refusal) => Response { refusal: Some(refusal), ..Response::default() },
     };
@@ -43,6 +49,7 @@ pub fn describe(host: &impl Host) -> Source {
         term,
         leader,
         applied: applied(host),
+        keeps_turns: true,
     }
 }
 
@@ -50,16 +57,24 @@ fn applied(host: &impl Host) -> u64 {
     host.applied().max(host.feed().last())
 }
 
-async fn serve(host: &impl Host, mut request: Request) -> Result<Response, Refusal> {
+/// Serves a request in its turn, and moves `cursor` to the end of the response.
+async fn serve(host: &impl Host, mut request: Request, cursor: &mut Cursor) -> Result<Response, Refusal> {
     let Some(call) = request.call.take() else {
         let is_ours = (request.cluster_id, request.incarnation) == (host.ids().0, host.lineage().incarnation);
         let followers = if is_ours { host.feed().follower_urls(host.now()) } else { Vec::new() };
         return Ok(Response { followers, ..Response::default() });
     };
+    let held_until = host.now() + HOLD;
+    if let Some(turn) = request.turn.filter(|turn| turn.waits) {
+        *cursor = host.feed().turns.wait(host, turn).await?;
+    } else if let Call::Snapshot(next) = &call {
+        cursor.offset = next.offset;
+    }
+    host.obstacle().map_or(Ok(()), Err)?;
     check(host, &request, &call)?;
     match (call, host.upstream()) {
-        (Call::Feed(reports), _) => feed(host, &request, reports).await,
-        (Call::Snapshot(next), _) => snapshot(host, request, next).await,
+        (Call::Feed(reports), _) => feed(host, &request, reports, cursor, held_until).await,
+        (Call::Snapshot(next), _) => snapshot(host, request, next, cursor).await,
         (Call::ReadIndex(()), Some(upstream)) => {
             let read_index = upstream.read_index().await.ok_or_else(cut_off)?;
             Ok(Response { read_index, ..Response::default() })
@@ -131,12 +146,18 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
     }
 }
 
-async fn snapshot(host: &impl Host, request: Request, next: NextPiece) -> Result<Response, Refusal> {
+async fn snapshot(
+    host: &impl Host,
+    request: Request,
+    next: NextPiece,
+    cursor: &mut Cursor,
+) -> Result<Response, Refusal> {
     if next.transfer == 0 {
         // A large state is measured for a while before its index is known.
         host.feed().note_position(request.replica, applied(host), host.now());
     }
-    let piece = host.read_snapshot(next).await?;
+    let piece = host.read_snapshot(NextPiece { offset: cursor.offset, ..next }).await?;
+    cursor.offset += piece.bytes.len() as u64;
     if let Ok(meta) = SnapshotMeta::decode(&piece.meta) {
         host.feed().note_position(request.replica, meta.index.0, host.now());
     }
@@ -156,23 +177,51 @@ async fn feed(
     host: &impl Host,
     request: &Request,
     Reports { replicas, peer_urls }: Reports,
+    cursor: &mut Cursor,
+    held_until: Duration,
 ) -> Result<Response, Refusal> {
-    let (feed, position) = (host.feed(), request.position);
+    let (feed, position) = (host.feed(), cursor.position);
+    let (waits, asked) = request.turn.map_or((false, MAX_BYTES as u64), |turn| (turn.waits, turn.bytes));
+    let bytes = asked.saturating_sub(cursor.excess).min(MAX_BYTES as u64) as usize;
     feed.activate(host.now());
-    feed.note_position(request.replica, position.index, host.now());
+    feed.note_position(request.replica, request.position.index, host.now());
     // A replica's first request has its report. It is not held, so that the replica can use this source at once.
-    let is_held = replicas.is_empty() || applied(host) < position.index;
+    let is_held = waits || replicas.is_empty() || applied(host) < position.index;
     if is_held && applied(host) <= position.index {
         let awaited = (applied(host) + 1).max(position.index);
-        clock::timeout(host, HOLD, feed.wait_for(awaited)).await;
+        clock::timeout(host, held_until.saturating_sub(host.now()), feed.wait_for(awaited)).await;
     }
+    // The position of a request that has waited comes from this source, and needs no check.
+    let entries = match waits && (bytes == 0 || applied(host) <= position.index) {
+        true => Vec::new(),
+        false => entries_after(host, request, position, bytes).await?,
+    };
+    let sent: usize = entries.iter().map(raft::Entry::size).sum();
+    cursor.excess = (cursor.excess + sent as u64).saturating_sub(asked);
+    cursor.position = entries.last().map_or(position, Position::of);
+    note_reports(host, request.replica, replicas);
+    feed.note_follower_urls(peer_urls, host.now());
+    Ok(Response {
+        entries: entries.iter().map(|entry| entry.encode().into()).collect(),
+        ..Response::default()
+    })
+}
+
+/// Checks that this source has the entry at `position`, and returns those after it: at least one, unless `bytes` is 0.
+async fn entries_after(
+    host: &impl Host,
+    request: &Request,
+    position: Position,
+    bytes: usize,
+) -> Result<Vec<raft::Entry>, Refusal> {
     if applied(host) < position.index {
         // Planted: source-behind.
         if planted::is("source-behind") {
             return Err(Refusal::new(Reason::NeedsSnapshot, "has another position"));
         }
         if host.upstream().is_none() && host.leadership().1 != 0 {
-            let confirmed = clock::timeout(host, HOLD, host.serve_as_member(Call::ReadIndex(()))).await;
+            let limit = HOLD.max(host.timeouts().0 / 2);
+            let confirmed = clock::timeout(host, limit, host.serve_as_member(Call::ReadIndex(()))).await;
             if confirmed
                 .is_some_and(|response| response.is_ok_and(|response| response.read_index < position.index))
             {
@@ -182,34 +231,29 @@ async fn feed(
         return Err(Refusal::new(Reason::Unavailable, "is behind this replica"));
     }
     let is_level = applied(host) == position.index;
-    let found = match feed.read(position.index, MAX_ENTRIES, MAX_BYTES) {
+    let found = match host.feed().read(position.index, MAX_ENTRIES, bytes) {
         Some(found) => Some(found),
-        None => read_log(host, position.index).await?,
+        None => read_log(host, position.index, bytes).await?,
     };
     // A snapshot of the next incarnation may have been installed meanwhile.
     check(host, request, &Call::Feed(Reports::default()))?;
-    let entries = match found {
-        Some((own, entries)) if own.matches(position) => entries,
-        Some(_) => return Err(diverged(position)),
-        None if is_level => Vec::new(),
-        None => {
-            return Err(Refusal::new(
-                Reason::NeedsSnapshot,
-                "no longer has the entries that this replica needs",
-            ));
+    match found {
+        Some((own, _)) if !own.matches(position) => Err(diverged(position)),
+        Some((_, entries)) if bytes > 0 => Ok(entries),
+        None if !is_level => {
+            Err(Refusal::new(Reason::NeedsSnapshot, "no longer has the entries that this replica needs"))
         }
-    };
-    note_reports(host, request.replica, replicas);
-    feed.note_follower_urls(peer_urls, host.now());
-    Ok(Response {
-        entries: entries.iter().map(|entry| entry.encode().into()).collect(),
-        ..Response::default()
-    })
+        _ => Ok(Vec::new()),
+    }
 }
 
 /// The entry `after` and those that follow it, from the disk.
-async fn read_log(host: &impl Host, after: u64) -> Result<Option<(Position, Vec<raft::Entry>)>, Refusal> {
-    let Some((term, mut entries)) = host.read_log(after, MAX_BYTES).await? else { return Ok(None) };
+async fn read_log(
+    host: &impl Host,
+    after: u64,
+    bytes: usize,
+) -> Result<Option<(Position, Vec<raft::Entry>)>, Refusal> {
+    let Some((term, mut entries)) = host.read_log(after, bytes).await? else { return Ok(None) };
     entries.truncate(MAX_ENTRIES);
     let base = host.read_log(after.saturating_sub(1), 0).await?;
     let base = base.and_then(|(_, found)| found.first().map(Position::of)).filter(|base| base.index == after);

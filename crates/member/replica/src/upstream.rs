@@ -14,7 +14,7 @@ use crate::source::describe;
 use crate::sources::Learned;
 use crate::wire::{Call, Position, Reason, Refusal, Request, Response, Source};
 
-/// The first time limit of a request, and the longest. It doubles whenever the link has been too slow.
+/// The bounds of the time for which a source may be silent. It follows the duration of requests, and doubles if it was too short.
 pub(crate) const SHORTEST_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) const LONGEST_LIMIT: Duration = Duration::from_secs(32);
 /// The bytes of commands that may wait for the source.
@@ -260,8 +260,8 @@ impl Upstream {
         at.ok_or_else(|| Error::Unreachable("this replica has no source".to_owned()))
     }
 
-    /// Sends a request to the source `url`, and ends it if the replica turns to another one. Commands are never abandoned, since
-    /// they cannot be repeated without a response.
+    /// Sends a request to the source `url`, and ends it if the replica turns to another one. Commands get more time then,
+    /// since they cannot be repeated without a response. The feed detects a silent source, so other calls wait as long as a client.
     pub(crate) async fn send(
         &self,
         host: &impl Host,
@@ -271,15 +271,18 @@ impl Upstream {
         let (mut wanted, mut attached) = (self.wanted.subscribe(), self.attached.subscribe());
         let is_feed = matches!(request.call, Some(Call::Feed(_)));
         let has_commands = matches!(request.call, Some(Call::Propose(_)));
-        let abandoned = async {
-            match (is_feed, has_commands) {
-                (true, _) => drop(wanted.wait_for(|wanted| wanted != url).await),
-                (_, true) => std::future::pending().await,
-                _ => drop(attached.wait_for(|attached| attached.as_ref() != Some(url)).await),
+        let limit = self.state.lock().limit;
+        let abandoned = async move {
+            match is_feed {
+                true => drop(wanted.wait_for(|wanted| wanted != url).await),
+                false => drop(attached.wait_for(|attached| attached.as_ref() != Some(url)).await),
+            }
+            if has_commands {
+                host.sleep(limit).await;
             }
             Err(Error::TimedOut)
         };
-        let limit = self.state.lock().limit;
+        let limit = if is_feed { limit } else { limit.max(host.timeouts().1) };
         let mut response = clock::race(host.send(url, request, limit), abandoned).await?;
         // Such a source cannot tell its successor from a rival, and would advise accordingly.
         if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {

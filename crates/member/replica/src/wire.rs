@@ -71,9 +71,32 @@ pub struct Request {
     /// With a request for a snapshot: the report of the replica.
     #[prost(message, optional, tag = "7")]
     pub report: Option<Replica>,
+    /// Its place among the requests in flight. Sources up to 0.3.0 ignore it.
+    #[prost(message, optional, tag = "8")]
+    pub turn: Option<Turn>,
     /// None only asks for [`Response::source`] and [`Response::followers`].
     #[prost(oneof = "Call", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18")]
     pub call: Option<Call>,
+}
+
+/// The place of a request in a series, which the source serves in order.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Turn {
+    /// The random ID of the series.
+    #[prost(fixed64, tag = "1")]
+    pub series: u64,
+    /// The number of requests before this one.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    /// Whether the previous request was still in flight. This one then continues it, whatever its own position or offset is.
+    #[prost(bool, tag = "3")]
+    pub waits: bool,
+    /// The ID of the only process that may serve it, since a load balancer can lead to several. 0 before one has responded.
+    #[prost(fixed64, tag = "4")]
+    pub source: u64,
+    /// The bytes of entries that the replica wants.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
 }
 
 /// An entry of the log.
@@ -282,6 +305,9 @@ pub struct Source {
     /// Its applied index.
     #[prost(uint64, tag = "9")]
     pub applied: u64,
+    /// Whether it honours [`Request::turn`].
+    #[prost(bool, tag = "10")]
+    pub keeps_turns: bool,
 }
 
 impl Source {

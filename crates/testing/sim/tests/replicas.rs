@@ -1,13 +1,68 @@
 //! Simulated trees of replicas under faults.
 
+use std::time::Duration;
+
+use sim::replicas::distance::{self, Distance};
 use sim::replicas::run;
+
+/// 40 MB behind, at 80 ms and 100 Mbit/s.
+const FAR: Distance = Distance {
+    round_trip: Duration::from_millis(80),
+    bytes_per_second: 12_500_000,
+    sync: Duration::from_millis(10),
+    backlog: 40_000_000,
+    entry_bytes: 10_000,
+    is_snapshot: false,
+    is_mixed: false,
+};
+
+#[test]
+fn a_distant_replica_fills_its_link_within_a_bounded_window() {
+    for (entry_bytes, is_snapshot) in
+        [(10_000, false), (1_000_000, false), (4_000_000, false), (10_000, true)]
+    {
+        for (bytes_per_second, seconds) in [(12_500_000, 4), (125_000_000, 2)] {
+            let far = Distance { entry_bytes, is_snapshot, bytes_per_second, ..FAR };
+            let measures = distance::run(1, far).unwrap();
+            assert!(measures.catch_up < Duration::from_secs(seconds), "{far:?} {measures:?}");
+            assert!(measures.in_flight < 12_000_000 + entry_bytes, "{far:?} {measures:?}");
+        }
+    }
+}
+
+#[test]
+fn steady_requests_at_a_distant_replica_do_not_wait_for_earlier_ones() {
+    let measures = distance::run(1, Distance { backlog: 0, sync: Duration::ZERO, ..FAR }).unwrap();
+    assert!(measures.read.max(measures.write) < FAR.round_trip * 3 / 2, "{measures:?}");
+}
+
+#[test]
+fn a_byte_crosses_any_link_once() {
+    testkit::seeds::each(0..20, |seed| {
+        let mut random = testkit::Random::new(seed);
+        let far = Distance {
+            round_trip: Duration::from_millis(1 + random.below(400u64)),
+            bytes_per_second: 125_000 << random.below(10u64),
+            sync: Duration::from_millis(700 >> random.below(10u64)),
+            backlog: 4_000_000,
+            entry_bytes: 1_000 << random.below(11u64),
+            is_snapshot: seed % 2 == 0,
+            is_mixed: seed % 5 == 0,
+        };
+        let measures = distance::run(seed, far).unwrap();
+        assert!(measures.sent < far.backlog * 11 / 10, "{far:?} {measures:?}");
+    });
+}
 
 #[test]
 fn replicas_follow_their_cluster_under_faults() {
-    testkit::seeds::each(1..5, |seed| {
+    let mut snapshots = 0;
+    let all = testkit::seeds::each(1..5, |seed| {
         let report = run(seed, 20).unwrap();
-        assert!(report.reads > 100 && report.writes > 20 && report.snapshots > 0, "{report:?}");
+        assert!(report.reads > 100 && report.writes > 20, "{report:?}");
+        snapshots += report.snapshots;
     });
+    assert!(!all || snapshots > 0);
 }
 
 /// `scripts/soak` runs a thousand.

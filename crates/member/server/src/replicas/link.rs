@@ -18,6 +18,9 @@ pub(super) const CONTENT_TYPE: &str = "application/octet-stream";
 /// The header by which a member names the sender of a refused request in its log.
 const FROM: http::HeaderName = http::HeaderName::from_static("x-server-from");
 
+/// How often a request is repeated on another connection, if a load balancer has led it to another source than its turn names.
+const REDIALS: usize = 32;
+
 const NO_FEED: &str =
     "cannot be a source: it runs etcd or an earlier release of Cairn, or this is not its peer URL";
 const NO_CREDENTIALS: &str = "does not accept this replica's credentials: both need the same cluster secret \
@@ -57,6 +60,10 @@ fn is_about_certificates(error: &str) -> bool {
 }
 
 impl Link for PeerClient<'_> {
+    fn random(&self) -> u64 {
+        super::random_id()
+    }
+
     async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
         let post = |request: &Request| {
             let mut post = client::post(PATH, CONTENT_TYPE, wire::encode(request));
@@ -64,7 +71,17 @@ impl Link for PeerClient<'_> {
             post.extensions_mut().insert(client::LongestResponse(wire::LONGEST));
             post
         };
-        let sent = duties::Transport::send(self, url, post(&request), Signing::Signed, limit).await;
+        let (encoded, mut redials) = (post(&request), 0..REDIALS);
+        let sent = loop {
+            match duties::Transport::send(self, url, encoded.clone(), Signing::Signed, limit).await {
+                Ok(response) if response.status() == StatusCode::MISDIRECTED_REQUEST => {
+                    redials
+                        .next()
+                        .ok_or_else(|| Error::Unreachable("another process responds".to_owned()))?;
+                }
+                sent => break sent,
+            }
+        };
         let response = match sent {
             Ok(response) => response,
             Err(ClientError::TimedOut) => return Err(Error::TimedOut),
@@ -106,6 +123,10 @@ impl Link for PeerClient<'_> {
 }
 
 impl Link for Member {
+    fn random(&self) -> u64 {
+        super::random_id()
+    }
+
     async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
         Link::send(&of(self.config()), url, request, limit).await
     }

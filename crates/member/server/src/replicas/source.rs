@@ -26,7 +26,7 @@ use crate::spawn;
 
 /// Longer responses are compressed on a thread that serves no clients.
 const SHORT: usize = 16 << 10;
-/// How long a request waits for a leader, and for another member. Replicas wait twice as long.
+/// How long a request is held for a leader or for a hash. The replica then repeats it.
 const WAIT: Duration = Duration::from_secs(1);
 
 /// Responds to a request at [`wire::PATH`].
@@ -40,8 +40,11 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     let Some(request) = wire::decode::<Request>(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
+    if request.turn.is_some_and(|turn| ![0, member.id()].contains(&turn.source)) {
+        return error(StatusCode::MISDIRECTED_REQUEST, "the request is meant for another source");
+    }
     let refusal = match request.call {
-        Some(_) => obstacle(member),
+        Some(_) => None,
         None => super::promotion::note_rival(member, &request).await.err(),
     };
     let refuse = |refusal| Response {
@@ -103,6 +106,14 @@ impl replica::Host for Member {
 
     fn leadership(&self) -> (u64, u64) {
         (self.raft().term(), if self.leadership.is_stalled() { 0 } else { self.raft().leader() })
+    }
+
+    fn timeouts(&self) -> (Duration, Duration) {
+        (self.config().duties.election_timeout, self.config().request_timeout())
+    }
+
+    fn obstacle(&self) -> Option<Refusal> {
+        obstacle(self)
     }
 
     fn feed(&self) -> &Feed {
@@ -176,8 +187,9 @@ impl replica::Host for Member {
                 Ok(Response { hash: Some(hash), ..nothing })
             }
             Call::Survey(url) => {
+                let limit = self.config().duties.peer_timeout();
                 let reached =
-                    self.send(&url, Request::default(), WAIT).await.map_or(0, |response| response.source.id);
+                    self.send(&url, Request::default(), limit).await.map_or(0, |response| response.source.id);
                 Ok(Response {
                     survey: Some(Survey { reached, settings: super::promotion::settings(self.config()) }),
                     ..nothing

@@ -14,7 +14,9 @@
 //! | a source keeps its log from before it takes a snapshot | |
 //! | after the faults, all replicas are current and have the whole log | |
 //! | over a [`slow_link`] that is faster than the writes, one snapshot is enough | `slow-source-left` |
+//! | over a [`distance`], the link is kept full, a byte crosses it once, and writes keep their order | |
 
+pub mod distance;
 mod executor;
 mod process;
 pub mod promotion;
@@ -33,6 +35,7 @@ use replica::{Feed, Forwarded, Learned, Upstream};
 use testkit::Random;
 use tokio::sync::oneshot;
 
+use self::distance::FarLink;
 use self::executor::Executor;
 use self::process::{Machine, Process};
 
@@ -74,6 +77,7 @@ struct World {
     failure: RefCell<Option<String>>,
     /// The one link that all responses share, if it is slow. It is locked while it carries one.
     slow_link: Option<tokio::sync::Mutex<()>>,
+    far_link: Option<Rc<FarLink>>,
 }
 
 /// Runs one seed with so many replicas.
@@ -186,6 +190,7 @@ impl World {
             };
             Machine {
                 sources,
+                delay: Duration::from_millis([0, 0, 10, 40][random.below(4usize)]),
                 last: Cell::new(1),
                 begin: Cell::new(1),
                 is_isolated: Cell::new(false),
@@ -202,6 +207,7 @@ impl World {
             report: RefCell::default(),
             failure: RefCell::default(),
             slow_link: None,
+            far_link: None,
         }
     }
 
@@ -248,7 +254,11 @@ impl World {
 
     /// Waits while a message travels, and for ever if it is lost.
     async fn travel(&self, from: usize, to: usize) {
-        self.executor.sleep(self.between(100, 20_000)).await;
+        let time = match &self.far_link {
+            Some(link) => link.distance.round_trip * (500 + self.below(100) as u32) / 1_000,
+            None => self.machines[from].delay.max(self.machines[to].delay) + self.between(100, 20_000),
+        };
+        self.executor.sleep(time).await;
         if self.machines[from].is_isolated.get() || self.machines[to].is_isolated.get() {
             std::future::pending::<()>().await;
         }

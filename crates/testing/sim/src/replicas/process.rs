@@ -9,11 +9,13 @@ use apply::{Lineage, Succession};
 use bytes::Bytes;
 use clock::Clock;
 use duties::Latch;
+use prost::Message as _;
 use raft::{Entry, Index, SnapshotMeta, Term};
 use replica::wire::{Call, NextPiece, Piece, Position, Reason, Refusal, Request, Response};
 use replica::{Error, Feed, Host, Link, ReplicaHost, Upstream};
 use tokio::sync::oneshot;
 
+use super::distance::Distance;
 use super::{IMPOSTOR, MEMBERS, World};
 
 /// The entries that a log keeps.
@@ -22,6 +24,8 @@ const KEPT: u64 = 12;
 /// What outlives a process.
 pub(super) struct Machine {
     pub(super) sources: Vec<usize>,
+    /// The least time that its messages travel.
+    pub(super) delay: Duration,
     /// The last entry on its disk, and the one before its first.
     pub(super) last: Cell<u64>,
     pub(super) begin: Cell<u64>,
@@ -46,6 +50,10 @@ impl Process {
         &self.world.machines[self.number]
     }
 
+    fn distance(&self) -> Distance {
+        self.world.far_link.as_ref().map(|link| link.distance).unwrap_or_default()
+    }
+
     /// Runs a task until this process is killed.
     pub(super) fn spawn<Task: Future<Output = ()>>(
         self: &Rc<Self>,
@@ -63,7 +71,9 @@ impl Process {
         machine.last.set(last);
         // In a tree the log exceeds its bound at once, so that replicas need many snapshots.
         let needed = self.feed.needed_after(self.now()).filter(|_| self.world.slow_link.is_some());
-        machine.begin.set(machine.begin.get().max(last.saturating_sub(KEPT).min(needed.unwrap_or(last))));
+        if self.world.far_link.is_none() {
+            machine.begin.set(machine.begin.get().max(last.saturating_sub(KEPT).min(needed.unwrap_or(last))));
+        }
         for index in self.applied.replace(last) + 1..=last {
             self.feed.push(&self.entry(index), || self.now());
         }
@@ -76,7 +86,7 @@ impl Process {
     }
 
     async fn sync(&self) {
-        self.sleep(self.world.between(200, 3_000)).await;
+        self.sleep(self.distance().sync + self.world.between(200, 3_000)).await;
         while self.machine().is_stalled.get() {
             self.sleep(Duration::from_millis(200)).await;
         }
@@ -94,7 +104,12 @@ impl Clock for Process {
 }
 
 impl Link for Process {
-    async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
+    fn random(&self) -> u64 {
+        self.world.random.borrow_mut().below(u64::MAX)
+    }
+
+    async fn send(&self, url: &str, mut request: Request, limit: Duration) -> Result<Response, Error> {
+        request.turn.take_if(|_| self.distance().is_mixed);
         let (world, from, to) = (&self.world, self.number, url.parse().expect("a URL is a number"));
         let exchange = async {
             world.travel(from, to).await;
@@ -109,7 +124,12 @@ impl Link for Process {
             world.travel(to, from).await;
             response
         };
-        clock::timeout(self, limit, exchange).await.unwrap_or(Err(Error::TimedOut))
+        let mut response = clock::timeout(self, limit, exchange).await.unwrap_or(Err(Error::TimedOut))?;
+        if let Some(link) = &world.far_link {
+            link.carry(world, response.encoded_len()).await;
+            response.source.keeps_turns &= !link.distance.is_mixed;
+        }
+        Ok(response)
     }
 }
 
@@ -137,6 +157,14 @@ impl Host for Process {
         )
     }
 
+    fn timeouts(&self) -> (Duration, Duration) {
+        (Duration::from_secs(1), duties::request_timeout(Duration::from_secs(1)))
+    }
+
+    fn obstacle(&self) -> Option<Refusal> {
+        None
+    }
+
     fn feed(&self) -> &Feed {
         &self.feed
     }
@@ -145,24 +173,36 @@ impl Host for Process {
         self.upstream.as_ref()
     }
 
-    async fn read_log(&self, after: u64, _: usize) -> Result<Option<(Term, Vec<Entry>)>, Refusal> {
-        let entries = || (after + 1..=self.applied.get()).map(|index| self.entry(index)).collect();
+    async fn read_log(&self, after: u64, bytes: usize) -> Result<Option<(Term, Vec<Entry>)>, Refusal> {
+        let mut taken = 0;
+        let fits = |entry: &Entry| {
+            taken += entry.size();
+            taken <= bytes.max(entry.size())
+        };
+        let entries =
+            || (after + 1..=self.applied.get()).map(|index| self.entry(index)).take_while(fits).collect();
         Ok((after >= self.machine().begin.get()).then(|| (Term(1), entries())))
     }
 
-    async fn read_snapshot(&self, NextPiece { transfer, .. }: NextPiece) -> Result<Piece, Refusal> {
-        // The transfer is named after its index, and has two pieces.
+    async fn read_snapshot(
+        &self,
+        NextPiece { transfer, offset, bytes, .. }: NextPiece,
+    ) -> Result<Piece, Refusal> {
+        // The transfer is named after its index, and has at least two pieces. Each begins with its offset.
         let index = if transfer == 0 { self.applied.get() } else { transfer };
         let is_kept = self.feed.needed_after(self.now()).is_some_and(|needed| needed <= index);
         self.world.require(is_kept || transfer != 0, || "the log after a snapshot is not kept".to_owned());
         let meta = SnapshotMeta { index: Index(index), term: Term(1), ..SnapshotMeta::default() };
-        let bytes = Bytes::from(vec![u8::from(self.number == IMPOSTOR)]);
+        let length = self.distance().backlog.max(2) as u64;
+        let mut bytes = vec![0; bytes.min(2 << 20).min(length - offset) as usize];
+        *bytes.first_mut().ok_or_else(|| Refusal::new(Reason::Unavailable, "has sent all pieces"))? =
+            if self.number == IMPOSTOR { u8::MAX } else { (offset % 251) as u8 };
         Ok(Piece {
             transfer: index,
             meta: meta.encode().into(),
             revision: index.cast_signed(),
-            length: 2,
-            bytes,
+            length,
+            bytes: bytes.into(),
         })
     }
 
@@ -197,10 +237,12 @@ impl ReplicaHost for Process {
 
     async fn install(&self, url: &str, request: Request) -> Result<Position, Error> {
         let revision = self.applied.get().cast_signed();
+        let mut offset = 0;
         let store = |_: &raft::SnapshotMeta, bytes: Bytes| {
-            self.world.require(bytes[..] == [0], || {
-                format!("replica {} fetches a snapshot of another incarnation", self.number)
+            self.world.require(usize::from(bytes[0]) == offset % 251, || {
+                format!("replica {} gets a piece of another incarnation, or out of order", self.number)
             });
+            offset += bytes.len();
             async { Ok(()) }
         };
         let Index(index) = replica::download(self, url, (request, revision), store).await?.index;
