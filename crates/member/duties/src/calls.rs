@@ -90,7 +90,7 @@ pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Opti
         STANDBYS => standbys::respond(host, request).await,
         DOWNGRADE_ENABLED => with_cluster_id(host, versions::respond_downgrade_enabled(host).await),
         HASH_KV => hashes::respond(host, request).await,
-        SUMS => sums::respond(host),
+        SUMS => sums::respond(host, request),
         KEEP_HISTORY => keep_history::respond(host),
         CONDITION => repair::respond_condition(host),
         REPAIR => repair::respond_repair(host, request).await,

@@ -1,9 +1,11 @@
 //! The sums of what a member has applied ([`apply::Sums`]). Only Cairn's members know this call.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use apply::{Mark, STATE_FORMAT, SUM_FORMAT};
 use bytes::Bytes;
 use go::page::reply;
-use http::{Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use peer::client;
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +13,9 @@ use super::{FIRST_STATE, JSON, Signing};
 use crate::CorruptionHost;
 
 pub(super) const SUMS: &str = "/members/sums";
+
+/// The header with the [`tag`] of the expected response.
+const EXPECTED: &str = "x-cairn-expected";
 
 /// What a member reports of its state. Marks are in the order of their indexes; there are none if its release computes them
 /// in another way, or not at all.
@@ -44,28 +49,43 @@ struct SumsJson {
     damaged: bool,
 }
 
-/// Responds with this member's report.
-pub(super) fn respond(host: &impl CorruptionHost) -> Response<Bytes> {
-    let report = SumsReport::of(host);
-    let pairs = |marks: Vec<Mark>| marks.into_iter().map(|Mark { index, sum }| (index, sum)).collect();
+fn encode(report: &SumsReport, (cluster, member): (u64, u64)) -> Vec<u8> {
+    let pairs = |marks: &[Mark]| marks.iter().map(|mark| (mark.index, mark.sum)).collect();
     let json = SumsJson {
-        cluster: host.engine().cluster_id(),
-        member: host.id(),
+        cluster,
+        member,
         format: SUM_FORMAT,
-        marks: pairs(report.marks),
+        marks: pairs(&report.marks),
         state_format: STATE_FORMAT,
-        states: pairs(report.states),
+        states: pairs(&report.states),
         damaged: report.is_damaged,
     };
-    reply(StatusCode::OK, JSON, serde_json::to_vec(&json).expect("numbers make JSON"))
+    serde_json::to_vec(&json).expect("numbers make JSON")
+}
+
+/// A hash of a response. Builds that compute it differently only send each other whole reports.
+fn tag(body: &[u8]) -> HeaderValue {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(body).into()
+}
+
+/// Responds with this member's report, unless it is the one that the request expects. It has some kilobytes, and is usually the
+/// same on all members of an idle cluster.
+pub(super) fn respond(host: &impl CorruptionHost, request: &Request<Bytes>) -> Response<Bytes> {
+    let body = encode(&SumsReport::of(host), (host.engine().cluster_id(), host.id()));
+    match request.headers().get(EXPECTED) == Some(&tag(&body)) {
+        true => reply(StatusCode::NO_CONTENT, JSON, Vec::new()),
+        false => reply(StatusCode::OK, JSON, body),
+    }
 }
 
 /// Requests the report of the member `id`. `None` if it does not respond, or if another member has the address by now.
 pub(crate) async fn request(host: &impl CorruptionHost, url: &str, id: u64) -> Option<SumsReport> {
+    let (own, ids) = (SumsReport::of(host), (host.engine().cluster_id(), id));
     let mut request = client::get(SUMS);
     request.headers_mut().extend(host.first_state().map(|state| (FIRST_STATE, state)));
+    request.headers_mut().insert(EXPECTED, tag(&encode(&own, ids)));
     let response = host.send(url, request, Signing::Signed, host.settings().request_timeout()).await.ok()?;
-    decode(response.body(), (host.engine().cluster_id(), id))
+    if response.status() == StatusCode::NO_CONTENT { Some(own) } else { decode(response.body(), ids) }
 }
 
 fn decode(body: &[u8], ids: (u64, u64)) -> Option<SumsReport> {
