@@ -19,6 +19,8 @@ const PLAIN: u8 = 0;
 const DEFLATE: u8 = 1;
 /// Shorter messages are not compressed.
 const SHORT: usize = 1 << 10;
+/// So much of a long message is tried first. Deflating encrypted or compressed values gains nothing, and is slower than a link.
+const SAMPLE: usize = 32 << 10;
 /// The longest message, before and after decompression. It must hold any entry that `--max-request-bytes` admits.
 pub const LONGEST: usize = 2 << 30;
 
@@ -26,12 +28,18 @@ pub const LONGEST: usize = 2 << 30;
 pub fn encode(message: &impl Message) -> Bytes {
     let mut plain = vec![PLAIN];
     plain.extend(message.encode_to_vec());
-    if plain.len() < SHORT {
+    let is_long = plain.len() >= 4 * SAMPLE;
+    if plain.len() < SHORT || is_long && deflate(&plain[plain.len() / 2..][..SAMPLE]).is_none() {
         return plain.into();
     }
+    deflate(&plain[1..]).unwrap_or(plain).into()
+}
+
+/// None unless it saves a twentieth.
+fn deflate(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut encoder = DeflateEncoder::new(vec![DEFLATE], Compression::fast());
-    let compressed = encoder.write_all(&plain[1..]).and_then(|()| encoder.finish());
-    compressed.ok().filter(|compressed| compressed.len() < plain.len()).unwrap_or(plain).into()
+    let compressed = encoder.write_all(bytes).and_then(|()| encoder.finish()).ok()?;
+    (compressed.len() < bytes.len() - bytes.len() / 20).then_some(compressed)
 }
 
 /// The inverse of [`encode`]. None if the bytes are malformed.
@@ -383,7 +391,7 @@ mod tests {
     #[test]
     fn long_messages_are_compressed() {
         let response =
-            Response { entries: vec![Bytes::from("registry/pods/"); 1_000], ..Response::default() };
+            Response { entries: vec![Bytes::from("registry/pods/"); 10_000], ..Response::default() };
         let encoded = encode(&response);
         assert!(encoded.len() < response.encoded_len() / 10, "{} bytes", encoded.len());
         assert_eq!(decode(&encoded), Some(response));
