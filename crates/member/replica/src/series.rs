@@ -40,7 +40,7 @@ pub(crate) struct Series<'a, L, T, F> {
     flights: VecDeque<Flight<T, F>>,
     /// The number of those that have not ended.
     active: watch::Sender<usize>,
-    /// The duration of the fastest request, as an estimate of the round trip.
+    /// An estimate of the round trip: see [`next_estimate`].
     fastest: Option<Duration>,
 }
 
@@ -149,7 +149,7 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
     fn pop(&mut self) -> Option<Ended<T>> {
         let (took, result) = self.flights.front_mut()?.ended.take()?;
         if let Ok(response) = &result {
-            self.fastest = Some(self.fastest.map_or(took, |fastest| fastest.min(took)));
+            self.fastest = Some(self.fastest.map_or(took, |fastest| next_estimate(fastest, took)));
             if !response.entries.is_empty()
                 || response.piece.as_ref().is_some_and(|piece| !piece.bytes.is_empty())
             {
@@ -167,6 +167,12 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
             }
         }
     }
+}
+
+/// The duration of the fastest request estimates the round trip. A route can become longer, so slower requests raise the estimate
+/// a little, as far as that allows more overlap.
+fn next_estimate(before: Duration, took: Duration) -> Duration {
+    (before + MIN_GAP / 3).min(MAX_WIDTH * MIN_GAP).max(before).min(took)
 }
 
 /// Where a response has ended, in the log or in a snapshot.
@@ -216,5 +222,18 @@ impl Turns {
         let (used, served) = all.entry(turn.series).or_default();
         *used = now;
         served.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_overlap_once_a_near_source_has_become_distant() {
+        let [near, far, held] = [1, 80, 500].map(Duration::from_millis);
+        assert!(next_estimate(near, held) < MIN_GAP);
+        assert_eq!([far; 30].into_iter().fold(near, next_estimate), MAX_WIDTH * MIN_GAP);
+        assert_eq!((next_estimate(far, held), next_estimate(far, near)), (far, near));
     }
 }
