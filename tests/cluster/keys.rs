@@ -125,6 +125,15 @@ async fn many_keys_are_imported_in_order_and_undone_in_few_round_trips() -> Resu
     Ok(())
 }
 
+#[test]
+fn an_import_waits_for_the_write_rate_that_its_larger_requests_have_used_up() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    desk.ok("tenant set slow --prefix /slow/ --quota 50MiB --write-rate 70KiB")?;
+    desk.file(&Vec::from_iter((0..1_950).map(|n| format!("/slow/{n}"))), &"v".repeat(500))?;
+    ensure!(desk.ok("import f --yes")?.contains("950 created"));
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_permissions_for_the_keys_are_enough() -> Result<()> {
     let desk = Desk::new(&["--bcrypt-cost=4"])?;

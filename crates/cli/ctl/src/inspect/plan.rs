@@ -51,6 +51,8 @@ pub(super) struct Step {
     pub(super) seen: i64,
     /// The bytes that writing it adds to the size of its tenants.
     pub(super) growth: i64,
+    /// The bytes of the version that it replaces, which watchers may ask for.
+    pub(super) replaced: u32,
     /// Whether it had a lease that is gone, and is written without one.
     pub(super) loses_lease: bool,
     /// Whether it was deleted after the wanted version, even if it has been created again.
@@ -69,6 +71,7 @@ impl Step {
             wanted,
             seen,
             growth: 0,
+            replaced: 0,
             loses_lease: false,
             revives: false,
             earlier: None,
@@ -135,6 +138,7 @@ impl Rules {
         let step = Step::new(key, action, wanted, now.map_or(0, |now| now.mod_revision));
         Some(Step {
             growth: wanted_size - size,
+            replaced: size as u32,
             loses_lease: is_gone && self.without_lease,
             revives: created != was_created,
             ..step

@@ -116,7 +116,10 @@ impl<'a> Batches<'a> {
                         self.size.adapt(began.elapsed());
                     }
                 }
-                Err(failure) => self.progress.stop = Some(failure),
+                Ok(Written::Throttled(_)) if self.size.retries > 0 => {
+                    (self.size.retries, self.size.growth) = (self.size.retries - 1, 1);
+                }
+                Ok(Written::Throttled(failure)) | Err(failure) => self.progress.stop = Some(failure),
             }
             if takes_escapes() {
                 let done = sheet::number(self.progress.steps as i64);
@@ -136,18 +139,32 @@ pub(super) struct RequestSize {
     /// The most steps that the members accept, as far as is known.
     accepted: usize,
     growth: usize,
+    /// How often a write rate may refuse it: once for each request that the last one has saved.
+    retries: usize,
     timeout: Duration,
 }
 
 impl RequestSize {
     /// For the result of [`batch`], and requests with this timeout.
     pub(super) fn new(batch: usize, timeout: Duration) -> RequestSize {
-        RequestSize { first: batch, accepted: (batch / 2).saturating_pow(2).max(batch), growth: 1, timeout }
+        RequestSize {
+            first: batch,
+            accepted: (batch / 2).saturating_pow(2).max(batch),
+            growth: 1,
+            retries: 0,
+            timeout,
+        }
     }
 
     /// How many of the first steps fit into the request; at least one.
     fn of(&self, steps: &[Step]) -> usize {
-        let (most, mut bytes) = (self.first.saturating_mul(self.growth).min(self.accepted), 0);
+        let mut replaced = 0;
+        let grown = steps.iter().take(self.first.saturating_mul(self.growth)).take_while(|step| {
+            // A watcher gets a revision in one message, with the previous values, and most clients accept 4 MiB.
+            replaced += step.replaced as usize;
+            replaced <= 2 * BATCH_BYTES
+        });
+        let (most, mut bytes) = (grown.count().max(self.first).min(self.accepted), 0);
         let fitting = steps.iter().take(most).take_while(|step| {
             // The key is in the comparison, the write and the read.
             bytes += 3 * step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64;
@@ -158,6 +175,7 @@ impl RequestSize {
 
     /// Doubles the size if that leaves half of the timeout to spare, and halves it otherwise.
     fn adapt(&mut self, took: Duration) {
+        self.retries = self.growth - 1;
         self.growth =
             if took < self.timeout / 4 { self.growth * 2 } else { self.growth / 2 }.clamp(1, MAX_GROWTH);
     }
@@ -169,6 +187,8 @@ pub(super) enum Written {
     Done(Option<i64>),
     /// It was refused for its size, or for the number of its operations.
     TooLarge,
+    /// It was refused after it had waited for a write rate, or for memory.
+    Throttled(Failure),
 }
 
 fn is_too_large(error: &Error) -> bool {
@@ -234,6 +254,9 @@ async fn write_compared(
                 rules.leases = leases(cluster).await?;
                 rules.expire(steps);
                 continue;
+            }
+            Err(error) if error.is(api::Error::RequestTooManyRequests) => {
+                return Ok(Written::Throttled(quota::explain(cluster, steps, error).await));
             }
             Err(error) => return Err(quota::explain(cluster, steps, error).await),
         };
@@ -329,6 +352,15 @@ mod tests {
                 assert!(operations <= batch + 1, "{} steps need {operations}", steps.len());
                 assert!(keys.iter().eq(steps.iter().map(|step| &step.key)));
             }
+        }
+    }
+
+    #[test]
+    fn requests_that_replace_long_values_do_not_grow() {
+        let size = RequestSize { growth: MAX_GROWTH, ..RequestSize::new(127, TIMEOUT) };
+        for (replaced, length) in [(1_000, 1_016), (4_096, 256), (10_000, 127)] {
+            let steps = Vec::from_iter(steps(2_000).into_iter().map(|step| Step { replaced, ..step }));
+            assert_eq!(size.of(&steps), length);
         }
     }
 

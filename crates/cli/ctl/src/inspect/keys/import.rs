@@ -44,6 +44,8 @@ struct Decision {
     seen: i64,
     /// Its lease then, which it keeps.
     lease: i64,
+    /// Its bytes then.
+    replaced: u32,
 }
 
 impl Decision {
@@ -51,7 +53,7 @@ impl Decision {
     fn step(self, entry: Entry, granted: i64) -> Step {
         let lease = if self.lease == 0 && entry.lease != 0 { granted } else { self.lease };
         let wanted = KeyValue { key: entry.key.clone(), value: entry.value, lease, ..KeyValue::default() };
-        Step::new(entry.key, self.action, Some(wanted), self.seen)
+        Step { replaced: self.replaced, ..Step::new(entry.key, self.action, Some(wanted), self.seen) }
     }
 }
 
@@ -155,7 +157,8 @@ impl<'a> Import<'a> {
                 .source
                 .refusal(entry, "would lose its value: the file has none, as with --keys-only"));
         }
-        let decision = Decision { action, seen: now.map_or(0, |now| now.mod_revision), lease };
+        let (seen, replaced) = now.map_or((0, 0), |now| (now.mod_revision, now.size as u32));
+        let decision = Decision { action, seen, lease, replaced };
         self.decisions.push(decision);
         if !action.writes() {
             return Ok(());
