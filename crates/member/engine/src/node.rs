@@ -255,7 +255,7 @@ impl Node {
 
     /// What is to be done now. Call it until it returns nothing.
     pub fn ready(&mut self) -> Option<Ready> {
-        let is_slow = self.max_backlog.is_some_and(|most| self.backlog_bytes >= most / 2);
+        let is_slow = self.max_backlog.is_some_and(|most| self.backlog_bytes >= most.div_ceil(2));
         if let Some(message) = self.withheld.take_if(|_| !is_slow) {
             return Some(Ready { messages: vec![message], ..Ready::default() });
         }
