@@ -156,7 +156,8 @@ pub(crate) async fn dismiss(member: &Member) {
     let Replication { feed, leaving, restart, .. } = &member.replication;
     leaving.set();
     if feed.has_followers(member.now()) && !restart.is_set() {
-        tokio::time::sleep(LAST_RESPONSES).await;
+        // The longest round trip that the election timeout allows, or that the earth has.
+        tokio::time::sleep((member.config().duties.peer_timeout() / 2).min(Duration::from_secs(1))).await;
     }
 }
 
