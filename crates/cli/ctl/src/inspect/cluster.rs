@@ -371,7 +371,20 @@ impl Cluster {
 
     /// Sends a request that is safe to repeat. If the member fails, it is sent once more over a new connection.
     pub(super) async fn ask<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
-        let error = match self.link().ask(request.clone()).await {
+        self.ask_among(1, request).await
+    }
+
+    /// As [`Cluster::ask`], for one of `count` requests that share the link, and so get the sum of their timeouts.
+    pub(super) async fn ask_among<Q: UnaryRequest + Clone>(
+        &self,
+        count: usize,
+        request: Q,
+    ) -> Result<Q::Response, Error> {
+        let ask = |request| async move {
+            let link = self.link();
+            link.client.ask(request, Some(Instant::now() + link.timeout * count as u32)).await
+        };
+        let error = match ask(request.clone()).await {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
@@ -379,7 +392,7 @@ impl Cluster {
             return Err(error);
         }
         match self.reconnect().await {
-            Ok(true) => self.link().ask(request).await,
+            Ok(true) => ask(request).await,
             Ok(false) => Err(error),
             Err(failure) => Err(Error::Settings(failure.message.unwrap_or_default())),
         }

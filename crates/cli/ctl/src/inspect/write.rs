@@ -197,16 +197,17 @@ fn is_too_large(error: &Error) -> bool {
         || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
 }
 
-/// Sends a write. None if it is too large for the members, or for the command's own `--max-request-bytes`.
+/// Sends one of `in_flight` writes. None if it is too large for the members, or for the command's own `--max-request-bytes`.
 pub(super) async fn send<Q: UnaryRequest + Clone>(
     cluster: &Cluster,
+    in_flight: usize,
     request: Q,
 ) -> Result<Option<Q::Response>, Error> {
     if request.encoded_len() > cluster.settings.max_request_bytes {
         return Ok(None);
     }
     cluster
-        .ask(request)
+        .ask_among(in_flight, request)
         .await
         .map(Some)
         .or_else(|error| if is_too_large(&error) { Ok(None) } else { Err(error) })
@@ -227,7 +228,7 @@ pub(super) async fn write_batch(
 /// A value can fit into a put, but not into a transaction. A put compares nothing, so the key must be named by `--overwrite`.
 async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> Result<Option<i64>, Failure> {
     if let Some(wanted) = step.wanted.as_ref().filter(|_| rules.named.contains(&step.key)) {
-        match send(cluster, put(wanted)).await {
+        match send(cluster, 1, put(wanted)).await {
             Ok(Some(response)) => return Ok(response.header.map(|header| header.revision)),
             Ok(None) => {}
             Err(error) => return Err(quota::explain(cluster, std::slice::from_ref(step), error).await),
@@ -247,7 +248,7 @@ async fn write_compared(
         if each.is_empty() {
             return Ok(Written::Done(None));
         }
-        let response = match send(cluster, grouped(each)).await {
+        let response = match send(cluster, 1, grouped(each)).await {
             Ok(Some(response)) => response,
             Ok(None) => return Ok(Written::TooLarge),
             Err(error) if error.is(api::Error::LeaseNotFound) => {

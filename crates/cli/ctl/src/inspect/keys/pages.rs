@@ -1,5 +1,7 @@
 //! Reads the keys with a prefix in responses of a bounded size.
 
+use std::time::{Duration, Instant};
+
 use api::etcdserverpb::{RangeRequest, RangeResponse};
 use api::key_range::prefix_end;
 use bytes::Bytes;
@@ -14,6 +16,11 @@ pub(super) const FIRST_KEYS: i64 = 16;
 /// etcd counts all remaining keys for each page, so pages must be long.
 const MOST_KEYS: i64 = 10_000;
 const PAGE_BYTES: i64 = 2 << 20;
+
+/// The bytes of the page after one that took so long: on a slow link, what arrives in half of the timeout.
+fn next_bytes(bytes: usize, took: Duration, timeout: Duration) -> i64 {
+    ((bytes as f64 * timeout.div_duration_f64(2 * took)) as i64).clamp(PAGE_BYTES / 8, PAGE_BYTES)
+}
 
 /// Whether a response is above `--max-recv-bytes`. Only tonic's text tells.
 pub(super) fn is_too_long(error: &Error) -> bool {
@@ -42,6 +49,7 @@ impl<'a> Pages<'a> {
         if !self.has_more {
             return Ok(None);
         }
+        let began = Instant::now();
         let page = loop {
             match self.cluster.ask(self.request.clone()).await {
                 // Large values follow small ones.
@@ -54,7 +62,8 @@ impl<'a> Pages<'a> {
         self.has_more = page.more && !page.kvs.is_empty();
         if let Some(last) = page.kvs.last() {
             let bytes: usize = page.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-            let fitting = PAGE_BYTES * page.kvs.len() as i64 / bytes.max(1) as i64;
+            let fitting = next_bytes(bytes, began.elapsed(), self.cluster.timeout) * page.kvs.len() as i64
+                / bytes.max(1) as i64;
             self.request.limit = fitting.min(2 * self.request.limit).clamp(1, MOST_KEYS);
             self.request.key = [&last.key[..], b"\0"].concat().into();
         }
@@ -74,5 +83,17 @@ impl<'a> Pages<'a> {
         }
         let why = format!("this user may not read all keys that begin with {}", sheet::key(&self.prefix));
         Failure::from(format!("permission denied: {why}; name a prefix that its roles grant"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_fit_into_the_timeout_on_a_slow_link() {
+        let next = |bytes, millis| next_bytes(bytes, Duration::from_millis(millis), Duration::from_secs(5));
+        assert_eq!([next(1_000_000, 100), next(1_000_000, 4_000)], [PAGE_BYTES, 625_000]);
+        assert_eq!(next(100, 4_000), PAGE_BYTES / 8, "a slow member is no reason for tiny pages");
     }
 }

@@ -67,7 +67,7 @@ impl Probe<'_> {
             success: vec![real.failure.clone(); 2].concat(),
             ..never_run(real.success.clone())
         };
-        self.send_first(std::slice::from_ref(entry), "write", request).await.map(drop)
+        self.send_first(1, std::slice::from_ref(entry), "write", request).await.map(drop)
     }
 
     /// Sends the requests for all keys, several at once. Returns what they have read, or the failure of the first key that has one.
@@ -77,11 +77,11 @@ impl Probe<'_> {
         verb: &str,
         request: impl Fn(&[Entry]) -> TxnRequest,
     ) -> Result<Vec<Option<Found>>, Failure> {
-        let request = &request;
+        let (request, in_flight) = (&request, entries.len().div_ceil(self.batch).min(CONCURRENT));
         let batches = entries.chunks(self.batch).map(|mut rest| async move {
             let mut all = Vec::new();
             while !rest.is_empty() {
-                let (count, responses) = self.send_first(rest, verb, request).await?;
+                let (count, responses) = self.send_first(in_flight, rest, verb, request).await?;
                 all.extend(rest.iter().zip(responses).map(|(entry, response)| found(entry, response)));
                 rest = &rest[count..];
             }
@@ -93,13 +93,14 @@ impl Probe<'_> {
     /// Sends the request for as many of the first keys as the members accept, and returns their number with the responses.
     async fn send_first(
         &self,
+        in_flight: usize,
         entries: &[Entry],
         verb: &str,
         request: impl Fn(&[Entry]) -> TxnRequest,
     ) -> Result<(usize, Vec<ResponseOp>), Failure> {
         let mut count = entries.len();
         loop {
-            let why = match write::send(self.cluster, request(&entries[..count])).await {
+            let why = match write::send(self.cluster, in_flight, request(&entries[..count])).await {
                 Ok(Some(response)) => return Ok((count, response.responses)),
                 Ok(None) => "is too large for --max-request-bytes".to_owned(),
                 Err(error) if is_too_long(&error) => "has a value above --max-recv-bytes".to_owned(),
