@@ -120,10 +120,9 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
         series.push(needed, upstream.send(host, url, request));
     };
     let (mut series, mut received) = (Series::new(host), upstream.position());
-    let (mut batch, mut is_busy) = (Vec::new(), false);
+    let (mut batch, mut wanted) = (Vec::new(), 1);
     loop {
-        let Some((needed, took, response)) = series.next(series.room(is_busy || series.is_empty())).await
-        else {
+        let Some((needed, took, response)) = series.next(series.room(series.len() < wanted)).await else {
             ask(&mut series, received);
             continue;
         };
@@ -134,9 +133,15 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
         let Some(entries) = decode(&response, received) else {
             return Error::Failed("its entries do not continue this replica's log".to_owned());
         };
-        is_busy = response.source.applied > received.index;
+        let is_busy = response.source.applied > received.index;
         let is_stuck = !is_busy && needed > received.index;
         received = entries.last().map_or(received, Position::of);
+        wanted = if response.source.applied > received.index {
+            usize::MAX
+        } else {
+            // One more than before this response, or one fewer.
+            (series.len() + if is_busy && series.is_prompt(took) { 2 } else { 0 }).max(1)
+        };
         batch.extend(entries);
         series.address(Some(&response.source));
         attach(upstream, url, response, took);
@@ -151,7 +156,10 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
         let is_far = series.width() > 1;
         if count > 0 {
             let mut stored = pin!(store(host, upstream, std::mem::take(&mut batch), received).map(|()| true));
-            while !series.drive(clock::race(&mut stored, series.room(is_far).map(|()| false))).await {
+            while !series
+                .drive(clock::race(&mut stored, series.room(is_far && series.len() < wanted).map(|()| false)))
+                .await
+            {
                 ask(&mut series, received);
             }
         }

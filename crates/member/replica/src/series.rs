@@ -24,6 +24,8 @@ const WINDOW: u64 = 4 << 20;
 const AHEAD: usize = 3;
 /// The shortest time between two requests in flight. A near source gets one at a time, which costs it the least.
 const MIN_GAP: Duration = Duration::from_millis(5);
+/// Requests that are held for longer are too many. TCP begins anew with slow start on a connection that is idle for 200 ms.
+const SHORT_HOLD: Duration = Duration::from_millis(40);
 /// The bytes that the first request asks for, and the fewest.
 const FIRST_BYTES: u64 = 256 << 10;
 const MIN_BYTES: u64 = 32 << 10;
@@ -81,6 +83,15 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
 
     pub(crate) fn is_empty(&self) -> bool {
         self.flights.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.flights.len()
+    }
+
+    /// Whether the source has hardly held a request that took so long.
+    pub(crate) fn is_prompt(&self, took: Duration) -> bool {
+        took < self.fastest.unwrap_or_default() + SHORT_HOLD
     }
 
     pub(crate) fn notes(&self) -> impl Iterator<Item = &T> {
