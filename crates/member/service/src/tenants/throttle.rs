@@ -81,7 +81,8 @@ impl Throttle {
         tenant: &Tenant,
         attempt: &Attempt,
     ) -> Result<(), Limit> {
-        let pending = attempt.bytes + MEMBERS * attempt.in_flight;
+        // A quick member fills its share a second time while the writes of the others are still on their way.
+        let pending = attempt.bytes + 2 * MEMBERS * attempt.in_flight;
         let (limit, allowance) = if attempt.waited < delay_for_space(host, all, tenant, pending) {
             let free = host.shared().quota.limit().unwrap_or(0).saturating_sub(host.bytes_in_use());
             (Limit::Space, free / FILL_SECONDS)
