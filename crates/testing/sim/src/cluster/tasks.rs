@@ -46,7 +46,8 @@ impl Member {
             MemberEvent::Compact => return self.compact(thread),
             MemberEvent::ReadLog => {
                 for read in self.engine.log_reads().take_now() {
-                    thread.sleep_randomly(2 * MILLISECOND);
+                    let disk = thread.env(|env| env.sync_time[self.process_id.0].min(10 * MILLISECOND));
+                    thread.sleep_randomly(2 * (MILLISECOND + disk));
                     engine::read_log(thread, &self.log_reader, read)?;
                 }
                 return Ok(());
