@@ -6,7 +6,7 @@ use duties::{leadership, membership};
 use super::applicants::CLUSTER;
 use super::event::{Event, MemberEvent, Repair};
 use super::member::Identity;
-use super::network::{Link, peer_url};
+use super::network::peer_url;
 use super::plan::{Fault, MILLISECOND, SECOND, Time};
 use super::requests::ClientRequest;
 use super::world::{LATE_RETURN, MACHINES, World};
@@ -207,7 +207,7 @@ impl FaultInjector<'_> {
         match repair {
             Repair::Links(links) => {
                 for (from, to) in links {
-                    *self.world.env.network.link(from, to) = Link::default();
+                    self.world.env.network.link(from, to).repair();
                 }
             }
             Repair::Cut(links, lasts) => {

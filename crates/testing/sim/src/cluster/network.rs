@@ -98,6 +98,11 @@ impl Network {
 }
 
 impl Link {
+    /// Ends its faults. New messages may overtake those that were delayed.
+    pub(crate) fn repair(&mut self) {
+        *self = Link { line: self.line, ..Link::default() };
+    }
+
     /// When an append of so many bytes arrives, which without a limit would arrive `at`. Appends have a stream of their own, so
     /// they keep their order, and other messages overtake them.
     pub(crate) fn queue_append(&mut self, bytes: u64, at: Time) -> Time {
