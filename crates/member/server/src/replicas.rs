@@ -65,6 +65,8 @@ pub struct Replication {
     record_turn: Mutex<()>,
     /// Replicas must turn to other sources.
     leaving: Latch,
+    /// By the ID of a replica: its overlapping responses are encoded one at a time, since each further thread keeps about 10 MiB.
+    encoding: [tokio::sync::Mutex<()>; 16],
     /// Clients must turn to other endpoints.
     closing: Latch,
     /// The next start changes the role or the data of this process.
@@ -88,6 +90,7 @@ impl Replication {
             cluster_hash: ClusterHash::default(),
             record_turn: Mutex::default(),
             leaving: Latch::default(),
+            encoding: Default::default(),
             closing: Latch::default(),
             restart: Latch::default(),
         }

@@ -52,6 +52,8 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
         refusal: Some(refusal),
         ..Response::default()
     };
+    let encoding = &member.replication.encoding;
+    let encoding = &encoding[request.replica as usize % encoding.len()];
     let is_held = matches!(request.call, Some(Call::Feed(_)));
     let response = match refusal {
         Some(refusal) => refuse(refusal),
@@ -62,7 +64,10 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     };
     let body = match response.encoded_len() {
         ..SHORT => Ok(wire::encode(&response)),
-        _ => spawn::blocking(move || wire::encode(&response)).await,
+        _ => {
+            let _turn = encoding.lock().await;
+            spawn::blocking(move || wire::encode(&response)).await
+        }
     };
     match body {
         Ok(body) => reply(StatusCode::OK, CONTENT_TYPE, body),
