@@ -18,19 +18,9 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
-      - uses: actions/setup-go@v6
+      - uses: ./.github/actions/check
         with:
-          go-version: stable
-          cache: false
-      # Warnings are errors, and each new Rust brings new ones.
-      - run: |
-          rust=$(cat .github/rust-version)
-          rustup toolchain install "$rust" --profile minimal --component clippy,rustfmt
-          rustup default "$rust"
-      # scripts/install/kubernetes needs conda, which the runner's image has.
-      - run: echo "$CONDA/condabin" >> "$GITHUB_PATH"
-      # Some tests create namespaces and mounts, and none may be skipped.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+          command: .ci/run
 
   advisories:
     runs-on: ubuntu-24.04

@@ -16,6 +16,14 @@ jobs:
       - uses: actions/checkout@v6
       - id: plan
         run: scripts/release plan "$GITHUB_REF_NAME" >> "$GITHUB_OUTPUT"
+      # A release needs the results of the rotation, with no open failure.
+      - uses: actions/cache/restore@v5
+        with:
+          path: target/soak/*.json
+          key: results-${{ github.run_id }}
+          restore-keys: results-
+          fail-on-cache-miss: true
+      - run: scripts/soak --release --list
 
   packages:
     needs: plan

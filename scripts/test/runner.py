@@ -5,6 +5,7 @@ import concurrent.futures
 import os
 import pathlib
 import signal
+import subprocess
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NoReturn
@@ -32,6 +33,10 @@ def cores(text: str) -> int:
     if int(text) < 1:
         raise argparse.ArgumentTypeError("must be at least 1")
     return int(text)
+
+
+def git(*words: str) -> str:
+    return subprocess.check_output(["git", "--no-optional-locks", *words], cwd=ROOT, text=True).strip()
 
 
 def install(steps: Sequence[Step], logs: pathlib.Path) -> set[str]:
@@ -83,8 +88,21 @@ def run_all(
 def next_step(waiting: Collection[Step], running: Collection[Step], jobs: int) -> Step | None:
     """The longest step for which cores are free. One that needs more than there are gets all."""
     busy = sum(step.cores for step in running)
-    fitting = [step for step in waiting if not step.cores or not busy or busy + step.cores <= jobs]
+    fitting = [step for step in waiting if not busy or busy + step.cores <= jobs]
     return min(fitting, key=lambda step: (step.cores == ALONE, -step.minutes), default=None)
+
+
+def minutes(steps: Sequence[Step], jobs: int = 2) -> float:
+    """How long `run_all` lasts if each step lasts as long as the table says."""
+    waiting, now = list(steps), 0.0
+    running: list[tuple[float, Step]] = []
+    while waiting or running:
+        while step := next_step(waiting, [other for _, other in running], jobs):
+            waiting.remove(step)
+            running.append((now + step.minutes, step))
+        now = min(end for end, _ in running)
+        running = [(end, other) for end, other in running if end > now]
+    return now
 
 
 def run_step(step: Step, built: Sequence[rust_tests.Executable], logs: pathlib.Path) -> Run:

@@ -145,7 +145,7 @@ def run_tests(run: Run, executable: Executable, met: set[str], wanted: Tests) ->
     selected = []
     for test, reason in tests.items():
         is_long = reason is not None and not reason.startswith("needs ")
-        if is_long != wanted.are_long:
+        if is_long != wanted.are_long or any(text in test for text in wanted.without):
             continue
         if reason is None or is_long:
             # In `crates`, these belong to `cargo test --workspace`.

@@ -15,8 +15,6 @@ from table import CACHE, TARGET, Step
 IS_CI = os.environ.get("CI") == "true"
 # A command counts as hung after this many seconds beyond three times its usual time.
 HUNG = 600
-# Linux may divide the CPU between sessions first, so the session needs the low priority too.
-YIELDING = ["sh", "-c", '(echo 19 > /proc/self/autogroup) 2> /dev/null; exec nice -n 19 "$@"', "sh"]
 
 
 class Run:
@@ -35,10 +33,9 @@ class Run:
     def execute(self, command: Sequence[str], cwd: pathlib.Path, variables: dict[str, str]) -> tuple[int, str]:
         """Appends the output of a command to the log. Returns its exit status and that output."""
         began, offset = time.monotonic(), self.log.stat().st_size
-        line = [*YIELDING, *command] if self.step.yields else command
         limit = HUNG + 3 * 60 * self.step.minutes
         with self.log.open("a") as log:
-            ended = children.run(line, cwd, self.environment | variables, log, log, limit)
+            ended = children.run(command, cwd, self.environment | variables, log, log, limit)
         self.wall += time.monotonic() - began
         self.cpu += ended.cpu
         return ended.status, self.log.read_bytes()[offset:].decode(errors="replace")

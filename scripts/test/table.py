@@ -1,4 +1,4 @@
-"""Every suite, with its tools, its short form for scripts/test/system, and its long form for scripts/soak.
+"""Every suite, with its tools, its short form, its long form and its paths, and the budgets of the checks that select from them.
 
 A new script in this folder, a new target in tests/Cargo.toml and a new long Rust test each need a row: `selftest` checks that.
 """
@@ -12,6 +12,12 @@ from collections.abc import Mapping, Sequence
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache") / "cairn"
+
+# All minutes are those of two cores of a 2 GHz Xeon, with the tools installed. `selftest` enforces these budgets, so a new
+# step takes its minutes from another, or goes into the rotation. That of a push holds for a change of any one file.
+PUSH_BUDGET, CI_BUDGET, RELEASE_BUDGET = 15, 35, 100
+# What .ci/run spends before its suites, on lints, builds and `cargo test`: if all is built, and in a fresh clone.
+WARM_MINUTES, COLD_MINUTES = 5, 26
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,6 +38,8 @@ class Tests:
     filters: Sequence[str] = ()
     # Selects the tests that are ignored for another reason than their needs, in place of the others.
     are_long: bool = False
+    # Leaves out the tests whose names contain one of these.
+    without: Sequence[str] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,27 +50,32 @@ class Step:
     action: str | Tests
     # About how long it lasts. Long steps start first, so that none runs alone at the end.
     minutes: float = 1
-    # What it needs of the machine. A step with 0 runs beside all others.
+    # What it needs of the machine.
     cores: float = 1
-    # It tells the steps of a long form apart.
+    # It distinguishes the steps of a form.
     name: str = ""
     variables: Mapping[str, str] = dataclasses.field(default_factory=dict)
     # Those that it needs beside the suite's.
     tools: Sequence[str] = ()
     # A target that its script builds. That is done beforehand, so that no compiler runs beside the tests.
     builds: str = ""
-    # It depends on chance, so further rounds of the soak repeat it.
-    repeats: bool = False
-    # It has a fixed amount of work, and gets only the CPU time that others leave.
-    yields: bool = False
+    # .ci/run runs it. All other steps are in the rotation.
+    ci: bool = False
+    # The release check runs it after .ci/run. That is implied for the rest of the short forms.
+    release: bool = False
+
+    @property
+    def suite(self) -> str:
+        return self.name.partition(".")[0]
 
 
 @dataclasses.dataclass(frozen=True)
 class Suite:
     tools: Sequence[str] = ()
-    short: Step | None = None
-    # Without one, the soak runs the short form.
+    short: Sequence[Step] = ()
     long: Sequence[Step] = ()
+    # The short form runs before a push that changes a path with one of these prefixes, scripts/test/NAME or tests/NAME/.
+    paths: str = ""
 
 
 # The `cores` of a step that mostly waits, and of one that runs after the others, because it stalls the disk or measures time.
@@ -116,9 +129,12 @@ HELM = '--helm "$(scripts/install/helm)"'
 KUBERNETES = '--kubernetes "$(scripts/install/kubernetes)"'
 BACKUPS = f'scripts/test/backups {BINARY} --stores "$CACHE/stores/bin"'
 ETCD_SUITES = 'scripts/test/etcd-suites --server "$BUILT/etcd-suites/cairn"'
-LINEARIZABILITY = 'scripts/test/linearizability "$LOGS/histories"'
 # `cairn check linearizability`, with a second opinion. The histories stay only after a failure.
 HISTORIES = 'out=$(mktemp -d) && scripts/test/histories "$out" --seconds 300 {} && rm -r "$out"'
+# The second run continues on the data of the first.
+KEPT_DATA = """data=$(mktemp -d) && for minutes in 2 1; do
+    scripts/test/production --data "$data" --gigabytes 0.05 --rate 100 --end-every 1 --minutes $minutes || exit
+done && rm -r "$data" """
 # For a step that would keep the disk busy beside those that measure time.
 IN_MEMORY = {"TMPDIR": "/dev/shm"}
 THREE = {"CAIRN_TEST_MEMBERS": "3"}
@@ -127,48 +143,60 @@ STORMS = {"CAIRN_TEST_REQUESTS_TURNS": "20", "CAIRN_TEST_REQUESTS_SEED": "$SOAK_
 # The other modules are about a lone member's directory, name or version, or about its connections alone.
 OF_CLUSTERS = ["bad_input::", "expiry::", "extremes::", "forgers::", "kill::", "quota::", "settings::", "shutdown::"]
 WITH_LAST_RELEASE = ["upgrade::", "a_tree_of_two_releases", "siblings_of_two"]
+# The main job of a cluster: under faults, with etcdctl, beside etcd, and on the data of a release.
+MAIN_JOB = ["failover::", "partitions::", "processes::", "reads::", "watches::", "etcdctl::"]
+MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_of"]
 
 # fmt: off
 SUITES = {
-    "alerts": Suite(["promtool"], long=[
-        Step('scripts/test/alerts "$(scripts/install/prometheus promtool)"', 0.5, LIGHT),
-    ]),
-    "backups": Suite(["stores"], Step(BACKUPS, 3), [Step(BACKUPS, 3, tools=["versitygw"])]),
-    "benches": Suite(RUST, Step(Tests("benches"), 0.1, LIGHT)),
+    "alerts": Suite(["promtool"], [Step('scripts/test/alerts "$(scripts/install/prometheus promtool)"', 0.5, LIGHT)],
+                    paths="docs/reference/"),
+    "backups": Suite(["stores"], [Step(BACKUPS, 2.8)], [Step(BACKUPS, 3, tools=["versitygw"])],
+                     paths="crates/state/backup/ crates/cairn/src/tool/backup scripts/install/stores"),
+    "benches": Suite(RUST, [Step(Tests("benches"), 0.2, LIGHT)], paths="benches/"),
     "bit-flips": Suite(["optimised"], long=[
-        Step(Tests("server-tests", ["bit_flips::"], are_long=True), 120, 0, "member",
-             {"SEED": "$SOAK_SEED", **IN_MEMORY}, yields=True),
+        Step(Tests("server-tests", ["bit_flips::"]), 3, 1, "member", {"SEED": "$SOAK_SEED", "SEEDS": "5000", **IN_MEMORY}),
         Step(Tests("backend-tests", ["compression::"], are_long=True), 3, 1, "compressed"),
     ]),
-    "chart": Suite(["helm"], Step('scripts/test/chart "$(scripts/install/helm)"', 0.5, LIGHT)),
-    "client": Suite(RUST, Step(Tests("client"), 0.2, LIGHT), [Step(Tests("client"), 0.5, LIGHT, variables=THREE)]),
-    "clients": Suite(["clients"], Step("scripts/test/clients", 0.1, LIGHT)),
-    "cluster": Suite(RUST, Step(Tests("cluster"), 10), [
-        Step(Tests("cluster"), 15, 1, "chaos", CHAOS, repeats=True),
-        Step(Tests("cluster", ["a_member_with_a_damaged_store"], are_long=True), 2, LIGHT, "damage", repeats=True),
+    "chart": Suite(["helm"], [Step('scripts/test/chart "$(scripts/install/helm)"', 1.3, LIGHT)],
+                   paths="scripts/kubernetes/ scripts/test/pods.py scripts/install/helm"),
+    "client": Suite(RUST, [Step(Tests("client"), 0.4, LIGHT)], [Step(Tests("client"), 0.5, LIGHT, variables=THREE)],
+                    paths="crates/member/grpc/ crates/state/lease/"),
+    "clients": Suite(["clients"], [Step("scripts/test/clients", 0.3, LIGHT)],
+                     paths="proto/ crates/member/grpc/ crates/member/web/src/ crates/net/ports/"),
+    "cluster": Suite(RUST, [
+        Step(Tests("cluster", MAIN_JOB), 2.5, 1, "main", ci=True),
+        Step(Tests("cluster", without=MAIN_JOB), 7.8, 1, "rest"),
+    ], [
+        Step(Tests("cluster"), 15, 1, "chaos", CHAOS),
+        Step(Tests("cluster", ["a_member_with_a_damaged_store"], are_long=True), 2, LIGHT, "damage", release=True),
         Step(Tests("cluster", ["check_of_performance"], are_long=True), 1, ALONE, "check-perf"),
-        Step(Tests("cluster", WITH_LAST_RELEASE, are_long=True), 2, LIGHT, "upgrade", tools=["release"]),
+        Step(Tests("cluster", WITH_LAST_RELEASE, are_long=True), 2, LIGHT, "upgrade", tools=["release"], release=True),
         # That release has no compression and no write rates, and replicas of it read only etcd's snapshots.
         Step(Tests("cluster", [*WITH_LAST_RELEASE, "compression::", "write_rates_wait"], are_long=True), 2, LIGHT,
              "release-0.2.0", {"CAIRN_RELEASED_BIN": "$CACHE/cairn-0.2.0/cairn"}, ["release-0.2.0"]),
         # That release has no tenants, and its members do not become replicas after a handover.
         Step(Tests("cluster", ["two_releases"], are_long=True), 2, LIGHT, "older-release",
              {"CAIRN_RELEASED_BIN": "$CAIRN_OLDER_BIN"}, ["older-release"]),
-        *(Step(Tests("cluster", ["takeover::"]), 2, LIGHT, f"etcd-{version}",
-               {"CAIRN_ETCD_BIN_DIR": f"$CACHE/etcd-{version}"}, [f"etcd-{version}"]) for version in OTHER_ETCDS),
-    ]),
-    "conformance": Suite(RUST, Step(Tests("conformance"), 1.5), [
+        *(Step(Tests("cluster", ["takeover::"]), 2, LIGHT, f"etcd-{version}", {"CAIRN_ETCD_BIN_DIR": f"$CACHE/etcd-{version}"},
+               [f"etcd-{version}"], release=version == OTHER_ETCDS[0]) for version in OTHER_ETCDS),
+    ], paths="""tests/harness/ crates/raft/ crates/member/engine/ crates/member/peer/ crates/member/duties/ crates/member/replica/
+        crates/member/server/ crates/member/service/ crates/state/apply/ crates/state/auth/ crates/state/backup/
+        crates/state/lease/ crates/state/migrate/ crates/disk/datadir/ crates/net/client/ crates/net/tls/ crates/cli/ctl/
+        crates/cli/devcluster/ crates/base/kubernetes/ crates/base/when/ crates/cairn/src/offline crates/cairn/src/repair.rs"""),
+    "conformance": Suite(RUST, [Step(Tests("conformance"), 2.5, ci=True)], [
         Step("scripts/test/conformance", 7, 2, "one", builds="--test=conformance"),
-        Step("env -u CAIRN_CLUSTER_ETCD_BIN_DIR scripts/test/conformance --members 3", 5, 1, "three",
-             builds="--test=conformance"),
-    ]),
-    "console": Suite(["chromium", "playwright"], Step("scripts/test/console", 4)),
+        Step("env -u CAIRN_CLUSTER_ETCD_BIN_DIR scripts/test/conformance --members 3", 7, 1, "three",
+             builds="--test=conformance", release=True),
+    ], paths="crates/ proto/ Cargo. scripts/install/etcd scripts/install/prometheus"),
+    "console": Suite(["chromium", "playwright"], [Step("scripts/test/console", 5.4, ci=True)],
+                     paths="crates/member/web/ crates/member/grpc/src/inspect crates/cli/faulttest/"),
     # The tests with needs of all test binaries that have no row.
-    "crates": Suite(RUST, Step(Tests("crates"), 2.5, LIGHT)),
-    "ctl": Suite(RUST, Step(Tests("ctl"))),
-    "day": Suite(["etcd", "day"], Step("scripts/test/day"), [
-        Step('scripts/test/day --pairs --seed "$SOAK_SEED"', 10, repeats=True),
-    ]),
+    "crates": Suite(RUST, [Step(Tests("crates"), 2.1, LIGHT)],
+                    paths="crates/cairn/tests/ crates/disk/ crates/member/peer/ crates/member/server/ crates/member/web/tests/"),
+    "ctl": Suite(RUST, [Step(Tests("ctl"), 1.5, ci=True)], paths="crates/cli/ctl/ crates/net/client/ crates/base/go/"),
+    "day": Suite(["etcd", "day"], [Step("scripts/test/day", 1.2)], [Step('scripts/test/day --pairs --seed "$SOAK_SEED"', 10)],
+                 paths="crates/base/admission/ crates/net/ports/ crates/member/service/ crates/state/watch/ crates/cli/proxy/"),
     "documentation": Suite(long=[
         Step("cargo doc --workspace --no-deps --locked --quiet --lib --bins --example map", 4, 2,
              variables={"RUSTDOCFLAGS": "-D warnings"}),
@@ -177,68 +205,97 @@ SUITES = {
         # Their tests start hundreds of processes within fixed times, two tests at once.
         Step(f"{ETCD_SUITES} common", 12, 2, "common"),
         Step(f"{ETCD_SUITES} e2e", 12, 2, "e2e"),
-        Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness", repeats=True),
+        Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness"),
     ]),
-    "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 8, repeats=True)]),
-    "guides": Suite(["etcd", "etcd-3.5.1", "compose"], Step(f"scripts/test/guides {BINARY}", 3), [
+    "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 8)]),
+    "guides": Suite(["etcd", "etcd-3.5.1", "compose"], [Step(f"scripts/test/guides {BINARY}", 2)], [
         Step(f"scripts/test/guides {BINARY}", 3, tools=["release"]),
-    ]),
-    "histories": Suite([], Step(LINEARIZABILITY), [
-        Step(LINEARIZABILITY, 1, 1, "mistakes"),
-        Step(HISTORIES.format(""), 6, LIGHT, "members", repeats=True),
-        Step(HISTORIES.format("--replicas"), 6, 1, "replicas", repeats=True),
-    ]),
-    "kubernetes": Suite([], Step(f"scripts/test/kubernetes {BINARY}", 0.5, LIGHT), [
+    ], paths="docs/ tests/manual/guides/ crates/cairn/src/ scripts/package scripts/debian/ scripts/systemd/ scripts/container/"),
+    "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [
+        Step(HISTORIES.format(""), 6, LIGHT, "members", release=True),
+        Step(HISTORIES.format("--replicas"), 6, 1, "replicas", release=True),
+    ], paths="""scripts/test/linearizability tests/history/ crates/cli/faulttest/ crates/base/judge/ crates/base/linearizability/
+        crates/base/rig/ crates/raft/ crates/member/engine/ crates/member/service/ crates/state/ crates/disk/ Cargo."""),
+    "kubernetes": Suite([], [Step(f"scripts/test/kubernetes {BINARY}", 0.8, LIGHT)], [
         Step(f"scripts/test/kubernetes {BINARY} {HELM}", 2, LIGHT, "chart", tools=["helm"]),
-        Step(f"scripts/test/kubernetes {BINARY} {HELM} {KUBERNETES}", 4, LIGHT, "helm", tools=["helm", "kubernetes"]),
+        Step(f"scripts/test/kubernetes {BINARY} {HELM} {KUBERNETES}", 4, LIGHT, "helm",
+             tools=["helm", "kubernetes"], release=True),
         Step(f"scripts/test/kubernetes-restore {BINARY} {HELM} {KUBERNETES}", 1, LIGHT, "restore",
-             tools=["helm", "kubernetes"]),
+             tools=["helm", "kubernetes"], release=True),
         Step(f"scripts/test/kubernetes-tenants {BINARY} {KUBERNETES}", 5, 1, "tenants", tools=["etcd", "kubernetes"]),
         Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"]),
+    ], paths="scripts/kubernetes/ scripts/container/ scripts/test/pods.py scripts/test/manifests.py scripts/test/namespaces.py"),
+    "manual": Suite(RUST, [Step(Tests("manual"), 0.5, LIGHT, ci=True)],
+                    paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md crates/cairn/ crates/cli/"),
+    "memory": Suite(["production"], long=[
+        Step("scripts/test/production --memory", 4, 1, "bounded"),
+        Step("scripts/test/production --memory --planted", 4, 1, "planted"),
     ]),
-    "manual": Suite(RUST, Step(Tests("manual"), 0.3, LIGHT)),
-    "memory": Suite(["production"], long=[Step("scripts/test/production --memory", 122, 0)]),
-    "move": Suite(["move"], Step("scripts/test/move --credentials passwords", 0.7), [
+    "move": Suite(["move"], [Step("scripts/test/move --credentials passwords", 0.9)], [
         Step("scripts/test/move", 2, 1, "clients"),
         Step(f"scripts/test/move {KUBERNETES}", 2, 1, "kubernetes", tools=["kubernetes"]),
-    ]),
-    "packages": Suite(["etcd"], Step(f"scripts/test/packages {BINARY} --offline", 0.6, LIGHT), [
-        Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN" --git', 10, 2, tools=["release"]),
-    ]),
+    ], paths="crates/member/replica/ crates/member/server/src/replicas tests/day/servers.py"),
+    "packages": Suite(["etcd"], [Step(f"scripts/test/packages {BINARY} --offline", 1.2, LIGHT)], [
+        Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN"', 4, 1, "upgrade", tools=["release"], release=True),
+        Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN" --git --offline', 12, 2, "git", tools=["release"]),
+    ], paths="scripts/package scripts/notices scripts/debian/ scripts/systemd/ scripts/container/ scripts/test/containers.py Cargo."),
     "planted": Suite(["optimised"], long=[
         Step(f"{SIM} planted --seconds 300", 5, 2, "clusters"),
         Step(f"{SIM} core planted --for 300", 2, 1, "raft"),
     ]),
-    "production": Suite(["production"], Step("scripts/test/production", 3, ALONE), [
+    "production": Suite(["production"], [Step("scripts/test/production", 3.5, ALONE)], [
+        Step("scripts/test/production --minutes 5 --upgrade --runbooks", 14, ALONE, "runbooks", tools=["release"], release=True),
+        Step(KEPT_DATA, 5, 1, "data"),
         Step("scripts/test/production --long", 75, ALONE, tools=["release"]),
-    ]),
-    "proxy": Suite(RUST, Step(Tests("proxy"))),
+    ], paths="docs/production.md crates/disk/backend/ crates/state/mvcc/ scripts/test/control_plane.py tests/day/servers.py"),
+    "proxy": Suite(RUST, [Step(Tests("proxy"), 0.9)], paths="crates/cli/proxy/ crates/net/ crates/cairn/src/proxies.rs"),
     # The Raft crates as strangers get them.
     "publish": Suite(long=[
-        Step("cargo publish --dry-run --package cairn-raft --package cairn-raft-io --locked --allow-dirty"),
+        Step("cargo publish --dry-run --package cairn-raft --package cairn-raft-io --locked --allow-dirty",
+             variables={"RUSTC_WORKSPACE_WRAPPER": ""}, release=True),
     ]),
-    "recipes": Suite(["etcd", "recipes"], Step("scripts/test/recipes", 0.3, builds="--example=queue")),
-    "robustness": Suite(RUST, Step(Tests("robustness"), 8), [
-        Step(Tests("robustness"), 10, 1, "one", STORMS, repeats=True),
-        Step(Tests("robustness", OF_CLUSTERS), 4, 1, "three", THREE, repeats=True),
+    "recipes": Suite(["etcd", "recipes"], [Step("scripts/test/recipes", 0.3, builds="--example=queue")], paths="docs/recipes"),
+    "robustness": Suite(RUST, [Step(Tests("robustness"), 6.2)], [
+        Step(Tests("robustness"), 10, 1, "one", STORMS),
+        Step(Tests("robustness", OF_CLUSTERS), 4, 1, "three", THREE),
+    ], paths="""tests/harness/ crates/base/admission/ crates/base/platform/ crates/net/ports/ crates/net/discovery/ crates/net/dns/
+        crates/member/grpc/ crates/member/web/src/ crates/member/embed/ crates/state/watch/ crates/state/mvcc/ crates/disk/wal/
+        crates/disk/backend/ crates/cairn/src/serve.rs Cargo."""),
+    # All fixed seeds of the models and simulators, of which `cargo test` runs a sample.
+    "seeds": Suite(long=[
+        Step("cargo test --workspace --locked --tests --no-fail-fast --config=profile.dev.package.sim.opt-level=2",
+             13, 2, variables={"SEEDS": "all"}),
     ]),
-    "selftest": Suite([], Step("scripts/test/selftest", 0.1, LIGHT)),
+    "selftest": Suite([], [Step("scripts/test/selftest", 0.3, LIGHT, ci=True)], paths="scripts/ tests/"),
     "simulate": Suite(long=[
-        Step('scripts/test/simulate 300 1000000 "$SOAK_SEED"', 5, 2, "clusters", builds="--example=sim", repeats=True),
-        Step(f'{SIM} replicas "$SOAK_SEED"', 1, 1, "replicas", tools=["optimised"], repeats=True),
+        # Six of its minutes compile the simulator.
+        Step('scripts/test/simulate 300 1000000 "$SOAK_SEED"', 11, 2, "clusters", release=True),
+        Step(f'{SIM} replicas "$SOAK_SEED"', 1, 1, "replicas", tools=["optimised"]),
     ]),
-    "workflows": Suite(["actionlint"], Step('scripts/test/workflows "$(scripts/install/actionlint)"', 0.1, LIGHT)),
-    "wrappers": Suite([], Step("scripts/test/wrappers", 0.3, LIGHT)),
+    "workflows": Suite(["actionlint"], [Step('scripts/test/workflows "$(scripts/install/actionlint)"', 0.1, LIGHT, ci=True)],
+                       paths=".github/ scripts/release scripts/dev/advisories"),
+    "wrappers": Suite([], [Step("scripts/test/wrappers", 1.1, LIGHT)],
+                      paths="crates/cairntest/ crates/cli/devcluster/ scripts/package"),
 }
 # fmt: on
 
 
 def steps(are_long: bool) -> list[Step]:
-    """The steps of one form of all suites, each with all its tools, and named SUITE or SUITE.STEP."""
+    """The steps of one form of all suites, each with all its tools, and named SUITE.STEP unless it is the only one."""
     found = []
     for name, suite in SUITES.items():
-        short = [suite.short] if suite.short else []
-        for step in suite.long if are_long and suite.long else short:
-            full_name = f"{name}.{step.name}" if step.name else name
-            found.append(dataclasses.replace(step, name=full_name, tools=[*suite.tools, *step.tools]))
+        for step in suite.long if are_long else suite.short:
+            own_name = step.name or ("long" if are_long else "short")
+            full_name = f"{name}.{own_name}" if len(suite.short) + len(suite.long) > 1 else name
+            release = step.release if are_long else not step.ci
+            found.append(dataclasses.replace(step, name=full_name, tools=[*suite.tools, *step.tools], release=release))
     return found
+
+
+def affected(path: str) -> frozenset[str]:
+    """The suites that run before a change of this file is pushed."""
+    return frozenset(
+        name
+        for name, suite in SUITES.items()
+        if path.startswith((f"scripts/test/{name}", f"tests/{name}/", *suite.paths.split()))
+    )

@@ -105,6 +105,7 @@ impl Subject {
     }
 }
 
+/// `scripts/soak` runs it with 5,000 new seeds.
 #[test]
 fn a_flipped_bit_leaves_the_complete_state_or_a_refusal_that_names_the_file() {
     let subjects = Subject::both();
@@ -128,24 +129,4 @@ fn a_flipped_bit_in_the_header_of_the_store_is_harmless_or_refused() {
             subject.flip(STORE, byte, bit);
         }
     }
-}
-
-#[test]
-#[ignore = "scripts/soak runs it: it starts 480,000 members"]
-fn a_flipped_bit_in_every_byte_leaves_the_complete_state_or_a_refusal() {
-    let subjects = Subject::both();
-    testkit::seeds::each(0..1, |seed| {
-        std::thread::scope(|scope| {
-            for subject in &subjects {
-                scope.spawn(move || {
-                    let mut random = Random::new(seed);
-                    for (file, bytes) in subject.image.iter().enumerate() {
-                        let refused =
-                            (0..bytes.len()).filter(|byte| subject.flip(file, *byte, random.below(8)));
-                        println!("{}: {} of {} refused", FILES[file], refused.count(), bytes.len());
-                    }
-                });
-            }
-        });
-    });
 }
