@@ -100,6 +100,7 @@ TOOLS = {
         pathlib.Path(shutil.which("prometheus") or CACHE / "prometheus"),
     ),
     "promtool": Tool(["scripts/install/prometheus", "promtool"]),
+    "spin": Tool(["scripts/install/debian", "spin"]),
     "actionlint": Tool(["scripts/install/actionlint"]),
     "compose": Tool(["scripts/install/compose"]),
     "helm": Tool(["scripts/install/helm"]),
@@ -231,6 +232,7 @@ SUITES = {
         Step("scripts/test/production --memory", 4, 1, "bounded"),
         Step("scripts/test/production --memory --planted", 4, 1, "planted"),
     ]),
+    "model": Suite(["spin"], long=[Step("scripts/test/model", 2.2)]),
     "move": Suite(["move"], [Step("scripts/test/move --credentials passwords", 0.9)], [
         Step("scripts/test/move", 2, 1, "clients"),
         Step(f"scripts/test/move {KUBERNETES}", 2, 1, "kubernetes", tools=["kubernetes"]),
