@@ -1,5 +1,6 @@
 //! The command line.
 
+use std::ffi::OsString;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +12,6 @@ use testkit::Distance;
 use crate::compare::{CAIRN, ETCD, Source, System};
 use crate::conditions::Conditions;
 use crate::count;
-use crate::endure;
 use crate::failover;
 use crate::overload;
 use crate::process::{Program, version};
@@ -41,11 +41,6 @@ Examples:
   benches endure --data DIR --minutes 600
   benches run --start cairn --binary target/release/cairn --rows load";
 
-const ENDURE: &str = "\
-Half of the requests are reads. The others put, delete and list objects of 2 to 20 kB, or put keys with leases. One
-line is printed per minute. After a final compaction, the members must have equal hashes, stable memory and disk
-usage, and a database of at most 1.25 times its live data. Otherwise the exit code is 1.";
-
 /// A command.
 pub(crate) enum Task {
     /// Measure rows.
@@ -68,8 +63,8 @@ pub(crate) enum Task {
     KeptHistory(Program),
     /// Run the load for profile-guided optimisation.
     Train(Program),
-    /// Put a steady load on data that stay.
-    Endure(endure::Task),
+    /// Run the production suite on data that is kept.
+    Endure(std::process::Command),
     /// Print the names of the rows.
     ListRows,
 }
@@ -190,21 +185,15 @@ fn command() -> Command {
                 .help("directory for the data [default: the temporary directory]"),
         );
     let endure = Command::new("endure")
-        .about("soak test: steady mixed load on three members, whose data is kept between runs")
-        .after_help(ENDURE)
+        .about("soak test on data that is kept between runs: scripts/test/production --data DIR")
+        .disable_help_flag(true)
         .arg(
-            Arg::new("data")
-                .long("data")
-                .value_name("DIR")
-                .value_parser(value_parser!(PathBuf))
+            Arg::new("options")
                 .required(true)
-                .help("data and logs of the members; the next run continues with them"),
-        )
-        .arg(count("minutes", "time under load [default: 60]"))
-        .arg(gigabytes("live data per member; a smaller database is filled up first [default: 20]"))
-        .arg(count("rate", "requests per second [default: 500]"))
-        .arg(count("end-every", "minutes between restarts of a member [default: never]"))
-        .arg(Arg::new("cairn").long("cairn").value_name("PATH").value_parser(value_parser!(PathBuf)));
+                .num_args(1..)
+                .allow_hyphen_values(true)
+                .value_parser(value_parser!(OsString)),
+        );
     Command::new("benches")
         .about("Load driver: measures an etcd-compatible server from outside, and compares Cairn with etcd")
         .after_help(EXAMPLES)
@@ -528,17 +517,13 @@ fn task(matches: &ArgMatches) -> Result<Task> {
         Some(("kept-history", matches)) => cairn(matches, "cairn").map(Task::KeptHistory),
         Some(("train", matches)) => cairn(matches, "cairn").map(Task::Train),
         Some(("endure", matches)) => {
-            let program = cairn(matches, "cairn")?;
-            let gigabytes = matches.get_one("gigabytes").copied().unwrap_or(20.0);
-            let flags = vec![quota(gigabytes)];
-            Ok(Task::Endure(endure::Task {
-                program: Program { members: endure::MEMBERS, flags, ..program },
-                data: matches.get_one("data").cloned().context("a directory is required")?,
-                minutes: number(matches, "minutes").unwrap_or(60) as u64,
-                gigabytes,
-                rate: number(matches, "rate").unwrap_or(500) as f64,
-                end_every: number(matches, "end-every").map(|minutes| minutes as u64),
-            }))
+            let mut suite = std::process::Command::new(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/../scripts/test/production"
+            ));
+            suite.env("CAIRN_BIN", find_cairn(&std::env::current_exe()?));
+            suite.args(matches.get_raw("options").into_iter().flatten());
+            Ok(Task::Endure(suite))
         }
         _ => Ok(Task::ListRows),
     }
@@ -733,14 +718,11 @@ mod tests {
     }
 
     #[test]
-    fn an_endurance_run_has_defaults_and_a_quota_above_its_data() {
-        let base = ["benches", "endure", "--data=d", "--cairn=/bin/true"];
-        let Ok(Task::Endure(task)) = parsed(&base) else { panic!("refused") };
-        assert_eq!((task.minutes, task.gigabytes, task.rate, task.end_every), (60, 20.0, 500.0, None));
-        assert_eq!(task.program.flags, ["--quota-backend-bytes=88000000000"]);
-        for wrong in ["--gigabytes=0", "--gigabytes=x", "--minutes=0", "--rate=0", "--end-every=0"] {
-            assert!(parsed(&[&base[..], &[wrong]].concat()).is_err(), "{wrong}");
-        }
+    fn endure_passes_its_options_to_the_production_suite() {
+        let line = ["benches", "endure", "--data", "d", "--cairn=/bin/true", "--help"];
+        let Ok(Task::Endure(suite)) = parsed(&line) else { panic!("refused") };
+        assert!(Path::new(suite.get_program()).is_file());
+        assert_eq!(suite.get_args().collect::<Vec<_>>(), line[2..]);
     }
 
     #[test]

@@ -39,7 +39,6 @@ mod client;
 mod compare;
 mod conditions;
 mod count;
-mod endure;
 mod engine;
 mod failover;
 mod histograms;
@@ -60,6 +59,7 @@ mod tenants;
 mod train;
 mod wire;
 
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -117,10 +117,7 @@ fn main() -> ExitCode {
             interrupt::watch()?;
             train::run(&program).map(|()| true)
         }
-        Task::Endure(task) => {
-            interrupt::watch()?;
-            endure::run(&task)
-        }
+        Task::Endure(mut suite) => Err(suite.exec()).with_context(|| format!("cannot run {suite:?}")),
         Task::ListRows => {
             rows::ROWS.iter().for_each(|row| println!("{:<22} {}", row.name, row.title));
             Ok(true)

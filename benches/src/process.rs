@@ -1,7 +1,7 @@
 //! Servers that the driver starts and stops.
 //!
-//! A server is one member or a cluster. It has free ports on 127.0.0.1, temporary data directories or some that stay
-//! ([`Server::start_in`]), and etcd's defaults but for a quota that no row reaches. The driver only ends processes that it has started, by their handles.
+//! A server is one member or a cluster. It has free ports on 127.0.0.1, temporary data directories, and etcd's defaults
+//! but for a quota that no row reaches. The driver only ends processes that it has started, by their handles.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,9 +24,6 @@ use crate::procfs::Probe;
 /// The limit for the first answer of a server. etcd takes minutes to start with tens of gigabytes.
 const START_LIMIT: Duration = Duration::from_secs(900);
 
-/// The file with the addresses of members whose data stay.
-const ADDRESSES: &str = "addresses";
-
 /// A binary, and how to start it.
 #[derive(Clone, Debug)]
 pub(crate) struct Program {
@@ -44,15 +41,14 @@ pub(crate) struct Program {
     pub(crate) conditions: Conditions,
 }
 
-/// A running server. It is ended when dropped, and its data are removed unless they are to stay.
+/// A running server. It is ended when dropped, and its data are removed.
 pub(crate) struct Server {
     program: Program,
     members: Vec<Member>,
     /// The proxies between distant members.
     pub(crate) links: Option<Arc<Links>>,
-    home: PathBuf,
-    /// Removes `home`, after the members have been dropped.
-    temporary: Option<TempDir>,
+    /// It is removed after the members have been dropped.
+    home: TempDir,
 }
 
 /// A member or a replica. While it has a process, that is known to [`interrupt`].
@@ -158,47 +154,28 @@ impl Server {
             Some(dir) => TempDir::with_prefix_in("benches-", dir)?,
             None => TempDir::with_prefix("benches-")?,
         };
-        Server::start_at(program, home.path().to_owned(), Some(home), free_ports(program.members)?)
-    }
-
-    /// Starts `program` on the directories that an earlier run has left in `home`, or on new ones. They stay there.
-    ///
-    /// The members keep their addresses, since a cluster knows its members by them.
-    ///
-    /// # Errors
-    /// Those of [`Server::start`], and an address that is in use, as while another run uses `home`.
-    pub(crate) fn start_in(program: &Program, home: &Path) -> Result<Server> {
-        std::fs::create_dir_all(home).with_context(|| format!("cannot make {}", home.display()))?;
-        Server::start_at(program, home.to_owned(), None, lasting_ports(home, program.members)?)
-    }
-
-    fn start_at(
-        program: &Program,
-        home: PathBuf,
-        temporary: Option<TempDir>,
-        ports: Vec<(Port, Port)>,
-    ) -> Result<Server> {
         let links = program.conditions.distance.clone().map(Links::over).transpose()?.map(Arc::new);
-        let mut server = Server { program: program.clone(), members: Vec::new(), links, home, temporary };
-        for (client, peer) in ports {
-            server.members.push(server.next_member(client, peer)?);
+        let mut server = Server { program: program.clone(), members: Vec::new(), links, home };
+        for _ in 0..program.members {
+            server.members.push(server.next_member()?);
         }
         testkit::Member::found(server.members.iter_mut().map(|member| &mut member.settings));
         server.start_again(First::Read)?;
         Ok(server)
     }
 
-    fn next_member(&self, client: Port, peer: Port) -> Result<Member> {
+    fn next_member(&self) -> Result<Member> {
+        let (client, peer) = (Port::reserve()?, Port::reserve()?);
         let number = self.size();
-        let (name, data) = (format!("m{number}"), self.home.join(format!("data{number}")));
-        let log = Some(self.home.join(format!("log{number}")));
+        let (name, data) = (format!("m{number}"), self.home().join(format!("data{number}")));
+        let log = Some(self.home().join(format!("log{number}")));
         let settings = testkit::Member { log, ..testkit::Member::on_ports(&name, &data, client, peer) };
         Member::new(settings, self.links.clone())
     }
 
     /// The directory with the data of all members.
     pub(crate) fn home(&self) -> &Path {
-        &self.home
+        self.home.path()
     }
 
     /// Starts again with these flags beside the defaults. Returns those of before.
@@ -304,7 +281,7 @@ impl Server {
     /// # Errors
     /// The cluster refuses it, or it cannot be started.
     pub(crate) fn add_learner(&mut self) -> Result<SocketAddr> {
-        let learner = self.next_member(Port::reserve()?, Port::reserve()?)?;
+        let learner = self.next_member()?;
         let add = MemberAddRequest { peer_ur_ls: vec![learner.settings.advertised()], is_learner: true };
         let at = self.address(self.leader()?);
         let added = run_calls(async { Ok(Connection::open(at).await?.cluster().member_add(add).await?) })?;
@@ -445,7 +422,7 @@ impl Server {
     }
 
     fn spawn(&mut self, member: usize) -> Result<()> {
-        self.members[member].spawn(&self.program, self.temporary.as_ref().map(TempDir::path))
+        self.members[member].spawn(&self.program, Some(self.home.path()))
     }
 }
 
@@ -476,40 +453,6 @@ async fn ask(address: SocketAddr, first: First, patience: Duration) -> Result<u6
     tokio::time::timeout(patience, asking).await?
 }
 
-/// Client and peer ports for new members.
-fn free_ports(members: usize) -> Result<Vec<(Port, Port)>> {
-    (0..members).map(|_| Ok((Port::reserve()?, Port::reserve()?))).collect()
-}
-
-/// The ports that are recorded in `home`, or new ones, which are recorded then.
-fn lasting_ports(home: &Path, members: usize) -> Result<Vec<(Port, Port)>> {
-    let file = home.join(ADDRESSES);
-    if !file.exists() {
-        let ports = free_ports(members)?;
-        let lines = ports.iter().map(|(client, peer)| format!("{} {}\n", client.address(), peer.address()));
-        std::fs::write(&file, lines.collect::<String>())?;
-        return Ok(ports);
-    }
-    let addresses = parse_addresses(&std::fs::read_to_string(&file)?);
-    let addresses = addresses.with_context(|| format!("{} holds no addresses", file.display()))?;
-    ensure!(addresses.len() == members, "{} has {} members", home.display(), addresses.len());
-    let claim = |address: SocketAddr| {
-        Port::claim(address.port())?.with_context(|| {
-            format!("{address} is a member's address in {}: does another run use it?", home.display())
-        })
-    };
-    addresses.into_iter().map(|(client, peer)| Ok((claim(client)?, claim(peer)?))).collect()
-}
-
-/// A line for each member: its client address and its peer address.
-fn parse_addresses(text: &str) -> Option<Vec<(SocketAddr, SocketAddr)>> {
-    let member = |line: &str| {
-        let (client, peer) = line.split_once(' ')?;
-        Some((client.parse().ok()?, peer.parse().ok()?))
-    };
-    text.lines().map(member).collect()
-}
-
 /// The first line of `--version`, and the line with Cairn's own version.
 pub(crate) fn version(binary: &Path) -> Option<String> {
     let output = Command::new(binary).arg("--version").output().ok()?;
@@ -532,26 +475,6 @@ mod tests {
             wrapper: Vec::new(),
             conditions: Conditions::default(),
         }
-    }
-
-    #[test]
-    fn members_whose_data_stay_keep_their_addresses_and_share_them_with_nobody() {
-        let home = tempfile::tempdir().unwrap();
-        let error =
-            |home: &Path| format!("{:#}", Server::start_in(&program("/bin/false"), home).err().unwrap());
-        let ends = || {
-            let error = error(home.path());
-            assert!(error.contains("exited with"), "{error}");
-        };
-        ends();
-        let text = std::fs::read_to_string(home.path().join(ADDRESSES)).unwrap();
-        ends();
-        assert_eq!(std::fs::read_to_string(home.path().join(ADDRESSES)).unwrap(), text);
-        let (client, _) = parse_addresses(&text).unwrap()[0];
-        let _taken = std::net::TcpListener::bind(client).unwrap();
-        assert!(error(home.path()).contains("does another run use it?"), "{}", error(home.path()));
-        std::fs::write(home.path().join(ADDRESSES), "nonsense").unwrap();
-        assert!(error(home.path()).contains("holds no addresses"));
     }
 
     #[test]

@@ -229,8 +229,8 @@ SUITES = {
     "manual": Suite(RUST, [Step(Tests("manual"), 0.5, LIGHT, ci=True)],
                     paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md crates/cairn/ crates/cli/"),
     "memory": Suite(["production"], long=[
-        Step("scripts/test/production --memory", 4, 1, "bounded"),
-        Step("scripts/test/production --memory --planted", 4, 1, "planted"),
+        Step("scripts/test/production --memory", 5, 1, "bounded"),
+        Step("scripts/test/production --memory --planted", 5, 1, "planted"),
     ]),
     "model": Suite(["spin"], long=[Step("scripts/test/model", 2.2)]),
     "move": Suite(["move"], [Step("scripts/test/move --credentials passwords", 0.9)], [

@@ -4,7 +4,10 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -61,12 +64,14 @@ func (a *application) verify() {
 
 // A watcher checks that each acknowledged write below a prefix has one event, in order.
 type watcher struct {
-	// The keys of both are revisions.
-	expected, seen sync.Map
+	sync.Mutex
+	// By revision: the writes minus the events, unless that is zero. Either may be known first.
+	owed   map[int64]int
+	events atomic.Int64
 }
 
 func watch(client *clientv3.Client, prefix string) *watcher {
-	w := &watcher{}
+	w := &watcher{owed: map[int64]int{}}
 	ctx := clientv3.WithRequireLeader(context.Background())
 	responses := client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	<-responses
@@ -78,31 +83,31 @@ func watch(client *clientv3.Client, prefix string) *watcher {
 			for _, event := range response.Events {
 				check("events", event.Kv.ModRevision > previous, "an event is repeated or late")
 				previous = event.Kv.ModRevision
-				w.seen.Store(previous, true)
+				w.events.Add(1)
+				w.add(previous, -1)
 			}
 		}
-		check("events", false, fmt.Sprint("a watch is canceled: ", cause))
+		check("events", client.Ctx().Err() != nil, fmt.Sprint("a watch is canceled: ", cause))
 	}()
 	return w
 }
 
 func (w *watcher) expect(revision int64) {
-	w.expected.Store(revision, true)
+	w.add(revision, 1)
 }
 
-func (w *watcher) verify() {
-	deadline := time.Now().Add(timeout)
-	for revision := range w.expected.Range {
-		for !w.hasSeen(revision) && time.Now().Before(deadline) {
-			time.Sleep(50 * time.Millisecond)
-		}
-		if !w.hasSeen(revision) {
-			check("events", false, "a write has no event")
-		}
+func (w *watcher) add(revision int64, count int) {
+	w.Lock()
+	defer w.Unlock()
+	if w.owed[revision] += count; w.owed[revision] == 0 {
+		delete(w.owed, revision)
 	}
 }
 
-func (w *watcher) hasSeen(revision any) bool {
-	_, isSeen := w.seen.Load(revision)
-	return isSeen
+func (w *watcher) verify() {
+	eventually("events", timeout, "a write has no event", func() bool {
+		w.Lock()
+		defer w.Unlock()
+		return !slices.Contains(slices.Collect(maps.Values(w.owed)), 1)
+	})
 }

@@ -15,9 +15,8 @@ from suite import Process
 
 MANUAL = (pathlib.Path(__file__).resolve().parents[2] / "docs/production.md").read_text()
 MIB = 1 << 20
-# The memory of each container, and the --memory-limit that a member derives from it.
+# The memory of each container.
 CONTAINER = int(re.findall(r"at least (\d+) MiB of memory", MANUAL)[0]) * MIB
-MEMORY_LIMIT = CONTAINER * 9 // 10
 MEMBERS = ["m1", "m2", "m3"]
 # The addresses of the manual, which exist only in the network namespaces of the suite.
 SUBNET = "10.0.0"
@@ -38,8 +37,11 @@ class Deployment:
         binary: pathlib.Path,
         folder: pathlib.Path,
         inside: dict[str, list[str]] | None = None,
+        container: int = CONTAINER,
     ) -> None:
-        """`inside` is from network.py. Without it, all servers are on loopback."""
+        """`inside` is from network.py. Without it, all servers are on loopback. `folder` may be that of an earlier run."""
+        # A member derives this --memory-limit from its container.
+        self.container, self.memory_limit = container, container * 9 // 10
         self.inside = inside or {}
         self.stack, self.binary, self.folder = stack, binary, folder
         self.servers = Servers(stack, str(binary), folder, [])
@@ -50,15 +52,16 @@ class Deployment:
         # All that is large, and is removed after a failure too.
         self.data = folder / "data"
         self.backups = self.data / "backups"
-        self.backups.mkdir(parents=True)
-        (folder / "secret").touch(0o600)
-        (folder / "secret").write_text(secrets.token_hex(32) + "\n")
+        self.backups.mkdir(parents=True, exist_ok=True)
         for host in [] if inside else HOSTS.values():
             ip("address", "add", f"{host}/32", "dev", "lo")
-        for kind in ("server", "peer"):
-            self.cairn("cert", kind, *HOSTS.values())
-        for user in ("root", "kubernetes", "machine"):
-            self.cairn("cert", "client", user)
+        if not self.certs.exists():
+            (folder / "secret").touch(0o600)
+            (folder / "secret").write_text(secrets.token_hex(32) + "\n")
+            for kind in ("server", "peer"):
+                self.cairn("cert", kind, *HOSTS.values())
+            for user in ("root", "kubernetes", "machine"):
+                self.cairn("cert", "client", user)
         self.tls = ssl.create_default_context(cafile=self.certs / "ca.crt")
         self.tls.load_cert_chain(self.certs / "root.crt", self.certs / "root.key")
 
@@ -78,7 +81,7 @@ class Deployment:
             "cluster-secret-file": str(self.folder / "secret"),
             "listen-peer-urls": f"https://{HOSTS[name]}:2380",
             "advertise-client-urls": endpoint(name),
-            "memory-limit": str(MEMORY_LIMIT),
+            "memory-limit": str(self.memory_limit),
         }
 
     def run_alone(self, name: str) -> None:
@@ -100,7 +103,7 @@ class Deployment:
 
     def add_tenants(self, quota: int) -> None:
         """Enables authentication, and divides the quota of the database. Only Kubernetes has no password."""
-        for user in ("root", "fleet", "apps"):
+        for user in {"root", "fleet", "apps"}.difference(self.command("ctl", "user", "list").split()):
             self.command("ctl", "user", "add", f"{user}:{PASSWORD}")
             if user != "root":
                 self.command("ctl", "role", "add", user)
@@ -137,5 +140,9 @@ class Deployment:
 
     def metrics(self, name: str) -> dict[str, float]:
         """The values by name and labels."""
-        samples = re.findall(r"^((?:cairn|etcd)_.*) (\S+)$", self.get(name, "/metrics")[1], re.MULTILINE)
+        samples = re.findall(
+            r"^((?:cairn|etcd|grpc_server_started|process_start)_.*) (\S+)$",
+            self.get(name, "/metrics")[1],
+            re.MULTILINE,
+        )
         return {series: float(value) for series, value in samples}

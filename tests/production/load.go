@@ -1,10 +1,11 @@
 // Command load runs the etcd clients of the production suite. It reads one command from each line of
 // its input, and prints a report in JSON each second and after each command.
 //
-//	fill PODS RATE     creates the pods, RATE a second
+//	fill PODS RATE     creates the pods that no earlier run has left, RATE a second
 //	start CLIENTS      starts the applications, the pod updates, the compactions and the history reads
 //	rollout PODS RATE  replaces so many pods
 //	visit RATE         starts clients that come and go, with RATE leases and watches a second
+//	burst STEPS LEAK   writes, reads and watches a key STEPS times at each server; the second one leaks LEAK bytes per request
 //	finish             stops the load, and checks that all writes, events and leases are there
 package main
 
@@ -72,6 +73,8 @@ func main() {
 			pods.rollOut(count, rate)
 		case "visit":
 			startVisitors(count)
+		case "burst":
+			burst(count, rate)
 		case "finish":
 			stop()
 			loops.Wait()
@@ -176,6 +179,14 @@ func check(criterion string, isTrue bool, otherwise string) bool {
 		failures[criterion][otherwise]++
 	}
 	return isTrue
+}
+
+// eventually checks that something becomes true within a time.
+func eventually(criterion string, within time.Duration, otherwise string, isTrue func() bool) {
+	for deadline := time.Now().Add(within); !isTrue() && time.Now().Before(deadline); {
+		time.Sleep(250 * time.Millisecond)
+	}
+	check(criterion, isTrue(), otherwise)
 }
 
 // report prints all results so far, after it has counted newly completed commands.

@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import http.client
+import math
 import os
 import pathlib
 import re
@@ -10,10 +11,13 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-from deployment import CONTAINER, HOSTS, MEMBERS, MIB, Deployment
+import heap
+from deployment import HOSTS, MEMBERS, MIB, Deployment
+from leaks import Sample
 
 JOBS = ["flush", "compaction", "hash", "scrub", "defragmentation", "snapshot", "backup", "drill", "pruning"]
 REVISION = "etcd_debugging_mvcc_current_revision"
+STARTED = "process_start_time_seconds"
 SAVED = "cairn_compression_saved_bytes"
 DRILLED = re.compile(r'the restore drill succeeded.*"revision":(\d+)')
 # The metrics that must stay zero, each with its criterion.
@@ -41,8 +45,9 @@ class Monitor:
         self.memory: dict[str, int] = {}
         self.disk: dict[str, int] = {}
         self.peak_disk: dict[str, int] = {}
-        # The samples of `record_memory`, by server.
-        self.series: dict[str, list[int]] = {name: [] for name in HOSTS}
+        # The samples of `record`, by server: those of this run, and of earlier ones on the same data.
+        self.series: dict[str, list[Sample]] = {name: [] for name in HOSTS}
+        self.earlier: dict[str, list[Sample]] = {name: [] for name in HOSTS}
         # The last metrics by server and process ID, so that a restart loses no count.
         self.samples: dict[tuple[str, int], dict[str, float]] = {}
         self.baseline: dict[tuple[str, int], dict[str, float]] = {}
@@ -85,19 +90,34 @@ class Monitor:
         for name, process in list(self.deployment.processes.items()):
             peak = process.peak_bytes()
             self.memory[name] = max(self.memory.get(name, 0), peak)
-            if peak > CONTAINER:
+            if peak > self.deployment.container:
                 process.kill()
                 self.fail("alive", f"{name} is killed at {peak // MIB} MiB")
             elif process.has_crashed():
                 self.fail("alive", f"{name} has exited with status {process.child.returncode}")
 
-    def record_memory(self) -> None:
-        """Leaves out the pages of the binary, which the kernel loads and evicts as it likes."""
-        with (self.deployment.folder / "memory.tsv").open("a") as file:
+    def record(self, path: pathlib.Path, interval: int, warm_up: int) -> None:
+        """Begins to append the samples for leaks.py to a file, except in the first seconds of each process."""
+        for name, *figures in map(str.split, path.read_text().splitlines() if path.exists() else []):
+            self.earlier[name].append(Sample(*map(int, figures)))
+
+        def sample() -> None:
             for name, process in self.deployment.processes.items():
-                size = process.memory("RssAnon", "VmSwap")
-                self.series[name].append(size)
-                print(int(time.monotonic() - self.began), name, size, sep="\t", file=file)
+                # It may be restarting.
+                with contextlib.suppress(OSError, http.client.HTTPException), path.open("a") as file:
+                    pid = process.child.pid
+                    metrics = self.samples[name, pid] = self.deployment.metrics(name)
+                    if metrics.get(STARTED, math.inf) <= time.time() - warm_up:
+                        self.series[name].append(Sample(self.requests(name), heap.live_bytes(pid), self.disk[name]))
+                        print(name, *self.series[name][-1], sep="\t", file=file)
+
+        self.every(interval, sample)
+
+    def requests(self, server: str) -> int:
+        """Over all its processes and runs."""
+        own = [pair for (name, _), sample in list(self.samples.items()) if name == server for pair in sample.items()]
+        before = self.earlier[server][-1].requests if self.earlier[server] else 0
+        return before + int(sum(value for series, value in own if series.startswith("grpc_server_started_total")))
 
     def measure_disks(self) -> None:
         for name, process in list(self.deployment.processes.items()):
@@ -114,7 +134,8 @@ class Monitor:
                     self.fail("requests", f"/metrics of {name}: {error}")
                 continue
             if newest := sample.get("cairn_backup_newest_timestamp_seconds"):
-                self.backup_lag = max(self.backup_lag, time.time() - newest)
+                # The time between two runs on the same data does not count.
+                self.backup_lag = max(self.backup_lag, min(time.time() - newest, time.monotonic() - self.began))
                 drills = DRILLED.findall(process.log.read_text(errors="replace"))
                 self.drilled = max([self.drilled, *map(int, drills)])
             for series, value in sample.items():

@@ -5,7 +5,8 @@ The members are 2 ms from each other, and 40 ms from the standby.
 
   scripts/test/production            350 MB for about three minutes
   scripts/test/production --long     1 GB for an hour, then a rollback, an upgrade and the runbooks; needs 35 GB in TMPDIR
-  scripts/test/production --memory   a light load for two hours, in which memory must level off
+  scripts/test/production --memory   bursts for about five minutes, after which the heap must not have grown
+  scripts/test/production --data DIR 20 GB for an hour; the next run continues with the same data
 
 It prints each criterion with its figure, and keeps the logs if one fails. It needs root, for network namespaces.
 """
@@ -14,8 +15,10 @@ import argparse
 import base64
 import contextlib
 import dataclasses
+import fcntl
 import http.client
 import json
+import math
 import os
 import pathlib
 import shutil
@@ -28,11 +31,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import leaks
 import network
-from deployment import CONTAINER, HOSTS, MEMBERS, MEMORY_LIMIT, MIB, Deployment
+from deployment import CONTAINER, HOSTS, MEMBERS, MIB, Deployment
 from monitor import JOBS, REVISION, SAVED, Monitor
 from runbooks import Runbooks
 from servers import NOISE
-from suite import finish, isolate, skip
+from suite import finish, isolate, skip, until
 from traffic import Controller, GoClients
 
 CLIENTS = 100
@@ -42,6 +45,11 @@ DISK_FACTOR = 4
 # The seconds after which a step counts as hung, and for which the load goes on while a job has not run.
 HUNG = 900
 OVERTIME = 300
+PODS_PER_GB = 100_000
+# The limit for a database, over the pods and their history.
+PACKED = 1.5
+# The server at which load.go plants a leak, and its bytes per request.
+LEAKING, LEAK = "m2", 100
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,21 +64,36 @@ class Form:
     # The pods that a rollout replaces in a second, each with three writes.
     rate: int
     # The seconds between two writes of each Go client.
-    pause: int
+    pause: float
     # It runs on the shared machines of CI, which can stall any process for seconds.
     shares_machine: bool
     # The cluster grows from one member, and goes through runbooks.py at the end.
     has_runbooks: bool = False
-    # Clients come and go, all requests are logged, backups are encrypted, and leaks.py judges the memory.
-    finds_leaks: bool = False
+    # The steps of each burst. With bursts, all requests are logged and backups are encrypted.
+    burst: int = 0
+    is_planted: bool = False
+    # The data stay for the next run. No operator defragments, which would hide their growth.
+    is_kept: bool = False
+    # The seconds between two restarts of a member, or 0.
+    end_every: int = 0
     longest_cycle: int = 300
     # This is also the pause between the steps of a scrub.
     scrub_interval: str = "40ms"
 
     @property
+    def finds_leaks(self) -> bool:
+        """Clients come and go, and leaks.py judges the servers."""
+        return self.is_kept or self.burst > 0
+
+    @property
+    def scale(self) -> int:
+        """The memory of the manual, the schedules and the limits of time are for up to 2 GB."""
+        return math.ceil(self.pods / (2 * PODS_PER_GB))
+
+    @property
     def cycle(self) -> int:
         """The seconds of a rollout and its calm. The other intervals follow from it."""
-        return max(40, min(self.longest_cycle, self.seconds // 4))
+        return min(self.longest_cycle, max(40, self.seconds // 4))
 
     @property
     def compaction(self) -> int:
@@ -79,13 +102,15 @@ class Form:
 
     def settings(self) -> dict[str, str]:
         patience = {"election-timeout": "5000", "replica-max-lag": "25s"} if self.shares_machine else {}
+        # Full backups need a pause of a minute.
+        jobs = max(40, self.cycle) * math.ceil(self.scale / 3)
         return patience | {
             "quota-backend-bytes": str(self.quota),
             "keep-history": f"{self.cycle}s",
-            "backup-schedule": f"{self.cycle * 3 // 2}s",
+            "backup-schedule": f"{jobs * 3 // 2}s",
             "backup-retention": "2",
-            "backup-drill-schedule": f"{self.cycle * 8 // 5}s",
-            "corrupt-check-time": f"{self.cycle * 5 // 2}s",
+            "backup-drill-schedule": f"{jobs * 8 // 5}s",
+            "corrupt-check-time": f"{jobs * 5 // 2}s",
             "scrub-interval": self.scrub_interval,
         }
 
@@ -94,18 +119,15 @@ SHORT = Form(pods=35_000, fill=1500, quota=1024 * MIB, seconds=140, progress=20,
 LONG = Form(
     pods=100_000, fill=800, quota=3072 * MIB, seconds=3600, progress=60, rate=160, pause=5, shares_machine=False
 )
-# A quarter of this run has nine cycles, so the operator treats each member once in it.
-MEMORY = Form(
-    pods=2000,
-    fill=500,
+MEMORY = dataclasses.replace(
+    SHORT,
+    pods=500,
     quota=512 * MIB,
-    seconds=7200,
-    progress=300,
-    rate=10,
+    seconds=240,
+    progress=60,
     pause=30,
-    shares_machine=True,
-    finds_leaks=True,
-    longest_cycle=200,
+    burst=6000,
+    longest_cycle=9,
     scrub_interval="1s",
 )
 
@@ -132,12 +154,12 @@ class Run:
             self.monitor.fail("steps", f"{name}: {error}")
 
     def wait(self, is_done: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + HUNG
+        deadline = time.monotonic() + HUNG * self.form.scale
         while not is_done():
             if self.monitor.failures["alive"]:
                 raise RuntimeError("abandoned, because a server is down")
             if time.monotonic() > deadline:
-                raise RuntimeError(f"not done after {HUNG} s")
+                raise RuntimeError(f"not done after {HUNG * self.form.scale} s")
             time.sleep(0.25)
 
     def load(self, *words: object) -> None:
@@ -149,7 +171,7 @@ class Run:
         deployment, form, monitor = self.deployment, self.form, self.monitor
         for name in COMPRESSED:
             deployment.own_settings[name]["compression"] = "zstd"
-        for name in HOSTS if form.finds_leaks else []:
+        for name in HOSTS if form.burst else []:
             deployment.own_settings[name] |= {
                 "access-log": str(deployment.data / f"{name}-access.log"),
                 "access-log-level": "all",
@@ -163,14 +185,14 @@ class Run:
         deployment.add_tenants(form.quota)
         monitor.scrape()
         self.first_leaders = self.elections()
-        monitor.every(15 if form.finds_leaks else 5, monitor.scrape)
+        monitor.every(5, monitor.scrape)
         monitor.every(form.progress, self.print_progress)
 
-        key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction), form.pause / 10)
+        key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction), max(0.5, form.pause / 10))
         pod = base64.b64decode(json.loads(deployment.command("ctl", "get", key, "-wjson"))["kvs"][0]["value"])
         template = deployment.folder / "pod"
         template.write_bytes(pod)
-        monitor.log(f"kube-apiserver is ready; creating {form.pods} pods of {len(pod)} bytes")
+        monitor.log(f"kube-apiserver is ready; filling up to {form.pods} pods of {len(pod)} bytes")
         flags = [f"--pod={template}", f"--keep-history={form.cycle}s", f"--compaction={form.compaction}s"]
         self.clients.start(deployment, [go, f"--pause={form.pause}s", *flags])
         self.load("fill", form.pods, form.fill)
@@ -180,19 +202,57 @@ class Run:
         self.wait(lambda: deployment.is_ready("standby") and deployment.metrics("standby")[REVISION] >= monitor.filled)
 
     def work(self, operator: ThreadPoolExecutor) -> None:
-        """Alternates rollouts and calms, while the operator goes through the procedures in every third cycle."""
         end = time.monotonic() + self.form.seconds
         self.monitor.log(f"starting {CLIENTS} clients")
         self.load("start", CLIENTS)
+        if self.form.burst:
+            # This and the next burst fill the 4 MiB of entries that a server keeps for replicas.
+            self.load("burst", self.form.burst)
+            self.cycle(lambda: True)
         if self.form.finds_leaks:
-            self.load("visit", 2)
-            self.monitor.every(2, self.monitor.record_memory)
+            self.load("visit", 10)
+            # Samples of another size are not comparable.
+            path = self.deployment.folder / f"samples-{self.form.pods}.tsv"
+            self.monitor.record(path, max(2, self.form.cycle // 30), self.form.cycle if self.form.is_kept else 0)
+        if self.form.burst:
+            for turn in range(max(4, self.form.seconds // 60)):
+                self.burst(turn)
+            self.wait(self.have_jobs_run)
+        elif self.form.is_kept:
+            restarts = operator.submit(self.restart_members, end)
+            while time.monotonic() < end:
+                self.cycle(lambda: time.monotonic() >= end)
+            restarts.result()
+        else:
+            self.work_until_all_jobs_have_run(operator, end)
+
+    def have_jobs_run(self) -> bool:
+        return all(self.monitor.runs().values()) and self.monitor.has_drilled_all()
+
+    def burst(self, turn: int) -> None:
+        """Each one has the same requests, however slow the machine is, and ends with a cycle without their history."""
+        self.operate(turn)
+        self.load("burst", self.form.burst, LEAK * self.form.is_planted)
+        self.monitor.scrape()
+        revision = self.monitor.highest(REVISION)
+        self.wait(lambda: self.monitor.highest("etcd_debugging_mvcc_compact_revision") >= revision)
+        self.cycle(lambda: False)
+
+    def restart_members(self, end: float) -> None:
+        every, turn = self.form.end_every, 0
+        while every and time.monotonic() + every < end and not self.monitor.stopped.wait(every):
+            name, how = MEMBERS[turn % len(MEMBERS)], signal.SIGTERM if turn % 2 else signal.SIGKILL
+            with self.step(f"restart {name} with {how.name}"):
+                self.deployment.processes[name].restart(how)
+            turn += 1
+
+    def work_until_all_jobs_have_run(self, operator: ThreadPoolExecutor, end: float) -> None:
+        """Alternates rollouts and calms, while the operator goes through the procedures in every third cycle."""
         procedures = operator.submit(self.operate, 0)
 
         def is_over() -> bool:
             overtime = time.monotonic() - end
-            have_run = all(self.monitor.runs().values()) and self.monitor.has_drilled_all()
-            return overtime >= 0 and procedures.done() and (have_run or overtime > OVERTIME)
+            return overtime >= 0 and procedures.done() and (self.have_jobs_run() or overtime > OVERTIME)
 
         while not (self.cycles and is_over()):
             if self.cycles and self.cycles % 3 == 0 and procedures.done() and time.monotonic() < end:
@@ -223,9 +283,38 @@ class Run:
         with self.step("check the compression"):
             if plain := [name for name in COMPRESSED if not self.deployment.metrics(name).get(SAVED)]:
                 raise RuntimeError(f"it saves nothing on {plain}")
+        if self.form.finds_leaks:
+            with self.step("compare the hashes"):
+                until("the members have the same compaction", self.compare_hashes, HUNG * self.form.scale)
+        if self.form.is_kept:
+            with self.step("check that the databases are packed"):
+                self.check_packing()
         with self.step("cairn status"):
             print(self.deployment.command("status"), flush=True)
         self.monitor.scrape()
+
+    def compare_hashes(self) -> bool:
+        """Returns false if a compaction came in between."""
+        words = ["ctl", "endpoint", "hashkv", "-wjson", f"--rev={self.deployment.metrics('m1')[REVISION]:.0f}"]
+        with ThreadPoolExecutor() as pool:
+            outputs = pool.map(lambda name: self.deployment.command(*words, at=name), MEMBERS)
+            hashes = [json.loads(output)[0]["HashKV"] for output in outputs]
+        are_comparable = len({one["compact_revision"] for one in hashes}) == 1
+        if are_comparable and len({one["hash"] for one in hashes}) > 1:
+            self.monitor.fail("data", f"the hashes differ: {hashes}")
+        return are_comparable
+
+    def check_packing(self) -> None:
+        """A database keeps the space of its history, which is at most the pods that two cycles write."""
+        form = self.form
+        words = ["ctl", "get", "/fleet/", "--prefix", "--limit=1", "-wjson"]
+        pods = json.loads(self.deployment.command(*words))["count"]
+        versions = pods + 2 * form.cycle * (2 * form.rate / 5 + 30 / form.pause)
+        limit = PACKED * versions * (self.deployment.folder / "pod").stat().st_size + 16 * MIB
+        size = max(self.deployment.metrics(name)["etcd_mvcc_db_total_size_in_bytes"] for name in MEMBERS)
+        self.monitor.log(f"the largest database has {size // MIB:.0f} MiB, of at most {limit // MIB:.0f}")
+        if size > limit:
+            raise RuntimeError("it is too large")
 
     def follow_runbooks(self, released: pathlib.Path | None) -> bool:
         """Returns whether all have worked. Each needs the cluster that the last one has left."""
@@ -258,15 +347,15 @@ class Run:
         """Prints each criterion with its figure and its failures. Returns whether all are met."""
         monitor, report = self.monitor, self.clients.report
         failures, runs = monitor.failures, monitor.runs()
-        disk = DISK_FACTOR * self.form.quota
+        disk, limit = DISK_FACTOR * self.form.quota, self.deployment.memory_limit
         for criterion, counts in report.failures.items():
             failures[criterion] += [f"{what} ({count} times)" for what, count in counts.items()]
-        failures["memory"] += [f"{name} exceeds it" for name, peak in monitor.memory.items() if peak > MEMORY_LIMIT]
+        failures["memory"] += [f"{name} exceeds it" for name, peak in monitor.memory.items() if peak > limit]
         failures["disk"] += [f"{name} exceeds it" for name, peak in monitor.peak_disk.items() if peak > disk]
-        failures["jobs"] += [f"{job} has not run" for job, count in runs.items() if not count]
+        failures["jobs"] += [f"{job} has not run" for job, count in runs.items() if not (count or self.form.is_kept)]
         if absent := [job for job in JOBS if job not in runs]:
             failures["jobs"].append(f"cairn_background_runs_total lacks {', '.join(absent)}")
-        if not monitor.has_drilled_all():
+        if not (monitor.has_drilled_all() or self.form.is_kept):
             failures["backups"].append(f"no drill has restored revision {monitor.filled}, which has all pods")
         if monitor.backup_lag > OVERTIME:
             failures["backups"].append("the backups do not keep up")
@@ -282,21 +371,44 @@ class Run:
             "history": f"no history is lost: {checks['history']} reads, up to {self.form.cycle} s back",
             "data": f"no write is lost: {checks['data']} checks",
             "events": f"no event is lost: {checks['events']} events",
-            "alive": f"no server exits, or is killed at {CONTAINER // MIB} MiB",
-            "memory": f"peak memory is within --memory-limit, {MEMORY_LIMIT // MIB} MiB: {sizes(monitor.memory)}",
+            "alive": f"no server exits, or is killed at {self.deployment.container // MIB} MiB",
+            "memory": f"peak memory is within --memory-limit, {limit // MIB} MiB: {sizes(monitor.memory)}",
             "disk": f"peak disk use is within {disk // MIB} MiB: {sizes(monitor.peak_disk)}",
             "leader": f"no leader changes unasked: {self.elections()} changes",
             "backups": f"backups work: at most {monitor.backup_lag:.0f} s behind, drilled to revision {monitor.drilled}",
-            "jobs": "every job runs with all data: " + ", ".join(f"{job} {runs.get(job, '?')}" for job in JOBS),
+            "jobs": "jobs run with all data: " + ", ".join(f"{job} {runs.get(job, '?')}" for job in JOBS),
         }
-        for name, series in monitor.series.items() if self.form.finds_leaks else []:
-            quarters = ", ".join(f"{level / MIB:.1f}" for level in leaks.levels(series))
-            criteria[name] = f"the memory of {name} levels off: {quarters} MiB by quarter"
-            if not leaks.levels_off(series):
-                failures[name].append("see memory.tsv" if quarters else "the run is too short")
+        for criterion in ("requests", "leader") if self.form.end_every else ():
+            failures.pop(criterion, None)
+            print(f"not judged, because members restart: {criteria.pop(criterion)}")
+        for name in HOSTS if self.form.finds_leaks else []:
+            criteria |= self.judge_growth(name)
         for criterion, figure in criteria.items():
             print(f"{'FAILED' if failures[criterion] else 'ok'}: {figure}", *failures[criterion], sep="\n    ")
         return not any(failures.values())
+
+    def judge_growth(self, name: str) -> dict[str, str]:
+        """Returns further criteria, and records their failures."""
+        own, earlier = self.monitor.series[name], self.monitor.earlier[name]
+        slack = leaks.STEADY_SLACK if self.form.is_kept else 1
+        figures = {"heap, in bytes per request": (leaks.heap_growth(own, slack), leaks.BYTES_PER_REQUEST)}
+        if self.form.is_kept:
+            figures["heap over all runs"] = leaks.heap_growth(earlier + own, slack), leaks.BYTES_PER_REQUEST
+            figures["disk use over all runs, as a factor"] = leaks.disk_growth(earlier + own), leaks.DISK_GROWTH
+        must_grow = self.form.is_planted and name == LEAKING
+        criteria = {}
+        for what, (growth, limit) in figures.items():
+            title = f"the growth of {name}'s {what}"
+            if growth is None and self.form.is_kept:
+                print(f"not judged, because of too few requests: {title}")
+                continue
+            figure = "too few requests" if growth is None else f"{growth:.2f}"
+            criteria[title] = (
+                f"{title}: {figure} ({'the planted leak must exceed' if must_grow else 'at most'} {limit:g})"
+            )
+            if growth is None or (growth > limit) != must_grow:
+                self.monitor.failures[title].append("see the samples beside the logs")
+        return criteria
 
 
 def save_a_snapshot(run: Run, turn: int) -> None:
@@ -323,16 +435,48 @@ def sizes(by_server: dict[str, int]) -> str:
     return ", ".join(f"{name} {size // MIB}" for name, size in list(by_server.items())) + " MiB"
 
 
-def main() -> None:
+def positive(text: str) -> float:
+    if not 0 < float(text) < math.inf:
+        raise ValueError
+    return float(text)
+
+
+def form_of(options: argparse.Namespace) -> Form:
+    form = LONG if options.long or options.data else MEMORY if options.memory else SHORT
+    form = dataclasses.replace(form, has_runbooks=options.long or options.runbooks, is_planted=options.planted)
+    if options.minutes is not None:
+        form = dataclasses.replace(form, seconds=60 * options.minutes)
+    if options.data:
+        form = dataclasses.replace(
+            form, is_kept=True, shares_machine=True, end_every=int(60 * (options.end_every or 0))
+        )
+    if gigabytes := options.gigabytes or 20 * form.is_kept:
+        # fleet.go has 500 in each namespace.
+        pods = 500 * math.ceil(gigabytes * PODS_PER_GB / 500)
+        form = dataclasses.replace(form, pods=pods, quota=int((4 * gigabytes + 8) * 1e9))
+    if rate := options.rate or 500 * form.is_kept:
+        # Rollouts make a fifth of the requests. In each pause, a client makes two, and 30 pods are updated.
+        form = dataclasses.replace(form, rate=math.ceil(rate / 3), pause=(2 * CLIENTS + 30) / (0.8 * rate))
+    return form
+
+
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "scripts/test/production", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--binary", type=pathlib.Path, metavar="PATH", help="[default: CAIRN_BIN, or the release build]"
+        "--binary", "--cairn", type=pathlib.Path, metavar="PATH", help="[default: CAIRN_BIN, or the release build]"
     )
     forms = parser.add_mutually_exclusive_group()
     forms.add_argument("--long", action="store_true", help="run the long form")
     forms.add_argument("--memory", action="store_true", help="look for leaks")
+    forms.add_argument("--data", type=pathlib.Path, metavar="DIR", help="keep the data and the logs there")
+    parser.add_argument(
+        "--planted", action="store_true", help=f"with --memory: find a leak of {LEAK} bytes per request"
+    )
+    parser.add_argument("--gigabytes", type=positive, metavar="G", help="the size of all pods [with --data: 20]")
+    parser.add_argument("--rate", type=positive, metavar="N", help="requests per second [with --data: 500]")
+    parser.add_argument("--end-every", type=positive, metavar="N", help="with --data: restart a member every N minutes")
     parser.add_argument("--upgrade", action="store_true", help="add a rollback to CAIRN_RELEASED_BIN, and an upgrade")
     parser.add_argument("--runbooks", action="store_true", help="add the runbooks to the short form")
     parser.add_argument("--minutes", type=int, metavar="N", help="the time under load")
@@ -342,23 +486,36 @@ def main() -> None:
     options = parser.parse_args()
     if not options.binary.is_file():
         parser.error(f"there is no {options.binary}")
-    form = LONG if options.long else MEMORY if options.memory else SHORT
-    form = dataclasses.replace(form, has_runbooks=options.long or options.runbooks)
-    if options.minutes is not None:
-        form = dataclasses.replace(form, seconds=60 * options.minutes)
+    if (options.planted and not options.memory) or (options.end_every and not options.data):
+        parser.error("--planted needs --memory, and --end-every needs --data")
+    if options.data and options.runbooks:
+        parser.error("the runbooks would replace the cluster in --data")
+    return options
+
+
+def main() -> None:
+    options = parse_arguments()
+    form = form_of(options)
     if not os.path.exists("/dev/net/tun"):
         skip("the network between the servers needs /dev/net/tun")
         finish()
     isolate()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     released = last_release() if options.long or options.upgrade else None
-    folder = pathlib.Path(tempfile.mkdtemp(prefix="cairn-production-", dir=place(form))).resolve()
+    folder = pathlib.Path(options.data or tempfile.mkdtemp(prefix="cairn-production-", dir=place(form))).resolve()
+    folder.mkdir(parents=True, exist_ok=True)
+    try:
+        fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise SystemExit(f"another run uses {folder}") from None
     print(f"the logs are in {folder}", flush=True)
     with contextlib.ExitStack() as stack:
-        stack.callback(shutil.rmtree, folder / "data")
-        inside = stack.enter_context(network.apart())
+        if not form.is_kept:
+            stack.callback(shutil.rmtree, folder / "data")
+        # The switch would need more CPU time for a burst than the servers.
+        inside = None if form.burst else stack.enter_context(network.apart())
         operator = stack.enter_context(ThreadPoolExecutor(1))
-        run = Run(Deployment(stack, options.binary.resolve(), folder, inside), form)
+        run = Run(Deployment(stack, options.binary.resolve(), folder, inside, CONTAINER * form.scale), form)
         try:
             with run.step("the run"):
                 run.set_up(options.go, options.kubernetes)
@@ -373,10 +530,12 @@ def main() -> None:
         if (form.has_runbooks or released) and not run.monitor.failures["steps"]:
             has_passed &= run.follow_runbooks(released)
         warnings = last_warnings(folder)
-    if has_passed and not options.keep:
-        shutil.rmtree(folder)
-    else:
+        for process in run.deployment.processes.values() if form.is_kept else []:
+            process.stop()
+    if options.keep or not has_passed:
         print(*warnings, sep="\n")
+    elif not form.is_kept:
+        shutil.rmtree(folder)
     finish(failed=not has_passed)
 
 
@@ -391,7 +550,7 @@ def last_release() -> pathlib.Path | None:
 def place(form: Form) -> str | None:
     """The search for leaks runs beside suites that stall the disk, so it prefers a file system in memory."""
     has_room = os.path.isdir("/dev/shm") and shutil.disk_usage("/dev/shm").free > 4096 * MIB
-    return "/dev/shm" if form.finds_leaks and has_room and "TMPDIR" not in os.environ else None
+    return "/dev/shm" if form.burst and has_room and "TMPDIR" not in os.environ else None
 
 
 def last_warnings(folder: pathlib.Path) -> list[str]:

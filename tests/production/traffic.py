@@ -70,8 +70,11 @@ class Controller:
     def start(self, plane: ControlPlane, pause: float) -> str:
         """Returns the key of a running pod."""
         self.plane = plane
-        self.call("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
-        self.call("POST", f"{NAMESPACE}/serviceaccounts", {"metadata": {"name": "default"}})
+        if plane.request("GET", NAMESPACE)[0] == http.HTTPStatus.OK:
+            self.call("DELETE", f"{PODS}?gracePeriodSeconds=0")
+        else:
+            self.call("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
+            self.call("POST", f"{NAMESPACE}/serviceaccounts", {"metadata": {"name": "default"}})
         name = self.create()
         self.update(name)
         self.monitor.every(pause, self.step)
