@@ -19,7 +19,7 @@ use crate::load::{Caller, Clients, Load, Step, closed_loop, connect, histogram, 
 use crate::metric::Sample;
 use crate::wire::keys_in_range;
 
-const ONE: Clients = Clients { callers: 1, connections: 1 };
+pub(super) const ONE: Clients = Clients { callers: 1, connections: 1 };
 /// The number of clients in the project's targets.
 pub(crate) const MANY: usize = 1000;
 /// Fewer callers for answers of 150 kB: a thousand would measure socket buffers.
@@ -258,7 +258,7 @@ pub(super) fn mix(subject: &mut Subject<'_>, settings: &Settings) -> Result<Samp
 }
 
 /// Checks the number of keys in an answer.
-fn expect(got: usize, wanted: usize) -> Result<Step, Status> {
+pub(super) fn expect(got: usize, wanted: usize) -> Result<Step, Status> {
     if got == wanted {
         return Ok(Step::Completed);
     }

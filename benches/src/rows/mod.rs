@@ -11,6 +11,7 @@ mod replicas;
 mod sizes;
 mod space;
 mod subject;
+mod trips;
 mod updates;
 mod upkeep;
 mod watch;
@@ -18,6 +19,7 @@ mod watch;
 use anyhow::Result;
 
 use crate::metric::{Bound, Metric, Sample, Target};
+use trips::{FOLLOWER, LEADER};
 
 pub(crate) use subject::{Settings, Subject};
 
@@ -89,6 +91,8 @@ const PLAIN: Row = Row {
     run: |_, _| Ok(Sample(std::collections::BTreeMap::new())),
 };
 
+const CLUSTER: Row = Row { members: Members::Several, ..PLAIN };
+
 /// The default targets for clusters.
 pub(crate) const OF_SEVERAL: &[Target] = &[per_cpu(2.0), P99];
 
@@ -146,7 +150,7 @@ const CAIRN_ALONE: Row =
     Row { cairn_only: true, starts_server: true, sized: true, long: true, targets: &[], ..PLAIN };
 
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 65] = [
+pub(crate) static ROWS: [Row; 73] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
@@ -543,19 +547,55 @@ pub(crate) static ROWS: [Row; 65] = [
         run: bulk::first_put,
         ..PLAIN
     },
-    Row {
-        name: "put-1-follower",
-        title: "put, 1 client of a follower",
-        members: Members::Several,
-        run: members::put_one,
-        ..PLAIN
-    },
+    Row { name: "put-1-follower", title: "put, 1 client of a follower", run: members::put_one, ..CLUSTER },
     Row {
         name: "get-1-follower",
         title: "linearizable get, 1 client of a follower",
-        members: Members::Several,
         run: members::get_one,
-        ..PLAIN
+        ..CLUSTER
+    },
+    Row {
+        name: "txn-1-follower",
+        title: "compare-and-put, 1 client of a follower",
+        run: trips::txn,
+        ..CLUSTER
+    },
+    Row { name: "lock-1-follower", title: "free lock, 1 client of a follower", run: trips::lock, ..CLUSTER },
+    Row {
+        name: "get-rate-leader",
+        title: "linearizable get at the leader, 50/s offered",
+        run: trips::get::<LEADER>,
+        ..CLUSTER
+    },
+    Row {
+        name: "get-rate-follower",
+        title: "linearizable get at a follower, 50/s offered",
+        run: trips::get::<FOLLOWER>,
+        ..CLUSTER
+    },
+    Row {
+        name: "get-busy-leader",
+        title: "linearizable get at the leader, 50/s offered beside 200 puts/s",
+        run: trips::get_beside_puts::<LEADER>,
+        ..CLUSTER
+    },
+    Row {
+        name: "get-busy-follower",
+        title: "linearizable get at a follower, 50/s offered beside 200 puts/s",
+        run: trips::get_beside_puts::<FOLLOWER>,
+        ..CLUSTER
+    },
+    Row {
+        name: "keepalive-follower",
+        title: "lease keep-alive at a follower, 50/s offered",
+        run: trips::renew,
+        ..CLUSTER
+    },
+    Row {
+        name: "watch-follower",
+        title: "events at a follower, 10 puts/s at the leader",
+        run: trips::event,
+        ..CLUSTER
     },
     Row {
         name: "new-member",
