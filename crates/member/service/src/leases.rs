@@ -186,14 +186,21 @@ pub async fn leaders_time_to_live(
 ) -> Result<LeaseTimeToLiveResponse, LeaseError> {
     let settings = &host.service().settings;
     let until = host.now() + settings.request_timeout;
+    let as_leader = || async move {
+        let result = time_to_live_as_leader(host, request).await;
+        // A member that has lost the leadership meanwhile asks its successor.
+        (host.status().is_leader() || !matches!(result, Err(LeaseError::NotPrimary))).then_some(result)
+    };
     loop {
-        if host.status().is_leader() {
-            return time_to_live_as_leader(host, request).await;
+        if host.status().is_leader()
+            && let Some(result) = as_leader().await
+        {
+            return result;
         }
         let (pause, error) = if host.shared().cluster.get().members.contains_key(&host.status().leader()) {
             let attempt = |limit| async move {
                 match host.status().is_leader() {
-                    true => Some(time_to_live_as_leader(host, request).await),
+                    true => as_leader().await,
                     false => host.time_to_live_at_leader(request, limit).await.transpose(),
                 }
             };
