@@ -115,6 +115,7 @@ mod recovery;
 mod refusal;
 mod rng;
 mod role;
+mod shortcuts;
 mod state;
 mod status;
 mod stored;

@@ -90,6 +90,9 @@ pub(crate) struct Progress {
     pub(crate) snapshot: Index,
     /// The commit index last sent.
     pub(crate) commit_sent: Index,
+    /// The index last announced, up to which the member commits by itself. None for a while after it has echoed an
+    /// announcement, which shows that it does not.
+    pub(crate) announced: Option<Index>,
     /// True if the member was heard since the last check of the quorum.
     pub(crate) active: bool,
     /// Ticks since its last response.
@@ -114,6 +117,7 @@ impl Progress {
             flow: Flow::Probe { waiting: false, sent: false },
             snapshot: Index(0),
             commit_sent: Index(0),
+            announced: Some(Index(0)),
             active,
             silent: u64::MAX,
             latency: Latency::default(),
@@ -262,7 +266,8 @@ impl Progress {
             Flow::Probe { waiting, .. } => !waiting,
             // A follower cannot use a commit index beyond the entries that it was sent.
             Flow::Replicate { check_lost, .. } => {
-                *check_lost || commit > self.commit_sent && self.commit_sent < self.next.prev()
+                let known = self.commit_sent.max(self.announced.unwrap_or_default());
+                *check_lost || commit > known && known < self.next.prev()
             }
             Flow::Snapshot { .. } => false,
         }

@@ -90,6 +90,7 @@ impl Raft {
             declines: false,
             offers: Offers::default(),
             forwards: true,
+            shortcuts: false,
             read_ticks: config.election_ticks,
             last_forwarded: 0,
             last_round: 0,
@@ -331,7 +332,7 @@ impl Raft {
         match &mut self.role {
             Role::Leader(leader) => leader.advance_commit(&mut self.state),
             Role::Candidate(_) => self.role.count_own_vote(&mut self.state),
-            Role::Follower(_) => {}
+            Role::Follower(follower) => follower.commit_announced(&mut self.state),
         }
     }
 

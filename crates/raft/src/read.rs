@@ -58,11 +58,11 @@ impl ReadQueue {
         !self.waiting.is_empty()
     }
 
-    /// Starts a round, even if no read waits, and returns its number. `commit` becomes the read index of those that do.
-    pub(crate) fn start_round(&mut self, commit: Index) -> u64 {
+    /// Starts a round, even if no read waits, and returns its number. `index` becomes the read index of those that do.
+    pub(crate) fn start_round(&mut self, index: Index) -> u64 {
         self.newest += 1;
         let askers = std::mem::take(&mut self.waiting);
-        self.rounds.push_back(Round { number: self.newest, index: commit, askers });
+        self.rounds.push_back(Round { number: self.newest, index, askers });
         self.newest
     }
 
@@ -76,9 +76,10 @@ impl ReadQueue {
         (!self.rounds.is_empty()).then_some(self.newest)
     }
 
-    /// Ends the rounds up to `number`, which a quorum has confirmed.
-    pub(crate) fn confirm(&mut self, number: u64, mut answer: impl FnMut(Asker, Index)) {
-        while self.rounds.front().is_some_and(|round| round.number <= number) {
+    /// Ends the rounds up to `number`, which a quorum has confirmed. Their indexes must be committed, or an asker could wait
+    /// for an entry that the next leader lacks.
+    pub(crate) fn confirm(&mut self, number: u64, commit: Index, mut answer: impl FnMut(Asker, Index)) {
+        while self.rounds.front().is_some_and(|round| round.number <= number && round.index <= commit) {
             let Some(round) = self.rounds.pop_front() else { break };
             self.held -= round.askers.len();
             for asker in round.askers {

@@ -49,6 +49,8 @@ pub(crate) struct State {
     pub(crate) offers: Offers,
     /// False if a follower drops proposals instead of forwarding them.
     pub(crate) forwards: bool,
+    /// See [`crate::Raft::use_quorum_shortcuts`].
+    pub(crate) shortcuts: bool,
     /// See [`crate::Raft::set_read_timeout`].
     pub(crate) read_ticks: u64,
     /// The last numbers given to a forwarded read and to a read round.

@@ -11,6 +11,7 @@ mod local_reads;
 mod lost_entries;
 mod mistakes;
 mod paper;
+mod shortcuts;
 mod slow_disks;
 mod store;
 mod support;

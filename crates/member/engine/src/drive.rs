@@ -102,7 +102,7 @@ pub fn status<H: Host>(host: &H) -> Status {
 }
 
 /// Queries Raft, if there is one. Waits for the thread that runs it, so it must not be called there.
-pub(crate) fn ask<H: Host, T>(host: &H, question: impl FnOnce(&Raft) -> T) -> Option<T> {
+pub fn ask<H: Host, T>(host: &H, question: impl FnOnce(&Raft) -> T) -> Option<T> {
     let answer = question(host.lock(host.engine().node.as_ref()?).raft());
     // Other threads left their inputs to the holder of the lock.
     drive(host);

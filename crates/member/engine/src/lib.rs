@@ -112,7 +112,7 @@ mod waiter;
 
 pub use apply_queue::{ApplyQueue, apply_waiting, run_apply_thread};
 pub use committed::{commit, commit_snapshot, set_leadership};
-pub use drive::{drive, status};
+pub use drive::{ask, drive, status};
 pub use engine::{Engine, Parts, Settings};
 pub use error::Error;
 pub use flusher::{FlushPolicy, Flusher};

@@ -119,6 +119,11 @@ impl Node {
         self.raft.begin_recovery();
     }
 
+    /// See [`Raft::use_quorum_shortcuts`].
+    pub fn use_quorum_shortcuts(&mut self, on: bool) {
+        self.raft.use_quorum_shortcuts(on);
+    }
+
     /// See [`Raft::compare_logs`].
     pub fn compare_logs(&mut self, history: raft::History) {
         self.raft.compare_logs(history);
@@ -169,7 +174,10 @@ impl Node {
         }
         for message in inputs.messages {
             match &message.body {
-                Body::Propose { entries } if !self.takes(entries) => {
+                // The first append of a new leader can overtake what it has proposed as a follower.
+                Body::Propose { entries }
+                    if !self.takes(entries) || self.raft.leader() == Some(message.from) =>
+                {
                     if let Body::Propose { entries } = message.body {
                         self.hold(entries, now);
                     }

@@ -26,6 +26,7 @@ pub struct RaftStatus {
     /// [`raft::Raft::local_read_index`], or 0.
     local_read_index: AtomicU64,
     recovering: AtomicBool,
+    completes_quorum: AtomicBool,
     disputed: AtomicU64,
     leader_changes: AtomicU64,
     pending: AtomicU64,
@@ -119,7 +120,13 @@ impl RaftStatus {
         Some(self.disputed.load(Ordering::Relaxed)).filter(|id| *id != 0)
     }
 
+    /// See [`raft::Raft::completes_quorum`].
+    pub fn completes_quorum(&self) -> bool {
+        self.completes_quorum.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn set_voting(&self, raft: &raft::Raft) {
+        self.completes_quorum.store(raft.completes_quorum(), Ordering::Relaxed);
         self.recovering.store(raft.recovery().is_some(), Ordering::Relaxed);
         self.disputed.store(raft.disputed_leader().map_or(0, |id| id.0), Ordering::Relaxed);
     }

@@ -147,6 +147,7 @@ fn a_proposal_without_a_leader_waits_and_is_forwarded_later() {
     let led = receive_at(&mut node, 5, &[heartbeat()]);
     assert_eq!(led, [(1, 2), (1, 2)], "also to the one who sent it, who may lead by now");
     assert_eq!(passed_on(&tick(&mut node)), [], "once");
+    assert_eq!(receive_at(&mut node, 5, &[propose(1)]), [(1, 2)], "also if it arrives after that news");
 }
 
 #[test]

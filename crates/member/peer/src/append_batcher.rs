@@ -10,6 +10,9 @@
 //! - or the append has no entries, and the peer does not wait for its commit index: that covers no new proposal of its own,
 //!   and no read of its needs it.
 //!
+//! An announcement of what the leader has synced (`raft::Body::announced`) takes the place of an append without entries, and waits
+//! like one.
+//!
 //! Raft allows this, since messages may be late, and an append without news may be lost. Appends keep their order, or the
 //! peer would reject them.
 
@@ -32,6 +35,8 @@ const _: () = assert!(MAX_GAP.as_micros() < MAX_DELAY.as_micros());
 pub struct AppendBatcher {
     /// The delayed append, and the end of its delay.
     waiting: Option<(Message, Instant)>,
+    /// The delayed announcement, and the end of its delay.
+    announcement: Option<(Message, Instant)>,
     /// The time of the last append with entries, and the time between the last two.
     entries: Option<Instant>,
     apart: Option<Duration>,
@@ -47,6 +52,14 @@ impl AppendBatcher {
     /// Takes a message for the peer, and adds to `ready` what must be sent now: nothing if it is delayed, else this
     /// message, after the delayed one if there is one. `can_defer`: a quorum exists without this peer.
     pub fn add(&mut self, message: Message, can_defer: bool, now: Instant, ready: &mut Vec<Message>) {
+        if let Some(index) = message.body.announced() {
+            let until = self.announcement.take().map_or(now + MAX_DELAY, |(_, until)| until);
+            self.announcement = Some((message, until));
+            if !self.expects_more() || self.is_awaited(index) {
+                self.send_waiting(ready);
+            }
+            return;
+        }
         match &message.body {
             Body::Append { prev_index, entries, commit, .. } => {
                 let waits = match entries.last() {
@@ -104,12 +117,12 @@ impl AppendBatcher {
         self.has_proposed = true;
     }
 
-    /// The end of the present delay, if an append is delayed.
+    /// The end of the present delay, if a message is delayed.
     pub fn due(&self) -> Option<Instant> {
-        self.waiting.as_ref().map(|(_, until)| *until)
+        self.waiting.iter().chain(&self.announcement).map(|(_, until)| *until).min()
     }
 
-    /// Adds the delayed append to `ready` if its delay has ended.
+    /// Adds the delayed messages to `ready` if a delay has ended.
     pub fn release(&mut self, now: Instant, ready: &mut Vec<Message>) {
         if self.due().is_some_and(|until| until <= now) {
             self.send_waiting(ready);
@@ -120,11 +133,15 @@ impl AppendBatcher {
         if let Some((message, _)) = self.waiting.take() {
             self.send(message, ready);
         }
+        if let Some((message, _)) = self.announcement.take() {
+            self.send(message, ready);
+        }
     }
 
     fn send(&mut self, message: Message, ready: &mut Vec<Message>) {
         if let Some(commit) = commit_of(&message) {
             self.known = self.known.max(commit);
+            self.announcement.take_if(|(delayed, _)| commit_of(delayed) <= Some(commit));
             while self.awaited.front().is_some_and(|index| *index <= commit) {
                 self.awaited.pop_front();
             }
@@ -163,10 +180,12 @@ fn has_entries(message: &Message) -> bool {
     matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty())
 }
 
-/// The commit index in a leader's message.
+/// The index up to which a leader's message lets the peer commit.
 fn commit_of(message: &Message) -> Option<Index> {
     match &message.body {
-        Body::Append { commit, .. } | Body::Heartbeat { commit, .. } => Some(*commit),
+        Body::Append { commit, .. } | Body::Heartbeat { commit, .. } => {
+            message.body.announced().or(Some(*commit))
+        }
         _ => None,
     }
 }
@@ -324,6 +343,25 @@ mod tests {
             "the commit comes after the answer"
         );
         assert_eq!(batcher.take(append(5, 5, 0), now), []);
+    }
+
+    #[test]
+    fn an_announcement_waits_like_a_commit_index() {
+        let synced = |index: u64| {
+            let context = [&b"synced"[..], &index.to_be_bytes()].concat().into();
+            message(Body::Heartbeat { commit: Index(0), context })
+        };
+        let (mut batcher, now) = busy();
+        assert_eq!(AppendBatcher::default().take(synced(1), now), [synced(1)], "not at a low rate");
+        assert_eq!(batcher.take(synced(1), now), []);
+        assert_eq!(batcher.take(append(3, 1, 1), now), [append(3, 1, 1)]);
+        assert_eq!(batcher.due(), None, "the commit index replaces it");
+        assert_eq!(batcher.take(synced(2), now), []);
+        assert_eq!(batcher.take(synced(3), now + MAX_DELAY / 2), []);
+        assert_eq!(batcher.after(now + MAX_DELAY), [synced(3)]);
+        batcher.note_proposal();
+        batcher.take(append(4, 1, 1), now);
+        assert_eq!(batcher.take(synced(4), now), [synced(4)], "the peer waits for it");
     }
 
     #[test]

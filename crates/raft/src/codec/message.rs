@@ -9,7 +9,7 @@ use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 /// The context of a vote request in a transfer of leadership.
 const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// The longest context of a read or a heartbeat, in bytes. Members use 8 or 16, and each is kept until it is answered.
+/// The longest context of a read or a heartbeat, in bytes. Each is kept until it is answered.
 pub(super) const CONTEXT_BYTES: usize = 1024;
 
 /// The number of `MsgHeartbeat`.

@@ -16,6 +16,10 @@ pub(crate) struct Follower {
     pub(crate) forwarded: Vec<ForwardedRead>,
     /// An append of this leader has shown that both logs are equal up to here.
     matched: Index,
+    /// The leader has announced that its log is synced up to here.
+    pub(crate) announced: Index,
+    /// True once this member has responded to a heartbeat of this leader.
+    pub(crate) has_echoed: bool,
 }
 
 #[derive(Debug)]
@@ -59,12 +63,17 @@ impl Role {
         if body.is_from_leader() {
             follower.heard_leader(state, from);
         }
+        if let Some(index) = body.announced().filter(|_| state.counts_itself()) {
+            follower.announced = follower.announced.max(index);
+            return follower.commit_announced(state);
+        }
         match body {
             Body::Append { prev_index, prev_term, entries, commit } => {
                 follower.step_append(state, from, (prev_index, prev_term), entries, commit);
             }
             Body::Heartbeat { commit, context } => {
                 follower.step_heartbeat_commit(state, from, commit);
+                follower.has_echoed = true;
                 state.send(from, Body::HeartbeatResponse { context });
             }
             Body::Snapshot(snapshot) => state.step_snapshot(from, snapshot),
@@ -194,6 +203,7 @@ impl Follower {
             commit: state.log.commit(),
         });
         let context = [state.incarnation.to_be_bytes(), state.last_forwarded.to_be_bytes()].concat();
+        let context = [context, self.confirmation(state)].concat();
         state.forward(leader, Body::ReadIndex { context: context.into() });
         true
     }
@@ -211,7 +221,7 @@ impl Follower {
         if *incarnation != state.incarnation.to_be_bytes() {
             return true;
         }
-        let asked = forwarded.iter().position(|read| read.number.to_be_bytes() == *number);
+        let asked = forwarded.iter().position(|read| number.starts_with(&read.number.to_be_bytes()));
         if let Some(asked) = asked {
             // The read index covers all that was committed when the read began, unless the leader lacks some of it.
             if index < forwarded[asked].commit && state.log.history().is_some() {

@@ -22,6 +22,8 @@ pub(crate) struct Leader {
     /// All other members that receive the log. The leader's own progress is in its log: only durable entries count.
     pub(crate) progress: BTreeMap<NodeId, Progress>,
     pub(crate) reads: ReadQueue,
+    /// The highest index that was announced as synced. A follower may have committed it.
+    pub(crate) announced: Index,
     pub(crate) since_heartbeat: u64,
     since_check: u64,
     pub(crate) transfer: Option<Transfer>,
@@ -37,6 +39,8 @@ pub(crate) struct Leader {
     pub(crate) last_proposer: NodeId,
     /// The latency of this member's own disk.
     pub(crate) latency: Latency,
+    /// See [`Raft::rank_successors`].
+    pub(crate) ranking: Vec<NodeId>,
 }
 
 /// A leader that has committed its own removal. It stays until a quorum of the members that are left knows that the
@@ -82,6 +86,7 @@ impl Role {
         let leader = Leader {
             progress: others.map(|id| (id, Progress::new(first, false))).collect(),
             reads: ReadQueue::new(state.last_round, state.config.limits.reads),
+            announced: Index(0),
             since_heartbeat: 0,
             since_check: 0,
             transfer: None,
@@ -90,6 +95,7 @@ impl Role {
             retiring: None,
             last_proposer: state.config.id,
             latency: Latency::default(),
+            ranking: Vec::new(),
         };
         *self = Role::Leader(leader);
         state.vote_delay = VoteDelay::default();
@@ -104,6 +110,7 @@ impl Role {
         let Role::Leader(leader) = self else { return };
         leader.advance_reads(state);
         leader.replicate(state);
+        leader.announce(state);
         if leader.retire(state) {
             self.step_down(state);
         }
@@ -119,7 +126,12 @@ impl Role {
         if is_recovery_request(&context) && leader.step_recovery_request(state, from, &context) {
             return;
         }
-        if from != state.config.id {
+        if from == state.config.id {
+            return;
+        }
+        if leader.is_confirmed_by(state, from, &context) {
+            state.send(from, Body::ReadIndexResponse { index: leader.read_index(state), context });
+        } else {
             let _ = leader.reads.ask(Asker::Other(from, context));
         }
     }
@@ -187,6 +199,8 @@ impl Leader {
         }
         if self.since_check >= state.config.election_ticks {
             self.since_check = 0;
+            // The member may have been upgraded, or have recovered.
+            self.progress.values_mut().for_each(|progress| _ = progress.announced.get_or_insert_default());
             self.offer_leadership(state);
             // Planted: lead-without-quorum.
             let unheard = state.config.check_quorum && !self.quorum_is_active(state);
@@ -315,7 +329,7 @@ impl Leader {
             return;
         }
         if self.reads.wants_round() {
-            self.reads.start_round(state.log.commit());
+            self.reads.start_round(self.read_index(state));
             self.broadcast_heartbeat(state);
         }
         self.confirm_reads(state);
@@ -332,7 +346,7 @@ impl Leader {
         let confirmed = reached_jointly(state.membership.sides(), echoed).min(newest);
         let (reads, messages) = (&mut state.out.reads, &mut state.out.messages);
         let term = state.term;
-        self.reads.confirm(confirmed, |asker, index| match asker {
+        self.reads.confirm(confirmed, state.log.commit(), |asker, index| match asker {
             Asker::Own(id) => reads.push(ReadOutcome::Ready { id, index }),
             Asker::Other(to, context) => {
                 let body = Body::ReadIndexResponse { index, context };
@@ -344,6 +358,7 @@ impl Leader {
     /// Names the successor of a removed leader, once a quorum knows that its removal is committed. Returns true if this
     /// member must then step down.
     fn retire(&mut self, state: &mut State) -> bool {
+        let read_index = self.read_index(state);
         let Some(Retiring { index, ticks, round }) = &mut self.retiring else { return false };
         let progress = &self.progress;
         let sides = state.membership.sides();
@@ -353,7 +368,7 @@ impl Leader {
                 let matched = |id| progress.get(&id).map_or(0, |p| p.matched.0);
                 let known = state.log.matches(state.log.commit(), state.term);
                 if known && reached_jointly(sides, matched) >= index.0 {
-                    *round = Some(self.reads.start_round(state.log.commit()));
+                    *round = Some(self.reads.start_round(read_index));
                     self.broadcast_heartbeat(state);
                 }
             }

@@ -9,6 +9,7 @@ use crate::message::{Body, Rejection};
 use crate::planted;
 use crate::progress::{Flow, WindowLimit};
 use crate::ready::LogRead;
+use crate::shortcuts::announced;
 use crate::state::State;
 use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 
@@ -115,6 +116,7 @@ impl Leader {
                 };
                 progress.reject(index, hint);
             }
+            Body::HeartbeatResponse { context } if announced(&context).is_some() => progress.announced = None,
             Body::HeartbeatResponse { context } => {
                 progress.heartbeat_echoed(state.log.last());
                 if let Some((round, version)) = read_echo(&context) {

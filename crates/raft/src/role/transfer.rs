@@ -51,6 +51,22 @@ impl Raft {
         self.state.preferred = ids.to_vec();
     }
 
+    /// Orders the possible successors of this leader, best first, until its term ends; those that are not named come last.
+    /// Unlike [`Raft::prefer_leaders`], which takes precedence, this starts no transfer.
+    pub fn rank_successors(&mut self, ids: &[NodeId]) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.ranking = ids.to_vec();
+        }
+    }
+
+    /// The voter among `candidates` that should follow this leader. It is recently heard, has all committed entries, is
+    /// preferred, is ranked, and has the most entries, in this order of importance. A leader that transfers its leadership
+    /// by itself uses the same order. `None` if this member does not lead.
+    pub fn successor(&self, candidates: &[NodeId]) -> Option<NodeId> {
+        let Role::Leader(leader) = &self.role else { return None };
+        leader.best_successor(&self.state, |id, _| candidates.contains(&id))
+    }
+
     /// Sets whether this member avoids the leadership, for example because its state machine is blocked. If so, it
     /// ignores transfers, campaigns two election timeouts later than the others, and as leader offers its place to each
     /// up-to-date voter in turn. It still votes, and it leads if no other member does.
@@ -60,7 +76,7 @@ impl Raft {
 }
 
 impl Leader {
-    /// The best of the eligible voters: recently heard, preferred, and with the most entries, in this order.
+    /// The best of the eligible voters: see [`Raft::successor`].
     pub(crate) fn best_successor(
         &self,
         state: &State,
@@ -70,7 +86,8 @@ impl Leader {
         let merit = |id: NodeId, progress: &Progress| {
             let is_heard = progress.silent < state.config.election_ticks;
             let is_current = progress.matched >= state.log.commit();
-            (is_heard, is_current, Reverse(state.preference(id)), progress.matched, Reverse(id))
+            let rank = self.ranking.iter().position(|ranked| *ranked == id).unwrap_or(usize::MAX);
+            (is_heard, is_current, Reverse((state.preference(id), rank)), progress.matched, Reverse(id))
         };
         let eligible = voters.filter(|(id, progress)| is_eligible(**id, progress));
         eligible.max_by_key(|(id, progress)| merit(**id, progress)).map(|(id, _)| *id)

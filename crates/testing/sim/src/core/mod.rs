@@ -54,6 +54,11 @@ pub const ELECTION: u64 = 10 * TICK;
 /// Planted bugs of `raft` and `engine::Node` that this simulator finds, and what each does.
 pub const PLANTED: &[(&str, &str)] = &[
     ("ack-before-durable", "an acknowledgement is sent before its write is durable"),
+    ("announce-unsynced", "a leader announces entries that it could still forget"),
+    (
+        "any-pair-is-quorum",
+        "a learner, one of five voters or one side of a joint configuration completes a quorum",
+    ),
     ("apply-before-durable", "an entry is applied that this member could still forget"),
     ("apply-out-of-order", "entries are applied in another order than that of the log"),
     ("campaign-unapplied", "a campaign over a committed, unapplied change of the members"),
@@ -67,6 +72,7 @@ pub const PLANTED: &[(&str, &str)] = &[
     ("lead-without-quorum", "a leader does not step down without a quorum"),
     ("learner-refuses-vote", "a promoted learner that does not know it refuses to vote"),
     ("read-before-first-commit", "a read is answered before the first commit of the term"),
+    ("read-below-announced", "a read index misses what a follower has committed by itself"),
     ("read-without-round", "a read is answered without asking a quorum"),
     ("removed-leader-stays", "a leader goes on leading after its own removal"),
     ("silent-to-the-past", "a member stuck in a higher term never rejoins"),
