@@ -70,7 +70,9 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         LEASES | LEASES_BATCH | LEASES_INTERNAL if method != Method::POST => {
             error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed")
         }
-        LEASES | LEASES_BATCH | LEASES_INTERNAL => leases::answer(member, path, request.body()).await,
+        LEASES | LEASES_BATCH | LEASES_INTERNAL => {
+            leases::answer(member, request.uri(), request.body()).await
+        }
         _ => match duties::calls::respond(&**member, &request).await {
             Some(response) => response,
             None => go::page::to_clean_path(&request).unwrap_or_else(not_found),

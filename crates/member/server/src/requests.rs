@@ -114,13 +114,20 @@ impl Consensus for Member {
         self.linearize()
     }
 
-    async fn renew_at_leader(&self, ids: &[i64], limit: Duration) -> Option<Vec<Renewed>> {
+    async fn renew_at_leader(
+        &self,
+        ids: &[i64],
+        confirms: Option<u64>,
+        limit: Duration,
+    ) -> Option<Vec<Renewed>> {
         if let Some(follower) = &self.replication.follower {
             return follower.renew(self, ids).await;
         }
         let (leader, urls) = leader_urls(self);
         for url in urls {
-            if let Ok(Some(renewed)) = ask_to_renew(self.credentials(), (leader, &url), ids, limit).await {
+            if let Ok(Some(renewed)) =
+                ask_to_renew(self.credentials(), (leader, &url), ids, confirms, limit).await
+            {
                 return Some(renewed);
             }
         }

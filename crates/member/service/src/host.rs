@@ -46,6 +46,7 @@ pub trait Consensus {
     fn renew_at_leader(
         &self,
         ids: &[i64],
+        confirms: Option<u64>,
         limit: Duration,
     ) -> impl Future<Output = Option<Vec<Renewed>>> + Send;
 

@@ -3,23 +3,24 @@
 //! The renewals of a batch share one read round at the leader, one log entry if checkpoints must be cleared, and one request if
 //! another member leads.
 //!
-//! The leader renews a lease only after a majority has confirmed its leadership, in a round that began after the request. Its
-//! revocations and checkpoints are bound to its term, so those of a deposed leader have no effect.
+//! A renewal is acknowledged only after a majority has confirmed the leader's term, in a read round that began after the request.
+//! The leader's revocations and checkpoints are bound to its term, so those of a deposed leader have no effect.
 
-use std::collections::VecDeque;
+mod forwarding;
+
 use std::time::Duration;
 
 use api::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use engine::Error;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use lease::{LeaseId, Renewal};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::consensus::propose_anonymously;
-use crate::leases::{LeaseError, PER_LOCK, RETRY_INTERVAL, ask_leader};
+use crate::leases::{LeaseError, PER_LOCK};
 use crate::{RequestEvent, ServiceHost};
+pub(crate) use forwarding::ForwardedRenewals;
+pub use forwarding::forward;
 
 /// The most leases in one request to the leader.
 pub const MAX_FORWARDED: usize = 5_000;
@@ -71,7 +72,7 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
         return Err(LeaseError::NotPrimary);
     }
     if host.status().is_leader() {
-        match renew_as_leader(host, ids).await {
+        match renew_as_leader(host, ids, None).await {
             // There is another leader by now.
             Err(LeaseError::NotPrimary) => {}
             result => return result,
@@ -80,7 +81,7 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
     let mut results = Vec::with_capacity(ids.len());
     for part in ids.chunks(MAX_FORWARDED) {
         let (sender, renewed) = oneshot::channel();
-        if host.service().forwarded.add(QueuedRenewals { ids: part.to_vec(), sender }) {
+        if host.service().forwarded.add(part.to_vec(), sender) {
             host.spawn_renewal_forwarder();
         }
         match clock::timeout(host, host.service().settings.request_timeout, renewed).await {
@@ -93,7 +94,13 @@ pub async fn renew(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>,
 }
 
 /// Renews leases by this member's clock, or returns [`LeaseError::NotPrimary`].
-pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec<Renewed>, LeaseError> {
+///
+/// `confirms`: the term that the caller confirms with a read round of its own. A lease that exists here then needs no other round.
+pub async fn renew_as_leader(
+    host: &impl ServiceHost,
+    ids: &[i64],
+    mut confirms: Option<u64>,
+) -> Result<Vec<Renewed>, LeaseError> {
     let lessor = &host.shared().lessor;
     // A lease must not expire while its renewal waits for a slow read round.
     for part in ids.chunks(PER_LOCK) {
@@ -107,8 +114,9 @@ pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec
         // a read round that starts after it, which also ensures that the lease's grant is applied. The renewal is bound to the term
         // from before the round.
         let primary_term = lessor.lock().primary_term();
+        let is_confirmed = confirms.take() == Some(host.status().term());
         // Planted: renew-without-round.
-        if primary_term.is_none() || !planted::is("renew-without-round") {
+        if primary_term.is_none() || !(is_confirmed || planted::is("renew-without-round")) {
             host.read_index().await?;
         }
         // The promoted replica measures the time of leases now.
@@ -125,7 +133,7 @@ pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec
         if failpoints::ARMED {
             host.sleep(failpoints::delay("beforeCheckpointInLeaseRenew")).await;
         }
-        let mut checkpointed = Vec::new();
+        let (mut checkpointed, mut unknown) = (Vec::new(), Vec::new());
         for part in waiting.chunks(PER_LOCK) {
             let mut lessor = lessor.lock();
             for &at in part {
@@ -140,6 +148,11 @@ pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec
                     }
                     Err(lease::Error::Expired) => Renewed::Expired,
                     Err(lease::Error::NotPrimary) => return Err(LeaseError::NotPrimary),
+                    // A follower may have applied its grant first.
+                    Err(_) if is_confirmed => {
+                        unknown.push(at);
+                        continue;
+                    }
                     Err(_) => Renewed::NotFound,
                 };
             }
@@ -147,15 +160,19 @@ pub async fn renew_as_leader(host: &impl ServiceHost, ids: &[i64]) -> Result<Vec
         if !checkpointed.is_empty() {
             clear_checkpoints(host, checkpointed.iter().map(|&at| ids[at]).collect()).await?;
         }
-        waiting = checkpointed;
+        waiting = [checkpointed, unknown].concat();
     }
     Ok(results)
 }
 
 /// Renews one lease as etcd's leader does for a peer: returns its time to live, and waits for the revocation of an expired lease.
-pub async fn renew_one_as_leader(host: &impl ServiceHost, id: i64) -> Result<i64, LeaseError> {
+pub async fn renew_one_as_leader(
+    host: &impl ServiceHost,
+    id: i64,
+    confirms: Option<u64>,
+) -> Result<i64, LeaseError> {
     loop {
-        match renew_as_leader(host, &[id]).await?[..] {
+        match renew_as_leader(host, &[id], confirms).await?[..] {
             [Renewed::For(ttl)] => return Ok(ttl),
             [Renewed::Expired] => host.sleep(EXPIRED_POLL_INTERVAL).await,
             _ => return Err(LeaseError::NotFound),
@@ -185,81 +202,4 @@ async fn clear_checkpoints(host: &impl ServiceHost, ids: Vec<i64>) -> Result<(),
         let _ = propose_anonymously(host, LeaseCheckpointRequest { checkpoints }).await?;
     }
     Ok(())
-}
-
-/// Renewals that wait for the leader's response. Those that arrive while a batch is in flight
-/// share the next: thousands of clients may renew one lease each, all in the same moment.
-#[derive(Default)]
-pub(crate) struct ForwardedRenewals(Mutex<RenewalQueue>);
-
-#[derive(Default)]
-struct RenewalQueue {
-    waiting: VecDeque<QueuedRenewals>,
-    /// Whether a task runs [`forward`].
-    is_served: bool,
-}
-
-struct QueuedRenewals {
-    ids: Vec<i64>,
-    sender: oneshot::Sender<Vec<Renewed>>,
-}
-
-impl ForwardedRenewals {
-    /// Adds renewals. True if the caller must start the task that forwards them.
-    fn add(&self, waiting: QueuedRenewals) -> bool {
-        let mut queue = self.0.lock();
-        queue.waiting.push_back(waiting);
-        !std::mem::replace(&mut queue.is_served, true)
-    }
-
-    /// The next renewals for one request. None if the task should end.
-    fn take(&self) -> Option<Vec<QueuedRenewals>> {
-        let queue = &mut *self.0.lock();
-        // Some clients have gone, or have waited for too long.
-        queue.waiting.retain(|waiting| !waiting.sender.is_closed());
-        let mut leases = 0;
-        let fits = |waiting: &&QueuedRenewals| {
-            leases += waiting.ids.len();
-            leases <= MAX_FORWARDED
-        };
-        let count = queue.waiting.iter().take_while(fits).count();
-        queue.is_served = count > 0;
-        (count > 0).then(|| queue.waiting.drain(..count).collect())
-    }
-}
-
-/// Forwards renewals to the leader until none wait.
-pub async fn forward(host: &impl ServiceHost) {
-    let mut in_flight = FuturesUnordered::new();
-    while let Some(batch) = host.service().forwarded.take() {
-        in_flight.push(forward_batch(host, batch));
-        // A batch may wait for the revocation of an expired lease, which must not delay the short leases behind it.
-        clock::timeout(host, host.service().settings.election_timeout, in_flight.next()).await;
-    }
-    while in_flight.next().await.is_some() {}
-}
-
-/// Retries until the leader responds, or no client waits any more.
-async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
-    let ids: Vec<i64> = batch.iter().flat_map(|waiting| waiting.ids.iter().copied()).collect();
-    let (ids, until) = (&ids[..], host.now() + host.service().settings.request_timeout);
-    let attempt = |limit| async move {
-        match host.status().is_leader() {
-            true => renew_as_leader(host, ids).await.ok(),
-            false => host.renew_at_leader(ids, limit).await,
-        }
-    };
-    let renewed = loop {
-        match ask_leader(host, until, attempt).await {
-            Some(renewed) => break renewed,
-            None if host.now() > until || batch.iter().all(|one| one.sender.is_closed()) => return,
-            None => host.sleep(RETRY_INTERVAL).await,
-        }
-    };
-    assert_eq!(renewed.len(), ids.len(), "each lease has a result");
-    let mut rest = renewed.into_iter();
-    for QueuedRenewals { ids, sender } in batch {
-        // The client may have gone.
-        let _ = sender.send(rest.by_ref().take(ids.len()).collect());
-    }
 }

@@ -12,7 +12,7 @@ use duties::calls::addressed;
 use engine::Error;
 use futures_util::{StreamExt as _, stream};
 use go::page::{error, reply};
-use http::{Response, StatusCode};
+use http::{Response, StatusCode, Uri};
 use peer::client::{self, ClientError, Credentials};
 use prost::Message;
 use service::leases::{LeaseError, time_to_live_as_leader};
@@ -28,6 +28,9 @@ pub(super) const LEASES_BATCH: &str = "/leases/batch";
 /// The remaining time.
 pub(super) const LEASES_INTERNAL: &str = "/leases/internal";
 
+/// The query with the term that the sender confirms by itself. etcd and earlier releases ignore it.
+const CONFIRMS: &str = "confirms=";
+
 /// The longest request, in bytes (etcd's number).
 const MAX_REQUEST: usize = 64 * 1024;
 
@@ -41,14 +44,16 @@ const SINGLES_AT_ONCE: usize = 64;
 // ---------------------------------------------------------------- the answers
 
 /// Answers a request for leases, if this member leads.
-pub(super) async fn answer(member: &Member, path: &str, request: &Bytes) -> Response<Bytes> {
+pub(super) async fn answer(member: &Member, uri: &Uri, request: &Bytes) -> Response<Bytes> {
+    let path = uri.path();
+    let confirms = uri.query().and_then(|query| query.strip_prefix(CONFIRMS)?.parse().ok());
     if request.len() > MAX_REQUEST {
         return error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large");
     }
     let answer = async {
         match path {
-            LEASES => renew(member, request.clone()).await,
-            LEASES_BATCH => renew_all(member, request.clone()).await,
+            LEASES => renew(member, request.clone(), confirms).await,
+            LEASES_BATCH => renew_all(member, request.clone(), confirms).await,
             _ => time_to_live(member, request.clone()).await,
         }
     };
@@ -75,16 +80,16 @@ pub(super) async fn answer(member: &Member, path: &str, request: &Bytes) -> Resp
 /// The message of an answer; none if the request is malformed.
 type Reply = Result<Option<Vec<u8>>, LeaseError>;
 
-async fn renew(member: &Member, request: Bytes) -> Reply {
+async fn renew(member: &Member, request: Bytes, confirms: Option<u64>) -> Reply {
     let Ok(LeaseKeepAliveRequest { id }) = Message::decode(request) else { return Ok(None) };
-    let ttl = renew_one_as_leader(member, id).await?;
+    let ttl = renew_one_as_leader(member, id, confirms).await?;
     Ok(Some(LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec()))
 }
 
 /// Each lease has its answer, also where there is no such lease.
-async fn renew_all(member: &Member, request: Bytes) -> Reply {
+async fn renew_all(member: &Member, request: Bytes, confirms: Option<u64>) -> Reply {
     let Some(ids) = read_ids(request) else { return Ok(None) };
-    Ok(Some(write_renewals(&ids, &renew_as_leader(member, &ids).await?)))
+    Ok(Some(write_renewals(&ids, &renew_as_leader(member, &ids, confirms).await?)))
 }
 
 async fn time_to_live(member: &Member, request: Bytes) -> Reply {
@@ -131,20 +136,23 @@ pub(crate) async fn ask_to_renew(
     credentials: Credentials<'_>,
     (leader, url): (u64, &str),
     ids: &[i64],
+    confirms: Option<u64>,
     limit: Duration,
 ) -> Asked<Vec<Renewed>> {
     assert!(ids.len() <= MAX_FORWARDED, "{} leases in a request for {MAX_FORWARDED}", ids.len());
+    let query = confirms.map(|term| format!("?{CONFIRMS}{term}")).unwrap_or_default();
     if let [id] = ids {
-        return Ok(ask_to_renew_one(credentials, (leader, url), *id, limit)
+        return Ok(ask_to_renew_one(credentials, (leader, url), *id, &query, limit)
             .await?
             .map(|renewed| vec![renewed]));
     }
-    let request = addressed(leader, client::post(LEASES_BATCH, PROTOBUF, write_ids(ids)));
+    let request =
+        addressed(leader, client::post(&format!("{LEASES_BATCH}{query}"), PROTOBUF, write_ids(ids)));
     let answer = client::send(credentials, url, request, limit).await;
     if answer.as_ref().is_ok_and(|answer| answer.status() == StatusCode::NOT_FOUND) {
         // An etcd member, or a Cairn before this path.
-        let singles =
-            stream::iter(ids.to_vec()).map(|id| ask_to_renew_one(credentials, (leader, url), id, limit));
+        let singles = stream::iter(ids.to_vec())
+            .map(|id| ask_to_renew_one(credentials, (leader, url), id, &query, limit));
         let mut singles = singles.buffered(SINGLES_AT_ONCE);
         let mut renewed = Vec::with_capacity(ids.len());
         while let Some(one) = singles.next().await {
@@ -161,10 +169,11 @@ async fn ask_to_renew_one(
     credentials: Credentials<'_>,
     (leader, url): (u64, &str),
     id: i64,
+    query: &str,
     limit: Duration,
 ) -> Asked<Renewed> {
-    let request =
-        addressed(leader, client::post(LEASES, PROTOBUF, LeaseKeepAliveRequest { id }.encode_to_vec()));
+    let body = LeaseKeepAliveRequest { id }.encode_to_vec();
+    let request = addressed(leader, client::post(&format!("{LEASES}{query}"), PROTOBUF, body));
     let body = match good_body(client::send(credentials, url, request, limit).await) {
         Ok(Some(body)) => body,
         Ok(None) => return Ok(None),

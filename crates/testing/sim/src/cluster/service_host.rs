@@ -71,11 +71,12 @@ impl Consensus for Thread<'_> {
     fn renew_at_leader(
         &self,
         ids: &[i64],
+        confirms: Option<u64>,
         limit: Duration,
     ) -> impl Future<Output = Option<Vec<Renewed>>> + Send {
         let ids = ids.to_vec();
         let response = self.call_leader(limit, move |leader| {
-            Box::pin(async move { renewals::renew_as_leader(leader, &ids).await.ok() })
+            Box::pin(async move { renewals::renew_as_leader(leader, &ids, confirms).await.ok() })
         });
         async { response.await.flatten() }
     }
