@@ -48,6 +48,8 @@ pub(super) struct LockWaiter<H: LockHost> {
     pub(super) header: Option<ResponseHeader>,
     /// Whether dropping this releases the place in the queue.
     is_waiting: bool,
+    /// The key was created in an empty queue, so no other call can wait with it.
+    was_free: bool,
     unreleased: Unreleased,
 }
 
@@ -81,10 +83,11 @@ impl<H: LockHost> LockWaiter<H> {
         loop {
             let create = TxnRequest {
                 compare: vec![txn::created_at(&key, 0)],
-                success: vec![txn::put(&key, &value, lease)],
+                success: vec![txn::put(&key, &value, lease), txn::count(&name)],
                 failure: vec![txn::get(&key), txn::one(Operation::RequestRange(txn::oldest(&name)))],
             };
             let mut created = session.write(create).await?;
+            let was_free = created.succeeded && txn::read_at(&mut created, 1)?.count == 1;
             let of = |header, revision, is_waiting| Self {
                 session: session.clone(),
                 name: name.clone(),
@@ -92,6 +95,7 @@ impl<H: LockHost> LockWaiter<H> {
                 revision,
                 header,
                 is_waiting,
+                was_free,
                 unreleased: unreleased.clone(),
             };
             if created.succeeded {
@@ -125,6 +129,10 @@ impl<H: LockHost> LockWaiter<H> {
     ///
     /// If this is dropped before, its place is released.
     pub(super) async fn wait(&mut self) -> Result<Option<ResponseHeader>, Error> {
+        if self.was_free {
+            self.leave();
+            return Ok(self.header);
+        }
         loop {
             let before = txn::last_before(&self.name, self.revision);
             let read = TxnRequest {

@@ -65,6 +65,12 @@ pub(crate) fn below(name: &Bytes) -> (Bytes, Bytes) {
     (with(b'/'), with(b'/' + 1))
 }
 
+/// Counts the keys below a name.
+pub(crate) fn count(name: &Bytes) -> RequestOp {
+    let (key, range_end) = below(name);
+    one(Operation::RequestRange(RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }))
+}
+
 /// The key below a name that was created first.
 pub(crate) fn oldest(name: &Bytes) -> RangeRequest {
     let (key, range_end) = below(name);
