@@ -8,6 +8,7 @@ use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use etcd_client::GetOptions;
+use testkit::Distance;
 use tests::support::retry;
 use tests::{Cluster, Plan, System, TIMEOUT, wait_for, wait_for_within};
 use tokio_stream::StreamExt as _;
@@ -46,6 +47,37 @@ async fn writes_resume_soon_after_the_leader_is_killed() -> Result<()> {
         cluster.restart(leader).await?;
     }
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leadership_leaves_a_distant_member_and_no_request_fails() -> Result<()> {
+    let round_trips = [80, 0, 0].map(Duration::from_millis).to_vec();
+    let links = Some(Distance { round_trips, bits_per_second: None });
+    let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 3], links, ..Plan::of(3) }).await?;
+    // The distant member wins an election, because the only other one lacks an entry.
+    cluster.make_leader(1).await?;
+    cluster.kill(2)?;
+    next_write(&cluster, &[1]).await?;
+    cluster.kill(1)?;
+    cluster.start_member(2)?;
+    ensure!(cluster.leader_of(&[0, 2]).await? == 0);
+    cluster.restart(1).await?;
+
+    let work = async |index| {
+        let mut client = cluster.client(&[index]).await?;
+        while ![cluster.id(1), cluster.id(2)].contains(&client.status().await?.leader()) {
+            client.put("k", "v", None).await?;
+            client.get("k", None).await?;
+        }
+        anyhow::Ok(())
+    };
+    let all = async { tokio::try_join!(work(0), work(1), work(2)) };
+    tokio::time::timeout(2 * TIMEOUT, all).await.with_context(|| cluster.log_tails())??;
+    ensure!(cluster.log(0).contains("a member that reaches a quorum faster"), cluster.log_tails());
+    let (_, page) = crate::replicas::cairn(&cluster, 1, "status")?;
+    let shown = page.split_once("  from m0, ").and_then(|(_, rest)| rest.split_once(" ms to m"));
+    ensure!(shown.context(page.clone())?.0.parse::<f64>()? >= 80.0, page);
     Ok(())
 }
 

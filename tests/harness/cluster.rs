@@ -109,7 +109,7 @@ impl Cluster {
         let token = directory.path().file_name().map(|name| name.to_string_lossy().into_owned());
         let mut cluster = Self {
             members: Vec::new(),
-            links: plan.links.then(Links::new).transpose()?,
+            links: plan.links.clone().map(Links::over).transpose()?,
             flags: plan.flags,
             environment: plan.environment,
             security: plan.security,

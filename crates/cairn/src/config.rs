@@ -179,6 +179,8 @@ impl Config {
                 auto_compaction,
                 initial_corrupt_check: gates::is_on(&gates, "InitialCorruptCheck"),
                 compact_hash_check: gates::is_on(&gates, "CompactHashCheck"),
+                leader_placement: gates::is_on(&gates, "LeaderPlacement"),
+                quorum_shortcuts: gates::is_on(&gates, "QuorumShortcuts"),
                 join: url::strings(&join.addresses),
                 ..config.member.duties
             },

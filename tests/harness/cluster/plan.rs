@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
+use testkit::Distance;
 
 /// The election timeout of a [`Plan`]. No stall of a busy machine should last as long.
 const LONG_ELECTIONS: &str = "--election-timeout=10000";
@@ -71,8 +72,8 @@ pub struct Plan {
     pub flags: Vec<String>,
     /// Environment variables for every member.
     pub environment: Vec<(String, String)>,
-    /// True if the links between members can be set ([`Cluster::links`](super::Cluster::links)).
-    pub links: bool,
+    /// The distance between the members, if their links can be set ([`Cluster::links`](super::Cluster::links)).
+    pub links: Option<Distance>,
     /// The certificates, if there is TLS.
     pub security: Option<Security>,
 }
@@ -84,7 +85,7 @@ impl Plan {
             systems: vec![System::under_test(); size],
             flags: vec![LONG_ELECTIONS.to_owned()],
             environment: vec![("CAIRN_TEST_FIRST_ELECTION_TICKS".to_owned(), "10".to_owned())],
-            links: false,
+            links: None,
             security: None,
         }
     }
@@ -97,7 +98,7 @@ impl Plan {
 
     /// With links that can be set.
     pub fn links(mut self) -> Self {
-        self.links = true;
+        self.links = Some(Distance::default());
         self
     }
 

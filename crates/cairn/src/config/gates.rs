@@ -1,4 +1,4 @@
-//! etcd's feature gates, and one of Cairn's.
+//! etcd's feature gates, and Cairn's own.
 //!
 //! Cairn accepts all of them, so that it starts with etcd's command lines. Many concern internals of etcd or describe
 //! what Cairn always does, and have no effect.
@@ -9,13 +9,14 @@ use crate::flags::number;
 
 /// The gates with their stages and defaults. The defaults are those of etcd 3.7.5, except for `CompactHashCheck`,
 /// which costs next to nothing here.
-const GATES: [(&str, &str, bool); 13] = [
+const GATES: [(&str, &str, bool); 15] = [
     ("AllAlpha", ALPHA, false),
     ("AllBeta", BETA, false),
     ("CompactHashCheck", ALPHA, true),
     // Cairn never waits for the log to renew a lease.
     ("FastLeaseKeepAlive", BETA, true),
     ("InitialCorruptCheck", ALPHA, false),
+    ("LeaderPlacement", OWN, true),
     // Cairn always checkpoints the remaining times of leases, and always persists them.
     ("LeaseCheckpoint", ALPHA, false),
     ("LeaseCheckpointPersist", ALPHA, false),
@@ -23,6 +24,7 @@ const GATES: [(&str, &str, bool); 13] = [
     ("NonBlockingDefrag", LATER, false),
     // Cairn never rejects the revocation of an expired lease because of too many requests.
     ("PriorityRequest", ALPHA, false),
+    ("QuorumShortcuts", OWN, true),
     // Accepted with a warning: the system chooses the address.
     ("SetMemberLocalAddr", ALPHA, false),
     ("StopGRPCServiceOnDefrag", ALPHA, false),

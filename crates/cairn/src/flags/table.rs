@@ -103,7 +103,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(MEMBER, "raft-read-timeout", Duration, "5s", Active, "Read timeout of peer connections. The minimum is 5s."),
     row(MEMBER, "raft-write-timeout", Duration, "5s", Active, "Write timeout of peer connections. The minimum is 5s."),
     row(MEMBER, "feature-gates", Gates, "", Active,
-        "Enable or disable etcd's optional features, as name=true,name=false. Can be repeated. Gates for etcd's internals have no effect."),
+        "Enable or disable optional features, as name=true,name=false. Can be repeated. Gates for etcd's internals have no effect. Cairn adds LeaderPlacement (the leadership moves to where a quorum is fastest), QuorumShortcuts (followers count themselves towards the quorum of a read or a commit) and WatchProgressBursts, which are on by default."),
 
     row(CLUSTERING, "initial-advertise-peer-urls", Urls, "http://localhost:2380", Active,
         "Peer URLs of this member to advertise to the other members."),

@@ -6,6 +6,7 @@ pub mod hashes;
 pub(crate) mod join;
 pub(crate) mod keep_history;
 pub mod members;
+pub(crate) mod placement;
 pub(crate) mod promote;
 pub(crate) mod repair;
 pub mod standbys;
@@ -23,6 +24,7 @@ use self::hashes::HASH_KV;
 use self::join::JOIN;
 use self::keep_history::KEEP_HISTORY;
 use self::members::MEMBERS;
+use self::placement::{APPOINTMENT, LATENCIES};
 use self::repair::{CONDITION, REPAIR, REPAIRED, SUSPECTED};
 use self::standbys::STANDBYS;
 use self::sums::SUMS;
@@ -70,12 +72,12 @@ pub enum Signing {
 pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Option<Response<Bytes>> {
     let (path, method) = (request.uri().path(), request.method());
     Some(match path {
-        VERSION | MEMBERS | DOWNGRADE_ENABLED | HASH_KV | SUMS | CONDITION | KEEP_HISTORY
+        VERSION | MEMBERS | DOWNGRADE_ENABLED | HASH_KV | SUMS | CONDITION | KEEP_HISTORY | LATENCIES
             if method != Method::GET =>
         {
             not_allowed(&Method::GET)
         }
-        JOIN | REPAIR | REPAIRED | SUSPECTED | STANDBYS if method != Method::POST => {
+        JOIN | REPAIR | REPAIRED | SUSPECTED | STANDBYS | APPOINTMENT if method != Method::POST => {
             not_allowed(&Method::POST)
         }
         // The data of such a member differs without being corrupt.
@@ -92,6 +94,8 @@ pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Opti
         HASH_KV => hashes::respond(host, request).await,
         SUMS => sums::respond(host, request),
         KEEP_HISTORY => keep_history::respond(host),
+        LATENCIES => placement::respond(host),
+        APPOINTMENT => placement::respond_appointment(host, request),
         CONDITION => repair::respond_condition(host),
         REPAIR => repair::respond_repair(host, request).await,
         REPAIRED => repair::respond_repaired(host, request).await,

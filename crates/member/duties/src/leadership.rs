@@ -8,7 +8,8 @@
 //! A leader that does not hear from a majority within an election timeout steps down (CheckQuorum). One that is shut down, is
 //! removed, or whose disk does not answer for an election timeout transfers its leadership first ([`hand_over`]): it brings its
 //! successor up to date and tells it to campaign at once. So does a leader that cannot apply entries, or to which no other
-//! member can connect (`fitness`).
+//! member can connect (`fitness`), and one that reaches a quorum much more slowly than another member would (`placement`).
+//! One ranking chooses the successor in all these cases.
 //!
 //! When a leader's process dies, its kernel closes the connections. The peers' thread sees that within milliseconds and tells
 //! raft. Followers then campaign without waiting for an election timeout, `preferred` leaders first, then by id, two ticks apart, so
@@ -16,12 +17,15 @@
 
 mod fitness;
 pub mod lost_entries;
+pub(crate) mod placement;
 mod preferred;
+pub(crate) mod ranking;
 mod stall;
 mod ticks;
 mod transfer;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::Leadership;
@@ -30,8 +34,10 @@ use raft::{Body, Message, NodeId};
 use tokio::sync::watch;
 
 use self::lost_entries::RecoveryFailure;
+pub use self::placement::Placement;
 pub use self::stall::WalWait;
 pub use self::ticks::Ticker;
+pub(crate) use self::transfer::connected_voters;
 pub use self::transfer::{explain_timeout, hand_over, start_transfer};
 
 /// What a member knows about leaders, and about its own fitness to lead. No other lock is taken under its locks.
@@ -44,9 +50,12 @@ pub struct LeaderState {
     /// The times of the last heartbeats, by receiver.
     heartbeats: Mutex<BTreeMap<NodeId, Duration>>,
     stalled: watch::Sender<bool>,
+    declines: AtomicBool,
     recovery_failure: watch::Sender<Option<RecoveryFailure>>,
     /// For how long the WAL has waited for its disk.
     pub wal_wait: WalWait,
+    /// What decides whether another member should lead.
+    pub placement: Placement,
 }
 
 // Each sender lives as long as `self`, so a wait ends only by its condition.
@@ -80,6 +89,11 @@ impl LeaderState {
     /// events, and its clients are better served by another member.
     pub fn is_stalled(&self) -> bool {
         *self.stalled.borrow()
+    }
+
+    /// True while no peer can connect to this member, or the disk of its database hangs.
+    fn declines(&self) -> bool {
+        self.declines.load(Ordering::Relaxed)
     }
 
     /// Sets [`LeaderState::is_stalled`], for a replica, which has no [`Ticker`].

@@ -8,6 +8,7 @@ use engine::Error;
 use crate::compaction::{auto_compaction, kept_history, quota};
 use crate::corruption::{self, InitialCheckError};
 use crate::leadership::lost_entries::RecoveryFailure;
+use crate::leadership::placement;
 use crate::membership::{self, admission, versions};
 use crate::{CompactionHost, IdentityHost, MembershipHost, ProposalError, RepairHost, identity, repair};
 
@@ -74,6 +75,7 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Duty
             quota::monitor(host),
             quota::monitor_tenants(host),
             admission::promote_learners(host),
+            placement::run(host),
         );
     };
     // These begin before the member is ready, which a damaged one may never be.

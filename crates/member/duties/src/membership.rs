@@ -21,10 +21,11 @@ use engine::Error;
 use raft::quorum::majority;
 use raft::{Change, ChangeKind, ConfChange, NodeId, Term};
 
-use crate::calls::promote;
+use crate::calls::{placement, promote};
 use crate::corruption::copies::is_leader_disputed;
 use crate::joining::{Admissions, CAUGHT_UP_PERCENT, HEALTHY, has_caught_up};
 use crate::leadership::LeaderState;
+use crate::leadership::ranking::Patience;
 use crate::{LocalMember, Measurement, Transport};
 
 /// The interval at which a leader checks whether its transfer is complete.
@@ -54,6 +55,12 @@ pub trait MembershipHost: LocalMember + Transport {
 
     /// Raft's state. It takes Raft's lock, so it must not be called while Raft runs.
     fn raft_status(&self) -> raft::Status;
+
+    /// Calls [`raft::Raft::successor`], under the same lock.
+    fn successor(&self, candidates: &[NodeId]) -> Option<NodeId>;
+
+    /// The shortest round trip of the last probes that another member has responded to.
+    fn round_trip(&self, id: u64) -> Option<Duration>;
 
     /// Whether other members fail to connect to this one, although it connects to them.
     fn is_unreachable(&self) -> bool;
@@ -307,8 +314,15 @@ fn check_caught_up(host: &impl MembershipHost, id: u64) -> Result<(), ChangeErro
     Ok(())
 }
 
-/// Transfers the leadership, and waits until this member follows the new leader.
+/// Transfers the leadership for the operator. The new leader stays even if another member is faster.
 pub async fn move_leader(host: &impl MembershipHost, to: u64) -> Result<(), Error> {
+    transfer(host, to).await?;
+    placement::appoint(host, to, Patience::UNLIMITED).await;
+    Ok(())
+}
+
+/// Transfers the leadership, and waits until this member follows the new leader.
+pub(crate) async fn transfer(host: &impl MembershipHost, to: u64) -> Result<(), Error> {
     if !host.raft().is_leader() {
         return Err(Error::NotLeader);
     }

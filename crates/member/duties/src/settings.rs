@@ -46,6 +46,10 @@ pub struct DutySettings {
     pub initial_election_tick_advance: bool,
     /// `--preferred-leaders`: the names of the members that should lead, best first.
     pub preferred_leaders: Vec<String>,
+    /// The feature gate `LeaderPlacement`: the leadership moves to a member that reaches a quorum much faster.
+    #[serde(skip)]
+    #[default(true)]
+    pub leader_placement: bool,
     /// `--auto-promote`: learners become voters once they have caught up.
     pub auto_promote: bool,
     /// `--auto-replace`: machines without data may join by themselves, and replace dead members.
@@ -75,6 +79,10 @@ pub struct DutySettings {
     /// `--pre-vote`.
     #[default(true)]
     pub pre_vote: bool,
+    /// The feature gate `QuorumShortcuts`.
+    #[serde(skip)]
+    #[default(true)]
+    pub quorum_shortcuts: bool,
     /// `--snapshot-catchup-entries`: entries kept in the WAL behind a snapshot record.
     #[serde(rename = "snapshot-catchup-entries")]
     #[default(5_000)]

@@ -208,6 +208,7 @@ pub fn restore_node(
     let restored = Restored { hard_state, snapshot, entries, applied: machine.applied().0 };
     let mut node = Node::new(config, restored).map_err(StartupError::Raft)?;
     node.compare_logs(history);
+    node.use_quorum_shortcuts(settings.quorum_shortcuts);
     node.set_request_timeout(settings.request_timeout(), settings.heartbeat);
     let resumed = loss.resume(&mut node, settings.force_new_cluster);
     resumed.map_err(StartupError::LossRecord)?;

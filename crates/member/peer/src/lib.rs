@@ -335,6 +335,11 @@ impl Peers {
         link.lacks_secret.load(Ordering::Relaxed) && !is_excused
     }
 
+    /// The shortest round trip of the last three probes that a member has responded to. Load hardly changes it.
+    pub fn round_trip(&self, id: u64) -> Option<Duration> {
+        self.0.hub.member(id)?.shortest_round_trip()
+    }
+
     /// True if a peer is known to be an etcd member.
     pub fn any_is_etcd(&self) -> bool {
         self.0.hub.links().iter().any(|link| link.is_etcd.load(Ordering::Relaxed))

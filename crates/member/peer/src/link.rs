@@ -80,6 +80,8 @@ struct Connectivity {
     /// The addresses that have refused a connection since the last stream ended.
     refusing: BTreeSet<Address>,
     round_trip: Option<Duration>,
+    /// The times of the last probes, newest first.
+    probes: [Option<Duration>; 3],
     clock_difference: Option<Duration>,
 }
 
@@ -371,10 +373,16 @@ impl Link {
         self.connectivity.lock().since
     }
 
-    pub(crate) fn measured(&self, round_trip: Duration, clock_difference: Duration) {
+    pub(crate) fn measured(&self, probe: Duration, round_trip: Duration, clock_difference: Duration) {
         let mut connectivity = self.connectivity.lock();
+        connectivity.probes.rotate_right(1);
+        connectivity.probes[0] = Some(probe);
         connectivity.round_trip = Some(round_trip);
         connectivity.clock_difference = Some(clock_difference);
+    }
+
+    pub(crate) fn shortest_round_trip(&self) -> Option<Duration> {
+        self.connectivity.lock().probes.into_iter().flatten().min()
     }
 
     pub(crate) fn round_trip(&self) -> Option<Duration> {

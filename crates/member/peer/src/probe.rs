@@ -16,11 +16,15 @@ use crate::connect::Address;
 use crate::connection::{Content, Driver, Requests, drive_with};
 use crate::events::Measured;
 use crate::hub::Hub;
+use crate::identity::FROM;
 use crate::link::Link;
 use crate::paths;
 
 /// The difference of clocks above which there is a warning.
 const DRIFT: Duration = Duration::from_secs(1);
+
+/// The choice of the leader needs recent probes, however long the read timeout is.
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The answer to a probe.
 pub(crate) fn answer() -> String {
@@ -34,19 +38,20 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
     let mut wrong_clock = false;
     let mut open = None;
     loop {
-        sleep_until(hub.last_beat(Instant::now() + read_timeout)).await;
+        let now = Instant::now();
+        sleep_until(hub.last_beat(now + read_timeout).min(now + MAX_INTERVAL)).await;
         let Some(address) = link.address() else { return };
         let asked = ask(&hub, &address, &mut open);
         let asked = timeout(hub.settings.dial_timeout + read_timeout, asked).await;
-        let Ok(Ok((round_trip, theirs))) = asked else { continue };
+        let Ok(Ok((took, theirs))) = asked else { continue };
         // etcd's smoothing.
         let round_trip = match link.round_trip() {
-            Some(before) => before.mul_f64(0.875) + round_trip.mul_f64(0.125),
-            None => round_trip,
+            Some(before) => before.mul_f64(0.875) + took.mul_f64(0.125),
+            None => took,
         };
         let there = theirs + round_trip / 2;
         let apart = (Utc::now() - there).abs().to_std().unwrap_or_default();
-        link.measured(round_trip, apart);
+        link.measured(took, round_trip, apart);
         hub.events.measured(link.id, Measured::RoundTrip(round_trip));
         if apart > DRIFT && !wrong_clock {
             tracing::warn!(
@@ -74,7 +79,7 @@ async fn ask(
     open: &mut Option<Line>,
 ) -> Result<(Duration, DateTime<Utc>), String> {
     if let Some(mut line) = open.take().filter(|line| line.address == *address)
-        && let Ok(answer) = line.ask().await
+        && let Ok(answer) = line.ask(hub.settings.id).await
     {
         *open = Some(line);
         return Ok(answer);
@@ -83,20 +88,23 @@ async fn ask(
     let connected = Requests::connect(address, settings.credentials(), settings.limits()).await;
     let (requests, driver) = connected.map_err(|error| error.to_string())?;
     let mut line = Line { address: address.clone(), requests, driver: Box::pin(driver.fuse()) };
-    let answer = line.ask().await?;
+    let answer = line.ask(settings.id).await?;
     *open = Some(line);
     Ok(answer)
 }
 
 impl Line {
     /// The time of a request, and the peer's clock.
-    async fn ask(&mut self) -> Result<(Duration, DateTime<Utc>), String> {
+    async fn ask(&mut self, from: u64) -> Result<(Duration, DateTime<Utc>), String> {
         const LONGEST: usize = 4096;
         let Line { requests, driver, .. } = self;
         let answer = async {
+            // By this header, the proxies of fault tests delay a probe like the streams of its link.
+            let from = format!("{from:x}").parse().expect("digits are a valid header value");
+            let headers = HeaderMap::from_iter([(FROM, from)]);
             let start = Instant::now();
             let nothing = Content::Whole(Bytes::new());
-            let response = requests.send(Method::GET, paths::PROBING, HeaderMap::new(), nothing).await;
+            let response = requests.send(Method::GET, paths::PROBING, headers, nothing).await;
             let response = response.map_err(|error| error.to_string())?;
             let status = response.status();
             let text = Limited::new(response.into_body(), LONGEST).collect().await;

@@ -162,6 +162,14 @@ impl MembershipHost for Member {
         engine::status(self)
     }
 
+    fn successor(&self, candidates: &[raft::NodeId]) -> Option<raft::NodeId> {
+        engine::ask(self, |raft| raft.successor(candidates))?
+    }
+
+    fn round_trip(&self, id: u64) -> Option<Duration> {
+        self.peers().round_trip(id)
+    }
+
     fn is_unreachable(&self) -> bool {
         self.peers().is_unreachable()
     }

@@ -182,6 +182,7 @@ impl Host for Member {
     }
 
     fn log_synced(&self, synced: &Synced) {
+        self.leadership.placement.synced(synced.syncing);
         let metrics = self.metrics();
         metrics.wal_bytes.add(synced.bytes as i64);
         metrics.wal_write.observe(synced.writing.as_secs_f64());

@@ -53,6 +53,11 @@ fn a_lost_region_gives_way_to_its_standby_and_a_drill_stops_nothing() {
 }
 
 #[test]
+fn each_of_three_members_responds_in_one_round_trip() {
+    run_scenario("round-trips", 1..5);
+}
+
+#[test]
 fn the_alarm_names_the_member_whose_data_differ() {
     run_scenario("wrong-hashes", 1..9);
 }
@@ -71,6 +76,11 @@ fn members_that_return_late_lose_no_event_and_shorten_no_lease() {
 #[test]
 fn the_scrub_finds_damage_that_no_request_reads() {
     run_scenario("cold-damage", 1..9);
+}
+
+#[test]
+fn a_distant_member_leads_only_if_the_operator_wants_it() {
+    run_scenario("placement", 1..5);
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             text(&members_behind(members))?;
         }
         tenant::show_fullest(&cluster, &Vec::from_iter(answers(&asked)))?;
-        let history = history(&asked);
+        let notes = backups(&asked) + &history(&asked) + &round_trips(&asked, width.is_some());
         let budget = |one: &Row| Some((one.name.clone(), one.said.as_ref().ok()?.budget.clone()?));
         let budgets = Budgets(asked.iter().filter_map(budget).collect());
         // A terminal has no room for a table of zeros.
@@ -63,7 +63,7 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             true => (budgets.members() + &budgets.clients(), String::new()),
             false => (String::new(), budgets.summary()),
         };
-        text(&(table + &backups(&asked) + &history + &line + &problems(&all, findings, outage.as_deref())))?;
+        text(&(table + &notes + &line + &problems(&all, findings, outage.as_deref())))?;
     }
     survey.require_one_cluster()?;
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
@@ -258,6 +258,29 @@ fn span(seconds: i64) -> String {
         (0, hours, minutes) => format!("{hours}h{minutes}m"),
         (days, hours, _) => format!("{days}d{hours}h"),
     }
+}
+
+/// The range of the round trips between members, and a line for each member. A terminal gets those lines only if a member is far.
+fn round_trips(asked: &[Row], is_terminal: bool) -> String {
+    const FAR: i64 = 10_000;
+    let millis = |micros: i64| format!("{:.1}", micros as f64 / 1e3);
+    let (mut times, mut lines) = (BTreeSet::new(), String::new());
+    for from in asked {
+        let links = asked.iter().filter_map(|to| {
+            let peer = to
+                .seen_by(&from.said)
+                .filter(|peer| peer.is_connected && peer.round_trip_microseconds > 0)?;
+            times.insert(peer.round_trip_microseconds);
+            Some(format!("{} ms to {}", millis(peer.round_trip_microseconds), to.name))
+        });
+        let links = Vec::from_iter(links).join(", ");
+        if !links.is_empty() {
+            lines += &format!("  from {}, {links}\n", from.name);
+        }
+    }
+    let Some((&shortest, &longest)) = times.first().zip(times.last()) else { return String::new() };
+    let lines = if is_terminal && longest < FAR { "" } else { &lines };
+    format!("Round trips: {} to {} ms\n{lines}", millis(shortest), millis(longest))
 }
 
 /// The state of the backups, which only a leader that runs Cairn knows.
@@ -477,10 +500,16 @@ mod tests {
                 quota: 8 << 30,
                 disk_free: 500 << 30,
                 backup: Some(backup.clone()),
+                peers: vec![api::cairnpb::Peer {
+                    id: id % 5 + 1,
+                    is_connected: true,
+                    round_trip_microseconds: 400 * id as i64,
+                    ..Default::default()
+                }],
                 ..OverviewResponse::default()
             }),
             absence: None,
-            listed: Default::default(),
+            listed: api::etcdserverpb::Member { id, ..Default::default() },
         };
         let mut twins = [1, 2].map(|id| Row { name: format!("etcd.zone-{id}.example.com"), ..member(id) });
         shorten_names(&mut twins, 80);
@@ -492,8 +521,11 @@ mod tests {
         let page = head(&asked)
             + &fitted_table(&asked, 80)
             + &backups(&asked)
+            + &round_trips(&asked, true)
             + &budget
             + &problems(&asked, &[], None);
+        let all = "Round trips: 0.4 to 2.0 ms\n  from ip-10-0-12-101, 0.4 ms to ip-10-0-12-102\n";
+        assert!(round_trips(&asked, false).starts_with(all));
         // One line is left for the prompt.
         assert!(page.lines().count() < 24 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
         assert!(page.contains("revisions 11345678 to 12345678") && page.contains("drill 1h6m ago"), "{page}");

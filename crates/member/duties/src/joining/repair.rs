@@ -27,12 +27,13 @@ use std::time::Duration;
 use apply::{Cluster, Member, Repair};
 use futures_util::future::join_all;
 use raft::quorum::majority;
-use raft::{Index, Term};
+use raft::{Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
 use super::admission::{AdmissionError, HEALTHY, expected, has_caught_up};
 use crate::RepairHost;
 use crate::calls::repair::request_condition;
+use crate::leadership::connected_voters;
 use crate::membership::{ChangeError, add_successor, promote_as_leader, remove_for_repair, uptime};
 use crate::repair::leader::{blocked, learner_limit, set_blocked};
 
@@ -517,15 +518,14 @@ async fn end_alarms(leader: &impl RepairHost) {
     }
 }
 
-/// The voter to which a damaged leader hands over: one that is connected and reports no damage, with the longest log.
+/// The voter to which a damaged leader hands over: the best successor that reports no damage.
 pub async fn undamaged_voter(leader: &impl RepairHost) -> Option<u64> {
-    let (cluster, status) = (leader.cluster(), leader.raft_status());
-    let mut voters = cluster.voters();
-    voters.retain(|id| *id != leader.id() && uptime(leader, *id).is_some());
-    voters.sort_by_key(|id| std::cmp::Reverse(matched(&status, *id)));
-    for id in voters {
+    let (mut voters, cluster) = (connected_voters(leader), leader.cluster());
+    while let Some(NodeId(id)) = leader.successor(&voters) {
+        voters.retain(|other| other.0 != id);
         let conditions =
-            join_all(cluster.members[&id].peer_urls.iter().map(|url| request_condition(leader, url))).await;
+            join_all(cluster.members.get(&id)?.peer_urls.iter().map(|url| request_condition(leader, url)))
+                .await;
         if !conditions.into_iter().flatten().any(|condition| condition.is_damaged) {
             return Some(id);
         }

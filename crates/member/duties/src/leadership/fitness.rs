@@ -1,6 +1,8 @@
 //! Checks at each tick whether this member can be reached by its peers, whether its database's disk responds, and whether it keeps
 //! up with its leader.
 
+use std::sync::atomic::Ordering;
+
 use crate::MembershipHost;
 
 /// Election timeouts after which a member that waits for a disk counts as stalled. Requests time out at about this point.
@@ -18,7 +20,6 @@ const UNREACHABLE_WARNING: u64 = 15;
 pub(crate) struct Fitness {
     unreachable_ticks: u64,
     commit: CommitWait,
-    declines: bool,
 }
 
 /// The commit of the database that is in progress, and the ticks for which it has been.
@@ -41,7 +42,7 @@ impl Fitness {
     pub(crate) fn tick(&mut self, host: &impl MembershipHost) {
         let (is_unreachable, disk_hangs) = (self.check_reachability(host), self.check_commit(host));
         let declines = is_unreachable || disk_hangs;
-        if std::mem::replace(&mut self.declines, declines) != declines {
+        if host.leadership().declines.swap(declines, Ordering::Relaxed) != declines {
             host.engine().inbox().set_unreachable(declines);
         }
         check_stall(host);

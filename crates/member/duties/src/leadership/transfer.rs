@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use engine::Error;
-use raft::{NodeId, PeerStatus};
+use raft::NodeId;
 
 use crate::MembershipHost;
 
@@ -46,7 +46,7 @@ pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
 }
 
 async fn transfer_to_successor(host: &impl MembershipHost) {
-    let Some(to) = successor(&host.raft_status().peers, |id| host.connected_for(id.0).is_some()) else {
+    let Some(to) = host.successor(&connected_voters(host)) else {
         return tracing::warn!("no connected voter can take over the leadership");
     };
     let began = host.now();
@@ -69,11 +69,10 @@ async fn transfer_to_successor(host: &impl MembershipHost) {
     );
 }
 
-/// The connected voter with most of the log. Raft counts a member as active until an election timeout after its last message,
-/// so one that has just stopped would be chosen if that were all.
-fn successor(peers: &[PeerStatus], connected: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-    let voters = peers.iter().filter(|peer| !peer.learner && connected(peer.id));
-    voters.max_by_key(|peer| (peer.active, peer.matched)).map(|peer| peer.id)
+/// The candidates for a transfer. Raft counts a member as heard until an election timeout after its last message, so it could
+/// choose one that has just stopped.
+pub(crate) fn connected_voters(host: &impl MembershipHost) -> Vec<NodeId> {
+    host.cluster().voters().into_iter().filter(|id| host.connected_for(*id).is_some()).map(NodeId).collect()
 }
 
 /// The reason why a request of `since` is late. `elected`: this member became leader soon after it, so it may have been
@@ -97,34 +96,7 @@ fn timeout_error(
 
 #[cfg(test)]
 mod tests {
-    use raft::{FlowKind, Index};
-
     use super::*;
-
-    #[test]
-    fn the_successor_is_connected_and_has_most_of_the_log() {
-        let peer = |id, matched, active, learner| PeerStatus {
-            id: NodeId(id),
-            matched: Index(matched),
-            next: Index(matched + 1),
-            flow: FlowKind::Replicate,
-            window: 0,
-            window_bytes: 0,
-            active,
-            learner,
-        };
-        let peers = [
-            peer(2, 7, true, false),
-            peer(3, 8, true, false),
-            peer(4, 9, true, false),
-            peer(5, 9, true, true),
-        ];
-        assert_eq!(successor(&peers, |_| true), Some(NodeId(4)));
-        assert_eq!(successor(&peers, |id| id != NodeId(4)), Some(NodeId(3)), "it stopped a moment ago");
-        assert_eq!(successor(&peers, |_| false), None);
-        let silent = [peer(2, 7, true, false), peer(3, 9, false, false)];
-        assert_eq!(successor(&silent, |_| true), Some(NodeId(2)), "connected, but not answering");
-    }
 
     #[test]
     fn a_timeout_names_its_cause() {

@@ -64,7 +64,7 @@ pub(super) async fn hand_over(host: &impl RepairHost) -> bool {
         return false;
     }
     let Some(to) = crate::joining::undamaged_voter(host).await else { return false };
-    let moved = membership::move_leader(host, to).await;
+    let moved = membership::transfer(host, to).await;
     moved
         .inspect_err(|error| tracing::warn!(%error, "the damaged leader cannot transfer its leadership"))
         .is_ok()

@@ -96,6 +96,7 @@ fn peers(member: &Member) -> Vec<Peer> {
             is_connected: member.active_since(id).is_some(),
             matched_index: matched(id),
             lacks_secret: member.peers().lacks_secret(id),
+            round_trip_microseconds: member.peers().round_trip(id).map_or(0, |time| time.as_micros() as i64),
         })
         .collect()
 }

@@ -94,7 +94,11 @@ fn under_one_leader(world: &mut World, step: fn(&mut World, usize) -> Late) -> C
 }
 
 /// False if the condition, which is checked fifty times a second, does not hold within `limit`.
-fn run_until(world: &mut World, limit: Time, holds: impl Fn(&mut World) -> bool) -> Result<bool, Violation> {
+pub(super) fn run_until(
+    world: &mut World,
+    limit: Time,
+    holds: impl Fn(&mut World) -> bool,
+) -> Result<bool, Violation> {
     let deadline = world.env.now() + limit;
     while world.env.now() < deadline {
         if holds(world) {
@@ -118,7 +122,7 @@ fn request_everything(world: &mut World, _leader: usize) -> Late {
     Ok(results.take().into_iter().find_map(Result::err))
 }
 
-async fn request_each_kind(thread: &Thread<'_>, lease: i64) -> Result<(), String> {
+pub(super) async fn request_each_kind(thread: &Thread<'_>, lease: i64) -> Result<(), String> {
     let key = Bytes::from(format!("far{lease}"));
     let send = async |request: ClientRequest| {
         serve(thread, request.clone()).await.map(drop).map_err(|error| format!("{request:?} fails: {error}"))

@@ -117,9 +117,11 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         heartbeat: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.election_timeout()),
         pre_vote: true,
+        quorum_shortcuts: true,
         catchup_entries: plan.catch_up,
         initial_election_tick_advance: true,
         preferred_leaders: plan.preferred_leaders.iter().map(|machine| format!("m{machine}")).collect(),
+        leader_placement: true,
         force_new_cluster: false,
         auto_promote: joins && plan.auto_promote,
         auto_replace: joins,
@@ -269,6 +271,15 @@ impl MembershipHost for Thread<'_> {
 
     fn raft_status(&self) -> raft::Status {
         engine::status(self)
+    }
+
+    fn successor(&self, candidates: &[raft::NodeId]) -> Option<raft::NodeId> {
+        engine::ask(self, |raft| raft.successor(candidates))?
+    }
+
+    fn round_trip(&self, id: u64) -> Option<Duration> {
+        let other = machine_at(self.cluster().members.get(&id)?.peer_urls.first()?);
+        Some(Duration::from_micros(self.env(|env| env.network.round_trip(self.member.process_id.0, other))))
     }
 
     fn is_unreachable(&self) -> bool {

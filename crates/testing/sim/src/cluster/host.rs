@@ -67,7 +67,7 @@ impl Host for Thread<'_> {
 
     /// Whoever goes by this must be right in both cases.
     fn is_connected(&self, _id: NodeId) -> bool {
-        self.env(|env| env.random.one_in(2))
+        self.env(|env| env.plan.stays_connected || env.random.one_in(2))
     }
 
     fn keeps_quorum(&self, change: &raft::ConfChange) -> bool {
@@ -141,6 +141,7 @@ impl Host for Thread<'_> {
 
     fn log_synced(&self, synced: &Synced) {
         let member = &self.member;
+        member.duties.leadership.placement.synced(synced.syncing);
         self.env(|env| {
             env.add_to_trace(&[5, member.id, synced.last.map_or(0, |id| id.0)]);
             let mut unsynced = member.unsynced.borrow_mut();

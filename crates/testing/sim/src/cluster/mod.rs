@@ -65,6 +65,8 @@
 //! | `healing`, `repairs`, `leader_changes`, `links`, `backups` | runs of their own: lost disks, damaged members, a lease under many leaders, cut links, a store of backups that fails |
 //! | `bad_disks` | runs of their own: slow disks on all members, a rolled-back disk, a cloned disk |
 //! | `distance` | a run of its own: lasting round trips, bandwidths and sync times |
+//! | `round_trips` | a run of its own: each request at each of three members needs one round trip |
+//! | `placement` | a run of its own: the choice of the leader if some members are far away |
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
 //! | `locks` | a run of its own: clients of a lock and an election |
@@ -111,11 +113,13 @@ mod operator;
 mod peers;
 mod pending;
 mod permissions;
+mod placement;
 mod plan;
 mod quotas;
 mod repairs;
 mod request_handler;
 mod requests;
+mod round_trips;
 pub mod seeds;
 mod service_host;
 mod sim_thread;
@@ -137,13 +141,14 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 27] = [
+const SCENARIOS: [(&str, Scenario); 29] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("distance", distance::run),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
     ("slow-link", |seed| crate::replicas::slow_link(seed).map(drop).map_err(checks::Violation)),
     ("promotion", |seed| crate::replicas::promotion::run(seed).map(drop).map_err(checks::Violation)),
     ("identity", |seed| crate::identity::run(seed).map(drop).map_err(checks::Violation)),
+    ("round-trips", round_trips::run),
     ("lease-expiry", leader_changes::expire_a_lease),
     ("short-pauses", leader_changes::pause_an_idle_leader),
     ("late-snapshot", late_members::return_with_a_snapshot),
@@ -165,6 +170,7 @@ const SCENARIOS: [(&str, Scenario); 27] = [
     ("incomplete-restore", operator::incomplete_restore),
     ("growth", operator::growth),
     ("failover", operator::failover),
+    ("placement", placement::run),
 ];
 
 /// The names of the scenarios.

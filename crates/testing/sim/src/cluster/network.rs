@@ -80,6 +80,12 @@ impl Network {
         }
     }
 
+    /// The shortest time that a probe would measure.
+    pub(crate) fn round_trip(&mut self, one: usize, other: usize) -> Time {
+        let time = |link: &Link| link.line.latency + link.delay;
+        time(self.link(one, other)) + time(self.link(other, one))
+    }
+
     /// When copies of a message that is sent now arrive: none, one or two.
     pub(crate) fn send(
         &mut self,

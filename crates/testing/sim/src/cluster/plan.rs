@@ -174,6 +174,8 @@ pub struct Plan {
     pub quota: Option<i64>,
     /// The machines of `--preferred-leaders`.
     pub preferred_leaders: Vec<usize>,
+    /// If true, a former leader always counts as connected, so members wait for the proposals that it passes on.
+    pub stays_connected: bool,
 }
 
 impl Plan {
@@ -222,6 +224,7 @@ impl Plan {
             tenants: false,
             quota: None,
             preferred_leaders: Vec::new(),
+            stays_connected: false,
         }
     }
 

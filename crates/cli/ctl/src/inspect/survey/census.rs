@@ -369,7 +369,7 @@ impl Row {
         Finding { kind, name: self.name.clone(), endpoint: self.endpoint.clone(), text }
     }
 
-    fn seen_by<'a>(&self, other: &'a Result<OverviewResponse, String>) -> Option<&'a Peer> {
+    pub(crate) fn seen_by<'a>(&self, other: &'a Result<OverviewResponse, String>) -> Option<&'a Peer> {
         other.as_ref().ok()?.peers.iter().find(|peer| peer.id == self.listed.id)
     }
 }

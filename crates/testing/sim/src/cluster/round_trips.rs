@@ -1,0 +1,60 @@
+//! A run that counts round trips: with three voters, each request at each member needs one, also beside other clients.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest};
+
+use super::Plan;
+use super::checks::{Checked, ensure};
+use super::network::Line;
+use super::plan::{MILLISECOND, SECOND, Time};
+use super::request_handler::serve;
+use super::requests::{ClientAnswer, ClientRequest};
+use super::world::World;
+
+/// Long, so that syncs and the turns of threads matter little.
+const ROUND_TRIP: Time = 200 * MILLISECOND;
+
+pub(crate) fn run(seed: u64) -> Checked {
+    let plan = Plan { clients: 3, lease_clients: 2, think_time: SECOND / 20, ..Plan::quiet(seed, 3) };
+    let mut world = World::with_plan(Plan { tick: ROUND_TRIP, ..plan }, seed);
+    for (one, other) in (0..9).map(|pair| (pair / 3, pair % 3)) {
+        world.env.network.link(one, other).line = Line::new(ROUND_TRIP / 2, 100 << 20);
+    }
+    world.begin();
+    world.run_for(15 * SECOND)?;
+    for machine in 0..3 {
+        let (results, id) = (Rc::new(RefCell::new(Vec::new())), 1_000 + machine as i64);
+        // Each with its round trips. A leader that does not know a lease, or not yet, needs a round of its own.
+        let requests = [
+            (ClientRequest::Grant(LeaseGrantRequest { id, ttl: 60 }), 1),
+            (ClientRequest::Renew(id), 2),
+            (ClientRequest::Put(PutRequest { key: "near".into(), ..PutRequest::default() }), 1),
+            (ClientRequest::Range(RangeRequest { key: "near".into(), ..RangeRequest::default() }), 1),
+            (ClientRequest::Renew(id), 1),
+            (ClientRequest::Revoke(LeaseRevokeRequest { id }), 1),
+            (ClientRequest::Renew(id), 2),
+        ];
+        let (count, recorded) = (requests.len(), Rc::clone(&results));
+        world.run_as_admin(machine, async move |thread| {
+            for (request, trips) in requests {
+                let began = thread.env(|env| env.now());
+                let answer = serve(thread, request.clone()).await;
+                recorded.borrow_mut().push((request, trips, answer, thread.env(|env| env.now()) - began));
+            }
+        });
+        world.run_for(20 * ROUND_TRIP)?;
+        ensure!(results.borrow().len() == count, "a request on machine {machine} never ends");
+        for (at, (request, trips, answer, took)) in results.take().into_iter().enumerate() {
+            let is_right =
+                answer.is_ok_and(|one| matches!(one, ClientAnswer::LeaseNotFound) == (at + 1 == count));
+            ensure!(is_right, "on machine {machine}, request {at} has the wrong result: {request:?}");
+            ensure!(
+                took < trips * ROUND_TRIP + ROUND_TRIP / 2,
+                "on machine {machine}, {request:?} takes {took} us"
+            );
+        }
+    }
+    world.verifier().check_linearizability().map(drop)
+}
