@@ -15,6 +15,7 @@
  * These keep the worst case:
  * - Reads do not affect each other, so there is one at a time. It begins just before its request or round is sent.
  * - The read index of a leader only grows, so a read is followed only while that index would be stale.
+ * - A round gets its lowest index: each follower that can do so reports at once how much of the leader's log it has synced.
  * - Unless FOLLOWERS_SYNC_LATER is set, only leaders have unsynced entries. No rule reads those of a follower, so they are
  *   like an append that is still on its way, or is lost.
  *
@@ -93,6 +94,9 @@ hidden int i, x, y, entries_agree, entries_survive, read_is_fresh, leader_commit
 #define counts_itself    (!M.recovering || ROLLED_BACK_COUNTS || CATCHING_UP_COUNTS && M.recovering != UNCONFIRMED)
 #define allows_shortcuts ((HAS_COMMITTED || BEFORE_FIRST_COMMIT) && (NONE_PENDING || ACROSS_CHANGE))
 #define read_index       (1 | T.commit | (READ_BELOW_ANNOUNCED -> 0 : T.announced))
+#define REPORTS(f)       (member[f].term <= t && !member[f].recovering)
+#define before(f)        (f == T.leader || !is_quorum_with(f) -> 0 : (REPORTS(f) -> STABLE(f) : (SILENT_IS_BEHIND -> 0 : ~0)))
+#define ROUND_INDEX      (1 | T.commit | read_index & (before(0) | before(1) | before(2) | before(MEMBERS - 1)))
 #define confirmation     (counts_itself && (M.term <= t || ASKER_OF_ANY_TERM))
 #define is_confirmed_by(n) (allows_shortcuts && is_quorum_with(n))
 #define SYNCED           (ANNOUNCE_UNSYNCED -> T.appends : STABLE(T.leader))
@@ -216,10 +220,10 @@ proctype follower(byte n, t) {
     :: d_step { reading == round && read_term == t && HEARS(n) && !(confirmers & BIT(n)) ->
         confirmers = confirmers | BIT(n) }
     /* Begins to catch up after a round without it: see recovery.rs. */
-    :: d_step { M.recovering == UNCONFIRMED && M.term <= t && HAS_COMMITTED && read_index <= T.commit ->
+    :: d_step { M.recovering == UNCONFIRMED && M.term <= t && HAS_COMMITTED && ROUND_INDEX <= T.commit ->
         members_with(HEARS(i));
         if
-        :: QUORUM(x, T.applied) -> T.acknowledgement[n] = 0; M.term = t; M.recovering = read_index
+        :: QUORUM(x, T.applied) -> T.acknowledgement[n] = 0; M.term = t; M.recovering = T.commit
         :: else
         fi }
     od
@@ -279,7 +283,7 @@ proctype leader_of(byte t) {
         drop_read_if(reading == request && read_term == t && !IS_STALE(needed)) }
     :: d_step { LEADS && SYNCED > (T.announced | T.commit) && allows_shortcuts -> announce(); skip }
     /* Starts a round with a stale index, for a read of its own or of any other member. No quorum may confirm it. */
-    :: d_step { !reading && HAS_COMMITTED && !COVERS(read_index, committed) ->
+    :: d_step { !reading && HAS_COMMITTED && !COVERS(ROUND_INDEX, committed) ->
         members_with(HEARS(i));
         reading = round; read_term = t; confirmers = x }
     :: d_step { reading == round && read_term == t && QUORUM(confirmers, T.applied) -> CHECK(read_is_fresh, false) }

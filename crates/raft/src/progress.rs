@@ -14,6 +14,7 @@
 //! follows them, and its response shows whether they have arrived.
 
 use crate::message::Body;
+use crate::shortcuts::Announced;
 use crate::timing::Latency;
 use crate::types::{Entry, Index, NodeId, Term};
 use std::collections::VecDeque;
@@ -90,9 +91,7 @@ pub(crate) struct Progress {
     pub(crate) snapshot: Index,
     /// The commit index last sent.
     pub(crate) commit_sent: Index,
-    /// The index last announced, up to which the member commits by itself. None for a while after it has echoed an
-    /// announcement, which shows that it does not.
-    pub(crate) announced: Option<Index>,
+    pub(crate) announced: Announced,
     /// True if the member was heard since the last check of the quorum.
     pub(crate) active: bool,
     /// Ticks since its last response.
@@ -117,7 +116,7 @@ impl Progress {
             flow: Flow::Probe { waiting: false, sent: false },
             snapshot: Index(0),
             commit_sent: Index(0),
-            announced: Some(Index(0)),
+            announced: Announced::default(),
             active,
             silent: u64::MAX,
             latency: Latency::default(),
@@ -266,7 +265,8 @@ impl Progress {
             Flow::Probe { waiting, .. } => !waiting,
             // A follower cannot use a commit index beyond the entries that it was sent.
             Flow::Replicate { check_lost, .. } => {
-                let known = self.commit_sent.max(self.announced.unwrap_or_default());
+                let announced = if self.announced.is_ignored { Index(0) } else { self.announced.index };
+                let known = self.commit_sent.max(announced);
                 *check_lost || commit > known && known < self.next.prev()
             }
             Flow::Snapshot { .. } => false,

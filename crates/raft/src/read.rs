@@ -76,14 +76,21 @@ impl ReadQueue {
         (!self.rounds.is_empty()).then_some(self.newest)
     }
 
-    /// Ends the rounds up to `number`, which a quorum has confirmed. Their indexes must be committed, or an asker could wait
-    /// for an entry that the next leader lacks.
-    pub(crate) fn confirm(&mut self, number: u64, commit: Index, mut answer: impl FnMut(Asker, Index)) {
-        while self.rounds.front().is_some_and(|round| round.number <= number && round.index <= commit) {
+    /// Ends the rounds up to `number`, which a quorum has confirmed, once `commit` covers their index or all that followers had
+    /// committed at their start. With an uncommitted index, an asker could wait for an entry that the next leader lacks.
+    pub(crate) fn confirm(
+        &mut self,
+        number: u64,
+        commit: Index,
+        none_was_ahead: impl Fn(u64) -> bool,
+        mut answer: impl FnMut(Asker, Index),
+    ) {
+        let is_covered = |round: &Round| round.index <= commit || none_was_ahead(round.number);
+        while self.rounds.front().is_some_and(|round| round.number <= number && is_covered(round)) {
             let Some(round) = self.rounds.pop_front() else { break };
             self.held -= round.askers.len();
             for asker in round.askers {
-                answer(asker, round.index);
+                answer(asker, round.index.min(commit));
             }
         }
     }

@@ -7,6 +7,7 @@
 use crate::history::read_echo;
 use crate::message::{Body, Message};
 use crate::role::{Follower, Role};
+use crate::shortcuts::split_synced;
 use crate::state::State;
 use crate::types::{Entry, Index, NUMBER_LIMIT, NodeId, Snapshot, Term};
 use std::fmt;
@@ -95,7 +96,7 @@ impl Role {
             }
             Body::HeartbeatResponse { context } if *term == state.term => {
                 let Role::Leader(leader) = self else { return None };
-                let round = read_echo(context).map_or(0, |(round, _)| round);
+                let round = read_echo(split_synced(context).1).map_or(0, |(round, _)| round);
                 (round > leader.reads.newest()).then_some(Refusal::NeverSent)
             }
             _ => None,

@@ -12,7 +12,7 @@ use crate::role::{Follower, Leader, Role};
 use crate::state::State;
 use crate::types::{Index, NodeId, Term};
 
-/// Begins the context of a heartbeat that is an announcement. The index follows.
+/// Begins a context that says how far its sender has synced. The index follows, and in a response the heartbeat's context.
 const SYNCED: &[u8] = b"synced";
 
 /// Begins the confirmation at the end of a read's context. The asker and its term follow.
@@ -40,13 +40,43 @@ impl Body {
     /// [`Raft::use_quorum_shortcuts`]. A later announcement replaces it, and so does a commit index that is as high.
     pub fn announced(&self) -> Option<Index> {
         let Body::Heartbeat { context, .. } = self else { return None };
-        announced(context)
+        let (index, rest) = split_synced(context);
+        index.filter(|_| rest.is_empty())
     }
 }
 
-/// The index in the context of an announcement.
-pub(crate) fn announced(context: &[u8]) -> Option<Index> {
-    Some(Index(u64::from_be_bytes(context.strip_prefix(SYNCED)?.try_into().ok()?)))
+/// The synced index in a context, if it has one, and the rest.
+pub(crate) fn split_synced(context: &[u8]) -> (Option<Index>, &[u8]) {
+    match context.strip_prefix(SYNCED).and_then(<[u8]>::split_first_chunk) {
+        Some((index, rest)) => (Some(Index(u64::from_be_bytes(*index))), rest),
+        None => (None, context),
+    }
+}
+
+fn with_synced(index: Index, rest: &[u8]) -> Context {
+    [SYNCED, &index.0.to_be_bytes(), rest].concat().into()
+}
+
+/// What a leader knows of the commits that one follower makes by itself.
+#[derive(Debug, Default)]
+pub(crate) struct Announced {
+    /// The last announcement.
+    pub(crate) index: Index,
+    /// True for a while after the follower has echoed one, which shows that it ignores them.
+    pub(crate) is_ignored: bool,
+    /// A read round, and how far the follower had synced when it responded to that.
+    pub(crate) synced: (u64, Index),
+}
+
+impl Announced {
+    /// The most that the follower can have committed by itself when a read round began.
+    pub(crate) fn before(&self, round: u64) -> Index {
+        // Planted: old-report-counts.
+        match self.synced.0 >= round || planted::is("old-report-counts") {
+            true => self.index.min(self.synced.1),
+            false => self.index,
+        }
+    }
 }
 
 /// It names the asker and the term, because the message itself has no term and may be forwarded.
@@ -79,8 +109,8 @@ impl Leader {
     /// The index that covers all that any member may have committed in this term.
     pub(crate) fn read_index(&self, state: &State) -> Index {
         // Planted: read-below-announced.
-        let announced = if planted::is("read-below-announced") { Index(0) } else { self.announced };
-        state.log.commit().max(announced)
+        let followers = self.progress.values().filter(|_| !planted::is("read-below-announced"));
+        followers.map(|progress| progress.announced.index).fold(state.log.commit(), Index::max)
     }
 
     /// True if the read itself completes a quorum for this term, so that it needs no heartbeats.
@@ -94,18 +124,18 @@ impl Leader {
     pub(crate) fn announce(&mut self, state: &mut State) {
         // Planted: announce-unsynced.
         let synced = if planted::is("announce-unsynced") { state.log.last() } else { state.log.stable() };
-        if synced <= self.announced.max(state.log.commit()) || !self.allows_shortcuts(state) {
+        if synced <= state.log.commit() || !self.allows_shortcuts(state) {
             return;
         }
-        let context = Context::from([SYNCED, &synced.0.to_be_bytes()].concat());
         for (id, progress) in &mut self.progress {
-            if let Some(announced) = &mut progress.announced
+            if progress.announced.index < synced
+                && !progress.announced.is_ignored
                 && matches!(progress.flow, Flow::Replicate { .. })
                 && progress.next.prev() > state.log.commit()
                 && state.is_quorum_with(*id)
             {
-                (*announced, self.announced) = (synced, synced);
-                state.send(*id, Body::Heartbeat { commit: Index(0), context: Context::clone(&context) });
+                progress.announced.index = synced;
+                state.send(*id, Body::Heartbeat { commit: Index(0), context: with_synced(synced, &[]) });
             }
         }
     }
@@ -118,6 +148,16 @@ impl Follower {
         match state.counts_itself() && self.has_echoed {
             true => confirmation(state.config.id, state.term),
             false => Vec::new(),
+        }
+    }
+
+    /// The context of the response to a heartbeat. A leader that announces learns how far this log is synced, so that its
+    /// reads need not wait for this member's disk.
+    pub(crate) fn echo(&mut self, state: &State, context: Context) -> Context {
+        self.has_echoed = true;
+        match state.counts_itself() && self.announced > Index(0) && !context.is_empty() {
+            true => with_synced(state.log.stable(), &context),
+            false => context,
         }
     }
 

@@ -151,3 +151,23 @@ fn an_announcement_commits_no_entry_of_an_earlier_term() {
     cluster.receive(3, 2, 2, announcement.body.clone());
     assert_eq!(cluster.raft(2).hard_state().commit, Index(1));
 }
+
+#[test]
+fn the_leader_reads_while_the_disks_of_its_followers_stall() {
+    let mut cluster = three();
+    for id in [2, 3] {
+        cluster.members.get_mut(&NodeId(id)).unwrap().hold_disk = true;
+    }
+    cluster.propose(1, "x");
+    cluster.with(1, |raft| raft.read_index(ReadId(1)));
+    cluster.deliver();
+    let answered = [(NodeId(1), ReadOutcome::Ready { id: ReadId(1), index: Index(1) })];
+    assert_eq!(cluster.reads, answered);
+
+    cluster.isolate(3);
+    cluster.release(3);
+    cluster.with(1, |raft| raft.read_index(ReadId(2)));
+    cluster.deliver();
+    assert_eq!(cluster.texts(3), ["x"]);
+    assert_eq!(cluster.reads, answered, "a silent follower may have committed the write");
+}

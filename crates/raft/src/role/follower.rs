@@ -73,7 +73,7 @@ impl Role {
             }
             Body::Heartbeat { commit, context } => {
                 follower.step_heartbeat_commit(state, from, commit);
-                follower.has_echoed = true;
+                let context = follower.echo(state, context);
                 state.send(from, Body::HeartbeatResponse { context });
             }
             Body::Snapshot(snapshot) => state.step_snapshot(from, snapshot),

@@ -22,8 +22,6 @@ pub(crate) struct Leader {
     /// All other members that receive the log. The leader's own progress is in its log: only durable entries count.
     pub(crate) progress: BTreeMap<NodeId, Progress>,
     pub(crate) reads: ReadQueue,
-    /// The highest index that was announced as synced. A follower may have committed it.
-    pub(crate) announced: Index,
     pub(crate) since_heartbeat: u64,
     since_check: u64,
     pub(crate) transfer: Option<Transfer>,
@@ -86,7 +84,6 @@ impl Role {
         let leader = Leader {
             progress: others.map(|id| (id, Progress::new(first, false))).collect(),
             reads: ReadQueue::new(state.last_round, state.config.limits.reads),
-            announced: Index(0),
             since_heartbeat: 0,
             since_check: 0,
             transfer: None,
@@ -200,7 +197,7 @@ impl Leader {
         if self.since_check >= state.config.election_ticks {
             self.since_check = 0;
             // The member may have been upgraded, or have recovered.
-            self.progress.values_mut().for_each(|progress| _ = progress.announced.get_or_insert_default());
+            self.progress.values_mut().for_each(|progress| progress.announced.is_ignored = false);
             self.offer_leadership(state);
             // Planted: lead-without-quorum.
             let unheard = state.config.check_quorum && !self.quorum_is_active(state);
@@ -346,7 +343,9 @@ impl Leader {
         let confirmed = reached_jointly(state.membership.sides(), echoed).min(newest);
         let (reads, messages) = (&mut state.out.reads, &mut state.out.messages);
         let term = state.term;
-        self.reads.confirm(confirmed, state.log.commit(), |asker, index| match asker {
+        let commit = state.log.commit();
+        let none_was_ahead = |round| progress.values().all(|one| one.announced.before(round) <= commit);
+        self.reads.confirm(confirmed, commit, none_was_ahead, |asker, index| match asker {
             Asker::Own(id) => reads.push(ReadOutcome::Ready { id, index }),
             Asker::Other(to, context) => {
                 let body = Body::ReadIndexResponse { index, context };

@@ -9,7 +9,7 @@ use crate::message::{Body, Rejection};
 use crate::planted;
 use crate::progress::{Flow, WindowLimit};
 use crate::ready::LogRead;
-use crate::shortcuts::announced;
+use crate::shortcuts::split_synced;
 use crate::state::State;
 use crate::types::{Entry, Index, NodeId, Snapshot, Term};
 
@@ -116,10 +116,17 @@ impl Leader {
                 };
                 progress.reject(index, hint);
             }
-            Body::HeartbeatResponse { context } if announced(&context).is_some() => progress.announced = None,
             Body::HeartbeatResponse { context } => {
+                let (synced, context) = split_synced(&context);
+                if synced.is_some() && context.is_empty() {
+                    progress.announced.is_ignored = true;
+                    return;
+                }
                 progress.heartbeat_echoed(state.log.last());
-                if let Some((round, version)) = read_echo(&context) {
+                if let Some((round, version)) = read_echo(context) {
+                    if let Some(synced) = synced {
+                        progress.announced.synced = progress.announced.synced.max((round, synced));
+                    }
                     progress.compared = version.unwrap_or(progress.compared);
                     // Planted: late-echo-confirms.
                     let round = if planted::is("late-echo-confirms") { self.reads.newest() } else { round };

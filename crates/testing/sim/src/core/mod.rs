@@ -71,6 +71,7 @@ pub const PLANTED: &[(&str, &str)] = &[
     ("late-echo-confirms", "the echo of an old heartbeat confirms a later read"),
     ("lead-without-quorum", "a leader does not step down without a quorum"),
     ("learner-refuses-vote", "a promoted learner that does not know it refuses to vote"),
+    ("old-report-counts", "a read relies on what a follower had synced before the read began"),
     ("read-before-first-commit", "a read is answered before the first commit of the term"),
     ("read-below-announced", "a read index misses what a follower has committed by itself"),
     ("read-without-round", "a read is answered without asking a quorum"),
