@@ -105,7 +105,9 @@ impl<'a> Reader<'a> {
 
     /// Reads the record at `at` and moves behind it. On `End` and `Bad` the position stays.
     pub(crate) fn step(&mut self) -> Result<Step, WalError> {
-        let left = self.size - self.at;
+        let Some(left) = self.size.checked_sub(self.at) else {
+            return Ok(Step::Bad("the file was truncated".into()));
+        };
         if left < FRAME as u64 {
             let rest = self.bytes(self.at, left)?;
             let zero = rest.iter().all(|&b| b == 0);

@@ -7,6 +7,7 @@ use raft::Index;
 
 use super::{create, entry, open, state};
 use crate::memory::MemoryDisk;
+use crate::segment::{Reader, Step};
 use crate::{Disk, RealDisk, Wal, WalError};
 
 #[test]
@@ -94,4 +95,11 @@ fn a_released_segment_may_be_truncated_under_its_readers() {
             reader.scrub().step(1 << 20).unwrap();
         }
     });
+}
+
+#[test]
+fn a_reader_may_resume_beyond_the_end_of_a_truncated_segment() {
+    let tail = create(&Arc::default(), 16 << 10).reader().view().tail;
+    let mut reader = Reader::resume(&*tail, Path::new("wal"), 100, (200, None));
+    assert!(matches!(reader.step(), Ok(Step::Bad(_))));
 }
