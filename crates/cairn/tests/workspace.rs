@@ -1,6 +1,7 @@
 //! The shape of the workspace.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -45,6 +46,24 @@ fn no_crate_depends_on_a_higher_layer() {
         }
     }
     assert!(checked > 100, "only {checked} dependencies were found");
+}
+
+/// `dist` inherits the levels that `release` gives to single crates.
+#[test]
+fn packages_are_fully_optimised() {
+    let manifest = std::fs::read_to_string(top().join("Cargo.toml")).unwrap();
+    let table = |name: &'static str| {
+        let lines = manifest.lines().skip_while(move |line| *line != name).skip(1);
+        lines
+            .take_while(|line| !line.starts_with('['))
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    };
+    assert!(table("[profile.dist]").any(|line| line == "opt-level = 3"));
+    let lines = table("[profile.release.package]").chain(table("[profile.dist.package]"));
+    let mut levels: HashMap<_, _> = lines.map(|line| line.split_once(".opt-level = ").unwrap()).collect();
+    assert!(levels.contains_key("engine"));
+    levels.retain(|_, level| *level != "3");
+    assert!(levels.is_empty(), "[profile.dist.package] must raise {levels:?}");
 }
 
 /// `cargo install --git` reads every manifest outside of hidden folders, and refuses to choose among packages with

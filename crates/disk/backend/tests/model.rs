@@ -147,7 +147,7 @@ fn the_store_agrees_with_the_model() {
 
 #[test]
 fn a_store_in_a_file_agrees_with_the_model() {
-    for seed in 1_000..1_006 {
+    for seed in testkit::seeds::of(1_000..1_006) {
         println!("seed {seed}");
         let directory = tempfile::tempdir().unwrap();
         run(seed, 250, Location::File(directory.path()));

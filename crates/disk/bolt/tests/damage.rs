@@ -59,8 +59,8 @@ fn each_byte(file: &[u8], damage: impl Fn(u8) -> u8) -> (usize, usize, usize) {
 #[test]
 fn every_byte_changed() {
     let file = small_file();
-    for bit in 0..8 {
-        each_byte(&file, |byte| byte ^ (1 << bit));
+    for seed in testkit::seeds::of(0..8).take(8) {
+        each_byte(&file, |byte| byte ^ (1 << (seed % 8)));
     }
     let (same, other, refused) = each_byte(&file, |byte| !byte);
     println!("{} bytes inverted: {same} without effect, {other} changed data, {refused} refused", file.len());

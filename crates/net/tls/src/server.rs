@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustls::crypto::CryptoProvider;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
@@ -113,10 +114,16 @@ impl Server {
     /// The certificate is missing or refused, or the handshake fails or takes too long. The connection is closed.
     pub async fn accept(&self, socket: Socket) -> Result<Stream, Rejection> {
         let remote = socket.remote();
-        timeout(HANDSHAKE, self.try_accept(socket, remote))
+        timeout(HANDSHAKE, self.handshake(socket, remote))
             .await
             .unwrap_or_else(|_| Err(TIMED_OUT.to_owned()))
             .map_err(|why| Rejection { remote, why })
+    }
+
+    /// Boxed, since each crate that awaits an `async fn` compiles it again.
+    #[inline(never)]
+    fn handshake(&self, socket: Socket, remote: Option<SocketAddr>) -> BoxFuture<'_, Result<Stream, String>> {
+        Box::pin(self.try_accept(socket, remote))
     }
 
     async fn try_accept(&self, socket: Socket, remote: Option<SocketAddr>) -> Result<Stream, String> {

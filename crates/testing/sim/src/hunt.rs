@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
-const NOT_BUILT: &str = "the bugs are not in this build: it needs `--features planted`";
+/// The error of a build without planted bugs.
+pub const NOT_BUILT: &str = "the bugs are not in this build: it needs `--features planted`";
 
 /// Prints what a hunt has found. False if that is nothing.
 pub fn print(found: Option<(u64, String)>) -> bool {
@@ -58,22 +59,4 @@ pub fn search<'a>(bugs: impl Iterator<Item = (&'a str, &'a str, Vec<&'a str>)>, 
     }
     println!("{missed} not found");
     missed == 0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{NOT_BUILT, check_planted};
-
-    #[test]
-    fn an_unknown_name_is_an_error() {
-        let result = check_planted("skip-fsnyc");
-        assert!(result.is_err_and(|error| error.starts_with("no such planted bug: skip-fsnyc;")));
-    }
-
-    #[test]
-    fn the_bugs_of_both_simulators_need_only_the_feature() {
-        let expected = if cfg!(feature = "planted") { Ok(()) } else { Err(NOT_BUILT.to_owned()) };
-        assert_eq!(check_planted("skip-fsync"), expected);
-        assert_eq!(check_planted("joint-forever"), expected);
-    }
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use sim::cluster::seeds;
-use testkit::seeds::{Bounds, of};
+use testkit::seeds::{Bounds, are_all, of};
+
+use crate::core_links::link_mask;
 
 #[test]
 fn no_invariant_breaks_under_faults() {
@@ -37,7 +39,7 @@ fn clusters_survive_slow_rolled_back_and_cloned_disks() {
 fn only_members_with_one_history_work_together_and_a_majority_of_them_always_does() {
     let stops = of(1..301)
         .map(|seed| sim::identity::run(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
-    assert!(stops.sum::<u64>() > 0, "no member had to stop");
+    assert!(stops.sum::<u64>() > 0 || !are_all(), "no member had to stop");
 }
 
 #[test]
@@ -106,7 +108,7 @@ fn no_floor_falls_and_no_client_reads_below_its_own() {
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("{all:?}");
-    assert!(all.hidden > 50 && all.spared > 50 && all.expired > 5, "{all:?}");
+    assert!(!are_all() || all.hidden > 50 && all.spared > 50 && all.expired > 5, "{all:?}");
 }
 
 #[test]
@@ -135,10 +137,14 @@ fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {
         times.into_iter().collect::<Result<Vec<u64>, String>>()
     };
     let (mut longest, mut wrong) = (0, Vec::new());
-    testkit::seeds::run(Bounds::of(0..64), heal, |mask, result, _| match result {
-        Ok(times) => longest = times.into_iter().fold(longest, u64::max),
-        Err(error) => wrong.push(format!("mask {mask:06b}: {error}")),
-    });
+    testkit::seeds::run(
+        Bounds::of(of(0..64)),
+        |seed| heal(link_mask(seed)),
+        |seed, result, _| match result {
+            Ok(times) => longest = times.into_iter().fold(longest, u64::max),
+            Err(error) => wrong.push(format!("mask {:06b}: {error}", link_mask(seed))),
+        },
+    );
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("the longest took {} ms", longest / 1000);
 }
@@ -153,7 +159,7 @@ fn members_find_damaged_data_and_come_back_without_them() {
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("{repaired} members came back");
-    assert!(repaired > 5, "only {repaired} members were repaired");
+    assert!(!are_all() || repaired > 5, "only {repaired} members were repaired");
 }
 
 #[test]
@@ -170,7 +176,10 @@ fn repairs_make_nothing_worse_under_two_faults_at_once() {
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("{all:?}");
-    assert!(all.granted > 20 && all.beside_another > 5 && all.blocked > 0 && all.refused > 0, "{all:?}");
+    assert!(
+        !are_all() || all.granted > 20 && all.beside_another > 5 && all.blocked > 0 && all.refused > 0,
+        "{all:?}"
+    );
 }
 
 #[test]

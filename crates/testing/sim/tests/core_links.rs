@@ -3,10 +3,11 @@
 
 use raft::{NodeId, Raft};
 use sim::core::{ELECTION, FaultRates, TICK, World};
+use testkit::seeds::of;
 
 const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
 
-fn cut_by(mask: u32) -> Vec<(usize, usize)> {
+fn cut_by(mask: u64) -> Vec<(usize, usize)> {
     (0..6).filter(|bit| mask >> bit & 1 == 1).map(|bit| LINKS[bit]).collect()
 }
 
@@ -41,14 +42,19 @@ fn cluster(seed: u64, leader: Option<usize>) -> World {
 
 const LEADERS: [Option<usize>; 4] = [None, Some(0), Some(1), Some(2)];
 
+/// The seeds below 64 give each mask once, in an order in which the first few cut different links.
+pub(crate) fn link_mask(seed: u64) -> u64 {
+    (seed % 64 + 1) * 27 % 64
+}
+
 /// The links are cut for different times, under each leader.
 #[test]
 fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {
     let mut longest = 0;
-    for (mask, (leader, ticks)) in (0..64).flat_map(|mask| {
+    for (mask, (leader, ticks)) in of(0..64).map(link_mask).flat_map(|mask| {
         LEADERS.into_iter().flat_map(|leader| [5, 30, 100].map(|t| (leader, t))).map(move |l| (mask, l))
     }) {
-        let mut world = cluster(u64::from(mask) * 31 + ticks, leader);
+        let mut world = cluster(mask * 31 + ticks, leader);
         world.cut(&cut_by(mask));
         world.run(ticks * TICK);
         world.heal_links();
@@ -68,14 +74,14 @@ fn all_64_link_masks_heal_to_one_leader_within_ten_election_timeouts() {
 /// Other links may be cut in any direction.
 #[test]
 fn writes_go_on_while_any_majority_is_fully_connected() {
-    for mask in 0..64 {
+    for mask in of(0..64).map(link_mask) {
         let cut = cut_by(mask);
         let works = |a, b| !cut.contains(&(a, b)) && !cut.contains(&(b, a));
         if !works(0, 1) && !works(0, 2) && !works(1, 2) {
             continue;
         }
         for leader in LEADERS {
-            let mut world = cluster(u64::from(mask) * 37, leader);
+            let mut world = cluster(mask * 37, leader);
             world.cut(&cut);
             // Writes go on also after an old leader has stepped down.
             for _ in 0..3 {
@@ -104,7 +110,7 @@ fn a_member_that_returns_does_not_depose_the_leader() {
 /// election at most.
 #[test]
 fn followers_replace_a_leader_at_once_after_a_hint_that_it_is_gone() {
-    for seed in 0..200 {
+    for seed in of(0..200) {
         let mut world = cluster(seed, Some(seed as usize % 3));
         let leader = world.agreed_leader().unwrap();
         let others: Vec<_> = (0..3).filter(|at| *at != leader).collect();
@@ -132,7 +138,7 @@ fn followers_replace_a_leader_at_once_after_a_hint_that_it_is_gone() {
 /// One member is cut off during ten minutes of writes.
 #[test]
 fn the_log_in_memory_stays_bounded_while_a_member_is_away() {
-    for seed in 0..6 {
+    for seed in of(0..6) {
         let mut world = cluster(seed, Some(0));
         world.cut(&[(2, 0), (0, 2), (2, 1), (1, 2)]);
         let mut most = 0;

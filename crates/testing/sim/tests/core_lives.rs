@@ -15,10 +15,10 @@ fn no_invariant_breaks_under_faults() {
 #[test]
 fn the_same_seed_is_the_same_history() {
     let mut traces = std::collections::BTreeSet::new();
-    for seed in 1_000..1_030 {
+    for seed in of(1_000..1_030) {
         let (first, second) = (Run::new(seed).execute(), Run::new(seed).execute());
         assert_eq!((first.trace, first.events), (second.trace, second.events), "seed {seed}");
         traces.insert(first.trace);
     }
-    assert_eq!(traces.len(), 30, "two seeds gave the same history");
+    assert_eq!(traces.len(), of(1_000..1_030).count(), "two seeds gave the same history");
 }

@@ -27,7 +27,7 @@ fn run(what: &str, plan: &Plan, seeds: Range<u64>, commands: u64, effort: Effort
         "{what}: seeds {seeds:?}, {images} crash images, {second} of them of a second crash, {shorter} lost something \
          unacknowledged"
     );
-    assert!(shorter > 0 && second > 0, "the runs had too few crashes to prove anything");
+    assert!(effort.calls > 1 || shorter > 0 && second > 0, "the runs had too few crashes to prove anything");
     images
 }
 
@@ -37,14 +37,15 @@ fn a_member_recovers_from_every_crash() {
     let seeds = of(1..15);
     let count = seeds.end - seeds.start;
     let some = |part: u64| seeds.start..seeds.start + count.div_ceil(part);
+    let calls = crate::stride() as u64;
     // Some subsets at every call of every run, and some crashes of the recovery.
-    let effort = Effort { images: 8, calls: 1, again: 40, singles: false };
+    let effort = Effort { images: 8, calls, again: 40, singles: false };
     let mut images = run("small segments", &Plan::default(), some(1), 40, effort);
     // One segment, so that the log is one file and nothing is overwritten.
     let plan = Plan { segment_bytes: 64 << 10, catch_up: 1000, ..Plan::default() };
     images += run("one segment", &plan, some(3), 40, effort);
     // Every single sector, size and name, once the only one that survives and once the only one that is lost.
-    let effort = Effort { images: 2, calls: 1, again: 400, singles: true };
+    let effort = Effort { images: 2, calls, again: 400, singles: true };
     images += run("single sectors", &Plan { flush_rows: 4, ..Plan::default() }, some(5), 12, effort);
     println!("{images} crash images in all");
     assert!(count < 14 || images >= 20_000, "only {images} images");

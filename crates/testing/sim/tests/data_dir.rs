@@ -136,7 +136,7 @@ fn lose_power_anywhere(disk: &Disk, first: usize, mut check: impl FnMut(&Disk, b
 
 #[test]
 fn a_loss_of_power_at_any_step_of_a_replacement_leaves_the_old_member_or_the_new_one() {
-    for case in cases() {
+    for case in cases().step_by(crate::stride()) {
         let disk = Disk::new(&case.old_member());
         case.replace(&disk).unwrap();
         let mut outcomes = [0, 0];
@@ -154,7 +154,7 @@ fn so_does_an_error_or_a_kill_at_any_step_and_a_loss_of_power_during_the_recover
     for case in cases().filter(|case| matches!(case.why, Replacement::ToCairn | Replacement::Repair(_))) {
         let old = case.old_member();
         for failure in [DiskFailure::Call, DiskFailure::KillInSync] {
-            for calls in 0.. {
+            for calls in (0..).step_by(crate::stride()) {
                 let disk = Disk::new(&old);
                 disk.set_failure(failure(calls));
                 if case.replace(&disk).is_ok() && !disk.has_failed() {

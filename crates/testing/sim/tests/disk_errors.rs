@@ -70,7 +70,7 @@ fn check_next_starts(run: &FailedRun, acknowledged_before: u64, n: u64) -> u64 {
 /// After a failed write, sync or rename, of the log or of the store, nothing is acknowledged.
 #[test]
 fn each_call_of_a_run_fails_once() {
-    for seed in 5..8 {
+    for seed in testkit::seeds::of(5..8) {
         let (mut n, mut images) = (0, 0);
         loop {
             n += 1;

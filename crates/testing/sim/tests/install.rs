@@ -280,6 +280,9 @@ fn the_power_fails_at_every_call() {
         let mut crash_point = CrashPoint::new(&disk);
         let mut random = Random::new(!seed);
         while crash_point.advance() {
+            if !crash_point.position().is_multiple_of(crate::stride()) {
+                continue;
+            }
             for image in crash_point.images(8, &mut random) {
                 images += 1;
                 let second = Disk::new(&image);

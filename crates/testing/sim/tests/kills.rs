@@ -68,10 +68,10 @@ fn end_at(n: u64, end: End, seed: u64) -> Option<u64> {
 
 fn every_call(end: End) {
     let mut images = 0;
-    for seed in 1..4 {
+    for seed in testkit::seeds::of(1..4) {
         let mut n = 0;
         while let Some(more) = end_at(n + 1, end, seed) {
-            n += 1;
+            n += crate::stride() as u64;
             images += more;
         }
         assert!(n > 50, "only {n} calls");

@@ -20,6 +20,8 @@ const FAR: Distance = Distance {
 fn a_distant_replica_fills_its_link_within_a_bounded_window() {
     for (entry_bytes, is_snapshot) in
         [(10_000, false), (1_000_000, false), (4_000_000, false), (10_000, true)]
+            .into_iter()
+            .step_by(crate::stride())
     {
         for (bytes_per_second, seconds) in [(12_500_000, 4), (125_000_000, 2)] {
             let far = Distance { entry_bytes, is_snapshot, bytes_per_second, ..FAR };

@@ -1,5 +1,5 @@
-//! Runs of many seeds. A seed that fails is printed, and `SEED=7 cargo test …` runs it alone. `SEEDS=5000` runs so many
-//! from the first one on.
+//! Runs of many seeds. A test runs the first tenth of its seeds. `SEEDS=all` runs all, and `SEEDS=5000` so many from the
+//! first one on. A seed that fails is printed, and `SEED=7 cargo test …` runs it alone.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -7,29 +7,35 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The seeds of a test: the `usual` ones, or those that the environment names.
+/// The seeds of a test: a tenth of `all`, or those that the environment names.
 ///
 /// # Panics
 /// If the environment names no numbers.
-pub fn of(usual: Range<u64>) -> Range<u64> {
+pub fn of(all: Range<u64>) -> Range<u64> {
     let number = |name: &str| {
         let text = std::env::var(name).ok()?;
         Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name}={text} is no number")))
     };
-    let (first, count) = (number("SEED"), number("SEEDS"));
-    let count = count.unwrap_or(if first.is_some() { 1 } else { usual.end - usual.start });
-    let first = first.unwrap_or(usual.start);
+    let (first, length) = (number("SEED"), all.end - all.start);
+    let count = if are_all() { Some(length) } else { number("SEEDS") };
+    let count = count.unwrap_or(if first.is_some() { 1 } else { (length / 10).max(1) });
+    let first = first.unwrap_or(all.start);
     first..first + count
 }
 
-/// Calls `run` with each seed. True if these were as many as usual, so that what they add up to can be checked.
-pub fn each(usual: Range<u64>, mut run: impl FnMut(u64)) -> bool {
-    let seeds = of(usual.clone());
+/// Whether `SEEDS=all` is set, so that what the seeds add up to can be checked.
+pub fn are_all() -> bool {
+    std::env::var("SEEDS").is_ok_and(|seeds| seeds == "all")
+}
+
+/// Calls `run` with each seed. True if these were as many as `all`, so that what they add up to can be checked.
+pub fn each(all: Range<u64>, mut run: impl FnMut(u64)) -> bool {
+    let seeds = of(all.clone());
     seeds.clone().for_each(|seed| {
         let _told = Told(seed);
         run(seed);
     });
-    seeds.end - seeds.start >= usual.end - usual.start
+    seeds.end - seeds.start >= all.end - all.start
 }
 
 /// Prints a seed if its run panics.

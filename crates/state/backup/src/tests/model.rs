@@ -3,8 +3,6 @@
 //! Three writers with changing and paused leaders, a second cluster with the same id, a pruner and a restorer share a bucket that
 //! is slow and loses requests and responses. Keys change, clocks jump, logs are dropped, and stale leaders stop. In every other run, objects are
 //! damaged as well. The oracle knows the state of each cluster after each entry, and the true time of that.
-//!
-//! `BACKUP_SEEDS=100..200 cargo test -p backup model` runs other seeds.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,6 +12,7 @@ use std::time::Duration;
 use api::key_range::KeyRange;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
+use testkit::seeds;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, Dice, EPOCH, Process, State, open_snapshot, scratch};
@@ -428,25 +427,22 @@ fn run(seed: u64) -> Result<(u32, u32), String> {
 
 #[test]
 fn the_three_properties_hold_under_concurrent_faults() {
-    const DEFAULT: &str = "0..8";
-    let seeds = std::env::var("BACKUP_SEEDS").unwrap_or_else(|_| DEFAULT.to_owned());
-    let (first, end) = seeds.split_once("..").unwrap();
     let (mut served, mut refused) = (0, 0);
     // These seeds have found bugs.
-    let known = [38, 106, 134, 152].into_iter().filter(|_| seeds == DEFAULT);
+    let known = [38, 106, 134, 152].into_iter().filter(|_| seeds::are_all());
     let mut failures = Vec::new();
-    for seed in (first.parse().unwrap()..end.parse().unwrap()).chain(known) {
+    for seed in seeds::of(0..8).chain(known) {
         match run(seed) {
             Ok(outcomes) => (served, refused) = (served + outcomes.0, refused + outcomes.1),
             Err(why) => {
-                eprintln!("BACKUP_SEEDS={seed}..{}: {why}", seed + 1);
+                eprintln!("SEED={seed}: {why}");
                 failures.push(seed);
             }
         }
     }
     assert!(failures.is_empty(), "failed seeds: {failures:?}");
     assert!(
-        served > refused / 2 || seeds != DEFAULT,
+        served > refused / 2 || !seeds::are_all(),
         "refusing everything is no way to be exact: {served} served, {refused} refused"
     );
 }
@@ -454,7 +450,7 @@ fn the_three_properties_hold_under_concurrent_faults() {
 #[test]
 fn the_model_finds_each_planted_fault() {
     // The search begins at a seed that is known to find the fault, which saves time.
-    for (fault, first, symptom) in [
+    let faults = [
         (Fault::SkipsReplacedManifest, 10, "was reported"),
         (Fault::PrunesPendingObjects, 12, "is missing"),
         (Fault::IgnoresRestoredState, 0, "would accept each other"),
@@ -466,7 +462,8 @@ fn the_model_finds_each_planted_fault() {
         (Fault::TrustsWrongClock, 0, "gave revision"),
         (Fault::VerifiesOnlyNewest, 29, "has missed damage"),
         (Fault::GetsValuesAsText, 0, "no cluster ever had"),
-    ] {
+    ];
+    for (fault, first, symptom) in faults.into_iter().take(if seeds::are_all() { usize::MAX } else { 1 }) {
         PLANTED.set(Some(fault));
         let found = (first..first + 40).find(|seed| run(*seed).is_err_and(|why| why.contains(symptom)));
         println!("{fault:?}: seed {found:?}");
