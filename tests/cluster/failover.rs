@@ -51,6 +51,7 @@ async fn writes_resume_soon_after_the_leader_is_killed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs alone: on a starved machine all members are slow, so the leader stays"]
 async fn the_leadership_leaves_a_distant_member_and_no_request_fails() -> Result<()> {
     let round_trips = [80, 0, 0].map(Duration::from_millis).to_vec();
     let links = Some(Distance { round_trips, bits_per_second: None });
