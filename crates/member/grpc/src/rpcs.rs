@@ -120,6 +120,12 @@ fn call_other<'a>(
             Box::pin(async move { message($function($host, call, requests.into_one()?).await) })
         };
     }
+    // The function is in this crate, and returns a message.
+    macro_rules! local {
+        ($host:expr, $function:path) => {
+            Box::pin(async move { RpcOutput::message(&$function($host, call, requests.into_one()?).await?) })
+        };
+    }
     // The function encodes its own output.
     macro_rules! output {
         ($function:path) => {
@@ -189,82 +195,21 @@ fn call_other<'a>(
         Method::RoleGrantPermission => unary!(member, users::role_grant_permission),
         Method::RoleRevokePermission => unary!(member, users::role_revoke_permission),
 
-        Method::MemberList => unary!(member, service::cluster::member_list),
-        Method::Alarm => unary!(member, service::cluster::alarm),
-        Method::Status => output!(maintenance::status),
-        Method::Snapshot => output!(maintenance::snapshot),
-        Method::Diff => output!(inspect::diff),
-
-        Method::MemberAdd
-        | Method::MemberRemove
-        | Method::MemberUpdate
-        | Method::MemberPromote
-        | Method::Defragment
-        | Method::Hash
-        | Method::HashKV
-        | Method::MoveLeader
-        | Method::Downgrade
-        | Method::Overview
-        | Method::BackUp
-        | Method::PromoteReplica
-        | Method::ChangeTenant
-        | Method::Usage
-        | Method::Largest
-        | Method::Search
-        | Method::Browse
-        | Method::Permissions
-        | Method::Members
-        | Method::Render
-        | Method::History
-        | Method::Moment
-        | Method::Log
-        | Method::Locks
-        | Method::Top
-        | Method::Curves => (handlers.call_rare)(handlers, call, requests),
-
-        Method::HealthCheck => {
-            Box::pin(async move { RpcOutput::message(&handlers.health.check(&requests.into_one()?)?) })
-        }
-        Method::HealthList => {
-            Box::pin(async move { RpcOutput::message(&handlers.health.list(requests.into_one()?)) })
-        }
-        Method::HealthWatch => Box::pin(async move {
-            let member = Arc::clone(shared);
-            let stopping = async move { member.stopping().await };
-            Ok(RpcOutput::stream(handlers.health.clone().watch(&requests.into_one()?, stopping)))
-        }),
-    }
-}
-
-/// The type of [`call_rare`].
-pub(crate) type CallRare =
-    for<'a> fn(&'a Handlers, &'a Call, RequestMessages) -> BoxFuture<'a, Result<RpcOutput, Status>>;
-
-/// The RPCs of operators. This function and the constructors that lead to it are inline, so its futures are compiled in `embed`,
-/// which a release build does not optimise. Their long loops belong in plain functions, which are compiled here.
-#[inline]
-pub(crate) fn call_rare<'a>(
-    handlers: &'a Handlers,
-    call: &'a Call,
-    requests: RequestMessages,
-) -> BoxFuture<'a, Result<RpcOutput, Status>> {
-    let shared = &handlers.member;
-    // The function is in this crate, and returns a message.
-    macro_rules! local {
-        ($host:expr, $function:path) => {
-            Box::pin(async move { RpcOutput::message(&$function($host, call, requests.into_one()?).await?) })
-        };
-    }
-    match call.method {
         Method::MemberAdd => local!(shared, cluster::member_add),
         Method::MemberRemove => local!(shared, cluster::member_remove),
         Method::MemberUpdate => local!(shared, cluster::member_update),
+        Method::MemberList => unary!(member, service::cluster::member_list),
         Method::MemberPromote => local!(shared, cluster::member_promote),
+
+        Method::Alarm => unary!(member, service::cluster::alarm),
+        Method::Status => output!(maintenance::status),
         Method::Defragment => local!(shared, maintenance::defragment),
         Method::Hash => local!(shared, maintenance::hash),
         Method::HashKV => local!(shared, maintenance::hash_kv),
         Method::MoveLeader => local!(shared, maintenance::move_leader),
         Method::Downgrade => local!(shared, maintenance::downgrade),
+        Method::Snapshot => output!(maintenance::snapshot),
+
         Method::Overview => local!(shared, inspect::overview),
         Method::BackUp => local!(shared, inspect::back_up),
         Method::PromoteReplica => local!(shared, inspect::promote_replica),
@@ -282,7 +227,19 @@ pub(crate) fn call_rare<'a>(
         Method::Locks => local!(shared, inspect::locks),
         Method::Top => local!(handlers, inspect::top),
         Method::Curves => local!(handlers, inspect::curves),
-        method => unreachable!("`call_other` serves {method:?}"),
+        Method::Diff => output!(inspect::diff),
+
+        Method::HealthCheck => {
+            Box::pin(async move { RpcOutput::message(&handlers.health.check(&requests.into_one()?)?) })
+        }
+        Method::HealthList => {
+            Box::pin(async move { RpcOutput::message(&handlers.health.list(requests.into_one()?)) })
+        }
+        Method::HealthWatch => Box::pin(async move {
+            let member = Arc::clone(shared);
+            let stopping = async move { member.stopping().await };
+            Ok(RpcOutput::stream(handlers.health.clone().watch(&requests.into_one()?, stopping)))
+        }),
     }
 }
 

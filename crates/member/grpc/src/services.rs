@@ -38,7 +38,6 @@ pub(crate) struct Handlers {
     pub(crate) member: Arc<Member>,
     pub(crate) metrics: RpcMetrics,
     pub(crate) health: Health,
-    pub(crate) call_rare: rpcs::CallRare,
     tracer: Option<Tracer>,
     pub(crate) observers: Arc<Observers>,
     leader: LeaderWatch,
@@ -64,7 +63,6 @@ enum RpcInput {
 
 impl Services {
     /// The services of `member`.
-    #[inline] // See `rpcs::call_rare`.
     pub fn new(member: Arc<Member>) -> Self {
         let config = member.config();
         let observers =
@@ -73,7 +71,6 @@ impl Services {
         Self(Arc::new(Handlers {
             metrics: RpcMetrics::new(member.metrics().registry(), config.extensive_metrics),
             health: Health::of(&member),
-            call_rare: rpcs::call_rare,
             tracer: Tracer::new(&member),
             observers,
             leader: LeaderWatch::new(),

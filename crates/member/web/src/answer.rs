@@ -44,7 +44,6 @@ enum Pages {
 }
 
 impl MemberAnswer {
-    #[inline] // See `call_rare` in `grpc`.
     pub(crate) fn new(member: &Arc<Member>, settings: &Settings) -> Self {
         let limit = member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD);
         let inner = Inner {
