@@ -20,6 +20,9 @@ use crate::leases::{RETRY_INTERVAL, ask_leader};
 /// The shortest time between two overlapping batches. A nearby leader responds sooner, and so gets one large batch at a time.
 const MIN_GAP: Duration = Duration::from_millis(4);
 
+/// The gap after a batch, for each of its requests. Above this rate batches stop overlapping, because larger ones cost less CPU.
+const GAP_PER_REQUEST: Duration = Duration::from_micros(500);
+
 /// Renewals that wait for the leader's response. Those that arrive soon after a batch has left
 /// share the next: thousands of clients may renew one lease each, all in the same moment.
 #[derive(Default)]
@@ -68,12 +71,13 @@ impl ForwardedRenewals {
 pub async fn forward(host: &impl ServiceHost) {
     let (queue, mut in_flight) = (&host.service().forwarded, FuturesUnordered::new());
     while let Some(batch) = queue.take() {
+        let gap = MIN_GAP.max(GAP_PER_REQUEST * batch.len() as u32);
         in_flight.push(async move {
             forward_batch(host, batch).await;
             queue.0.lock().in_flight -= 1;
         });
         // Each batch occupies a connection, so the gap grows with their number.
-        let gap = MIN_GAP.max(Duration::from_millis(1 << queue.0.lock().in_flight.min(16)));
+        let gap = gap.max(Duration::from_millis(1 << queue.0.lock().in_flight.min(16)));
         clock::timeout(host, gap.min(host.service().settings.election_timeout), in_flight.next()).await;
     }
     while in_flight.next().await.is_some() {}
