@@ -27,7 +27,6 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result, bail};
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use testkit::{Launch, Member, Process};
 
 pub use ask::{agreed_leader, connect, connect_as, status, wait_for_same_data};
@@ -175,7 +174,10 @@ impl Server {
     }
 
     /// Limits the number of open files and connections of the process.
+    #[cfg(target_os = "linux")]
     pub fn limit_open_files(&self, most: u64) -> Result<()> {
+        use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
         let pid = Pid::from_raw(self.pid().try_into()?).context("a process has an id")?;
         let limit = Rlimit { current: Some(most), maximum: Some(most) };
         prlimit(Some(pid), Resource::Nofile, limit)?;
