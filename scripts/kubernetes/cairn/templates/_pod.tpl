@@ -30,7 +30,8 @@ labels:
   {{- include .selector .root | nindent 2 }}
   {{- include "cairn.versionLabels" .root | nindent 2 }}
   {{- with .root.Values.podLabels }}{{ include "cairn.texts" . | nindent 2 }}{{ end }}
-{{- with .root.Values.podAnnotations }}
+{{- /* The autoscaler would otherwise keep every node on which a pod has an emptyDir. */}}
+{{- with mergeOverwrite (dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "tmp") (.root.Values.podAnnotations | default dict) }}
 annotations: {{- include "cairn.texts" . | nindent 2 }}
 {{- end }}
 {{- end -}}
@@ -53,6 +54,7 @@ resources: {{ toYaml . | nindent 2 }}
 
 {{- define "cairn.mounts" -}}
 - {name: data, mountPath: /var/lib/cairn}
+- {name: tmp, mountPath: /tmp}
 {{- range $kind := list "client" "peer" }}
 {{- if include "cairn.certificates" (dict "root" $ "kind" $kind) }}
 - {name: {{ $kind }}-certs, mountPath: /certs/{{ $kind }}, readOnly: true}
@@ -60,7 +62,10 @@ resources: {{ toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
-{{- define "cairn.certificateVolumes" -}}
+{{/* The root is read-only, and commands such as `backup verify` should not fill the member's volume. */}}
+{{- define "cairn.volumes" -}}
+- name: tmp
+  emptyDir: {}
 {{- range $kind := list "client" "peer" }}
 {{- with include "cairn.certificates" (dict "root" $ "kind" $kind) }}
 - name: {{ $kind }}-certs

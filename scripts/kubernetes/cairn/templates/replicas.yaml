@@ -45,5 +45,5 @@ spec:
       volumes:
         - name: data
           emptyDir: {}
-        {{- with include "cairn.certificateVolumes" . | trim }}{{ . | nindent 8 }}{{ end }}
+        {{- include "cairn.volumes" . | nindent 8 }}
 {{- end }}

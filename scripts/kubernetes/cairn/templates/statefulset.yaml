@@ -1,6 +1,4 @@
 {{- include "cairn.defaults" . }}
-{{- $client := include "cairn.certificates" (dict "root" . "kind" "client") }}
-{{- $peer := include "cairn.certificates" (dict "root" . "kind" "peer") }}
 {{- $clients := include "cairn.scheme" (dict "root" . "kind" "client") }}
 {{- $peers := include "cairn.scheme" (dict "root" . "kind" "peer") }}
 {{- $name := include "cairn.fullname" . }}
@@ -109,7 +107,6 @@ spec:
             {{- if $backup.caSecret }}
             - {name: backup-ca, mountPath: /certs/backup, readOnly: true}
             {{- end }}
-      {{- if or $client $peer (not .Values.persistence.enabled) $backup.existingClaim $backup.keySecret $backup.caSecret }}
       volumes:
         {{- with $backup.existingClaim }}
         - name: backups
@@ -127,8 +124,7 @@ spec:
         - name: data
           emptyDir: {}
         {{- end }}
-        {{- with include "cairn.certificateVolumes" . | trim }}{{ . | nindent 8 }}{{ end }}
-      {{- end }}
+        {{- include "cairn.volumes" . | nindent 8 }}
   {{- if .Values.persistence.enabled }}
   volumeClaimTemplates:
     - metadata:
