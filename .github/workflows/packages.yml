@@ -8,6 +8,9 @@ permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
   plan:
     runs-on: ubuntu-24.04
     outputs:
@@ -50,16 +53,46 @@ jobs:
           path: target/packages
           if-no-files-found: error
 
-  release:
+  # CI tests other builds. This runs the files that are published, which all have the same binary.
+  smoke:
     needs: packages
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+      - uses: ./.github/actions/rust
+      - uses: actions/download-artifact@v8
+        with:
+          name: packages-${{ runner.arch }}
+          path: packages
+      - run: sudo dpkg --install packages/*.deb
+      - run: cargo test --locked --package tests --test smoke
+        env:
+          CAIRN_BIN: /usr/bin/cairn
+      - run: tar --extract --file packages/*.tar.gz && ./cairn-*/cairn --version
+      - run: pipx run --spec ./packages/*.whl cairn --version
+      - run: |
+          docker load --input packages/*.image.tar
+          docker run --detach --name cairn --pull never --network none "cairn:${GITHUB_REF_NAME#v}"
+          docker exec cairn cairn ctl --dial-timeout 1m --command-timeout 1m put key value
+
+  release:
+    needs: [ci, smoke]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      packages: write
     steps:
       - uses: actions/checkout@v6
       - uses: actions/download-artifact@v8
         with:
           path: target/packages
-      - run: scripts/release publish "$GITHUB_REF_NAME" target/packages
+      - run: |
+          buildah login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$GH_TOKEN"
+          helm registry login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<< "$GH_TOKEN"
+          scripts/release publish "$GITHUB_REF_NAME" target/packages "ghcr.io/$GITHUB_REPOSITORY_OWNER"
         env:
           GH_TOKEN: ${{ github.token }}

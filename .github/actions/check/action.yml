@@ -14,16 +14,12 @@ runs:
   steps:
     - uses: actions/setup-go@v6
       with:
-        go-version: stable
+        go-version: 1.26.8
         cache: false
-    # Warnings are errors, and each new Rust brings new ones. Some installers need conda, which the runner's image has.
+    - uses: ./.github/actions/rust
+    # Some installers need conda, which the runner's image has.
     - shell: bash
-      run: |
-        rust=$(cat .github/rust-version)
-        rustup toolchain install "$rust" --profile minimal --component clippy,rustfmt
-        rustup default "$rust"
-        echo "$CONDA/condabin" >> "$GITHUB_PATH"
-    - uses: Swatinem/rust-cache@v2
+      run: echo "$CONDA/condabin" >> "$GITHUB_PATH"
     - uses: actions/cache@v5
       with:
         # The cache would lose the owners of Debian's files.
