@@ -139,7 +139,7 @@ done && rm -r "$data" """
 # For a step that would keep the disk busy beside those that measure time.
 IN_MEMORY = {"TMPDIR": "/dev/shm"}
 THREE = {"CAIRN_TEST_MEMBERS": "3"}
-CHAOS = {"CAIRN_TEST_CHAOS_TURNS": "200", "CAIRN_TEST_CHAOS_SEED": "$SOAK_SEED", "CAIRN_TEST_MOVES": "4"}
+CHAOS = {"SEED": "$SOAK_SEED", "CAIRN_TEST_CHAOS_TURNS": "200", "CAIRN_TEST_CHAOS_SEED": "$SOAK_SEED", "CAIRN_TEST_MOVES": "4"}
 STORMS = {"CAIRN_TEST_REQUESTS_TURNS": "20", "CAIRN_TEST_REQUESTS_SEED": "$SOAK_SEED"}
 # The other modules are about a lone member's directory, name or version, or about its connections alone.
 OF_CLUSTERS = ["bad_input::", "expiry::", "extremes::", "forgers::", "kill::", "quota::", "settings::", "shutdown::"]
@@ -261,7 +261,8 @@ SUITES = {
     "robustness": Suite(RUST, [Step(Tests("robustness"), 6.2)], [
         Step(Tests("robustness"), 10, 1, "one", STORMS),
         Step(Tests("robustness", OF_CLUSTERS), 4, 1, "three", THREE),
-    ], paths="""tests/harness/ crates/base/admission/ crates/base/platform/ crates/net/ports/ crates/net/discovery/ crates/net/dns/
+    ], paths="""crates/base/spread/
+        tests/harness/ crates/base/admission/ crates/base/platform/ crates/net/ports/ crates/net/discovery/ crates/net/dns/
         crates/member/grpc/ crates/member/web/src/ crates/member/embed/ crates/state/watch/ crates/state/mvcc/ crates/disk/wal/
         crates/disk/backend/ crates/cairn/src/serve.rs Cargo."""),
     # All fixed seeds of the models and simulators, of which `cargo test` runs a sample.
