@@ -72,7 +72,7 @@ jobs:
       - run: cargo test --locked --package tests --test smoke
         env:
           CAIRN_BIN: /usr/bin/cairn
-      - run: tar --extract --file packages/*.tar.gz && ./cairn-*/cairn --version
+      - run: tar --extract --file packages/*.tar.gz --directory packages --strip-components 1 && packages/cairn --version
       - run: pipx run --spec ./packages/*.whl cairn --version
       - run: |
           docker load --input packages/*.image.tar
