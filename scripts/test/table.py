@@ -102,6 +102,7 @@ TOOLS = {
     "promtool": Tool(["scripts/install/prometheus", "promtool"]),
     "spin": Tool(["scripts/install/debian", "spin"]),
     "actionlint": Tool(["scripts/install/actionlint"]),
+    "arm64": Tool(["scripts/install/arm64"], "CAIRN_ARM64_BIN", TARGET / "arm64/cairn"),
     "compose": Tool(["scripts/install/compose"]),
     "helm": Tool(["scripts/install/helm"]),
     "kubernetes": Tool(["scripts/install/kubernetes"]),
@@ -138,6 +139,7 @@ KEPT_DATA = """data=$(mktemp -d) && for minutes in 2 1; do
 done && rm -r "$data" """
 # For a step that would keep the disk busy beside those that measure time.
 IN_MEMORY = {"TMPDIR": "/dev/shm"}
+ON_ARM64 = {"CAIRN_BIN": "$CAIRN_ARM64_BIN", "RUST_TEST_THREADS": "1"}
 THREE = {"CAIRN_TEST_MEMBERS": "3"}
 CHAOS = {"SEED": "$SOAK_SEED", "CAIRN_TEST_CHAOS_TURNS": "200", "CAIRN_TEST_CHAOS_SEED": "$SOAK_SEED", "CAIRN_TEST_MOVES": "4"}
 STORMS = {"CAIRN_TEST_REQUESTS_TURNS": "20", "CAIRN_TEST_REQUESTS_SEED": "$SOAK_SEED"}
@@ -152,6 +154,13 @@ MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_o
 SUITES = {
     "alerts": Suite(["promtool"], [Step('scripts/test/alerts "$(scripts/install/prometheus promtool)"', 0.5, LIGHT)],
                     paths="docs/reference/"),
+    "arm64": Suite(["arm64"], long=[
+        Step("cargo test --workspace --locked --test smoke", 3, 2, "smoke", ON_ARM64, builds="--test=smoke"),
+        Step('scripts/test/arm64 "$CAIRN_BIN" "$CAIRN_ARM64_BIN"', 2, 2, "data"),
+        Step(Tests("cluster", ["replicas::directories_of"]), 1, 2, "replicas", ON_ARM64),
+        # The last release is built for amd64, so each directory changes its architecture three times.
+        Step(Tests("cluster", ["upgrade::"], are_long=True), 2, 2, "upgrade", ON_ARM64, ["release"]),
+    ]),
     "backups": Suite(["stores"], [Step(BACKUPS, 2.8)], [Step(BACKUPS, 3, tools=["versitygw"])],
                      paths="crates/state/backup/ crates/cairn/src/tool/backup scripts/install/stores"),
     "benches": Suite(RUST, [Step(Tests("benches"), 0.2, LIGHT)], paths="benches/"),
