@@ -203,6 +203,26 @@ fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<
     {
         settled.put("initial-advertise-peer-urls", Value::Urls(vec![url]));
     }
+    if join.is_on() && host.is_none() {
+        // Other machines and their clients must not be sent to localhost. A service manager starts the member again.
+        let is_listed = || members.iter().any(|member| (system.is_own_host)(member));
+        if peer.is_some() && !settled.has("initial-advertise-peer-urls") && !is_listed() {
+            return Err("this machine has no address yet from which it reaches those in --join; start again when its network is up, \
+                        or set --initial-advertise-peer-urls"
+                .to_owned());
+        }
+        if let Some((port, scheme)) = client.filter(|_| !settled.has("advertise-client-urls"))
+            && let Some(own) = settled.urls("initial-advertise-peer-urls").first()
+            && let Some((host, _)) =
+                own.as_str().split_once("://").and_then(|(_, rest)| rest.rsplit_once(':'))
+        {
+            let scheme = if scheme == Scheme::Https { "https" } else { "http" };
+            settled.put(
+                "advertise-client-urls",
+                Value::Urls(Url::parse_list(&format!("{scheme}://{host}:{port}"))?),
+            );
+        }
+    }
     let name = settled.text("name");
     if name != DEFAULT_NAME && settled.text("initial-cluster") == default_cluster() {
         let name = if name.is_empty() { DEFAULT_NAME } else { &name };

@@ -115,10 +115,12 @@ async fn wait_until_current(host: &impl MembershipHost) {
 /// Proposes the member's name and client URLs.
 async fn publish(host: &(impl MembershipHost + CompactionHost)) {
     publish_peer_urls(host).await;
-    let (cluster, name, client_urls) = (host.cluster(), &host.settings().name, &host.settings().client_urls);
-    if cluster.members.get(&host.id()).is_none_or(|own| own.name != *name || own.client_urls != *client_urls)
-    {
-        let attributes = Attributes { name: name.clone(), client_urls: client_urls.clone() };
+    let (cluster, settings) = (host.cluster(), host.settings());
+    let (own, name) = (cluster.members.get(&host.id()), &settings.name);
+    let listed = own.and_then(|own| listed_client_url(settings, own));
+    let client_urls = listed.map_or_else(|| settings.client_urls.clone(), |url| vec![url]);
+    if own.is_none_or(|own| own.name != *name || own.client_urls != client_urls) {
+        let attributes = Attributes { name: name.clone(), client_urls };
         let request =
             ClusterMemberAttrSetRequest { member_id: host.id(), member_attributes: Some(attributes) };
         // It does no harm if it is applied more than once.
@@ -142,6 +144,19 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
         "published local member to cluster through raft"
     );
     host.phases().published.set();
+}
+
+/// The client URL at the member's address in `--join`, which replaces a newly detected one. A machine that starts before its VPN
+/// or its second interface is up detects the address of its default route.
+fn listed_client_url(settings: &crate::DutySettings, own: &apply::Member) -> Option<String> {
+    if !settings.is_client_host_detected || own.client_urls == settings.client_urls {
+        return None;
+    }
+    let address =
+        |url: &str| url.split_once("://")?.1.parse::<std::net::SocketAddrV4>().ok().map(|at| *at.ip());
+    let entry = own.peer_urls.iter().find(|url| settings.join.contains(url))?;
+    let (listed, url) = (address(entry).filter(|ip| !ip.is_loopback())?, settings.client_urls.first()?);
+    Some(url.replace(&address(url)?.to_string(), &listed.to_string()))
 }
 
 /// Replaces the address from a lone member's first start or restore with the one at which machines that join can reach it.

@@ -57,6 +57,9 @@ pub struct DutySettings {
     /// The peer URLs of `--join`.
     #[serde(skip)]
     pub join: Vec<String>,
+    /// The host in `client_urls` was not given, but taken from the machine's routes at the start.
+    #[serde(skip)]
+    pub is_client_host_detected: bool,
     /// `--auto-repair`: a member with damaged data sets them aside and comes back without them, and the leader lets it.
     pub auto_repair: bool,
     /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.
