@@ -52,6 +52,7 @@ use note::{Level, Note};
 /// Runs the binary: a member, a client, a proxy or a subcommand.
 pub fn main() -> ExitCode {
     let _log_is_written = logging::Finish;
+    offline::temporary::choose();
     let given = arguments();
     // Keys and values need not be UTF-8.
     let words: Vec<String> = given.iter().map(|word| go::text::of(word.as_bytes())).collect();

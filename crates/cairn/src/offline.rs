@@ -22,13 +22,15 @@ mod restore;
 mod staging;
 mod status;
 mod stopped;
+pub(crate) mod temporary;
 
 pub use defragment::defragment;
 pub use error::Error;
 pub use hash::hash_kv;
 pub use migrate::{Phase, Progress};
 pub use mvcc::HashKv;
+pub(crate) use restore::check_free;
 pub use restore::{Restore, Restored, restore};
-pub(crate) use staging::{Staging, check_no_restore, is_free};
+pub(crate) use staging::{Staging, check_no_restore};
 pub use status::{Status, status};
 pub use stopped::check_stopped;

@@ -468,7 +468,7 @@ fn an_existing_data_directory_is_not_changed() {
     assert_eq!(error.to_string(), format!("data-dir {path:?} not empty or could not be read"));
     let wal_dir = Some(backup.path("a"));
     let error = run(&Restore { wal_dir, ..backup.to("b") }).unwrap_err();
-    assert_eq!(error.to_string(), format!("wal-dir {path:?} exists"));
+    assert_eq!(error.to_string(), format!("wal-dir {path:?} exists and is not empty"));
     assert_eq!(
         (backup.remaining_files(), fs::read_dir(backup.path("a")).unwrap().count()),
         (vec!["a".to_owned()], 1)
@@ -523,6 +523,25 @@ fn the_log_may_be_anywhere_inside_the_data_directory() {
     let backup = Backup::new();
     run(&Restore { wal_dir: Some(backup.path("a")), ..backup.to("a") }).unwrap_err();
     assert!(backup.remaining_files().is_empty());
+}
+
+#[test]
+fn an_emptied_wal_directory_is_filled_and_not_replaced() {
+    use std::os::unix::fs::MetadataExt as _;
+    for place in ["log", "a/log", "a/disk/log"] {
+        let backup = Backup::new();
+        let log = backup.path(place);
+        for remains in ["lost+found", ".restoring/wal"] {
+            fs::create_dir_all(log.join(remains)).unwrap();
+        }
+        let inode = log.metadata().unwrap().ino();
+        let what = Restore { wal_dir: Some(log.clone()), ..backup.to("a") };
+        run(&what).unwrap();
+        assert_eq!(log.metadata().unwrap().ino(), inode, "{place}");
+        assert!(Wal::exists(&RealDisk, &log).unwrap() && !log.join(".restoring").exists(), "{place}");
+        fs::remove_dir_all(backup.path("a/member")).unwrap();
+        assert!(matches!(run(&what), Err(Error::WalDir(_))), "a WAL is never replaced");
+    }
 }
 
 #[test]

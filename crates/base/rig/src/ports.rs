@@ -86,7 +86,7 @@ impl Drop for Port {
 
 fn lock_directory() -> Result<PathBuf> {
     let user = rustix::process::getuid().as_raw();
-    let directory = std::env::temp_dir().join(format!("cairn-test-ports-{user}"));
+    let directory = tempfile::env::temp_dir().join(format!("cairn-test-ports-{user}"));
     std::fs::create_dir_all(&directory).with_context(|| format!("making {}", directory.display()))?;
     Ok(directory)
 }

@@ -18,7 +18,7 @@ pub fn defragment(
     mut progress: impl FnMut(u64, u64),
 ) -> Result<(u64, u64), Error> {
     let (path, _alone) = stopped::store(data_dir)?;
-    let options = backend::Options { compresses, ..backend::Options::default() };
+    let options = backend::Options { compresses, ..backend::Options::sequential() };
     let backend = Backend::open(Storage::File(path), options).map_err(Error::Backend)?;
     let before = backend.file().disk_bytes();
     let done = |rows: u64, of: u64| (before as f64 * rows as f64 / of.max(1) as f64) as u64;

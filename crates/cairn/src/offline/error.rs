@@ -30,8 +30,10 @@ pub enum Error {
     Row(String),
     /// The new data directory exists and is not empty.
     DataDir(PathBuf),
-    /// The directory for the new log exists.
+    /// The directory for the new log is not empty.
     WalDir(PathBuf),
+    /// No temporary directory could be created.
+    Temporary(io::Error),
     /// Another process uses the directory.
     InUse(PathBuf),
     /// etcd's message for invalid members.
@@ -94,7 +96,12 @@ impl fmt::Display for Error {
             Error::DataDir(path) => {
                 write!(f, "data-dir {:?} not empty or could not be read", path.display().to_string())
             }
-            Error::WalDir(path) => write!(f, "wal-dir {:?} exists", path.display().to_string()),
+            Error::WalDir(path) => {
+                write!(f, "wal-dir {:?} exists and is not empty", path.display().to_string())
+            }
+            Error::Temporary(error) => {
+                write!(f, "cannot create a temporary directory; set TMPDIR to a writable one: {error}")
+            }
             Error::InUse(path) => write!(f, "{} is in use by another process", path.display()),
             Error::Members(message) => f.write_str(message),
             Error::Backend(error) => write!(f, "{error}"),

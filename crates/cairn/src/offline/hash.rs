@@ -9,7 +9,7 @@ use mvcc::{HashKv, Store};
 use tempfile::TempDir;
 
 use super::error::Error;
-use super::kind;
+use super::{kind, temporary};
 
 /// Hashes the history in a bbolt database, or in the `cairn.redb` of a stopped member, up to `revision`; 0 for the
 /// latest.
@@ -21,13 +21,13 @@ use super::kind;
 pub fn hash_kv(path: &Path, revision: i64, progress: Progress<'_>) -> Result<HashKv, Error> {
     path.metadata().map_err(Error::io("stat", path))?;
     let file = File::open(path).map_err(Error::io("open", path))?;
-    let options = backend::Options::default();
+    let options = backend::Options::sequential();
     if kind::is_cairn_database(&file) {
         drop(file);
         let backend = Backend::open(Storage::File(path.to_owned()), options).map_err(Error::Backend)?;
         return hash(backend, revision);
     }
-    let scratch = tempfile::tempdir().map_err(Error::io("mkdir", &std::env::temp_dir()))?;
+    let scratch = temporary::directory()?;
     hash(open_snapshot(path, file, &scratch, progress)?, revision)
 }
 
@@ -40,7 +40,7 @@ fn open_snapshot(
 ) -> Result<Backend, Error> {
     kind::check(path, &file)?;
     let storage = Storage::File(scratch.path().join("copy"));
-    let backend = Backend::open(storage, backend::Options::default()).map_err(Error::Backend)?;
+    let backend = Backend::open(storage, backend::Options::sequential()).map_err(Error::Backend)?;
     let reader = ProgressReader::new(file, Phase::Reading, &mut progress).map_err(Error::io("read", path))?;
     let incoming = backend.receive_anew(reader).map_err(Error::Backend)?;
     backend.install(incoming).map_err(Error::Backend)?.publish();

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ use wal::{RealDisk, Wal};
 
 use super::error::Error;
 use super::kind;
-use super::staging::{RemoveOnDrop, Staging, is_free, make_dir, own_as, rename, resolve, sync_dir};
+use super::staging::{Published, Staging, is_free, make_dir, own_as, resolve, sync_dir};
 
 /// What to restore. The names and URLs of the members are already checked.
 #[derive(Clone, Debug)]
@@ -46,7 +47,7 @@ pub struct Restore {
     pub token: String,
     /// The new data directory. It does not exist or is empty.
     pub data_dir: PathBuf,
-    /// The directory for the log, if it is not in the data directory. It does not exist.
+    /// The directory for the log, if it is not in the data directory. It does not exist or is empty.
     pub wal_dir: Option<PathBuf>,
     /// Accept a file without a SHA-256, or with a wrong one.
     pub skip_hash_check: bool,
@@ -107,15 +108,13 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     }
 
     let is_there = options.data_dir.exists();
-    // An empty directory may be a mount point, which cannot be replaced.
-    let data =
-        if is_there { Staging::within(&options.data_dir) } else { Staging::beside(&options.data_dir) }?;
+    let data = Staging::building(&options.data_dir)?;
     let (new, place) = (DataDir::new(data.path(), None), DataDir::new(&options.data_dir, None));
     new.create()?;
     let (log, log_dir) = match &log_place {
         LogPlace::Inside(relative) => (None, data.path().join(relative)),
         LogPlace::Apart(dir) => {
-            let log = Staging::beside(dir)?;
+            let log = Staging::building(dir)?;
             let log_dir = log.path().join("wal");
             (Some(log), log_dir)
         }
@@ -125,7 +124,7 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     let file = ProgressReader::new(&file, Phase::Reading, &mut progress)
         .map_err(Error::io("read", &options.snapshot))?;
     let (meta, revision, total) = {
-        let store = backend::Options { compresses: options.compresses, ..backend::Options::default() };
+        let store = backend::Options { compresses: options.compresses, ..backend::Options::sequential() };
         let backend = Backend::open(Storage::File(new.database()), store).map_err(Error::Backend)?;
         let founded = apply::restore(&backend, file, &founders, options.bump).map_err(Error::State)?;
         let total = backend.size();
@@ -152,28 +151,29 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     write_log(&log_dir, &metadata, &meta, term)?;
     if is_there {
         own_as(&options.data_dir, new.member())?;
-        own_as(&options.data_dir, &log_dir)?;
     }
     let above_log = log_dir.ancestors().skip(1).take_while(|dir| dir.starts_with(data.path()));
     for dir in [log_dir.as_path(), new.member()].into_iter().chain(above_log).chain([data.path()]) {
         sync_dir(dir)?;
     }
     // The log comes first: a log without a store is ignored, but a store without its log is an error.
-    let published = match (log, log_place) {
-        (Some(log), LogPlace::Apart(dir)) => {
-            log.publish(Some("wal"), dir)?;
-            Some(dir.to_owned())
+    let moved = match log_place {
+        LogPlace::Apart(dir) => Some((log_dir, dir.to_owned())),
+        LogPlace::Inside(relative) => {
+            let top = relative.iter().next().filter(|top| is_there && *top != "member");
+            top.map(|top| (data.path().join(top), options.data_dir.join(top)))
         }
-        (_, LogPlace::Inside(relative)) if is_there && !relative.starts_with("member") => {
-            let top: PathBuf = relative.components().take(1).collect();
-            let (built, dir) = (data.path().join(&top), options.data_dir.join(&top));
-            own_as(&options.data_dir, &built)?;
-            rename(&built, &dir)?;
-            Some(dir)
-        }
-        _ => None,
     };
-    let named = published.as_deref().map(RemoveOnDrop::new);
+    let mut published = Published::default();
+    if let Some((built, dir)) = moved {
+        published.add(&built, &dir)?;
+        drop(log);
+        // A new disk belongs to root, and either directory may be one.
+        let has_user = |dir: &&PathBuf| dir.metadata().is_ok_and(|found| found.uid() != 0);
+        if let Some(model) = [&options.data_dir, &dir].into_iter().find(has_user) {
+            own_as(model, &resolve(&dir)?)?;
+        }
+    }
     if is_there {
         // The restored member has the IDs of the former one, and must not continue its repair.
         place.remove(StateFile::RepairInProgress)?;
@@ -181,9 +181,7 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     } else {
         data.publish(None, &options.data_dir)?;
     }
-    if let Some(named) = named {
-        named.keep();
-    }
+    published.keep();
     Ok(Restored { member_id, cluster_id, revision, rescued_revision: None })
 }
 
@@ -205,20 +203,29 @@ enum LogPlace<'a> {
 }
 
 /// Checks that nothing is where the member will be.
+pub(crate) fn check_free(options: &Restore) -> Result<(), Error> {
+    free_dirs(options).map(drop)
+}
+
 fn free_dirs(options: &Restore) -> Result<LogPlace<'_>, Error> {
-    if !is_free(&options.data_dir) {
+    let (data, log) = (resolve(&options.data_dir)?, options.wal_dir.as_deref().map(resolve).transpose()?);
+    if !is_free(&options.data_dir, log.as_deref()) {
         return Err(Error::DataDir(options.data_dir.clone()));
     }
-    let Some(dir) = options.wal_dir.as_deref() else { return Ok(LogPlace::Inside("member/wal".into())) };
-    if dir.symlink_metadata().is_ok() {
+    let Some((dir, log)) = options.wal_dir.as_deref().zip(log) else {
+        return Ok(LogPlace::Inside("member/wal".into()));
+    };
+    if !is_free(dir, None) {
         return Err(Error::WalDir(dir.to_owned()));
     }
-    let (data, log) = (resolve(&options.data_dir)?, resolve(dir)?);
     if data.join("member").starts_with(&log) {
         let why = std::io::Error::other("--wal-dir must not contain the member's other files");
         return Err(Error::Io("mkdir", dir.to_owned(), why));
     }
-    Ok(log.strip_prefix(&data).map_or(LogPlace::Apart(dir), |relative| LogPlace::Inside(relative.to_owned())))
+    // What exists within the data directory may be another disk.
+    let is_new = |relative: &&Path| relative.iter().next().is_some_and(|top| !data.join(top).exists());
+    let inside = log.strip_prefix(&data).ok().filter(is_new);
+    Ok(inside.map_or(LogPlace::Apart(dir), |relative| LogPlace::Inside(relative.to_owned())))
 }
 
 fn check_digest(mut file: &File, options: &Restore, progress: &mut Progress<'_>) -> Result<(), Error> {

@@ -9,6 +9,7 @@ use datadir::{DataDir, FileSystem as _, Local};
 use wal::{Disk as _, Guard, RealDisk};
 
 use super::error::Error;
+use super::temporary;
 
 /// The suffix of directories under construction.
 const BUILDING: &str = ".restoring";
@@ -24,27 +25,19 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
-    /// Creates a directory beside `target`, on the same file system. Removes the remains of an earlier attempt.
-    pub(crate) fn beside(target: &Path) -> Result<Staging, Error> {
-        Staging::at(with_suffix(target, BUILDING))
+    /// Creates a directory in which `target` is built.
+    pub(crate) fn building(target: &Path) -> Result<Staging, Error> {
+        Staging::at(target, BUILDING)
     }
 
-    /// Creates a directory for scratch files on the file system of a new data directory. If that exists, it may be a volume
-    /// whose parent is read-only, so the files go inside it.
+    /// Creates a directory for scratch files on the file system of a new data directory.
     pub(crate) fn scratch(data_dir: &Path) -> Result<Staging, Error> {
-        Staging::at(if data_dir.exists() {
-            data_dir.join(DOWNLOADING)
-        } else {
-            with_suffix(data_dir, DOWNLOADING)
-        })
+        Staging::at(data_dir, DOWNLOADING)
     }
 
-    /// Creates a directory within `dir`.
-    pub(crate) fn within(dir: &Path) -> Result<Staging, Error> {
-        Staging::at(dir.join(BUILDING))
-    }
-
-    fn at(path: PathBuf) -> Result<Staging, Error> {
+    /// Creates it beside `target`, or within an existing one, which may be a mount point. Removes the remains of an earlier attempt.
+    fn at(target: &Path, suffix: &str) -> Result<Staging, Error> {
+        let path = if target.exists() { target.join(suffix) } else { with_suffix(target, suffix) };
         make_dir(&path)?;
         let lock = RealDisk.lock(&path).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => Error::InUse(path.clone()),
@@ -52,8 +45,7 @@ impl Staging {
         })?;
         for entry in fs::read_dir(&path).map_err(Error::io("open", &path))? {
             let entry = entry.map_err(Error::io("open", &path))?.path();
-            let removed = if entry.is_dir() { fs::remove_dir_all(&entry) } else { fs::remove_file(&entry) };
-            removed.map_err(Error::io("unlink", &entry))?;
+            remove(&entry).map_err(Error::io("unlink", &entry))?;
         }
         Ok(Staging { path, keep: false, _lock: lock })
     }
@@ -80,40 +72,54 @@ impl Drop for Staging {
     }
 }
 
-/// Removes a path when dropped, unless it is kept.
-pub(crate) struct RemoveOnDrop<'a>(Option<&'a Path>);
+/// The files and directories that have their final names. They are removed when this is dropped, unless they are kept.
+#[derive(Default)]
+pub(crate) struct Published(Vec<PathBuf>);
 
-impl<'a> RemoveOnDrop<'a> {
-    pub(crate) fn new(path: &'a Path) -> Self {
-        RemoveOnDrop(Some(path))
+impl Published {
+    /// Renames the directory `from`. An existing `to` may be a mount point, so it gets the contents instead.
+    pub(crate) fn add(&mut self, from: &Path, to: &Path) -> Result<(), Error> {
+        if !to.is_dir() {
+            return rename(from, to).map(|()| self.0.push(to.to_owned()));
+        }
+        let names = RealDisk.list(from).map_err(Error::io("open", from))?;
+        names.iter().try_for_each(|name| self.add(&from.join(name), &to.join(name)))
     }
 
-    /// Keeps the path.
     pub(crate) fn keep(mut self) {
-        self.0 = None;
+        self.0.clear();
     }
 }
 
-impl Drop for RemoveOnDrop<'_> {
+impl Drop for Published {
     fn drop(&mut self) {
-        if let Some(path) = self.0 {
-            let _ = fs::remove_dir_all(path);
+        for path in &self.0 {
+            let _ = remove(path);
         }
     }
 }
 
-/// True if a member can be restored to `dir`: it does not exist, or has only what Cairn leaves beside `member`.
-pub(crate) fn is_free(dir: &Path) -> bool {
+fn remove(path: &Path) -> io::Result<()> {
+    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+}
+
+/// True if a member can be restored to `dir`: it does not exist, or has only what Cairn leaves beside `member`, and the way
+/// to a separate `wal`, which is a resolved path.
+pub(crate) fn is_free(dir: &Path, wal: Option<&Path>) -> bool {
     match fs::read_dir(dir) {
         // The next restore removes the remains of an earlier one. A new ext4 volume is not empty.
         Ok(mut entries) => entries.all(|entry| {
             entry.is_ok_and(|entry| {
                 let name = entry.file_name();
                 let name = name.to_string_lossy();
-                [BUILDING, DOWNLOADING, "lost+found"].contains(&&*name) || DataDir::is_leftover(&name)
+                let leads_to = |wal: &Path| resolve(&entry.path()).is_ok_and(|path| wal.starts_with(path));
+                [BUILDING, DOWNLOADING, "lost+found"].contains(&&*name)
+                    || name.starts_with(temporary::PREFIX)
+                    || DataDir::is_leftover(&name)
+                    || (name != "member" && wal.is_some_and(leads_to))
             })
         }),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
+        Err(error) => error.kind() == io::ErrorKind::NotFound && !dir.is_symlink(),
     }
 }
 
@@ -159,7 +165,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     path.with_file_name(name)
 }
 
-pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     fs::rename(from, to).map_err(Error::io("rename", from))?;
     let above = to.parent().filter(|above| !above.as_os_str().is_empty());
     sync_dir(above.unwrap_or(Path::new(".")))

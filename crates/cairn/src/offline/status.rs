@@ -11,7 +11,7 @@ use mvcc::Revision;
 use prost::Message as _;
 
 use super::error::Error;
-use super::kind;
+use super::{kind, temporary};
 
 /// The status of a backup, with etcd's names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub fn status(path: &Path, mut progress: Progress<'_>) -> Result<Status, Error> 
     path.metadata().map_err(Error::io("stat", path))?;
     let file = File::open(path).map_err(Error::io("open", path))?;
     if kind::is_cairn_database(&file) {
-        let scratch = tempfile::tempdir().map_err(Error::io("mkdir", &std::env::temp_dir()))?;
+        let scratch = temporary::directory()?;
         return status(&migrate::rescue(path, None, scratch.path())?.snapshot, progress);
     }
     kind::check(path, &file)?;

@@ -25,7 +25,7 @@ use super::commands::{COMPRESSION, NEW_MEMBER};
 use super::confirm::{DRY_RUN, YES, confirm};
 use super::progress::Line;
 use super::restore;
-use crate::offline::{self, Staging};
+use crate::offline::{self, Staging, temporary};
 
 /// Where the backups are.
 pub(super) static STORE: [Flag; 6] = [URL, KEY_FILE, CLUSTER, TIMELINE, RELEASED_URL, RELEASED_TIMELINE];
@@ -160,8 +160,8 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
         _ => return Err(Failure::args("--index needs the revision in --at that was printed with it")),
     }
     let is_dry_run = call.flags.is_set("dry-run");
-    if !is_dry_run && !offline::is_free(&options.data_dir) {
-        return Err(offline::Error::DataDir(options.data_dir).into());
+    if !is_dry_run {
+        offline::check_free(&options)?;
     }
     let store = Store::of(call)?;
     if is_dry_run {
@@ -241,7 +241,7 @@ async fn save_to(
 
 fn verify(call: &Call) -> Result<String, Failure> {
     let (scope, store) = ((timeline(call)?, call.flags.is_set("all")), Store::of(call)?);
-    let scratch = scratch_in(&std::env::temp_dir())?;
+    let scratch = temporary::directory()?;
     let verified = block_on(async || {
         let (archive, mut line) = (store.one(call).await?, Line::new());
         Ok(backup::verify(&archive, scope, scratch.path(), &mut |what, done, total| {
@@ -564,7 +564,7 @@ fn wanted(call: &Call) -> Result<Wanted, Failure> {
 }
 
 fn scratch_in(dir: &Path) -> Result<TempDir, Failure> {
-    let made = tempfile::Builder::new().prefix(".cairn-backup-").tempdir_in(dir);
+    let made = TempDir::with_prefix_in(temporary::PREFIX, dir);
     made.map_err(|error| Failure::from(format!("{}: {error}", dir.display())))
 }
 

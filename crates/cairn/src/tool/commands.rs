@@ -206,7 +206,7 @@ pub(super) const COMPRESSION: Flag = text("compression", "none or zstd (default:
 /// Where a member that is made from a backup is to be, and which members its cluster has.
 pub(super) const NEW_MEMBER: [Flag; 6] = [
     text("data-dir", "data directory to create (default: <name>.etcd)"),
-    text("wal-dir", "WAL directory to create (default: in the data directory)"),
+    text("wal-dir", "WAL directory, absent or empty (default: in the data directory)"),
     flag("name", Kind::Text, "default", "name of the member"),
     flag("initial-cluster", Kind::Text, "default=http://localhost:2380", "members and their peer URLs"),
     flag("initial-cluster-token", Kind::Text, "etcd-cluster", "token of the restored cluster"),

@@ -42,7 +42,16 @@ pub(super) fn check_version(call: &Call) -> Result<String, Failure> {
 fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
     required(call, &["data-dir"])?;
     let wal_dir = PathBuf::from(call.flags.text("wal-dir"));
-    Ok(DataDir::new(Path::new(call.flags.text("data-dir")), Some(&wal_dir)))
+    let dirs = DataDir::new(Path::new(call.flags.text("data-dir")), Some(&wal_dir));
+    // Debian's package and the images keep the data directory one level below the well-known one.
+    let mut below = dirs.root().read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    if !dirs.member().exists()
+        && let Some(meant) = below.find(|dir| dir.join("member").is_dir())
+    {
+        let (given, meant) = (dirs.root().display(), meant.display());
+        return Err(format!("{given} is not a data directory; did you mean --data-dir {meant}?").into());
+    }
+    Ok(dirs)
 }
 
 /// `migrate export`.
@@ -60,7 +69,11 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
         })
     })
     .map_err(failure)?;
-    Ok(summary(&exported, if in_place { dirs.root() } else { to }))
+    let mut summary = summary(&exported, if in_place { dirs.root() } else { to });
+    if !in_place && !call.flags.text("wal-dir").is_empty() {
+        summary += "The copy has its own WAL, so start etcd without --wal-dir.\n";
+    }
+    Ok(summary)
 }
 
 /// The result of an export, and what to do next.

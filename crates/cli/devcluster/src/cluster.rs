@@ -81,7 +81,7 @@ impl Cluster {
     /// Starts the members, and waits until each of them serves.
     pub(crate) async fn start(members: usize, control_url: String) -> Result<Self, Error> {
         let directory = tempfile::Builder::new().prefix("cairn-dev-").tempdir();
-        let directory = directory.map_err(Error::io("create a temporary directory"))?;
+        let directory = directory.map_err(Error::io("create a temporary directory in TMPDIR"))?;
         let nodes: Result<Vec<Node>, _> =
             (1..=members).map(|number| Node::new(format!("m{number}"))).collect();
         let nodes = nodes.map_err(Error::io("bind a port"))?;

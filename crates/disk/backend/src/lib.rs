@@ -175,6 +175,14 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    /// For commands and conversions. They write and read rows in order, so a large cache gains nothing, and they may share the
+    /// memory limit of a small container with its member.
+    pub fn sequential() -> Self {
+        Options { cache_bytes: 4 << 20, ..Options::default() }
+    }
+}
+
 /// The result of a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Flushed {

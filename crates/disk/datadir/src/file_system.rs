@@ -43,6 +43,10 @@ pub trait FileSystem: Disk {
     /// Gives `dir` and everything in it the owner of `model`, since root may work on the member of a service that runs as
     /// another user.
     fn own_as(&self, model: &Path, dir: &Path) -> io::Result<()>;
+    /// True if both directories exist, on different mounts.
+    fn are_mounted_apart(&self, _one: &Path, _other: &Path) -> bool {
+        false
+    }
 }
 
 /// The file system of this machine.
@@ -102,6 +106,12 @@ impl FileSystem for Local {
             Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP => io::ErrorKind::Unsupported.into(),
             errno => errno.into(),
         })
+    }
+
+    fn are_mounted_apart(&self, one: &Path, other: &Path) -> bool {
+        // Device numbers do not show a bind mount. Linux compares the mounts of a rename before it looks for the file.
+        let renamed = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));
+        renamed.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
     }
 
     fn remove_all(&self, dir: &Path) -> io::Result<()> {

@@ -150,6 +150,12 @@ impl DataDir {
     /// What belongs to the machine and not to the data is carried over: a link `member/wal`, and `secret-is-demanded` unless
     /// etcd is involved, which has no secret.
     pub fn stage(&self, why: Replacement) -> Result<Staged, Error> {
+        // The mount would move away with the old `member`, and cover the new WAL with the old one after the next boot.
+        if self.separate_wal()?.is_none() && self.fs.are_mounted_apart(&self.wal, &self.member) {
+            let why =
+                "the WAL's disk is mounted inside it. Mount that disk elsewhere, and name it in --wal-dir";
+            return Err(Error::Io("replace", self.member.clone(), std::io::Error::other(why)));
+        }
         let steps = Steps::new(self, why);
         self.fs.create_dir_all(&self.root).map_err(Error::io("create", &self.root))?;
         self.create_dir(&steps.building)?;

@@ -68,7 +68,7 @@ fn state_memory(state: &Incoming<'_>) -> Result<usize, backend::Error> {
 }
 
 impl<'a> Room<'a> {
-    /// The bytes of each buffer, and of the increments that are downloaded together.
+    /// The bytes of the increments that are downloaded together.
     pub(crate) fn buffer_bytes(self) -> usize {
         match self {
             Room::Unlimited => 16 * STEP,
@@ -76,12 +76,14 @@ impl<'a> Room<'a> {
         }
     }
 
-    /// The options of the replay's store. Rows are written and read in order, so a large cache gains nothing.
+    /// The options of the replay's store.
     pub(crate) fn options(self) -> backend::Options {
-        let bytes = self.buffer_bytes();
+        let options = backend::Options::sequential();
         // A machine may have room for its data only compressed. A drill has no memory to train a dictionary.
-        let compresses = matches!(self, Room::Unlimited);
-        backend::Options { cache_bytes: bytes, flush_bytes: bytes, compresses, ..backend::Options::default() }
+        match self {
+            Room::Unlimited => backend::Options { compresses: true, ..options },
+            Room::Shared(_) => backend::Options { cache_bytes: STEP, flush_bytes: STEP, ..options },
+        }
     }
 
     /// Checks that a state can be loaded, which cannot be interrupted.

@@ -132,7 +132,7 @@ fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
 
 fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Exported, Error> {
     let store = dirs.database();
-    let backend = Backend::open(Storage::File(store), backend::Options::default())?;
+    let backend = Backend::open(Storage::File(store), backend::Options::sequential())?;
     let (held, recovered) =
         log::read(dirs.wal(), Index(backend.consistent().index)).map_err(|error| advise(dirs, error))?;
     if recovered.install.is_some() {
@@ -143,7 +143,7 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     let (member_id, cluster_id) = log::ids(dirs.wal(), &recovered.metadata)?;
     let total = backend.size_in_use();
     let log_bytes: u64 = recovered.entries.iter().map(|entry: &Entry| entry.size() as u64).sum();
-    disk_space::check(new.wal().parent().unwrap_or(new.member()), total + log_bytes)?;
+    disk_space::check(new.member(), total + log_bytes)?;
 
     progress(Phase::Reading, 0, total);
     let taken = snapshot::take(&backend)?;

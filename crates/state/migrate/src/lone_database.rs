@@ -53,7 +53,7 @@ pub fn take_over_database(
     let staged = dirs.stage(Replacement::ToCairn)?;
     let new = staged.dir();
     let (meta, hash) = {
-        let backend = Backend::open(Storage::File(new.database()), backend::Options::default())?;
+        let backend = Backend::open(Storage::File(new.database()), backend::Options::sequential())?;
         let file = ProgressReader::open(&database, Phase::Reading, &mut progress)?;
         let meta = apply::restore(&backend, file, slice::from_ref(&founder.member), None)?.meta;
         let (_machine, shared) = Machine::open(backend, Options::default())?;

@@ -62,7 +62,7 @@ pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result
 
 /// Returns the index and the revision of the state.
 fn write_snapshot(database: &Path, snapshot: &Path) -> Result<(Index, i64), Error> {
-    let backend = Backend::open(Storage::File(database.to_owned()), backend::Options::default())?;
+    let backend = Backend::open(Storage::File(database.to_owned()), backend::Options::sequential())?;
     let state = apply::snapshot::take(&backend)?;
     state.write_to(BufWriter::new(create(snapshot)?))?.flush().map_err(Error::io("write", snapshot))?;
     Ok((state.meta().index, state.revision()?))

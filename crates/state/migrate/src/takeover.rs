@@ -75,7 +75,7 @@ pub fn take_over(dirs: &DataDir, v2_keys: V2Keys, mut progress: Progress<'_>) ->
     let staged = dirs.stage(Replacement::ToCairn)?;
     let hash = {
         let store = staged.dir().database();
-        let backend = Backend::open(Storage::File(store), backend::Options::default())?;
+        let backend = Backend::open(Storage::File(store), backend::Options::sequential())?;
         let file = ProgressReader::open(&etcd.database, Phase::Reading, &mut progress)?;
         let meta =
             apply::take_over(&backend, file, etcd.at, &etcd.members).map_err(|failure| match failure {

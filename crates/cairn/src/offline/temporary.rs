@@ -1,0 +1,27 @@
+//! The place of the temporary files of this process.
+
+use std::path::absolute;
+
+use rustix::fs::{Access, access};
+use tempfile::TempDir;
+
+use super::error::Error;
+
+/// The prefix of all names of `tempfile`. What a killed command or a profile leaves in a data directory does not stop a restore.
+pub(crate) const PREFIX: &str = ".tmp";
+
+/// Chooses the place for all users of `tempfile`, unless `TMPDIR` does. In a read-only container, the working directory is the
+/// image's volume, and /dev/shm is small but always there.
+pub(crate) fn choose() {
+    let is_writable = |dir: &&str| access(*dir, Access::WRITE_OK | Access::EXEC_OK).is_ok();
+    if std::env::var_os("TMPDIR").is_none()
+        && let Some(Ok(dir)) = ["/tmp", ".", "/dev/shm"].into_iter().find(is_writable).map(absolute)
+    {
+        let _ = tempfile::env::override_temp_dir(&dir);
+    }
+}
+
+/// Creates a directory there.
+pub(crate) fn directory() -> Result<TempDir, Error> {
+    TempDir::with_prefix(PREFIX).map_err(Error::Temporary)
+}
