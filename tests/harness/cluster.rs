@@ -7,6 +7,7 @@ mod membership;
 mod plan;
 mod replicas;
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::{Deref, DerefMut};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -55,6 +56,16 @@ impl Member {
     fn running(&self) -> Option<&Process> {
         self.process.as_ref().filter(|process| process.ended().is_none())
     }
+}
+
+/// The environment for a number of shards that follows from the test's name, the member and `SEED`. The member logs it as
+/// `max-cpu-set`. With more than two, connections keep moving between them.
+fn draw_shards(index: usize) -> [(String, String); 2] {
+    let mut hasher = DefaultHasher::new();
+    (std::thread::current().name(), index, std::env::var("SEED").ok()).hash(&mut hasher);
+    let shards = [1, 2, 2, 3, 4, 5, 8, 32][hasher.finish() as usize % 8];
+    [("GOMAXPROCS", shards), ("CAIRN_TEST_SHUFFLE", u8::from(shards > 2))]
+        .map(|(name, value)| (name.to_owned(), value.to_string()))
 }
 
 /// The flags for TLS.
@@ -236,6 +247,9 @@ impl Cluster {
         flags.extend(self.flags.iter().map(|flag| flag.replace("{name}", &member.name)));
         let program = member.binary.clone().map_or_else(|| member.system.binary(), Ok)?;
         let mut launch = member.launch(&program, &flags);
+        if member.system == System::Cairn {
+            launch.environment.extend(draw_shards(index));
+        }
         launch.environment.extend_from_slice(&self.environment);
         member.process = Some(launch.spawn()?);
         member.paused = false;

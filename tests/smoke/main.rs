@@ -4,6 +4,8 @@
 //! operations, and assert nothing about time. `scripts/test/system` tests the same subjects in depth.
 
 mod backup;
+#[cfg(target_os = "linux")]
+mod cores;
 mod faults;
 mod keys;
 mod leases;

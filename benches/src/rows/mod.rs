@@ -249,6 +249,12 @@ pub(crate) static ROWS: [Row; 73] = [
         ..PLAIN
     },
     Row {
+        name: "watch-light",
+        title: "events to 32 watchers of one key, 32 streams, 20 puts/s offered",
+        run: watch::light,
+        ..PLAIN
+    },
+    Row {
         name: "watch-10000",
         title: "10,000 watchers of as many keys, 50 streams, 1,000 puts/s offered",
         targets: &[P99, SMALLER],

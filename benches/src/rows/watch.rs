@@ -102,6 +102,13 @@ pub(super) fn rate(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sam
     fan_out(subject, settings, shape)
 }
 
+/// So few events that their cost is that of waking threads.
+pub(super) fn light(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
+    let pace = Pace::PerSecond(20.0);
+    let shape = Shape { watchers: 32, streams: 32, keys: 1, each: Each::OneKey, pace, length: VALUE };
+    fan_out(subject, settings, shape)
+}
+
 /// Watchers of different keys, of which few get an event at a time, as controllers watch their objects.
 pub(super) fn many_watchers(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     let shape = Shape {

@@ -11,6 +11,7 @@ pub(crate) mod cluster;
 mod discovery;
 pub(crate) mod gates;
 mod idle;
+mod image;
 mod join;
 pub(crate) mod load;
 mod paths;
@@ -170,6 +171,7 @@ impl Config {
         let replica_of = replica::sources(given)?;
         let (is_auto_promote_given, is_auto_replace_given) =
             (given.has("auto-promote"), given.has("auto-replace"));
+        let may_detect = join.is_on() && !given.has("advertise-client-urls");
         let given = settled::settle(given, source, system, &join, &discovery, notes)?;
         checks::directories(&given)?;
         let gates = given.text("feature-gates");
@@ -182,6 +184,7 @@ impl Config {
                 leader_placement: gates::is_on(&gates, "LeaderPlacement"),
                 quorum_shortcuts: gates::is_on(&gates, "QuorumShortcuts"),
                 join: url::strings(&join.addresses),
+                is_client_host_detected: may_detect && given.has("advertise-client-urls"),
                 ..config.member.duties
             },
             progress_bursts: gates::is_on(&gates, "WatchProgressBursts"),
@@ -216,6 +219,7 @@ fn starting(given: &Given, discovery: &Discovery) -> Note {
         .text("etcd-version", help::ETCD_VERSION)
         .text("git-sha", help::COMMIT)
         .text("cairn-version", env!("CARGO_PKG_VERSION"))
+        .with("max-cpu-set", admission::Machine::detect().cores)
         .with("max-cpu-available", std::thread::available_parallelism().map_or(1, usize::from));
     LOGGED
         .into_iter()

@@ -33,7 +33,7 @@ impl Ports {
     /// # Errors
     /// A port is in use, a certificate is invalid, or the limit of open files is too low.
     pub(crate) fn open(config: &Config) -> Result<Ports, String> {
-        let limits = open_files::limits()?;
+        let limits = open_files::limits(config.member.memory_limit)?;
         let invalid = |error: tls::Error| error.to_string();
         let security = &config.security;
         let fixtures = config.member.data_dir.join("fixtures");

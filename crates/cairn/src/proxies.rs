@@ -40,8 +40,10 @@ fn serve(proxy: Proxy, args: &[String]) -> Result<(), String> {
         .inspect_err(|error| eprintln!("{error}"))?;
     tracing::info!(?args, "Running: ");
     let unheard = |error| format!("cannot start a runtime: {error}");
-    let runtime = Builder::new_multi_thread().enable_all().build().map_err(unheard)?;
-    let connections = open_files::connections()?;
+    let machine = open_files::machine(admission::MemoryLimit::Auto);
+    let runtime =
+        Builder::new_multi_thread().worker_threads(machine.shards()).enable_all().build().map_err(unheard)?;
+    let connections = open_files::for_clients(machine)?;
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(unheard)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(unheard)?;

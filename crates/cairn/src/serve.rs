@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::path::Path;
 use std::process::ExitCode;
-use std::thread::available_parallelism;
 use std::time::Duration;
 
 use embed::Handle;
@@ -38,7 +37,13 @@ pub(crate) fn serve(config: &Config) -> ExitCode {
     match start(config) {
         Ok(started) => wait(config, started),
         Err(NotStarted::Damaged) => repair::start_anew(),
-        Err(NotStarted::Failed(error)) => {
+        Err(NotStarted::Failed(mut error)) => {
+            // systemd sets this variable, and its sandbox makes most directories read-only.
+            if error.to_lowercase().contains("read-only file system")
+                && std::env::var_os("INVOCATION_ID").is_some()
+            {
+                error += "; under systemd, add the directory to ReadWritePaths= with `systemctl edit cairn`";
+            }
             logging::note(&Note::new(Level::Fatal, "failed to start").text("error", &error));
             ExitCode::FAILURE
         }
@@ -173,10 +178,6 @@ fn log_unused_proxies() {
     }
 }
 
-/// The most threads that serve connections. Each has four open files and a mailbox that every write is posted to, and
-/// this many already deliver more writes than the one thread that applies them can take.
-const MAX_SHARDS: usize = 32;
-
 /// The settings of the member.
 fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, String> {
     // A damaged member that has no record of its cluster asks these for its repair.
@@ -196,7 +197,7 @@ fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, Strin
             ..member.duties
         },
         auth_token: server::AuthToken::parse(&config.auth_token).map_err(|error| error.to_string())?,
-        shards: available_parallelism().map_or(1, usize::from).min(MAX_SHARDS),
+        shards: crate::open_files::machine(member.memory_limit).shards(),
         peer_tls: ports.peer_tls.clone(),
         client_cert_auth: ports.client_cert_auth,
         access_log: logging::access::open(&config.access_log, config.access_log_level)?,

@@ -176,3 +176,42 @@ fn a_removed_member_is_refused_in_etcds_words() {
     let error = server::StartError::Removed(7).to_string();
     assert!(error.contains("the member has been permanently removed from the cluster"), "{error}");
 }
+
+#[test]
+fn the_image_sets_roots_password_once_before_it_serves() {
+    let directory = tempfile::tempdir().unwrap();
+    let can_put = |user: &str| {
+        let line =
+            ["ctl", "put", "a", "b", "--endpoints=unix://client:1", "--dial-timeout=60s", "--user", user];
+        command(directory.path(), &[])
+            .args(line)
+            .arg("--command-timeout=60s")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    };
+    for (variables, is_open) in [
+        (["CAIRN_IMAGE=", "ETCD_ROOT_PASSWORD=unused"], true),
+        (["CAIRN_IMAGE=1", "ETCD_ROOT_PASSWORD=first"], false),
+        (["CAIRN_IMAGE=1", "ETCD_ROOT_PASSWORD=second"], false),
+    ] {
+        let mut member = member(directory.path(), &variables);
+        member.args(["--listen-client-urls=unix://client:1", "--bcrypt-cost=4", "--data-dir"]);
+        let _running = serving(member.arg(directory.path().join("data")));
+        assert_eq!((can_put(""), can_put("root:first")), (is_open, true), "{variables:?}");
+    }
+}
+
+#[test]
+fn migrate_names_the_data_directory_below_the_given_one() {
+    let directory = tempfile::tempdir().unwrap();
+    drop(serving(&mut member(directory.path(), &[])));
+    for verb in [["export", "--in-place"], ["clean", "--yes"]] {
+        let run =
+            |dir: &str| command(directory.path(), &[]).arg("migrate").args(verb).arg(dir).output().unwrap();
+        let refused = run("--data-dir=.");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("--data-dir ./data?"), "{refused:?}");
+        assert!(!refused.status.success() && run("--data-dir=data").status.success());
+    }
+}

@@ -36,6 +36,7 @@ mod budget;
 mod connection;
 mod gauge;
 mod limit;
+mod machine;
 mod pace;
 mod pool;
 mod refusals;
@@ -48,6 +49,7 @@ pub use budget::{
 };
 pub use connection::{Connection, OpenList, SMALL};
 pub use limit::{MemoryLimit, Shares, parse_size, system_limit};
+pub use machine::Machine;
 pub use pace::PACED_KEYS;
 pub use pool::{Usage, Waiting};
 pub use refusals::{Refusals, Refused};

@@ -3,9 +3,10 @@
 //! A list of 1,000 keys is too short to be worth another thread. But thousands of them can be ready at once, and the thread
 //! would read no socket until all are done. So each thread has a pool for the work between two polls of its sockets.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::budget::{Client, Resource};
@@ -20,21 +21,23 @@ pub const PACED_KEYS: usize = 256;
 struct Pacer {
     pool: Arc<Pool>,
     /// The work since the last poll.
-    spent: RefCell<Vec<Grant>>,
+    spent: Arc<Mutex<Vec<Grant>>>,
     is_refilling: Cell<bool>,
 }
 
 thread_local! {
     static PACER: Pacer = {
         let pool = Pool::new(Resource::Reads, QUANTUM, None);
-        Pacer { pool, spent: RefCell::default(), is_refilling: Cell::new(false) }
+        Pacer { pool, spent: Arc::default(), is_refilling: Cell::new(false) }
     };
 }
 
 /// Waits until the calling thread may do work of this cost. Outside a runtime it returns at once.
 pub(crate) async fn turn(client: &Client, cost: usize) {
     let Ok(runtime) = Handle::try_current() else { return };
-    let (pool, amount) = (PACER.with(|pacer| Arc::clone(&pacer.pool)), cost.min(QUANTUM));
+    // The task may be on another thread after its wait, but only this one refills the pool.
+    let (pool, spent) = PACER.with(|pacer| (Arc::clone(&pacer.pool), Arc::clone(&pacer.spent)));
+    let amount = cost.min(QUANTUM);
     let fits = |usage: &mut Usage| usage.waiting == 0 && pool.fits(usage, client, amount);
     let grant = match pool.grant_if(client, amount, fits) {
         Some(grant) => grant,
@@ -45,7 +48,7 @@ pub(crate) async fn turn(client: &Client, cost: usize) {
             pool.grant(client, amount, cost).await
         }
     };
-    PACER.with(|pacer| pacer.spent.borrow_mut().push(grant));
+    spent.lock().push(grant);
 }
 
 /// The task that refills the pool after each poll, while any work waits.
@@ -55,7 +58,7 @@ impl Refill {
     async fn run(self) {
         loop {
             tokio::task::yield_now().await;
-            drop(PACER.with(|pacer| pacer.spent.take()));
+            drop(PACER.with(|pacer| std::mem::take(&mut *pacer.spent.lock())));
             if PACER.with(|pacer| pacer.pool.usage().waiting == 0) {
                 return;
             }

@@ -7,6 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use super::image::Container;
 use super::{
     Config, Source, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, strays, supervisors, yaml,
 };
@@ -63,7 +64,10 @@ pub(crate) fn load(args: &[String], env: &[(String, String)], system: &System) -
     };
     let mut notes = Vec::new();
     let args = &cleaned::arguments(args, system, &mut notes);
-    let env = &cleaned::environment(env, system, &mut notes);
+    let container = Container::of(args, env, system);
+    let mut env = env.to_vec();
+    env.retain(|(name, _)| container.is_none() || !Container::reads(name));
+    let env = &cleaned::environment(&env, system, &mut notes);
     let (given, stray) = match parse::arguments(args.get(1..).unwrap_or_default(), &mut notes) {
         Ok(parse::Parsed::Help) => return stop(help::full(), String::new(), 0),
         Ok(parse::Parsed::Flags { given, stray }) => (given, stray),
@@ -75,7 +79,7 @@ pub(crate) fn load(args: &[String], env: &[(String, String)], system: &System) -
 
     let result = match stray {
         Some(stray) => Err(Refusal::Flags(stray_words(&stray))),
-        None => from_sources(given, env, system, &mut notes),
+        None => from_sources(given, env, container, system, &mut notes),
     };
     match result {
         Ok((config, starting)) => {
@@ -124,6 +128,7 @@ fn stray_words(stray: &str) -> String {
 fn from_sources(
     mut given: Given,
     env: &[(String, String)],
+    container: Option<Container>,
     system: &System,
     notes: &mut Vec<Note>,
 ) -> Result<(Config, Note), Refusal> {
@@ -160,12 +165,17 @@ fn from_sources(
         Source::File
     };
     paths::resolve(&mut given, env, system, notes).map_err(Refusal::Flags)?;
+    let root_password = match container {
+        Some(container) => container.complete(&mut given, source, notes).map_err(Refusal::Flags)?,
+        None => None,
+    };
     let (mut config, starting) = Config::new(&given, source, system, notes).map_err(|message| {
         Refusal::Flags(match given.line_of(&message) {
             Some(line) => format!("{file}, line {line}: {message}"),
             None => message,
         })
     })?;
+    config.member.root_password = root_password;
     config.member.duties.secret = secret::read(&given, env, system, notes).map_err(Refusal::Flags)?;
     secret::review(&config, system, notes).map_err(Refusal::Flags)?;
     notes.extend(secret::warnings(&config));

@@ -94,7 +94,7 @@ fn run(call: &Call) -> Result<String, Failure> {
         logging::start(&logging::Options::default())?;
     }
     platform::make_files_throwaway();
-    open_files::limits()?;
+    open_files::limits(admission::MemoryLimit::Auto)?;
     let members = usize::try_from(call.flags.uint("members")).unwrap_or(usize::MAX);
     let failed = |error: io::Error| Failure::from(format!("cannot start: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;

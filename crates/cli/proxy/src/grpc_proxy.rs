@@ -7,7 +7,7 @@ use std::time::Duration;
 use client::{Client, FailedAttempt, Settings};
 use discovery::Resolver;
 use go::flags::Flags;
-use ports::{Connections, Http2, Port, Protocols, RequestHandler, bind, queues};
+use ports::{Connections, Http2, Port, Protocols, RequestHandler, bind, queue};
 use tls::{Acceptor, Ciphers, ConnectionLimit, Listener, Server, Version, Versions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -295,8 +295,7 @@ async fn serve<A: RequestHandler>(
     connections: Connections,
     stopping: impl Future<Output = ()>,
 ) {
-    let (dealer, mut queues) = queues(1);
-    let queue = queues.remove(0);
+    let (dealer, queue) = queue();
     tokio::join!(dealer.accept(port, stopping), connections.serve(queue));
 }
 

@@ -63,7 +63,7 @@ impl Pages {
                 Some(rest) => {
                     let query = request.uri().query().unwrap_or_default();
                     let seconds = query.split('&').find_map(|pair| pair.strip_prefix("seconds="));
-                    profile::answer(rest, seconds).await
+                    profile::answer(rest, seconds, None).await
                 }
                 None => not_found(),
             },

@@ -44,9 +44,6 @@ const MIN_FREE_BYTES: u64 = 4 << 20;
 /// each page, and the unused end of a file occupies no blocks anyway.
 const MAX_TRUNCATED: u64 = 64 << 20;
 
-/// The largest file that is read ahead. A larger one rarely fits into the page cache, and would be read twice.
-const MAX_READ_AHEAD: u64 = 8 << 30;
-
 /// Free space that counts as none.
 const MIN_GAIN: u64 = 1 << 20;
 
@@ -188,13 +185,13 @@ impl StoreFile<'_> {
     }
 
     /// Reads the store's file into the page cache, sequentially, before it is read in key order. This delays
-    /// the log's syncs less than random reads. Does nothing for a very large file.
+    /// the log's syncs less than random reads. Does nothing for a file that may not fit.
     ///
     /// # Errors
     /// If the disk fails.
     pub fn read_ahead(&self) -> Result<(), Error> {
         let Some(path) = &self.0.shared.path else { return Ok(()) };
-        if allocated(path) > MAX_READ_AHEAD {
+        if allocated(path) > admission::Machine::detect().read_ahead_bytes() {
             return Ok(());
         }
         let read = File::open(path).and_then(read_ahead);

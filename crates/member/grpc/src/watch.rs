@@ -112,7 +112,7 @@ impl WatchFrames {
         Flow::of(&*self.member, &self.call, b"").started()
     }
 
-    /// Calls `f` with the watchers of this thread, and the id of this stream.
+    /// Calls `f` with the watchers of its shard, and the id of this stream.
     pub(crate) fn hub<T>(&self, f: impl FnOnce(&mut Hub, StreamId) -> T) -> T {
         self.watchers.with(|hub, stream, _| f(hub, stream))
     }
@@ -223,7 +223,7 @@ impl WatchFrames {
             self.handled = 0;
             return Poll::Ready(Ok(Next::Yield));
         }
-        let store = self.member.store();
+        let (store, lock) = (self.member.store(), self.watchers.lock());
         let (measurement, is_catch_up_due) =
             self.hub(|hub, stream| (Measurement::due(hub, stream, store), hub.is_catch_up_due(stream)));
         if let Some(measurement) = measurement {
@@ -238,6 +238,7 @@ impl WatchFrames {
             }
         }
         let next = self.watchers.poll_next(context);
+        drop(lock);
         let frame = match &next {
             Poll::Ready(Some(frame)) => Some(Kind::of(frame)),
             _ => None,

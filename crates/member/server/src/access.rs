@@ -2,4 +2,5 @@
 
 pub(crate) mod auth_log;
 pub(crate) mod passwords;
+pub(crate) mod root;
 mod verified;

@@ -148,6 +148,9 @@ pub struct Config {
     /// `--bcrypt-cost`.
     #[default(DEFAULT_COST)]
     pub bcrypt_cost: u32,
+    /// If set, the member enables authentication before it accepts clients.
+    #[serde(skip)]
+    pub root_password: Option<crate::RootPassword>,
     /// `--client-cert-auth`: clients need a certificate, whose common name is a user's.
     #[serde(skip)]
     pub client_cert_auth: bool,
@@ -184,7 +187,7 @@ pub struct Config {
     /// Set only by `cairn dev`.
     #[serde(skip)]
     pub switches: Option<std::sync::Arc<crate::controls::Switches>>,
-    /// The number of threads that serve connections.
+    /// The most threads that serve connections. Those after the second start when the load needs them.
     #[serde(skip)]
     #[default(1)]
     pub shards: usize,

@@ -75,6 +75,7 @@ mod tests;
 mod watching;
 
 pub use crate::joining::{InitialCluster, JoinConfig, Joined, find_cluster};
+pub use access::root::RootPassword;
 pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};
 pub use authors::{Authors, LeaseEnd, Writer};
 pub use backend::Closing;

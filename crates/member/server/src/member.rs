@@ -63,6 +63,7 @@ pub struct Member {
     pub(crate) compaction: Compaction,
     jobs: Jobs,
     memory: Memory,
+    threads: Arc<spread::Threads>,
     metrics: Metrics,
     /// Produces this member's reports for the consoles of its peers.
     pub reports: crate::Reports,
@@ -106,6 +107,7 @@ impl Member {
             reports: crate::Reports::default(),
             jobs: Jobs::default(),
             memory,
+            threads: spread::Threads::new(config.shards),
             metrics: Metrics::new(),
             passwords: Passwords::new(config.bcrypt_cost),
             defragmentations: Defragmentations::default(),
@@ -129,6 +131,11 @@ impl Member {
     /// The status of the background jobs.
     pub fn jobs(&self) -> &Jobs {
         &self.jobs
+    }
+
+    /// The threads that serve connections.
+    pub fn threads(&self) -> &Arc<spread::Threads> {
+        &self.threads
     }
 
     /// The memory limit, and the budget for requests and responses.
@@ -280,6 +287,13 @@ impl Member {
     ///
     /// A learner that expects its vote waits for it, since its refusals would end the watches of clients for good.
     pub async fn ready(&self) {
+        self.can_serve().await;
+        if let Some(password) = &self.config.root_password {
+            crate::access::root::enable_authentication(self, password).await;
+        }
+    }
+
+    async fn can_serve(&self) {
         self.phases.identified.wait().await;
         self.phases.checked.wait().await;
         let limit = self.config.ready_timeout;

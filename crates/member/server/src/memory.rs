@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use admission::{Budget, MemoryLimit, Resource, Shares};
+use admission::{Budget, Machine, MemoryLimit, Resource, Shares};
 
 use crate::config::Config;
 
@@ -20,9 +20,6 @@ const AMPLE_HEADROOM: usize = 1 << 30;
 
 /// For how many intervals a refused client is shown to operators: ten minutes.
 const REFUSALS_KEPT: u32 = 60;
-
-/// The most threads for long reads.
-const MAX_READERS: usize = 16;
 
 /// The memory limit and the budget.
 pub struct Memory {
@@ -75,7 +72,7 @@ pub fn anonymous_bytes() -> Option<usize> {
 impl Memory {
     pub(crate) fn new(config: &Config) -> Memory {
         let limit = config.memory_limit.bytes(read);
-        let budget = Budget::new(config.overload, limit, config.shards.clamp(2, MAX_READERS));
+        let budget = Budget::new(config.overload, limit, Machine::readers(config.shards));
         Memory { setting: config.memory_limit, limit: AtomicUsize::new(limit.unwrap_or(0)), budget }
     }
 
@@ -91,7 +88,7 @@ impl Memory {
 
     /// The bytes that background work may still allocate before requests have to wait, measured now. None without a limit, or if
     /// the system does not report the memory of a process.
-    pub(crate) fn spare(&self) -> Option<usize> {
+    pub fn spare(&self) -> Option<usize> {
         self.limit()?;
         Some(self.budget.mark().saturating_sub(anonymous_bytes()?))
     }

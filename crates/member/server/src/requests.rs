@@ -289,6 +289,10 @@ impl LockHost for Member {
 }
 
 impl HubStream for WatchStream {
+    fn lock(&self) -> impl Sized {
+        WatchStream::lock(self)
+    }
+
     fn set_user(&self, identity: Identity) -> Readable {
         self.set_user(identity)
     }

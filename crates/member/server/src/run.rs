@@ -17,7 +17,9 @@ use duties::DutyFailure;
 use duties::identity::SharedIdentity;
 use duties::scrub::Scrubber;
 use engine::{Engine, Error, LogWriter, RequestId};
-use tokio::sync::mpsc;
+use parking_lot::RwLock;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{mpsc, oneshot, watch};
 use wal::{Guard, LogReader, WalError};
 
 use crate::bootstrap::{self, Parts, StartError};
@@ -70,7 +72,8 @@ pub struct Server {
     scrub: Option<(std::sync::mpsc::Sender<Infallible>, JoinHandle<()>)>,
     backup: Option<JoinHandle<()>>,
     follower: Option<JoinHandle<()>>,
-    shards: Vec<JoinHandle<()>>,
+    /// The first shard, which ends after all others.
+    shards: Option<JoinHandle<()>>,
     stop_flushing: Arc<AtomicBool>,
     stop_compacting: Arc<AtomicBool>,
     stop_clock: Arc<AtomicBool>,
@@ -179,7 +182,7 @@ impl Server {
             scrub: None,
             backup: None,
             follower: None,
-            shards: Vec::new(),
+            shards: None,
             stop_flushing: Arc::clone(&stop_flushing),
             stop_compacting: Arc::clone(&stop_compacting),
             stop_clock: Arc::clone(&stop_clock),
@@ -233,43 +236,17 @@ impl Server {
         &self.member
     }
 
-    /// Starts the runtime threads. On each of them `serve(shard)` returns the future that accepts and serves
-    /// connections.
+    /// Starts the runtime threads, each when [`Member::threads`] needs it. On each of them `serve(shard)` returns the future that accepts
+    /// and serves connections. All threads run until all of these futures have ended.
     pub fn serve(&mut self, serve: impl Fn(usize) -> Serving + Send + Sync + 'static) -> std::io::Result<()> {
-        self.serve_on_shards(&(Arc::new(serve) as Arc<dyn Fn(usize) -> Serving + Send + Sync>))
-    }
-
-    fn serve_on_shards(
-        &mut self,
-        serve: &Arc<dyn Fn(usize) -> Serving + Send + Sync>,
-    ) -> std::io::Result<()> {
-        for number in 0..self.member.config().shards {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-            let (member, serve) = (Arc::clone(&self.member), Arc::clone(serve));
-            let failures = self.failures.clone();
-            let first_request = RequestId::first(random(), member.id());
-            self.shards.push(self.spawn(&format!("shard-{number}"), move || -> Result<(), Error> {
-                let shard = Shard::serve(Arc::clone(&member), number, first_request);
-                runtime.block_on(async {
-                    tokio::pin!(shard);
-                    // Polled first, so that the thread has its shard before it serves anything.
-                    tokio::select! {
-                        biased;
-                        () = &mut shard => {}
-                        () = async {
-                            if number == 0 {
-                                tokio::join!(run_tasks(&member, &failures), serve(number));
-                            } else {
-                                serve(number).await;
-                            }
-                            service::locks::wait_for_releases(&*member).await;
-                        } => {}
-                    }
-                });
-                runtime.shutdown_timeout(Duration::from_secs(1));
-                Ok(())
-            }));
+        let (member, failures) = (Arc::clone(&self.member), self.failures.clone());
+        if crate::test_settings::shuffles() {
+            member.threads().shuffle();
         }
+        let (revision, serving) = (member.store().current_revision(), watch::Sender::new(()));
+        let polling = RwLock::default();
+        let shards = Shards { member, failures, serve: Box::new(serve), revision, serving, polling };
+        self.shards = Some(Arc::new(shards).start(0)?);
         Ok(())
     }
 
@@ -287,10 +264,7 @@ impl Server {
             wait(duties::leadership::hand_over(&*member));
         }
         member.phases.stopping.set();
-        member.engine().mailboxes().iter().for_each(|mailbox| mailbox.post_stop());
-        for shard in self.shards.drain(..) {
-            join(Some(shard));
-        }
+        join(self.shards.take());
         member.replication.stop();
         join(self.follower.take());
         scheduled::finish(&member);
@@ -325,22 +299,118 @@ impl Server {
         name: &str,
         run: impl FnOnce() -> Result<(), E> + Send + 'static,
     ) -> JoinHandle<()> {
-        let failures = self.failures.clone();
-        let thread = name.to_owned();
-        // The thread "apply" must handle transactions as deep as members of etcd accept.
-        let builder =
-            std::thread::Builder::new().name(name.to_owned()).stack_size(api::limits::TXN_STACK_BYTES);
-        spawn::thread_with(builder, move || {
-            let cause = match catch_unwind(AssertUnwindSafe(run)) {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => error.to_string(),
-                Err(panic) => panic_text(panic.as_ref()),
-            };
-            // The receiver is gone once the process is ending.
-            let _ = failures.send(ThreadFailure { thread, cause });
-        })
-        .expect("the system can start a thread")
+        spawn_needed(self.failures.clone(), name, run).expect("the system can start a thread")
     }
+}
+
+/// What the runtime threads share. Each starts the next one.
+struct Shards {
+    member: Arc<Member>,
+    failures: mpsc::UnboundedSender<ThreadFailure>,
+    serve: Box<dyn Fn(usize) -> Serving + Send + Sync>,
+    /// The revision at the first start. A later one could be ahead of the events that are on their way to a mailbox.
+    revision: i64,
+    /// Has a receiver for each thread whose own work has not ended.
+    serving: watch::Sender<()>,
+    /// Shared while a thread polls tasks, which may have timers of any runtime.
+    polling: RwLock<()>,
+}
+
+impl Shards {
+    fn start(self: Arc<Self>, number: usize) -> std::io::Result<JoinHandle<()>> {
+        let (serving, (hand_over, runtime)) = (self.serving.subscribe(), oneshot::channel::<Runtime>());
+        let thread =
+            spawn_needed(self.failures.clone(), &format!("shard-{number}"), move || -> Result<(), &str> {
+                let Ok(runtime) = runtime.blocking_recv() else { return Ok(()) };
+                let polling = self.polling.read();
+                let next = runtime.block_on(async {
+                    // Polled first, so that the thread has its shard before it serves anything.
+                    tokio::select! {
+                        biased;
+                        () = self.run_shard(number) => Err("its task panicked"),
+                        next = self.work(number, serving) => Ok(next),
+                    }
+                })?;
+                drop(polling);
+                drop(self.polling.write());
+                runtime.shutdown_timeout(Duration::from_secs(1));
+                join(next);
+                Ok(())
+            })?;
+        // The thread comes first: if it is refused, the calling runtime could not drop another one.
+        let _ = hand_over.send(Builder::new_current_thread().enable_io().enable_time().build()?);
+        Ok(thread)
+    }
+
+    /// Returns only if the shard's task has panicked.
+    async fn run_shard(&self, number: usize) {
+        let (threads, first_request) = (self.member.threads(), RequestId::first(random(), self.member.id()));
+        let task =
+            Shard::serve(Shard::install(Arc::clone(&self.member), number, first_request, self.revision));
+        threads.enter(number);
+        if number < spread::MIN_WIDTH {
+            return task.await;
+        }
+        // When the load falls, it follows the connections whose watch streams it has, so that events do not wake this thread.
+        let (alive, ended) = oneshot::channel::<()>();
+        let task = async move {
+            task.await;
+            drop(alive);
+        };
+        Arc::clone(threads).spawn(number, Box::pin(task));
+        let _ = ended.await;
+    }
+
+    /// Serves until all threads have finished. Returns the next thread, if it was started.
+    async fn work(self: &Arc<Self>, number: usize, serving: watch::Receiver<()>) -> Option<JoinHandle<()>> {
+        let member = &self.member;
+        let tasks = async {
+            if number == 0 {
+                run_tasks(member, &self.failures).await;
+            }
+        };
+        let start_next = async {
+            let failed = |error| tracing::warn!(%error, "cannot start another thread for connections");
+            tokio::select! {
+                biased;
+                () = member.threads().needs(number + 1) => Arc::clone(self).start(number + 1).map_err(failed).ok(),
+                () = member.stopping() => None,
+            }
+        };
+        let end_streams = async {
+            member.stopping().await;
+            // `serve` learns of the stop first.
+            tokio::task::yield_now().await;
+            member.engine().mailboxes()[number].post_stop();
+        };
+        let (next, ..) = tokio::join!(start_next, tasks, (self.serve)(number), end_streams);
+        if number == 0 {
+            service::locks::wait_for_releases(&**member).await;
+        }
+        drop(serving);
+        self.serving.closed().await;
+        next
+    }
+}
+
+/// Starts a thread whose failure ends the member.
+fn spawn_needed<E: fmt::Display>(
+    failures: mpsc::UnboundedSender<ThreadFailure>,
+    name: &str,
+    run: impl FnOnce() -> Result<(), E> + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    let thread = name.to_owned();
+    // The thread "apply" must handle transactions as deep as members of etcd accept.
+    let builder = std::thread::Builder::new().name(name.to_owned()).stack_size(api::limits::TXN_STACK_BYTES);
+    spawn::thread_with(builder, move || {
+        let cause = match catch_unwind(AssertUnwindSafe(run)) {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => panic_text(panic.as_ref()),
+        };
+        // The receiver is gone once the process is ending.
+        let _ = failures.send(ThreadFailure { thread, cause });
+    })
 }
 
 /// Reads the log on disk for members that need older entries, until the queue is closed.

@@ -1,7 +1,9 @@
 //! The [`engine::Shard`] of each runtime thread, and the task that runs it.
+//!
+//! A request uses the shard of the thread that it is on. A watch stream keeps its shard when its connection moves to another thread, so
+//! a shard has a lock. Its task holds that for a whole poll, so other threads see only what a task of the same thread could.
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -10,6 +12,7 @@ use auth::{Identity, Readable};
 use engine::{Answer, Error, Mail, RequestId, Waiter};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::ReentrantMutex;
 use raft::Proposal;
 use service::watches::WatchRights;
 use tokio::sync::oneshot;
@@ -17,8 +20,10 @@ use watch::{Frame, Hub, StreamId};
 
 use crate::member::{Member, REQUEST_OVERHEAD};
 
+pub(crate) type SharedShard = Arc<ReentrantMutex<Shard>>;
+
 thread_local! {
-    static CURRENT: RefCell<Option<Rc<Shard>>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<SharedShard>> = const { RefCell::new(None) };
 }
 
 /// The interval at which requests that have waited too long are ended.
@@ -61,34 +66,49 @@ impl Shard {
     ///
     /// Panics outside the member's runtime threads: there is no request there to serve.
     pub(crate) fn with<T>(f: impl FnOnce(&Shard) -> T) -> T {
-        CURRENT.with(|current| {
-            let shard = current.borrow().clone();
-            f(&shard.expect("called on one of the member's runtime threads"))
-        })
+        Self::current(|shard| f(&shard.lock()))
     }
 
-    /// Makes the calling thread shard `number` of the member, and runs it until the future is dropped.
-    pub(crate) async fn serve(member: Arc<Member>, number: usize, first_request: u64) {
-        let revision = member.store().current_revision();
-        let hub = Hub::with_options(revision, hub_options(&member, first_request));
+    /// The same without locking it.
+    pub(crate) fn current<T>(f: impl FnOnce(&SharedShard) -> T) -> T {
+        CURRENT.with_borrow(|shard| f(shard.as_ref().expect("called on one of the member's runtime threads")))
+    }
+
+    /// Gives the calling thread shard `number` of the member. Its watchers read the events after `revision`.
+    pub(crate) fn install(
+        member: Arc<Member>,
+        number: usize,
+        first_request: u64,
+        revision: i64,
+    ) -> SharedShard {
+        let hub = Hub::with_options(revision, hub_options(&member, number, first_request));
         let pipeline = engine::Shard::new(number, first_request, hub, member.now());
-        let shard = Rc::new(Self {
+        let shard = Arc::new(ReentrantMutex::new(Self {
             member,
             pipeline,
             watch_rights: RefCell::default(),
             is_superseded: Cell::new(false),
-        });
-        CURRENT.with(|current| *current.borrow_mut() = Some(Rc::clone(&shard)));
+        }));
+        CURRENT.set(Some(Arc::clone(&shard)));
+        shard
+    }
+
+    /// Runs a shard until the future is dropped.
+    pub(crate) async fn serve(shard: SharedShard) {
         let mut mail = Mail::default();
-        let mut sweep = tokio::time::interval(SWEEP);
-        sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Timers are replaced and not reset, so that they follow this task to another thread.
+        let mut sweep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         // Ends once all tasks and sockets of this thread that are ready were served.
         let mut turn = FuturesUnordered::new();
         let mut burst = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let (mut round, mut round_at) = (std::pin::pin!(tokio::time::sleep(Duration::ZERO)), None);
         std::future::poll_fn(|context| {
+            let shard = shard.lock();
             // An idle thread sleeps until this task is woken for a request or a stream.
-            while !shard.pipeline.is_idle() && sweep.poll_tick(context).is_ready() {
+            while !shard.pipeline.is_idle() && sweep.as_mut().poll(context).is_ready() {
+                // The shards on one thread share a wake-up.
+                let late = Duration::from_nanos((shard.member.now().as_nanos() % SWEEP.as_nanos()) as u64);
+                sweep.set(tokio::time::sleep(SWEEP - late));
                 shard.pipeline.sweep(&*shard.member, shard.member.config().request_timeout());
                 shard.watch_rights.borrow_mut().begin_round(shard.member.auth());
                 shard.is_superseded.set(crate::is_superseded(&shard.member));
@@ -102,14 +122,14 @@ impl Shard {
             }
             let is_due = shard.pipeline.poll(&*shard.member, &mut mail, context.waker());
             while let Some(pause) = shard.pipeline.send_bursts(&*shard.member) {
-                burst.as_mut().reset(tokio::time::Instant::now() + pause);
+                burst.set(tokio::time::sleep(pause));
                 if burst.as_mut().poll(context).is_pending() {
                     break;
                 }
             }
             if let Some(at) = shard.pipeline.next_round().filter(|_| !is_due) {
                 if round_at.replace(at) != Some(at) {
-                    round.as_mut().reset(tokio::time::Instant::now() + at.saturating_sub(shard.member.now()));
+                    round.set(tokio::time::sleep(at.saturating_sub(shard.member.now())));
                 }
                 if round.as_mut().poll(context).is_ready() {
                     round_at = None;
@@ -188,12 +208,13 @@ impl Shard {
     }
 }
 
-fn hub_options(member: &Member, seed: u64) -> watch::Options {
+fn hub_options(member: &Member, number: usize, seed: u64) -> watch::Options {
+    let events = crate::memory::shares(member.config()).events;
     watch::Options {
         fragment_bytes: member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD),
         progress_interval: member.config().progress_interval,
         progress_bursts: member.config().progress_bursts,
-        hub_bytes: crate::memory::shares(member.config()).events / member.config().shards,
+        hub_bytes: admission::Machine::event_bytes(events, number, member.config().shards),
         seed,
         ..watch::Options::default()
     }

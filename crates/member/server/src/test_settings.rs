@@ -19,3 +19,8 @@ pub(crate) fn wal_options() -> wal::Options {
 pub(crate) fn first_election_pace(election_ticks: u64) -> Option<u64> {
     number("CAIRN_TEST_FIRST_ELECTION_TICKS").map(|ticks| election_ticks / ticks)
 }
+
+/// Whether `CAIRN_TEST_SHUFFLE` is set, so that connections use all shards without load, and keep moving between them.
+pub(crate) fn shuffles() -> bool {
+    number("CAIRN_TEST_SHUFFLE").is_some()
+}

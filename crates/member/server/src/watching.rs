@@ -1,4 +1,4 @@
-//! A watch stream of the calling runtime thread.
+//! A watch stream in the hub of a shard.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -7,55 +7,63 @@ use auth::{Identity, Readable};
 use watch::{Frame, Hub, StreamId};
 
 use crate::member::Member;
-use crate::shard::Shard;
+use crate::shard::{Shard, SharedShard};
 
 /// The watchers of a closed stream that are removed at a time.
 const WATCHERS_PER_STEP: usize = 256;
 
-/// A client's watch stream. It stays on the runtime thread that opened it, and its watchers are removed when it is
+/// A client's watch stream. It stays in the shard of the thread that opened it, and its watchers are removed when it is
 /// dropped.
 pub struct WatchStream {
     member: Arc<Member>,
+    shard: SharedShard,
     id: StreamId,
 }
 
 impl WatchStream {
     /// Opens a stream without watchers.
     pub fn open(member: Arc<Member>) -> Self {
-        Self { id: Shard::with(|shard| shard.hub(Hub::open_stream)), member }
+        let shard = Shard::current(Arc::clone);
+        let id = shard.lock().hub(Hub::open_stream);
+        Self { member, shard, id }
+    }
+
+    /// Keeps other threads from changing the hub between several calls, until the result is dropped.
+    pub fn lock(&self) -> impl Sized {
+        self.shard.lock()
     }
 
     /// Makes this user the one whose watchers the stream has, and returns the keys that the user may read. Watchers end
     /// when it no longer covers their keys.
     pub fn set_user(&self, identity: Identity) -> Readable {
-        Shard::with(|shard| shard.set_watching_user(self.id, identity))
+        self.shard.lock().set_watching_user(self.id, identity)
     }
 
-    /// Calls `f` with the watchers of this thread, the id of this stream and the store's current revision.
+    /// Calls `f` with the watchers of its shard, the id of this stream and the store's current revision.
     pub fn with<T>(&self, f: impl FnOnce(&mut Hub, StreamId, i64) -> T) -> T {
-        Shard::with(|shard| shard.hub(|hub| f(hub, self.id, self.member.store().current_revision())))
+        self.shard.lock().hub(|hub| f(hub, self.id, self.member.store().current_revision()))
     }
 
     /// True if so many answers wait that no further request should be read.
     pub fn is_backed_up(&self) -> bool {
-        Shard::with(|shard| shard.hub(|hub| hub.is_backed_up(self.id)))
+        self.shard.lock().hub(|hub| hub.is_backed_up(self.id))
     }
 
     /// True if frames are queued, or watchers have history left to read.
     pub fn has_more(&self) -> bool {
-        Shard::with(|shard| shard.hub(|hub| hub.has_more(self.id)))
+        self.shard.lock().hub(|hub| hub.has_more(self.id))
     }
 
     /// The next frame to send; `None` once the member stops.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>> {
-        Shard::with(|shard| shard.poll_stream(self.id, context))
+        self.shard.lock().poll_stream(self.id, context)
     }
 }
 
 impl Drop for WatchStream {
     /// A stream with many watchers is closed in steps, between which the other connections of the thread are served.
     fn drop(&mut self) {
-        let closing = Closing(self.id);
+        let closing = Closing { shard: Arc::clone(&self.shard), id: self.id };
         if closing.step()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
@@ -69,17 +77,20 @@ impl Drop for WatchStream {
 }
 
 /// A stream that is closed when this is dropped.
-struct Closing(StreamId);
+struct Closing {
+    shard: SharedShard,
+    id: StreamId,
+}
 
 impl Closing {
     /// Removes some watchers. True if more are left.
     fn step(&self) -> bool {
-        Shard::with(|shard| shard.hub(|hub| hub.remove_watchers(self.0, WATCHERS_PER_STEP)))
+        self.shard.lock().hub(|hub| hub.remove_watchers(self.id, WATCHERS_PER_STEP))
     }
 }
 
 impl Drop for Closing {
     fn drop(&mut self) {
-        Shard::with(|shard| shard.close_stream(self.0));
+        self.shard.lock().close_stream(self.id);
     }
 }

@@ -31,6 +31,7 @@ where
     let (failures, mut failed) = unbounded_channel();
     let mut server = Server::start(config, failures).unwrap();
     let member = Arc::clone(server.member());
+    member.threads().shuffle();
     let (done, finished) = std::sync::mpsc::channel();
     server
         .serve(move |shard| {
@@ -44,11 +45,9 @@ where
             })
         })
         .unwrap();
-    for _ in 0..SHARDS {
-        // A thread that fails closes this channel, and sends the reason on the other one.
-        if finished.recv().is_err() {
-            break;
-        }
+    let mut left = SHARDS;
+    while left > 0 && failed.is_empty() {
+        left -= usize::from(finished.recv_timeout(std::time::Duration::from_secs(1)).is_ok());
     }
     assert!(server.stop().wait(testkit::TIMEOUT), "the database stays open");
     if let Ok(failure) = failed.try_recv() {

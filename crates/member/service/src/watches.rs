@@ -11,8 +11,11 @@ use watch::{Frame, Hub, StreamId, WatchRequest};
 pub use self::rights::WatchRights;
 use crate::{Error, ServiceHost, floors};
 
-/// A watch stream in the hub of the calling thread.
+/// A watch stream in the hub of a shard.
 pub trait HubStream {
+    /// Keeps other threads from changing the hub, until the result is dropped.
+    fn lock(&self) -> impl Sized {}
+
     /// Makes this user the owner of the stream's watchers, which end when it may no longer read their keys. Returns the keys that it
     /// may read.
     fn set_user(&self, identity: Identity) -> Readable;
@@ -38,6 +41,8 @@ pub fn create(
     let renamed = floors::alias_of_user(host, user, &request.key, &request.range_end)
         .map(|key| WatchCreateRequest { key, ..request.clone() });
     let request = renamed.as_ref().unwrap_or(request);
+    // A check of changed permissions must not run between this one and the creation: it would miss the watcher.
+    let _lock = stream.lock();
     // The hub refuses a negative revision, whatever the permissions.
     let refusal = if request.start_revision < 0 { None } else { permit(stream, identity, request).err() };
     let reason = refusal.map(|refusal| {

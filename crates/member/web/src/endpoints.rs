@@ -38,7 +38,8 @@ pub(crate) async fn answer<B>(
         (path, method) if member.config().pprof && is_below(path, profile::PREFIX) => match *method {
             Method::GET => {
                 let seconds = values(query, "seconds");
-                profile::answer(&path[profile::PREFIX.len()..], seconds.first().map(String::as_str)).await
+                let seconds = seconds.first().map(String::as_str);
+                profile::answer(&path[profile::PREFIX.len()..], seconds, member.memory().spare()).await
             }
             _ => not_allowed(&Method::GET),
         },

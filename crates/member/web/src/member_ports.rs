@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ports::{Connections, Dealer, Http2, Port, Protocols, Queue, TrafficCounters, queues};
+use ports::{Connections, Dealer, Http2, Port, Protocols, TrafficCounters, queue};
 use serde::Deserialize;
 use server::{Member, Serving};
 use tls::Listener;
@@ -63,12 +63,10 @@ pub struct MemberPorts(Arc<Inner>);
 
 struct Inner {
     member: Arc<Member>,
-    http2: Http2,
+    connections: Connections,
     answer: MemberAnswer,
     /// For the first thread, which accepts.
-    accepting: Mutex<Option<(Listeners, Dealer<MemberAnswer>)>>,
-    /// The queue of each thread.
-    queues: Mutex<Vec<Option<Queue<MemberAnswer>>>>,
+    accepting: Mutex<Option<Listeners>>,
     ready: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -80,49 +78,48 @@ impl MemberPorts {
         settings: Settings,
         ready: impl Fn() + Send + Sync + 'static,
     ) -> Self {
-        let (dealer, queues) = queues(member.config().shards);
-        Self(Arc::new(Inner {
-            answer: MemberAnswer::new(&member, &settings),
-            member,
-            http2: settings.http2,
-            accepting: Mutex::new(Some((listeners, dealer))),
-            queues: Mutex::new(queues.into_iter().map(Some).collect()),
-            ready: Box::new(ready),
-        }))
-    }
-
-    /// Serves the connections of runtime thread `shard`. The first thread also accepts: at once from other members and for
-    /// metrics, and from clients once the member is ready. Ends when the member has stopped and the connections have ended.
-    pub fn serve(self, shard: usize) -> Serving {
-        Box::pin(self.serve_shard(shard))
-    }
-
-    async fn serve_shard(self, shard: usize) {
-        let Some(queue) = self.0.queues.lock().get_mut(shard).and_then(Option::take) else { return };
-        if shard == 0
-            && let Some((listeners, dealer)) = self.0.accepting.lock().take()
-        {
-            server::serve_peers(Arc::clone(&self.0.member), listeners.peer);
-            tokio::spawn(self.0.answer.services().clone().monitor_leader());
-            tokio::spawn(self.0.answer.services().clone().monitor_load());
-            for listener in listeners.metrics {
-                let answer = self.0.answer.for_monitoring();
-                self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer });
-            }
-            tokio::spawn(self.clone().accept_clients(dealer, listeners.client, listeners.http));
-        }
-        let metrics = self.0.member.metrics();
+        let metrics = member.metrics();
         let counters = TrafficCounters {
             received: metrics.client_received.clone(),
             sent: metrics.client_sent.clone(),
             open: metrics.client_connections.clone(),
         };
-        let connections = Connections::new(self.0.http2.clone(), counters);
-        // The shard ends its watches in this task, so the GOAWAY comes first. Otherwise a client would log in here once more,
+        Self(Arc::new(Inner {
+            answer: MemberAnswer::new(&member, &settings),
+            connections: Connections::new(settings.http2, counters).on(Arc::clone(member.threads())),
+            member,
+            accepting: Mutex::new(Some(listeners)),
+            ready: Box::new(ready),
+        }))
+    }
+
+    /// Runs on runtime thread `shard`. The first thread accepts: at once from other members and for
+    /// metrics, and from clients once the member is ready. It ends when the member has stopped and all connections have ended.
+    pub fn serve(self, shard: usize) -> Serving {
+        Box::pin(self.serve_shard(shard))
+    }
+
+    async fn serve_shard(self, shard: usize) {
+        let connections = &self.0.connections;
+        // The shard ends its watches after this, so the GOAWAY comes first. Otherwise a client would log in here once more,
         // and resume its watch with a token that the next process does not know.
-        let stop = async {
+        let close = async {
             self.0.member.stopping().await;
             connections.close();
+        };
+        let listeners = self.0.accepting.lock().take_if(|_| shard == 0);
+        let Some(listeners) = listeners else { return close.await };
+        let (dealer, queue) = queue();
+        server::serve_peers(Arc::clone(&self.0.member), listeners.peer);
+        tokio::spawn(self.0.answer.services().clone().monitor_leader());
+        tokio::spawn(self.0.answer.services().clone().monitor_load());
+        for listener in listeners.metrics {
+            let answer = self.0.answer.for_monitoring();
+            self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer });
+        }
+        tokio::spawn(self.clone().accept_clients(dealer, listeners.client, listeners.http));
+        let stop = async {
+            close.await;
             server::requests_abandoned(&self.0.member).await;
         };
         tokio::select! {
@@ -132,7 +129,7 @@ impl MemberPorts {
         }
     }
 
-    /// Accepts clients once the member is ready. The queues of all threads end with the member.
+    /// Accepts clients once the member is ready. The queue ends with the member.
     async fn accept_clients(self, dealer: Dealer<MemberAnswer>, client: Vec<Listener>, http: Vec<Listener>) {
         let member = &self.0.member;
         tokio::select! {

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use spread::Threads;
 use tls::{Listener, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -46,21 +47,17 @@ struct Accepted<A> {
     answer: A,
 }
 
-/// The accepted connections of a thread.
+/// The accepted connections.
 pub struct Queue<A>(UnboundedReceiver<Accepted<A>>);
 
-/// Deals accepted connections to threads in turn. The queues end when its last clone is dropped.
+/// Accepts connections for a queue, which ends when the last clone is dropped.
 #[derive(Clone)]
-pub struct Dealer<A>(Arc<[UnboundedSender<Accepted<A>>]>);
+pub struct Dealer<A>(UnboundedSender<Accepted<A>>);
 
-/// Queues for so many threads.
-pub fn queues<A>(threads: usize) -> (Dealer<A>, Vec<Queue<A>>) {
-    let pairs = (0..threads).map(|_| {
-        let (sender, receiver) = unbounded_channel();
-        (sender, Queue(receiver))
-    });
-    let (senders, queues): (Vec<_>, _) = pairs.unzip();
-    (Dealer(senders.into()), queues)
+/// An empty queue.
+pub fn queue<A>() -> (Dealer<A>, Queue<A>) {
+    let (sender, receiver) = unbounded_channel();
+    (Dealer(sender), Queue(receiver))
 }
 
 impl<A: RequestHandler> Dealer<A> {
@@ -71,19 +68,15 @@ impl<A: RequestHandler> Dealer<A> {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot accept connections"),
         };
-        let mut threads = self.0.iter().cycle();
-        let deal = |connection| {
-            if let Some(thread) = threads.next() {
-                // The thread is gone if the process stops.
-                let _ = thread.send(Accepted { connection, protocols, answer: answer.clone() });
-            }
-        };
+        // The queue is gone if the process stops.
+        let deal = |connection| drop(self.0.send(Accepted { connection, protocols, answer: answer.clone() }));
         listener.accept_each(stopping, deal).await;
     }
 }
 
-/// Serves connections on the current runtime.
+/// Serves connections.
 pub struct Connections {
+    threads: Arc<Threads>,
     http2: Http2,
     counters: TrafficCounters,
     /// Becomes true when the connections are to be closed. Each has a receiver until it has ended.
@@ -91,35 +84,22 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// `counters` count the bytes of all connections.
+    /// On the current runtime. `counters` count the bytes of all connections.
     pub fn new(http2: Http2, counters: TrafficCounters) -> Connections {
-        Connections { http2, counters, closing: watch::Sender::new(false) }
+        Connections { threads: Threads::new(1), http2, counters, closing: watch::Sender::new(false) }
+    }
+
+    /// On these threads instead.
+    pub fn on(self, threads: Arc<Threads>) -> Connections {
+        Connections { threads, ..self }
     }
 
     /// Serves the connections of a queue until it ends, and then until they have ended.
     pub async fn serve<A: RequestHandler>(&self, mut queue: Queue<A>) {
-        let (sender, mut secured) = unbounded_channel();
-        loop {
-            tokio::select! {
-                accepted = queue.0.recv() => {
-                    let Some(Accepted { connection, protocols, answer }) = accepted else { break };
-                    connection.limit_unsent(UNSENT_BYTES);
-                    match connection.into_tokio() {
-                        Ok((socket, acceptor)) if acceptor.is_plain_only() => {
-                            self.connect(Stream::Plain(socket), protocols, answer);
-                        }
-                        Ok((socket, acceptor)) => {
-                            let sender = sender.clone();
-                            acceptor.accept_apart(socket, REJECTED, move |stream| {
-                                // The receiver is gone if the process stops.
-                                let _ = sender.send((stream, protocols, answer));
-                            });
-                        }
-                        Err(error) => tracing::warn!(%error, "failed to take in a connection"),
-                    }
-                }
-                Some((stream, protocols, answer)) = secured.recv() => self.connect(stream, protocols, answer),
-            }
+        for key in 0.. {
+            let Some(accepted) = queue.0.recv().await else { break };
+            let task = connect(accepted, self.http2.clone(), self.counters.clone(), self.closing.subscribe());
+            Arc::clone(&self.threads).spawn(key, Box::pin(task));
         }
         self.close();
         // Connections that remain are dropped with the runtime.
@@ -130,36 +110,53 @@ impl Connections {
     pub fn close(&self) {
         self.closing.send_replace(true);
     }
+}
 
-    /// Serves a connection in a task of its own.
-    fn connect<A: RequestHandler>(&self, stream: Stream, protocols: Protocols, answer: A) {
-        let client = Arc::new(Client {
-            remote: stream.remote(),
-            is_secure: stream.is_secure(),
-            common_name: stream.common_name(),
-            connection: admission::Connection::new(
-                stream.remote().map(|remote| remote.to_string()).unwrap_or_default(),
-            ),
-        });
-        let mut settings = self.http2.clone();
-        // As in etcd, where another server of Go has the connections with TLS and does not limit pings.
-        if client.is_secure && protocols != Protocols::Grpc {
-            settings.keepalive_min_time = Duration::ZERO;
+/// Serves a connection from its handshake to its end.
+async fn connect<A: RequestHandler>(
+    accepted: Accepted<A>,
+    mut settings: Http2,
+    counters: TrafficCounters,
+    mut closing: watch::Receiver<bool>,
+) {
+    let Accepted { connection, protocols, answer } = accepted;
+    connection.limit_unsent(UNSENT_BYTES);
+    let thread = spread::current();
+    // Boxed, so that its memory is freed afterwards.
+    let handshake = Box::pin(async {
+        let failed = |error| tracing::warn!(%error, "failed to take in a connection");
+        let (socket, acceptor) = connection.into_tokio().map_err(failed).ok()?;
+        tokio::select! {
+            biased;
+            stream = acceptor.accept(socket) => stream.map_err(|rejection| rejection.log(REJECTED)).ok(),
+            _ = closing.wait_for(|is_closing| *is_closing) => None,
         }
-        let (revoked, closing) = (stream.revoked(), self.closing.subscribe());
-        let socket = Counted::new(stream, self.counters.clone(), client.connection.clone(), answer.budget());
-        tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                ended = serve(socket, settings, answer, Arc::clone(&client), protocols, closing) => if let Err(error) = ended {
-                    tracing::debug!(%error, "connection ended");
-                },
-                () = revoked => {
-                    let remote = client.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
-                    tracing::warn!("remote-addr" = remote, "closed a connection whose certificate was revoked");
-                }
-            }
-        });
+    });
+    let Some(stream) = handshake.await else { return };
+    let client = Arc::new(Client {
+        remote: stream.remote(),
+        is_secure: stream.is_secure(),
+        common_name: stream.common_name(),
+        connection: admission::Connection::new(
+            stream.remote().map(|remote| remote.to_string()).unwrap_or_default(),
+        ),
+    });
+    // As in etcd, where another server of Go has the connections with TLS and does not limit pings.
+    if client.is_secure && protocols != Protocols::Grpc {
+        settings.keepalive_min_time = Duration::ZERO;
+    }
+    let revoked = stream.revoked();
+    let socket = Counted::new(stream, counters, client.connection.clone(), answer.budget())
+        .following(thread, Stream::reregister);
+    tokio::select! {
+        biased;
+        ended = serve(socket, settings, answer, Arc::clone(&client), protocols, closing) => if let Err(error) = ended {
+            tracing::debug!(%error, "connection ended");
+        },
+        () = revoked => {
+            let remote = client.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
+            tracing::warn!("remote-addr" = remote, "closed a connection whose certificate was revoked");
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 //! their [`RequestHandler`].
 //!
 //! ```text
-//! Port -> Dealer: accepts, deals to threads in turn -> Queue -> Connections, one for each thread:
+//! Port -> Dealer: accepts -> Queue -> Connections: a task for each, on the threads of `spread`:
 //!   handshake -> http2 or http1 -> RequestHandler::call or RequestHandler::page
 //! ```
 //!
@@ -55,7 +55,7 @@ mod stall;
 mod thread_times;
 mod traffic;
 
-pub use connections::{Connections, Dealer, Port, Queue, queues};
+pub use connections::{Connections, Dealer, Port, Queue, queue};
 pub use handler::{Client, GrpcRequest, Protocols, Reply, RequestHandler};
 pub use head_timeout::OpenRequest;
 pub use http_limits::Http2;

@@ -4,14 +4,15 @@
 //! is counted. A thread in the C library, where all system calls are made, cannot be unwound safely. So the kernel's account
 //! of each thread's CPU time is compared with its stacks, and what these leave out appears below the thread's name.
 //!
+//! Without the memory or the temporary file that `pprof` needs for stacks, a profile has only that account, and a comment with the reason.
+//!
 //! Go's other profiles are about its runtime (goroutines, heap, scheduler), and their paths say that Cairn has none.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
 use std::hash::Hash;
 use std::io::Write as _;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -41,15 +42,20 @@ const ABSENT: [&str; 8] =
 /// Whether a profile is being made: there is one timer.
 static BUSY: AtomicBool = AtomicBool::new(false);
 
-/// Answers a path below [`PREFIX`], which is cut off.
-pub async fn answer(path: &str, seconds: Option<&str>) -> Response<Bytes> {
+/// The memory for stacks: two tables of a fixed size in `pprof`, and the names of functions. One table and the names are never freed, so
+/// later profiles need half.
+static STACK_BYTES: AtomicUsize = AtomicUsize::new(FIRST_STACK_BYTES);
+const FIRST_STACK_BYTES: usize = 200 << 20;
+
+/// Answers a path below [`PREFIX`], which is cut off. A profile may allocate `spare` bytes, or else half of the system's limit.
+pub async fn answer(path: &str, seconds: Option<&str>, spare: Option<usize>) -> Response<Bytes> {
     match path {
         "" | "/" => index(),
         "/cmdline" => {
             let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
             reply(StatusCode::OK, TEXT, words.collect::<Vec<_>>().join("\0"))
         }
-        "/profile" => cpu(length(seconds)).await,
+        "/profile" => cpu(length(seconds), spare).await,
         other if ABSENT.contains(&other.trim_start_matches('/')) => error(
             StatusCode::NOT_IMPLEMENTED,
             "Cairn has no such profile: there is no Go runtime in it to tell of. See profile and cmdline.",
@@ -77,8 +83,23 @@ fn index() -> Response<Bytes> {
 
 /// The one profile that is being made.
 struct Running {
-    guard: ProfilerGuard<'static>,
+    guard: Result<ProfilerGuard<'static>, String>,
     _exclusive: Exclusive,
+}
+
+impl Running {
+    fn profile(self, used: BTreeMap<String, Times>) -> Result<Profile, String> {
+        match &self.guard {
+            Ok(guard) => Ok(profile(&guard.report().build().map_err(|failure| failure.to_string())?, used)),
+            Err(reason) => {
+                tracing::warn!(reason, "the profile has no call stacks");
+                let mut profile = of_stacks(unsampled(used, std::iter::empty(), "user code"));
+                profile.comment.push(profile.string_table.len() as i64);
+                profile.string_table.push(format!("No call stacks: {reason}"));
+                Ok(profile)
+            }
+        }
+    }
 }
 
 struct Exclusive;
@@ -95,28 +116,37 @@ impl Drop for Exclusive {
     }
 }
 
+/// Starts to count stacks, or returns why that is not possible.
+fn sample_stacks(spare: Option<usize>) -> Result<ProfilerGuard<'static>, String> {
+    let needed = STACK_BYTES.load(Ordering::Relaxed);
+    let spare = spare.or_else(|| Some(admission::Machine::detect().memory? / 2));
+    if let Some(spare) = spare.filter(|spare| *spare < needed) {
+        return Err(format!("they need {} MiB, and the memory limit leaves {}", needed >> 20, spare >> 20));
+    }
+    // `pprof` would never try again.
+    tempfile::tempfile().map_err(|error| format!("they need a writable directory in TMPDIR: {error}"))?;
+    STACK_BYTES.store(FIRST_STACK_BYTES / 2, Ordering::Relaxed);
+    // These unwind stacks themselves, so a stack in them cannot be unwound.
+    let builder = ProfilerGuardBuilder::default().blocklist(&["libc", "libgcc", "pthread", "vdso"]);
+    builder.frequency(FREQUENCY).build().map_err(|failure| failure.to_string())
+}
+
 /// Makes a profile of the CPU time. It is canceled if the client goes.
-async fn cpu(length: Duration) -> Response<Bytes> {
+async fn cpu(length: Duration, spare: Option<usize>) -> Response<Bytes> {
     let refused = |why: &str| {
         error(StatusCode::INTERNAL_SERVER_ERROR, &format!("Could not enable CPU profiling: {why}"))
     };
     let Some(exclusive) = Exclusive::take() else { return refused("cpu profiling already in use") };
-    // These unwind stacks themselves, so a stack in them cannot be unwound.
-    let builder = ProfilerGuardBuilder::default()
-        .frequency(FREQUENCY)
-        .blocklist(&["libc", "libgcc", "pthread", "vdso"]);
-    let guard = match builder.build() {
-        Ok(guard) => guard,
-        Err(failure) => return refused(&failure.to_string()),
-    };
-    let running = Arc::new(Running { guard, _exclusive: exclusive });
+    let running = Running { guard: sample_stacks(spare), _exclusive: exclusive };
     let (began, before) = (SystemTime::now(), ThreadTimes::now());
     tokio::time::sleep(length).await;
     let used = ThreadTimes::now().since(&before);
     // Looking up names in the debugging information takes a while.
     let made = tokio::task::spawn_blocking(move || {
-        let report = running.guard.report().build().map_err(|failure| failure.to_string())?;
-        compressed(&profile(&report, used, began, length)).map_err(|failure| failure.to_string())
+        let profile = running.profile(used)?;
+        let time_nanos = nanos(began.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+        compressed(&Profile { time_nanos, duration_nanos: nanos(length), ..profile })
+            .map_err(|failure| failure.to_string())
     });
     match made.await {
         Ok(Ok(bytes)) => {
@@ -157,9 +187,9 @@ impl<T: Eq + Hash> Numbered<T> {
     }
 }
 
-fn profile(report: &Report, used: BTreeMap<String, Times>, began: SystemTime, length: Duration) -> Profile {
+fn profile(report: &Report, used: BTreeMap<String, Times>) -> Profile {
     let sampled = report.data.iter().map(|(frames, count)| (frames.thread_name.as_str(), *count as i64));
-    let unsampled = unsampled(used, sampled);
+    let unsampled = unsampled(used, sampled, "C library");
     let stacks = report.data.iter().map(|(frames, count)| {
         let frames = frames.frames.iter().map(|inlined| {
             let line = |symbol: &pprof::Symbol| SourceLine {
@@ -171,17 +201,19 @@ fn profile(report: &Report, used: BTreeMap<String, Times>, began: SystemTime, le
         });
         (frames.collect(), *count as i64)
     });
-    let began = began.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let stacks = stacks.chain(unsampled).collect();
-    Profile { time_nanos: nanos(began), duration_nanos: nanos(length), ..of_stacks(stacks) }
+    of_stacks(stacks.chain(unsampled).collect())
 }
 
 /// A stack and its count. The innermost frame comes first, and in a frame the innermost inlined function.
 type Stack = (Vec<Vec<SourceLine>>, i64);
 
 /// The CPU time that threads have used and no stack shows: in system calls, as far as the kernel's account allows, and in
-/// the C library. `sampled` has the names of threads and the counts of their stacks.
-fn unsampled<'a>(used: BTreeMap<String, Times>, sampled: impl Iterator<Item = (&'a str, i64)>) -> Vec<Stack> {
+/// the place `rest`. `sampled` has the names of threads and the counts of their stacks.
+fn unsampled<'a>(
+    used: BTreeMap<String, Times>,
+    sampled: impl Iterator<Item = (&'a str, i64)>,
+    rest: &str,
+) -> Vec<Stack> {
     let mut counts: HashMap<&str, i64> = HashMap::new();
     for (thread, count) in sampled {
         let thread = if used.contains_key(thread) { thread } else { ENDED };
@@ -193,7 +225,7 @@ fn unsampled<'a>(used: BTreeMap<String, Times>, sampled: impl Iterator<Item = (&
         let missing = samples(times.user) + system - counts.get(thread.as_str()).unwrap_or(&0);
         let system = system.min(missing);
         let frame = |function: String| vec![SourceLine { function, file: String::new(), line: 0 }];
-        [("system calls", system), ("C library", missing - system)]
+        [("system calls", system), (rest, missing - system)]
             .map(|(place, count)| (vec![frame(place.to_owned()), frame(format!("thread {thread}"))], count))
     });
     stacks.filter(|(_, count)| *count > 0).collect()
@@ -277,6 +309,8 @@ struct Profile {
     period_type: Option<ValueType>,
     #[prost(int64, tag = "12")]
     period: i64,
+    #[prost(int64, repeated, tag = "13")]
+    comment: Vec<i64>,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -328,6 +362,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use std::io::Read as _;
+    use std::sync::Arc;
 
     use super::*;
 
@@ -390,7 +425,7 @@ mod tests {
         let used = used.map(|(name, times)| (name.to_owned(), times)).into();
         // Some stacks were taken as the kernel returned from a fault, and some are of threads that have ended.
         let sampled = [("apply", 40), ("apply", 13), ("log", 90), ("copy", 3)];
-        let profile = of_stacks(unsampled(used, sampled.into_iter()));
+        let profile = of_stacks(unsampled(used, sampled.into_iter(), "C library"));
         assert_eq!(
             stacks(&profile),
             [(vec!["system calls", "thread apply"], 27), (vec!["C library", "thread ended"], 1),]
@@ -413,15 +448,20 @@ mod tests {
         let busy = until_stopped("computes", Box::new(spin_for_the_profile));
         let (mut zeros, mut room) = (std::fs::File::open("/dev/zero").unwrap(), vec![0; 1 << 20]);
         let in_kernel = until_stopped("reads", Box::new(move || zeros.read_exact(&mut room).unwrap()));
-        let (first, second) = runtime
-            .block_on(async { tokio::join!(answer("/profile", Some("1")), answer("/profile", Some("1"))) });
+        let request = |spare| answer("/profile", Some("1"), Some(spare));
+        let small = runtime.block_on(request(80 << 20));
+        let (first, second) = runtime.block_on(async { tokio::join!(request(1 << 30), request(1 << 30)) });
         stop.store(true, Ordering::Relaxed);
         busy.join().unwrap();
         in_kernel.join().unwrap();
         assert_eq!((first.status(), second.status()), (StatusCode::OK, StatusCode::INTERNAL_SERVER_ERROR));
-        let mut bytes = Vec::new();
-        flate2::read::GzDecoder::new(&first.body()[..]).read_to_end(&mut bytes).unwrap();
-        let profile = Profile::decode(bytes.as_slice()).unwrap();
+        let [small, profile] = [small, first].map(|response| {
+            let mut bytes = Vec::new();
+            flate2::read::GzDecoder::new(&response.body()[..]).read_to_end(&mut bytes).unwrap();
+            Profile::decode(bytes.as_slice()).unwrap()
+        });
+        assert!(stacks(&small).iter().any(|(stack, _)| stack == &["user code", "thread computes"]));
+        assert!(small.string_table[small.comment[0] as usize].ends_with("the memory limit leaves 80"));
         let stacks = stacks(&profile);
         let spins = |stack: &[&str]| stack.iter().any(|name| name.contains("spin_for_the_profile"));
         assert!(stacks.iter().any(|(stack, _)| spins(stack)), "{stacks:?}");
@@ -437,7 +477,7 @@ mod tests {
     #[test]
     fn profiles_of_go_are_not_implemented() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let status = |path| runtime.block_on(answer(path, None)).status();
+        let status = |path| runtime.block_on(answer(path, None, None)).status();
         assert_eq!(status("/heap"), StatusCode::NOT_IMPLEMENTED);
         assert_eq!(status("/guess"), StatusCode::NOT_FOUND);
         assert_eq!((status(""), status("/cmdline")), (StatusCode::OK, StatusCode::OK));

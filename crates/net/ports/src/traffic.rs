@@ -40,6 +40,9 @@ pub(crate) struct Counted<T> {
     unanswered: usize,
     /// The bytes that were read since a read was last pending.
     in_a_row: usize,
+    /// The thread whose runtime polls the socket.
+    thread: usize,
+    reregister: fn(&mut T) -> io::Result<()>,
 }
 
 impl<T> Drop for Counted<T> {
@@ -56,7 +59,23 @@ impl<T> Counted<T> {
         budget: Option<Budget>,
     ) -> Self {
         counters.open.inc();
-        Self { inner, counters, connection, budget, stall: Stall::default(), unanswered: 0, in_a_row: 0 }
+        Self {
+            inner,
+            counters,
+            connection,
+            budget,
+            stall: Stall::default(),
+            unanswered: 0,
+            in_a_row: 0,
+            thread: 0,
+            reregister: |_| Ok(()),
+        }
+    }
+
+    /// Makes a socket of `thread` follow its task. Otherwise each request would wake two threads.
+    pub(crate) fn following(mut self, thread: usize, reregister: fn(&mut T) -> io::Result<()>) -> Self {
+        (self.thread, self.reregister) = (thread, reregister);
+        self
     }
 }
 
@@ -95,6 +114,10 @@ impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let here = spread::current();
+        if std::mem::replace(&mut self.thread, here) != here && (self.reregister)(&mut self.inner).is_ok() {
+            context.waker().wake_by_ref();
+        }
         if self.unanswered >= MAX_UNANSWERED {
             // The blocked write wakes the task.
             return Poll::Pending;

@@ -62,7 +62,7 @@ pub struct Rejection {
 
 impl Rejection {
     /// Logs it, with `words` of the port.
-    pub(crate) fn log(&self, words: &str) {
+    pub fn log(&self, words: &str) {
         let remote = self.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
         // Load balancers and Kubernetes probe a port every few seconds without sending anything.
         if self.why.to_ascii_lowercase().ends_with("eof") {

@@ -51,6 +51,19 @@ impl Socket {
         }
     }
 
+    fn reregister(&mut self) -> io::Result<()> {
+        match self {
+            Socket::Tcp(stream, ..) => {
+                *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?
+            }
+            Socket::Unix(stream, _) => {
+                *stream = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?
+            }
+            Socket::Gated(gated) => gated.socket.reregister()?,
+        }
+        Ok(())
+    }
+
     fn acknowledge_late(&self) {
         if let Socket::Tcp(stream, ..) = self {
             platform::delay_acknowledgments(stream.as_fd());
@@ -103,6 +116,17 @@ impl Stream {
         match self {
             Stream::Plain(socket) => socket.remote(),
             Stream::Tls(stream, _) => stream.get_ref().0.remote(),
+        }
+    }
+
+    /// Makes the current runtime poll the socket. A pending read or write is not woken, and must be polled again.
+    ///
+    /// # Errors
+    /// No file descriptor is free. The socket then stays with its runtime, and still works.
+    pub fn reregister(&mut self) -> io::Result<()> {
+        match self {
+            Stream::Plain(socket) => socket.reregister(),
+            Stream::Tls(stream, _) => stream.get_mut().0.reregister(),
         }
     }
 

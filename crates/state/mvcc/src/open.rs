@@ -10,6 +10,7 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use admission::Machine;
 use backend::{RowKey, View};
 use bytes::Bytes;
 
@@ -37,9 +38,6 @@ pub struct Opened {
 /// read by the same calls in the same order.
 const WORTH_THREADS: u64 = 20_000;
 
-/// Threads per core. With a cold cache each thread waits for the disk most of the time.
-const THREADS_PER_CORE: usize = 4;
-
 /// Pieces per thread. They divide the revisions evenly and not the rows, so their sizes differ.
 const PIECES_PER_THREAD: usize = 8;
 
@@ -51,10 +49,8 @@ pub(crate) fn rebuild(
     let scheduled = compaction::read_marker(&meta, compaction::SCHEDULED)?.unwrap_or(-1);
     let finished = compaction::read_marker(&meta, compaction::FINISHED)?.unwrap_or(-1);
     let compact = scheduled.max(finished);
-    let threads = match std::thread::available_parallelism() {
-        Ok(cores) if view.approximate_rows()? >= WORTH_THREADS => cores.get() * THREADS_PER_CORE,
-        _ => 1,
-    };
+    let threads =
+        if view.approximate_rows()? < WORTH_THREADS { 1 } else { Machine::detect().startup_threads() };
     let pieces = view.split(if threads == 1 { 1 } else { threads * PIECES_PER_THREAD })?;
     let mut pieces = in_parallel(threads, pieces, |range| Piece::read(view, range));
     // Damage that one thread finds makes the others fail too, and must be the error that is returned.
@@ -194,7 +190,9 @@ fn in_parallel<T: Send + Sync + Clone, R: Send>(
         }
     };
     let mut done: Vec<(usize, R)> = std::thread::scope(|scope| {
-        let workers: Vec<_> = (1..threads).map(|_| scope.spawn(worker)).collect();
+        // The work of a thread that the system refuses goes to the others.
+        let start = |_| std::thread::Builder::new().spawn_scoped(scope, worker).ok();
+        let workers: Vec<_> = (1..threads).map_while(start).collect();
         let mut done = worker();
         for other in workers {
             match other.join() {

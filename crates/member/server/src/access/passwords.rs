@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::thread::available_parallelism;
 
 use bcrypt::Version;
 use engine::Error;
@@ -29,7 +28,7 @@ const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 pub(crate) const DEFAULT_COST: u32 = 10;
 
 /// The bytes of a password that bcrypt uses.
-const LONGEST: usize = 72;
+pub(super) const LONGEST: usize = 72;
 
 /// Returns false if it did nothing because its client has gone.
 type Job = Box<dyn FnOnce() -> bool + Send>;
@@ -106,8 +105,7 @@ impl Passwords {
     /// `cost`: of new hashes.
     pub(crate) fn new(cost: u32) -> Self {
         let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
-        // One core is left to the member's other threads.
-        let threads = available_parallelism().map_or(1, |cores| cores.get() - 1).clamp(1, 8);
+        let threads = admission::Machine::detect().password_threads();
         Self { cost, threads, shared: Arc::default(), verified: VerifiedPasswords::default() }
     }
 

@@ -1,0 +1,225 @@
+//! Runs long-lived tasks on as few single-threaded runtimes as their load needs.
+//!
+//! **Problem.** Each thread in use costs a wake-up for every event, and megabytes in the allocator. But a connection that is idle when
+//! it is accepted may be busy later, so it cannot be placed once and for all.
+//!
+//! **Idea.** The task with the key `k` runs on thread `k % width`. The width doubles when a thread is busy, and halves while all are
+//! calm. A task that is woken on another thread than its own moves there. There is no timer: threads measure the tasks that they poll.
+//!
+//! **Left out.** A task's timers stay with the runtime that made them, so no runtime may end while another one still polls tasks.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+/// The smallest width, so that one long request does not delay all others.
+pub const MIN_WIDTH: usize = 2;
+
+/// A thread is busy if it polls tasks for [`BUSY`] within a window, and calm with less than a quarter of that.
+const WINDOW: Duration = Duration::from_millis(500);
+const BUSY: Duration = Duration::from_millis(150);
+
+/// The most that one poll counts, so that a pause of the process is no load.
+const LONGEST_POLL: Duration = Duration::from_millis(50);
+
+/// The width halves for each such time in which all threads are calm.
+const CALM: Duration = Duration::from_secs(10);
+
+/// The polls between two moves of a task, after [`Threads::shuffle`].
+const SHUFFLE_POLLS: usize = 16;
+
+thread_local! {
+    static NUMBER: Cell<usize> = const { Cell::new(0) };
+    /// The start of this thread's window, and the time of its polls since.
+    static LOAD: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+}
+
+/// The number under which the calling thread has entered, or else 0.
+pub fn current() -> usize {
+    NUMBER.get()
+}
+
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// A group of threads. Its owner starts each one when it is [needed](Threads::needs).
+pub struct Threads {
+    runtimes: Box<[OnceLock<Handle>]>,
+    entered: AtomicUsize,
+    width: AtomicUsize,
+    widened: Notify,
+    history: Mutex<History>,
+    is_shuffled: AtomicBool,
+}
+
+struct History {
+    widened: Instant,
+    calm_since: Instant,
+}
+
+impl Threads {
+    /// A group of at most `most` threads. Until one has entered, tasks run on the runtime that spawns them.
+    pub fn new(most: usize) -> Arc<Threads> {
+        let now = Instant::now();
+        Arc::new(Threads {
+            runtimes: (0..most).map(|_| OnceLock::new()).collect(),
+            entered: AtomicUsize::new(0),
+            width: AtomicUsize::new(MIN_WIDTH.min(most)),
+            widened: Notify::new(),
+            history: Mutex::new(History { widened: now, calm_since: now }),
+            is_shuffled: AtomicBool::new(false),
+        })
+    }
+
+    /// For tests: uses all threads whatever the load, and keeps moving the tasks. Call it before the first thread enters.
+    pub fn shuffle(&self) {
+        self.is_shuffled.store(true, Relaxed);
+        self.width.store(self.runtimes.len(), Relaxed);
+    }
+
+    /// Waits until the thread with this number is needed.
+    pub async fn needs(&self, number: usize) {
+        loop {
+            let widened = self.widened.notified();
+            if number < self.width.load(Relaxed) {
+                return;
+            }
+            widened.await;
+        }
+    }
+
+    /// Adds the calling thread with its runtime. Threads enter in the order of their numbers.
+    pub fn enter(&self, number: usize) {
+        NUMBER.set(number);
+        self.runtimes[number].get_or_init(Handle::current);
+        self.entered.store(number + 1, Relaxed);
+    }
+
+    /// Runs a task to its end. Tasks with consecutive keys are spread evenly.
+    pub fn spawn(self: Arc<Self>, mut key: usize, mut task: Task) {
+        let runtime = self.runtimes[self.place(key)].get().cloned().unwrap_or_else(Handle::current);
+        runtime.spawn(async move {
+            let mut polls = 0;
+            let moves = poll_fn(|context| {
+                let is_shuffled = self.is_shuffled.load(Relaxed);
+                if is_shuffled {
+                    polls += 1;
+                    key += usize::from(polls == SHUFFLE_POLLS);
+                }
+                if self.place(key) != current() {
+                    return Poll::Ready(true);
+                }
+                let began = (self.runtimes.len() > MIN_WIDTH && !is_shuffled).then(Instant::now);
+                let polled = task.as_mut().poll(context);
+                if let Some(began) = began {
+                    self.count(began, Instant::now());
+                }
+                polled.map(|()| false)
+            });
+            if moves.await {
+                self.spawn(key, task);
+            }
+        });
+    }
+
+    fn place(&self, key: usize) -> usize {
+        key % self.width.load(Relaxed).min(self.entered.load(Relaxed)).max(1)
+    }
+
+    /// Counts a poll of the calling thread, and adjusts the width at the end of its window.
+    fn count(&self, began: Instant, now: Instant) {
+        let (start, load) = LOAD.take().unwrap_or((began, Duration::ZERO));
+        let load = load + (now - began).min(LONGEST_POLL);
+        if load < BUSY && now - start < WINDOW {
+            return LOAD.set(Some((start, load)));
+        }
+        let mut history = self.history.lock();
+        if load >= BUSY / 4 {
+            history.calm_since = history.calm_since.max(now.min(start + WINDOW));
+        }
+        let mut width = self.width.load(Relaxed);
+        while width > MIN_WIDTH && now - history.calm_since >= CALM {
+            history.calm_since += CALM;
+            width = MIN_WIDTH.max(width / 2);
+        }
+        // An earlier window has measured tasks that have left since.
+        let widens = load >= BUSY && start >= history.widened;
+        self.width.store(if widens { self.runtimes.len().min(2 * width) } else { width }, Relaxed);
+        if widens {
+            history.widened = now;
+            self.widened.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn the_width_follows_the_load() {
+        let (threads, mut now) = (Threads::new(12), Instant::now());
+        // In milliseconds.
+        let mut width_after = |polls: usize, length: u64, interval: u64| {
+            for _ in 0..polls {
+                threads.count(now, now + Duration::from_millis(length));
+                now += Duration::from_millis(interval);
+            }
+            threads.width.load(Relaxed)
+        };
+        assert_eq!(width_after(1_000, 2, 10), 2, "a fifth of a core");
+        assert_eq!(width_after(3, 5_000, 5_000), 2, "pauses");
+        assert_eq!(width_after(200, 1, 1), 4);
+        assert_eq!(width_after(1_000, 1, 1), 12);
+        assert_eq!(width_after(6_000, 1, 10), 12, "neither busy nor calm");
+        assert_eq!(width_after(150, 1, 100), 6);
+        assert_eq!(width_after(3, 1, 60_000), 2);
+    }
+
+    #[test]
+    fn a_task_moves_when_the_width_changes_but_only_to_a_thread_that_runs() {
+        let (threads, (report, reports)) = (Threads::new(8), channel());
+        let (stop, stopped) = tokio::sync::watch::channel(());
+        for number in 0..4 {
+            let (threads, report, mut stopped) = (Arc::clone(&threads), report.clone(), stopped.clone());
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            std::thread::spawn(move || {
+                runtime.block_on(async {
+                    threads.enter(number);
+                    report.send(number).unwrap();
+                    stopped.changed().await
+                })
+            });
+            reports.recv().unwrap();
+        }
+        let (ask, mut asked) = tokio::sync::mpsc::unbounded_channel();
+        let task = async move {
+            while asked.recv().await.is_some() {
+                tokio::task::yield_now().await;
+                report.send(current()).unwrap();
+            }
+        };
+        Arc::clone(&threads).spawn(7, Box::pin(task));
+        for (width, thread) in [(2, 1), (4, 3), (2, 1), (8, 3)] {
+            // The lock keeps a stalled thread from writing the old width back.
+            let history = threads.history.lock();
+            threads.width.store(width, Relaxed);
+            drop(history);
+            ask.send(()).unwrap();
+            assert_eq!(reports.recv().unwrap(), thread);
+        }
+        drop(stop);
+    }
+}

@@ -1,0 +1,287 @@
+//! Cairn's image in the place of etcd's or Bitnami's.
+//!
+//! An image has settings of its own, which are lost when only its name is replaced: its working directory, and in Bitnami's a
+//! start script that supplies the data directory, the client URLs and root's password. Cairn supplies the same, or refuses to
+//! start. Nothing here applies outside of the image.
+
+use std::path::{Path, PathBuf};
+
+use server::RootPassword;
+
+use super::Source;
+use super::load::System;
+use crate::flags::{Given, Value};
+use crate::note::{Level, Note};
+
+/// The Containerfile sets this variable.
+const MARKER: &str = "CAIRN_IMAGE";
+/// Those of etcd's image, of its older versions, and of Bitnami's.
+const WORKING_DIRS: [&str; 3] = ["/var/lib/etcd", "/", "/opt/bitnami/etcd"];
+/// Bitnami's script overwrites `ETCD_DATA_DIR` with this.
+const BITNAMI_DATA: &str = "/bitnami/etcd/data";
+/// It passes this file to etcd, after it has added the variables `ETCD_CFG_*`.
+const BITNAMI_FILE: &str = "/opt/bitnami/etcd/conf/etcd.yaml";
+const PASSWORD: &str = "ETCD_ROOT_PASSWORD";
+const PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
+/// It requires this variable or a password.
+const NO_PASSWORD: &str = "ALLOW_NONE_AUTHENTICATION";
+
+/// A container of Cairn's image.
+pub(super) struct Container<'a> {
+    /// As given: quotes are part of a password.
+    env: &'a [(String, String)],
+    /// Its command is `etcd`, which bypasses Bitnami's script.
+    runs_etcd: bool,
+    system: &'a System<'a>,
+}
+
+impl<'a> Container<'a> {
+    /// None outside of the image.
+    pub(super) fn of(args: &[String], env: &'a [(String, String)], system: &'a System<'a>) -> Option<Self> {
+        let runs_etcd = args.first().is_some_and(|program| Path::new(program).ends_with("etcd"));
+        Some(Self { env, runs_etcd, system }).filter(|container| container.variable(MARKER).is_some())
+    }
+
+    /// True for the variables of the password, which belong to no flag.
+    pub(super) fn reads(variable: &str) -> bool {
+        [PASSWORD, PASSWORD_FILE].contains(&variable)
+    }
+
+    /// Adds what the replaced image would have supplied, and returns the password that it would have set.
+    ///
+    /// # Errors
+    /// The member could have other data or less protection than under that image.
+    pub(super) fn complete(
+        &self,
+        given: &mut Given,
+        source: Source,
+        notes: &mut Vec<Note>,
+    ) -> Result<Option<RootPassword>, String> {
+        let has_keys =
+            self.env.iter().any(|(name, value)| name.starts_with("ETCD_CFG_") && !value.is_empty());
+        if source != Source::File && (has_keys || (self.system.exists)(Path::new(BITNAMI_FILE))) {
+            return Err(format!(
+                "Bitnami's image would read {BITNAMI_FILE} and the variables ETCD_CFG_*; put all settings into a file, and \
+                 pass it with --config-file"
+            ));
+        }
+        let has_data = self.has_member(&self.choose_data_dir(given, source, notes)?);
+        if !has_data && self.is_yes("ETCD_START_FROM_SNAPSHOT") {
+            return Err("ETCD_START_FROM_SNAPSHOT is set, and there is no data; first run `cairn snapshot restore FILE \
+                        --data-dir DIR`"
+                .to_owned());
+        }
+        // A variable that has had no effect must not lock out the clients of existing data.
+        let password = if has_data && self.runs_etcd { None } else { self.password()? };
+        if source != Source::File && (password.is_some() || self.is_yes(NO_PASSWORD)) {
+            for (name, url) in [
+                ("listen-client-urls", "http://0.0.0.0:2379"),
+                ("advertise-client-urls", "http://127.0.0.1:2379"),
+            ] {
+                // With --join, a member detects its address.
+                if !given.has(name) && !given.has("join") {
+                    given.put(name, Given::flag(name).parse(url)?);
+                }
+            }
+        }
+        if !given.has("listen-client-urls") {
+            let message = "only clients within this container's network can connect; for a published port, add \
+                           --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://127.0.0.1:2379";
+            notes.push(Note::new(Level::Warn, message));
+        }
+        Ok(password)
+    }
+
+    /// Of the directories that the settings mean in any of the images, chooses the one that has a member. Without one, it is the
+    /// first that exists, or else that is on a volume for another image.
+    fn choose_data_dir(
+        &self,
+        given: &mut Given,
+        source: Source,
+        notes: &mut Vec<Note>,
+    ) -> Result<PathBuf, String> {
+        let named = given.text("data-dir");
+        let own = PathBuf::from(if named.is_empty() {
+            format!("{}.etcd", given.text("name"))
+        } else {
+            named.clone()
+        });
+        if own.is_absolute() && self.has_member(&own) {
+            return Ok(own);
+        }
+        let absolute = std::path::absolute(&own).unwrap_or_else(|_| own.clone());
+        // Each with the working directory of its image.
+        let mut others = Vec::from(WORKING_DIRS.map(|base| (Path::new(base).join(&own), base)));
+        if source != Source::File && (named.is_empty() || self.variable("ETCD_DATA_DIR").is_some()) {
+            others.push((BITNAMI_DATA.into(), WORKING_DIRS[2]));
+        }
+        others.retain(|(dir, _)| *dir != absolute);
+        let all = || std::iter::once(&own).chain(others.iter().map(|(dir, _)| dir));
+        let chosen = match all().filter(|dir| self.has_member(dir)).collect::<Vec<_>>()[..] {
+            [] => all()
+                .find(|dir| (self.system.exists)(dir))
+                .or_else(|| all().find(|dir| self.is_on_volume(dir))),
+            [only] => Some(only),
+            [first, second, ..] => {
+                return Err(format!(
+                    "there is data in both {} and {}; choose one with --data-dir and its absolute path",
+                    if *first == own { &absolute } else { first }.display(),
+                    second.display()
+                ));
+            }
+        };
+        let Some((dir, base)) = others.iter().find(|(dir, _)| Some(dir) == chosen) else { return Ok(own) };
+        let (text, wal_dir) = (|path: &Path| path.display().to_string(), given.text("wal-dir"));
+        given.put("data-dir", Value::Text(text(dir)));
+        if !wal_dir.is_empty() {
+            given.put("wal-dir", Value::Text(text(&Path::new(base).join(wal_dir))));
+        }
+        let message = "using the data directory of the replaced image";
+        notes.push(Note::new(Level::Info, message).text("data-dir", &text(dir)));
+        Ok(dir.clone())
+    }
+
+    fn has_member(&self, dir: &Path) -> bool {
+        (self.system.exists)(&dir.join("member"))
+    }
+
+    /// True for an absolute path on a writable mount other than the root.
+    fn is_on_volume(&self, dir: &Path) -> bool {
+        let mounts = (self.system.read)(Path::new("/proc/self/mounts")).unwrap_or_default();
+        String::from_utf8_lossy(&mounts).lines().any(|line| match line.split(' ').collect::<Vec<_>>()[..] {
+            [_, place, _, options, ..] => place != "/" && dir.starts_with(place) && options.starts_with("rw"),
+            _ => false,
+        })
+    }
+
+    fn password(&self) -> Result<Option<RootPassword>, String> {
+        let password = match self.variable(PASSWORD_FILE) {
+            Some(path) => {
+                let bytes = (self.system.read)(Path::new(path))
+                    .map_err(|error| format!("{PASSWORD_FILE}: open {path}: {}", go::system_words(&error)))?;
+                Some(String::from_utf8_lossy(&bytes).into_owned())
+            }
+            None => self.env.iter().find(|(name, _)| name == PASSWORD).map(|(_, value)| value.clone()),
+        };
+        let line = password.as_deref().map(|text| text.trim_end_matches(['\r', '\n']));
+        let wanted = line.filter(|line| !line.is_empty() || !self.is_yes(NO_PASSWORD));
+        wanted.map(RootPassword::new).transpose().map_err(|why| format!("{PASSWORD}: {why}"))
+    }
+
+    fn variable(&self, wanted: &str) -> Option<&str> {
+        self.env
+            .iter()
+            .find(|(name, value)| name == wanted && !value.is_empty())
+            .map(|(_, value)| value.as_str())
+    }
+
+    fn is_yes(&self, name: &str) -> bool {
+        self.variable(name).is_some_and(|value| ["1", "yes", "true"].contains(&value.to_lowercase().as_str()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::config::load::{Loaded, Verdict, load};
+
+    /// The words are variables, a command line, `@VOLUME` and `+PATH` for what exists. Returns the log too.
+    fn start(words: &str) -> (Option<Box<Config>>, String) {
+        let marked = |mark: char| words.split(' ').filter_map(move |word| word.strip_prefix(mark));
+        let (env, args): (Vec<&str>, Vec<&str>) = words
+            .split(' ')
+            .filter(|word| !word.starts_with(['@', '+']))
+            .partition(|word| word.starts_with(char::is_uppercase));
+        let env = env
+            .iter()
+            .filter_map(|word| word.split_once('='))
+            .map(|(name, value)| (name.into(), value.into()));
+        let system = System {
+            read: &|path| match path.to_str() {
+                Some("/proc/self/mounts") => {
+                    let places = marked('@').chain(["/", "/var/lib/cairn"]);
+                    Ok(places.flat_map(|place| format!("sda {place} ext4 rw 0 0\n").into_bytes()).collect())
+                }
+                Some("/password") => Ok(b"hunter2\n".into()),
+                Some("/file") => Ok(b"name: a".into()),
+                _ => Err(ErrorKind::NotFound.into()),
+            },
+            exists: &|path| marked('+').any(|existing| Path::new(existing).starts_with(path)),
+            default_host: &|_| None,
+            is_own_host: &|_| false,
+        };
+        let Loaded { notes, verdict } =
+            load(&Vec::from_iter(args.into_iter().map(str::to_owned)), &Vec::from_iter(env), &system);
+        (if let Verdict::Serve(config) = verdict { Some(config) } else { None }, format!("{notes:?}"))
+    }
+
+    fn in_image(words: &str) -> (Box<Config>, String) {
+        let (config, log) = start(&format!("CAIRN_IMAGE=1 {words}"));
+        (config.expect(&log), log)
+    }
+
+    #[test]
+    fn the_data_is_where_the_replaced_image_has_it() {
+        for (words, expected) in [
+            ("cairn", "default.etcd"),
+            ("cairn +default.etcd/member @/var/lib/etcd", "default.etcd"),
+            ("cairn +/var/lib/etcd/default.etcd/member +default.etcd", "/var/lib/etcd/default.etcd"),
+            ("cairn @/var/lib/etcd", "/var/lib/etcd/default.etcd"),
+            ("etcd --name=a +/a.etcd/member @/var/lib/etcd", "/a.etcd"),
+            ("etcd --config-file=/file +/var/lib/etcd/a.etcd/member", "/var/lib/etcd/a.etcd"),
+            ("etcd --data-dir=./d +/var/lib/etcd/d/member", "/var/lib/etcd/d"),
+            ("etcd --data-dir=/d +/var/lib/etcd/d/member +/bitnami/etcd/data/member", "/d"),
+            ("cairn @/bitnami", BITNAMI_DATA),
+            ("ETCD_START_FROM_SNAPSHOT=yes cairn +/bitnami/etcd/data/member", BITNAMI_DATA),
+            ("ETCD_DATA_DIR=/d cairn +/bitnami/etcd/data/member", BITNAMI_DATA),
+            ("ETCD_DATA_DIR=/d cairn +/d/member +/bitnami/etcd/data/member", "/d"),
+            ("cairn --config-file=/file +/opt/bitnami/etcd/conf/etcd.yaml", "a.etcd"),
+        ] {
+            assert_eq!(in_image(words).0.member.data_dir, Path::new(expected), "{words}");
+        }
+        let (config, _) = in_image("etcd --wal-dir=w @/var/lib/etcd");
+        assert_eq!(config.member.wal_dir, Some("/var/lib/etcd/w".into()));
+    }
+
+    #[test]
+    fn what_cannot_be_continued_is_refused_only_in_the_image() {
+        for (words, expected) in [
+            ("cairn +default.etcd/member +/var/lib/etcd/default.etcd/member", "with --data-dir"),
+            ("cairn +/opt/bitnami/etcd/conf/etcd.yaml", "with --config-file"),
+            ("ETCD_CFG_DATA_DIR=/d cairn", "with --config-file"),
+            ("ETCD_START_FROM_SNAPSHOT=Yes cairn", "snapshot restore"),
+            ("ETCD_ROOT_PASSWORD= cairn", "1 to 72 bytes"),
+            ("ETCD_ROOT_PASSWORD_FILE=/missing cairn", "open /missing"),
+        ] {
+            let (config, log) = start(&format!("CAIRN_IMAGE=1 {words}"));
+            assert!(config.is_none() && log.contains(expected), "{words}: {log}");
+            assert!(start(words).0.is_some(), "{words}");
+        }
+    }
+
+    #[test]
+    fn bitnamis_variables_set_the_password_and_open_the_port() {
+        for (words, password, host) in [
+            ("cairn", "", "localhost"),
+            ("ALLOW_NONE_AUTHENTICATION=yes ETCD_ROOT_PASSWORD= cairn", "", "0.0.0.0"),
+            ("ALLOW_NONE_AUTHENTICATION=yes ETCD_ROOT_PASSWORD=hunter2 cairn", "hunter2", "0.0.0.0"),
+            ("ETCD_ROOT_PASSWORD=other ETCD_ROOT_PASSWORD_FILE=/password cairn", "hunter2", "0.0.0.0"),
+            (
+                "ETCD_ROOT_PASSWORD=hunter2 cairn --listen-client-urls=http://10.0.0.1:1",
+                "hunter2",
+                "10.0.0.1",
+            ),
+            ("ETCD_ROOT_PASSWORD=hunter2 cairn +/bitnami/etcd/data/member", "hunter2", "0.0.0.0"),
+            ("ETCD_ROOT_PASSWORD=hunter2 /bin/etcd +/default.etcd/member", "", "localhost"),
+        ] {
+            let (config, log) = in_image(words);
+            assert_eq!(config.member.root_password, RootPassword::new(password).ok(), "{words}");
+            assert_eq!(config.listen_client_urls[0].host, host, "{words}");
+            assert_eq!(log.contains("add --listen-client-urls"), host == "localhost", "{words}");
+            assert!(!log.contains("hunter2") && !log.contains("unrecognized"), "{log}");
+        }
+    }
+}
