@@ -100,7 +100,7 @@ impl<'a> Container<'a> {
         source: Source,
         notes: &mut Vec<Note>,
     ) -> Result<PathBuf, String> {
-        let named = given.text("data-dir");
+        let named = if given.has("data-dir") { given.text("data-dir") } else { String::new() };
         let own = PathBuf::from(if named.is_empty() {
             format!("{}.etcd", given.text("name"))
         } else {
