@@ -104,6 +104,7 @@ TOOLS = {
     "actionlint": Tool(["scripts/install/actionlint"]),
     "arm64": Tool(["scripts/install/arm64"], "CAIRN_ARM64_BIN", TARGET / "arm64/cairn"),
     "compose": Tool(["scripts/install/compose"]),
+    "guest": Tool(["scripts/install/guest"]),
     "helm": Tool(["scripts/install/helm"]),
     "kubernetes": Tool(["scripts/install/kubernetes"]),
     "stores": Tool(["scripts/install/stores"]),
@@ -130,6 +131,7 @@ BINARY = '--binary "$CAIRN_BIN"'
 HELM = '--helm "$(scripts/install/helm)"'
 KUBERNETES = '--kubernetes "$(scripts/install/kubernetes)"'
 BACKUPS = f'scripts/test/backups {BINARY} --stores "$CACHE/stores/bin"'
+POWER_CUTS = f'scripts/test/power-cuts {BINARY} --seed "$SOAK_SEED"'
 ETCD_SUITES = 'scripts/test/etcd-suites --server "$BUILT/etcd-suites/cairn"'
 # `cairn check linearizability`, with a second opinion. The histories stay only after a failure.
 HISTORIES = 'out=$(mktemp -d) && scripts/test/histories "$out" --seconds 300 {} && rm -r "$out"'
@@ -141,7 +143,12 @@ done && rm -r "$data" """
 IN_MEMORY = {"TMPDIR": "/dev/shm"}
 ON_ARM64 = {"CAIRN_BIN": "$CAIRN_ARM64_BIN", "RUST_TEST_THREADS": "1"}
 THREE = {"CAIRN_TEST_MEMBERS": "3"}
-CHAOS = {"SEED": "$SOAK_SEED", "CAIRN_TEST_CHAOS_TURNS": "200", "CAIRN_TEST_CHAOS_SEED": "$SOAK_SEED", "CAIRN_TEST_MOVES": "4"}
+CHAOS = {
+    "SEED": "$SOAK_SEED",
+    "CAIRN_TEST_CHAOS_TURNS": "200",
+    "CAIRN_TEST_CHAOS_SEED": "$SOAK_SEED",
+    "CAIRN_TEST_MOVES": "4",
+}
 STORMS = {"CAIRN_TEST_REQUESTS_TURNS": "20", "CAIRN_TEST_REQUESTS_SEED": "$SOAK_SEED"}
 # The other modules are about a lone member's directory, name or version, or about its connections alone.
 OF_CLUSTERS = ["bad_input::", "expiry::", "extremes::", "forgers::", "kill::", "quota::", "settings::", "shutdown::"]
@@ -254,6 +261,10 @@ SUITES = {
     "planted": Suite(["optimised"], long=[
         Step(f"{SIM} planted --seconds 300", 5, 2, "clusters"),
         Step(f"{SIM} core planted --for 300", 2, 1, "raft"),
+    ]),
+    "power-cuts": Suite(["guest"], long=[
+        Step(POWER_CUTS, 6, 1, "phases"),
+        Step(f"{POWER_CUTS} --phase writes --planted", 1.5, 1, "planted"),
     ]),
     "production": Suite(["production"], [Step("scripts/test/production", 3.5, ALONE)], [
         Step("scripts/test/production --minutes 5 --upgrade --runbooks", 14, ALONE, "runbooks", tools=["release"], release=True),
