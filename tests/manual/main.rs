@@ -38,10 +38,7 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("go mod edit ", "needs a Go module"),
     ("TEST_ASSET_ETCD=", "needs a controller; crates/cairn/tests/dev.rs starts a member as envtest does"),
     ("go tool pprof ", "needs Go, and takes its time"),
-    (
-        "etcdctl --endpoints http://10.0.0.9",
-        "needs four machines; tests/robustness/discovery.rs has the like",
-    ),
+    ("cairn --endpoints http://10.0.0.9", "needs four machines; tests/robustness/discovery.rs has the like"),
     ("sudo systemctl stop", "needs a service; scripts/test/guides executes it"),
     ("export ETCD=127.0.0.1:2379", "builds, and so do those below; scripts/test/recipes runs them all"),
     ("discovery serve ", "the same"),
@@ -221,7 +218,7 @@ fn replay(shell: &mut Shell, block: &Block, ids: &mut Ids) -> Result<(), String>
     for step in &block.steps {
         let command = ids.translate(&step.command);
         let mut type_it = || {
-            if command.starts_with("etcdctl watch ") {
+            if command.starts_with("cairn watch ") {
                 shell.run_until(&command, step.output.lines().count())
             } else if block.has_output {
                 shell.run(&command)
