@@ -24,9 +24,10 @@ use tokio::sync::Notify;
 /// The smallest width, so that one long request does not delay all others.
 pub const MIN_WIDTH: usize = 2;
 
-/// A thread is busy if it polls tasks for [`BUSY`] within a window, and calm with less than a quarter of that.
-const WINDOW: Duration = Duration::from_millis(500);
-const BUSY: Duration = Duration::from_millis(150);
+/// A thread is busy if it polls tasks for [`BUSY`] within a window, and calm with less than a quarter of that. Waits for the disk
+/// count, since more threads would overlap them. Waits for a core do not.
+const WINDOW: Duration = Duration::from_millis(250);
+const BUSY: Duration = Duration::from_millis(75);
 
 /// The most that one poll counts, so that a pause of the process is no load.
 const LONGEST_POLL: Duration = Duration::from_millis(50);
@@ -41,11 +42,20 @@ thread_local! {
     static NUMBER: Cell<usize> = const { Cell::new(0) };
     /// The start of this thread's window, and the time of its polls since.
     static LOAD: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+    /// The nanoseconds that this thread had waited for a core at the end of its last window.
+    static WAITED: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The number under which the calling thread has entered, or else 0.
 pub fn current() -> usize {
     NUMBER.get()
+}
+
+/// How long the calling thread has waited for a core since the last call. Zero without `/proc`.
+fn core_wait() -> Duration {
+    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    let total = statistics.split(' ').nth(1).and_then(|nanos| nanos.parse::<u64>().ok());
+    Duration::from_nanos(total.map_or(0, |total| total.saturating_sub(WAITED.replace(total))))
 }
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -120,7 +130,7 @@ impl Threads {
                 let began = (self.runtimes.len() > MIN_WIDTH && !is_shuffled).then(Instant::now);
                 let polled = task.as_mut().poll(context);
                 if let Some(began) = began {
-                    self.count(began, Instant::now());
+                    self.count(began, Instant::now(), core_wait);
                 }
                 polled.map(|()| false)
             });
@@ -135,12 +145,13 @@ impl Threads {
     }
 
     /// Counts a poll of the calling thread, and adjusts the width at the end of its window.
-    fn count(&self, began: Instant, now: Instant) {
+    fn count(&self, began: Instant, now: Instant, core_wait: impl FnOnce() -> Duration) {
         let (start, load) = LOAD.take().unwrap_or((began, Duration::ZERO));
         let load = load + (now - began).min(LONGEST_POLL);
-        if load < BUSY && now - start < WINDOW {
+        if now - start < WINDOW {
             return LOAD.set(Some((start, load)));
         }
+        let load = load.saturating_sub(core_wait());
         let mut history = self.history.lock();
         if load >= BUSY / 4 {
             history.calm_since = history.calm_since.max(now.min(start + WINDOW));
@@ -171,17 +182,21 @@ mod tests {
     #[test]
     fn the_width_follows_the_load() {
         let (threads, mut now) = (Threads::new(12), Instant::now());
+        let wait = Cell::new(WINDOW * 9 / 10);
         // In milliseconds.
         let mut width_after = |polls: usize, length: u64, interval: u64| {
             for _ in 0..polls {
-                threads.count(now, now + Duration::from_millis(length));
+                threads.count(now, now + Duration::from_millis(length), || wait.get());
                 now += Duration::from_millis(interval);
             }
             threads.width.load(Relaxed)
         };
+        assert_eq!(width_after(1_000, 1, 1), 2, "no core is free");
+        wait.take();
         assert_eq!(width_after(1_000, 2, 10), 2, "a fifth of a core");
+        assert_eq!(width_after(2, 0, 5_000), 2);
         assert_eq!(width_after(3, 5_000, 5_000), 2, "pauses");
-        assert_eq!(width_after(200, 1, 1), 4);
+        assert_eq!(width_after(300, 1, 1), 4);
         assert_eq!(width_after(1_000, 1, 1), 12);
         assert_eq!(width_after(6_000, 1, 10), 12, "neither busy nor calm");
         assert_eq!(width_after(150, 1, 100), 6);
