@@ -9,6 +9,8 @@ from witness import Witness
 SETTINGS = "/etc/cairn/cairn.env"
 SECRET = secrets.token_hex(32)
 START = PRODUCTION.block("Start", "systemctl")
+ADD_USER = PRODUCTION.block("Install", "useradd")
+SETTINGS_BLOCK = PRODUCTION.block("Configure", "ETCD_JOIN")
 TEST = PRODUCTION.block("Start", "cairn status")
 
 
@@ -19,6 +21,7 @@ def download(site: Site, machine: Machine, folder: str = "current") -> None:
 def link_package(site: Site, machine: Machine) -> None:
     """Installs the files of the Debian package as links, which saves a second of CPU time."""
     files = site.packages / "unpacked"
+    machine.execute(ADD_USER)
     machine.run(f"cp -rsf {files}/usr / && cp -r {files}/etc / && {files}/DEBIAN/postinst configure")
 
 
@@ -33,13 +36,14 @@ def install(site: Site, how: str, folder: str = "current") -> Machine:
     """A machine that gets Cairn by the guide's block that contains `how`."""
     machine = site.add()
     download(site, machine, folder)
+    machine.execute(ADD_USER)
     machine.execute(PRODUCTION.block("Install", how))
     return machine
 
 
 def configure(*machines: Machine) -> None:
     for machine in machines:
-        machine.append(SETTINGS, PRODUCTION.block("Configure"))
+        machine.append(SETTINGS, SETTINGS_BLOCK)
         machine.run(f"sed -i s/replace-me/{SECRET}/ {SETTINGS} && chown cairn: /srv/backups")
 
 
@@ -70,18 +74,23 @@ def check_tls(site: Site, witness: Witness) -> None:
 
 
 def production(site: Site) -> None:
-    machines = [install(site, "apt install"), install(site, "useradd"), new_machine(site)]
+    machines = [install(site, "apt install"), install(site, "tar -xf"), new_machine(site)]
     first = machines[0]
-    first.append(SETTINGS, PRODUCTION.block("Configure"))
+    first.append(SETTINGS, SETTINGS_BLOCK)
     first.attempt(START.text)
     assert "holds no secret" in first.journal(), "the placeholder is accepted as a secret"
 
     configure(*machines)
     configure_tls(site)
+    machines[1].run("mount --mkdir -t tmpfs disk /var/lib/cairn-wal && mkdir /var/lib/cairn-wal/lost+found")
+    machines[1].execute(PRODUCTION.block("Configure", "WAL_DIR"))
     at_once(machines, START)
+    machines[1].run("ls /var/lib/cairn-wal/*.wal")
     witness = Witness(site.operator)
     check_tls(site, witness)
     first.run("cairn backup now && cairn backup verify file:///srv/backups")
+    for machine in machines:
+        assert machine.run("find /srv/backups ! -user cairn") == "", "the users' IDs differ"
 
     first.execute(REPLACE_A_DISK)
     witness.check_cluster(machines, "https")
@@ -103,10 +112,24 @@ def configuration_file(site: Site) -> None:
     first.run("test -d /var/lib/cairn/member && cairn backup now")
 
 
-def docker(site: Site) -> None:
+def wal_elsewhere(site: Site) -> None:
+    """The error names the setting, and that helps."""
+    machine = new_machine(site)
+    machine.run(f"install -d -o cairn /srv/wal && echo ETCD_WAL_DIR=/srv/wal >> {SETTINGS}")
+    assert machine.attempt(START.text)[0] != 0 and "ReadWritePaths=" in machine.journal()
+    machine.run("SYSTEMD_EDITOR='sed -i /^ReadWritePaths/aReadWritePaths=/srv/wal' systemctl edit --full cairn")
+    machine.execute(START)
+
+
+def docker_host(site: Site) -> Machine:
     host = site.add()
     host.run(f"mkdir target && ln -s {site.packages}/current target/packages")
     host.execute(DOCKER.block("Run in", "docker load"))
+    return host
+
+
+def docker(site: Site) -> None:
+    host = docker_host(site)
     witness = Witness(host)
     # The second container finds the data of the first.
     for _ in range(2):
@@ -125,3 +148,5 @@ def docker(site: Site) -> None:
     host.run("docker compose up --wait")
     witness.check(*published)
     host.run("docker compose exec m1 etcdctl --endpoints m1:2379,m2:2379,m3:2379 endpoint health --cluster")
+    host.run("docker compose exec m1 etcdctl auth enable --user root:secret")
+    host.run("docker compose up --wait")

@@ -26,7 +26,9 @@ for place in etc usr var; do
 done
 for place in /run /srv /var/lib /etc/apt /etc/dpkg; do mount -t tmpfs -o mode=755 tmpfs $place; done
 rm -rf /etc/cairn /etc/systemd/system /etc/resolv.conf /usr/sbin/policy-rc.d /usr/{,local/}bin/{cairn,etcd*,docker}
-sed -i '/^cairn:/d' /etc/{passwd,group,shadow,gshadow}
+sed -Ei '/^(cairn|etcd):|:379:/d' /etc/{passwd,group,shadow,gshadow}
+# Unlike machines have different free IDs.
+echo "SYS_UID_MAX $((700 + $(ls .. | wc -l)))" >> /etc/login.defs
 mkdir -p /{run,etc}/systemd/system /var/lib/{dpkg,apt/lists} /etc/apt/{apt.conf,preferences,sources.list}.d /srv/backups
 cp ../dpkg-status /var/lib/dpkg/status
 cp --remove-destination ../bin/* /usr/bin/

@@ -113,6 +113,7 @@ def upgrade(site: Site) -> None:
     # Each installation costs seconds. If both packages have the same binary, one machine shows as much as three.
     count = 3 if os.environ.get("CAIRN_RELEASED_BIN") else 1
     upgraded = [install(site, "apt install", "earlier") for _ in range(count)]
+    upgraded[0].run(f"dpkg --install {site.packages}/current/cairn-etcd_*.deb")
     witness = start_cluster(site)
     # The rollback has the same steps.
     for folder in ("current", "earlier"):
@@ -122,6 +123,7 @@ def upgrade(site: Site) -> None:
             machine.execute(UPGRADE.block("Upgrade", "apt install"))
             expect_version_of_package(machine)
             witness.check(*endpoints(site.machines))
+        upgraded[0].run("etcdctl version && etcd --version")
 
 
 def expect_version_of_package(machine: Machine) -> None:

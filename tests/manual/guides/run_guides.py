@@ -2,8 +2,8 @@
 upgrade as they are written. A block that is neither executed nor listed with a reason fails the suite.
 
 Machines are namespaces with the guides' addresses, and keep their files in memory. The packages, apt, etcd, etcdctl and
-Compose's parser are real. sudo, systemctl and the Docker engine have stand-ins. The upgrade starts from the binary in
-CAIRN_RELEASED_BIN. Without it, one machine starts from the tested binary in a package with a lower version.
+Compose's parser are real. sudo, systemctl, the Docker engine, and etcd's package and images have stand-ins. The upgrade
+starts from the binary in CAIRN_RELEASED_BIN. Without it, one machine starts from the tested binary, with a lower version.
 """
 
 import argparse
@@ -23,6 +23,7 @@ import deploying
 import migrating
 import operating
 import pages
+import swapping
 from machines import Site
 from suite import finish
 
@@ -39,7 +40,9 @@ SCENARIOS = {
         deploying.docker,
         deploying.configuration_file,
         migrating.migrate_a_server,
+        swapping.swap_images,
         operating.rescue,
+        deploying.wal_elsewhere,
     )
 }
 

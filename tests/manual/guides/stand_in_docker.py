@@ -23,6 +23,7 @@ STATE = pathlib.Path("/var/lib/docker")
 HOSTS = STATE / "hosts"
 PROXY = str(pathlib.Path(__file__).with_name("published_port.py"))
 SERVICE_KEYS = {"image", "hostname", "environment", "volumes", "ports", "healthcheck", "restart", "networks"}
+SERVICE_KEYS |= {"stop_grace_period"}
 
 
 @dataclasses.dataclass
@@ -35,21 +36,29 @@ class Container:
     environment: list[str] = dataclasses.field(default_factory=list)
     arguments: list[str] = dataclasses.field(default_factory=list)
     hostname: str = ""
+    # A stop always waits.
+    stop_timeout: str | None = None
 
-    def run(self) -> None:
+    def prepare(self) -> tuple[list[str], list[str]]:
+        """The command that enters its files, and the image's entry point."""
         image = containers.Image(STATE / self.image, json.loads((STATE / f"{self.image}.json").read_text()))
         mounts = {"/etc/hosts": HOSTS, "/proc": pathlib.Path("/proc")}
-        for volume in self.volumes:
+        anonymous = [f"{os.urandom(6).hex()}:{place}" for place in image.config.get("Volumes", ())]
+        for volume in anonymous + self.volumes:
             name, place = volume.split(":")
             mounts[place] = STATE / "volumes" / name
             mounts[place].mkdir(parents=True, exist_ok=True)
+        return image.inside(mounts, int(image.config.get("User", 0)), self.environment), image.config["Entrypoint"]
+
+    def run(self) -> None:
+        enter, entry_point = self.prepare()
         address = self.connect()
         hostname = self.hostname or os.urandom(6).hex()
         inside = ["nsenter", f"--net=/run/netns/{self.name}"]
         inside += ["unshare", "--uts", "sh", "-c", f'hostname {hostname} && exec "$@"', "sh"]
-        inside += image.inside(mounts, 0, self.environment)
+        inside += enter
         (STATE / f"{self.name}.enter").write_text(json.dumps(inside))
-        daemons.start(self.name, [*inside, *image.config["Entrypoint"], *self.arguments])
+        daemons.start(self.name, [*inside, *entry_point, *self.arguments])
         (port,) = self.ports
         daemons.start(f"{self.name}-proxy", [sys.executable, "-BS", PROXY, address, *port.split(":")])
 
@@ -86,6 +95,7 @@ def run(words: list[str]) -> None:
     parser.add_argument("--name", required=True)
     parser.add_argument("-p", dest="ports", action="append", default=[])
     parser.add_argument("-v", dest="volumes", action="append", default=[])
+    parser.add_argument("--stop-timeout")
     parser.add_argument("image")
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     Container(**vars(parser.parse_args(words))).run()
@@ -101,6 +111,7 @@ def remove(name: str) -> None:
     if daemons.find(name):
         sys.exit(f"container {name} is running")
     daemons.stop(f"{name}-proxy")
+    (STATE / f"{name}.enter").unlink()
     ip("netns", "delete", name)
     HOSTS.write_text(HOSTS.read_text().replace(f" {name}\n", " removed\n"))
 
@@ -110,16 +121,24 @@ def services() -> dict[str, Any]:
     return dict(json.loads(config)["services"])
 
 
-def compose_up() -> None:
+def container_of(name: str, service: dict[str, Any]) -> Container:
+    if unknown := {key for key, value in service.items() if value} - SERVICE_KEYS:
+        sys.exit(f"the stand-in for Docker does not know {unknown}")
+    volumes = ["{source}:{target}".format(**volume) for volume in service["volumes"]]
+    ports = ["{host_ip}:{published}:{target}".format(**port) for port in service["ports"]]
+    environment = [f"{variable}={value}" for variable, value in service.get("environment", {}).items()]
+    return Container(name, service["image"], volumes, ports, environment, hostname=service.get("hostname", ""))
+
+
+def compose_up(waits: bool) -> None:
+    """Creates all containers anew."""
     wanted = services()
     for name, service in wanted.items():
-        if unknown := {key for key, value in service.items() if value} - SERVICE_KEYS:
-            sys.exit(f"the stand-in for Docker does not know {unknown}")
-        volumes = ["{source}:{target}".format(**volume) for volume in service["volumes"]]
-        ports = ["{host_ip}:{published}:{target}".format(**port) for port in service["ports"]]
-        environment = [f"{variable}={value}" for variable, value in service["environment"].items()]
-        Container(name, service["image"], volumes, ports, environment, hostname=service.get("hostname", "")).run()
-    for name, service in wanted.items():
+        if (STATE / f"{name}.enter").exists():
+            daemons.stop(name)
+            remove(name)
+        container_of(name, service).run()
+    for name, service in wanted.items() if waits else ():
         kind, *command = service["healthcheck"]["test"]
         assert kind == "CMD", "the image has no shell"
         eventually(functools.partial(execute, name, command))
@@ -133,12 +152,15 @@ def main() -> None:
             run(words)
         case ["exec", name, *command] | ["compose", "exec", name, *command]:
             execute(name, command)
-        case ["stop", name]:
+        case ["stop", name] | ["compose", "stop", name]:
             daemons.stop(name)
         case ["rm", name]:
             remove(name)
-        case ["compose", "up", "--wait"]:
-            compose_up()
+        case ["compose", "up", "--wait" | "-d" as option]:
+            compose_up(waits=option == "--wait")
+        case ["compose", "run", "--rm", "--entrypoint", program, name, *words]:
+            enter, _ = container_of(name, services()[name]).prepare()
+            subprocess.run([*enter, program, *words], check=True)
         case ["compose", "down"]:
             for name in services():
                 daemons.stop(name)

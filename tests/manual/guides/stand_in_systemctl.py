@@ -1,6 +1,7 @@
 """Stands in for systemctl: runs the program of a unit file, with its user and its variables.
 
-A service that fails is not restarted, and has no sandbox. scripts/test/packages runs the unit under the real systemd.
+A service that fails is not restarted, and its only sandbox is that /srv and /var/lib are read-only. scripts/test/packages
+runs the unit under the real systemd.
 """
 
 import os
@@ -8,6 +9,7 @@ import pathlib
 import re
 import select
 import shlex
+import shutil
 import socket
 import subprocess
 import sys
@@ -24,21 +26,36 @@ def assignments(text: str) -> dict[str, str]:
     return dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
 
 
+def words_of(text: str, key: str) -> list[str]:
+    """A setting whose lines add up."""
+    return " ".join(re.findall(f"^{key}=(.*)", text, re.MULTILINE)).split()
+
+
 def start(name: str, waits: bool = True) -> None:
     """As with Type=notify, returns when the service reports that it is ready."""
     if daemons.find(name):
         return
-    unit = assignments(unit_file(name).read_text())
-    variables = assignments(unit.get("Environment", ""))
+    text = unit_file(name).read_text().replace("%H", socket.gethostname())
+    if not text:
+        sys.exit(f"{name}.service is masked")
+    unit = assignments(text)
+    variables = assignments("\n".join(words_of(text, "Environment")))
     if settings := unit.get("EnvironmentFile"):
         variables |= assignments(pathlib.Path(settings.removeprefix("-")).read_text())
-    owner = ["-o", unit["User"], "-g", unit["Group"]]
-    subprocess.run(["install", "-d", "-m", "0700", *owner, f"/var/lib/{unit['StateDirectory']}"], check=True)
+    state = [f"/var/lib/{folder}" for folder in words_of(text, "StateDirectory")]
+    for folder in state:
+        subprocess.run(["install", "-d", "-m", "0700", "-o", unit["User"], "-g", unit["User"], folder], check=True)
+    mounts = []
+    if unit.get("ProtectSystem") == "strict":
+        writable = [path.removeprefix("-") for path in state + words_of(text, "ReadWritePaths")]
+        mounts += [f"mount --rbind {path} {path}" for path in writable if os.path.exists(path)]
+        mounts += [f"mount -o remount,bind,ro {path}" for path in ("/srv", "/var/lib")]
+    sandbox = ["unshare", "--mount", "sh", "-ec", "\n".join([*mounts, 'exec "$@"']), "sh"]
     notices = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     notices.bind(f"\0{name}")
-    variables |= {"NOTIFY_SOCKET": f"@{name}", "PATH": "/usr/local/bin:/usr/bin"}
-    as_user = ["setpriv", f"--reuid={unit['User']}", f"--regid={unit['Group']}", "--clear-groups"]
-    process = daemons.start(name, [*as_user, *shlex.split(unit["ExecStart"])], variables)
+    variables |= {"NOTIFY_SOCKET": f"@{name}", "INVOCATION_ID": "1", "PATH": "/usr/local/bin:/usr/bin"}
+    as_user = ["setpriv", f"--reuid={unit['User']}", f"--regid={unit['User']}", "--clear-groups"]
+    process = daemons.start(name, [*sandbox, *as_user, *shlex.split(unit["ExecStart"])], variables)
     while waits:
         if process in select.select([process, notices.fileno()], [], [])[0]:
             sys.exit(f"{name}.service has exited")
@@ -49,7 +66,7 @@ def main() -> None:
     match [word.removesuffix(".service") for word in sys.argv[1:]]:
         case ["start", name] | ["enable", "--now", name]:
             start(name)
-        case ["stop", name]:
+        case ["stop", name] | ["disable", "--now", name]:
             daemons.stop(name)
         case ["restart", name]:
             daemons.stop(name)
@@ -59,7 +76,12 @@ def main() -> None:
                 daemons.stop(name)
                 start(name, waits=False)
         case ["edit", "--full", name]:
-            subprocess.run([*os.environ["SYSTEMD_EDITOR"].split(), unit_file(name)], check=True)
+            copy = pathlib.Path(f"/etc/systemd/system/{name}.service")
+            if not copy.exists():
+                shutil.copy(unit_file(name), copy)
+            subprocess.run([*os.environ["SYSTEMD_EDITOR"].split(), copy], check=True)
+        case ["mask", name]:
+            os.symlink("/dev/null", f"/etc/systemd/system/{name}.service")
         case ["daemon-reload"]:
             pass
         case words:
