@@ -263,7 +263,7 @@ SUITES = {
         Step(f"{SIM} core planted --for 300", 2, 1, "raft"),
     ]),
     "power-cuts": Suite(["guest"], long=[
-        Step(POWER_CUTS, 6, 1, "phases"),
+        Step(POWER_CUTS, 7, 1, "phases"),
         Step(f"{POWER_CUTS} --phase writes --planted", 1.5, 1, "planted"),
     ]),
     "production": Suite(["production"], [Step("scripts/test/production", 3.5, ALONE)], [
