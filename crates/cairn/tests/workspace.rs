@@ -1,7 +1,7 @@
 //! The shape of the workspace.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -46,6 +46,56 @@ fn no_crate_depends_on_a_higher_layer() {
         }
     }
     assert!(checked > 100, "only {checked} dependencies were found");
+}
+
+/// The table in its `lib.rs` lists the layers. A module counts as one with the modules inside it.
+#[test]
+fn the_modules_of_ctl_have_layers_and_no_circle() {
+    let source = top().join("crates/cli/ctl/src");
+    let mut uses = BTreeSet::new();
+    find_uses(&source, &[], &mut uses);
+    assert!(uses.len() > 80, "only {} uses were found", uses.len());
+    let table = std::fs::read_to_string(source.join("lib.rs")).unwrap();
+    let depth = |layer: &str| table.find(&format!("//! | `{layer}` |")).expect(layer);
+    for (user, used) in uses.iter().filter(|(user, _)| !user.contains("::")) {
+        assert!(depth(user) < depth(used), "{user} uses {used}");
+    }
+    while !uses.is_empty() {
+        let before = uses.clone();
+        uses.retain(|(_, used)| before.iter().any(|(user, _)| user == used));
+        assert!(uses.len() < before.len(), "these lead into a circle: {uses:#?}");
+    }
+}
+
+/// Adds which module names which of its siblings, by a path that begins with `crate` or `super`.
+fn find_uses(folder: &Path, parent: &[&str], uses: &mut BTreeSet<(String, String)>) {
+    for file in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        let module = [parent, &[file.file_stem().unwrap().to_str().unwrap()]].concat();
+        if file.is_dir() {
+            find_uses(&file, &module, uses);
+            continue;
+        }
+        let text = std::fs::read_to_string(&file).unwrap();
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        for (at, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+            let rest = code[at..].trim_start_matches(|c: char| c.is_alphanumeric() || "_:".contains(c));
+            let list = rest.strip_prefix('{').map_or("", |list| list.split(';').next().unwrap());
+            for item in list.split(',') {
+                let path = code[at..code.len() - rest.len()].to_owned() + item.trim_matches([' ', '\n', '}']);
+                let mut used = module.clone();
+                for name in path.split("::") {
+                    match name {
+                        "crate" => used.clear(),
+                        "super" => _ = used.pop(),
+                        _ => used.push(name),
+                    }
+                }
+                if let Some(fork) = module.iter().zip(&used).position(|(one, other)| one != other) {
+                    uses.insert((module[..=fork].join("::"), used[..=fork].join("::")));
+                }
+            }
+        }
+    }
 }
 
 /// `dist` inherits the levels that `release` gives to single crates.

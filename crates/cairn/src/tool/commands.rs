@@ -12,7 +12,7 @@ use crate::proxies;
 /// All commands of `cairn`. The shared flags are those of the commands for files; see [`ctl::inherited`].
 pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| {
     static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)];
-    let tables = ctl::CLIENTS.iter().chain(&COMMANDS).chain(&PROGRAMS);
+    let tables = ctl::CLIENTS.into_iter().flatten().chain(&COMMANDS).chain(&PROGRAMS);
     let below = tables.map(|command| Command { ..*command }).chain(proxies::commands());
     Command {
         usage: "cairn",

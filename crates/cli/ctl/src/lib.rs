@@ -1,64 +1,38 @@
-//! `etcdctl`: a client for people and scripts.
+//! The clients for people and scripts: `etcdctl`, and Cairn's own commands.
 //!
 //! **Problem.** Scripts, charts and habits call `etcdctl` by name and read what it prints.
 //!
 //! **Idea.** The same commands, flags, environment variables, output and exit codes, in the binary of the server. In
 //! a pipe the output is etcdctl's, byte for byte. A terminal also gets colours, progress and hints.
 //!
+//! A module uses only those below it in this table, which a test checks.
+//!
 //! | module | what it does |
 //! |---|---|
-//! | `commands`, `global_flags` | the table of commands and flags |
-//! | `command`, `dispatch` | the nodes of a tree of commands, and how a line is run; `cairn` and `etcdutl` use them too |
-//! | `client/` | settings of the client |
-//! | `output/` | output formats, one file each |
-//! | `migrate/` | `cairn migrate cluster` and `finish`, which etcdctl does not have |
-//! | `inspect/` | `cairn status`, `log`, `undo` and the other commands for operators, likewise |
-//! | `relatives` | which backups belong to a cluster whose ID a restore has changed |
-//! | the others | the commands, a file for each family, such as `kv` or `member` |
+//! | `tree` | finds the command of a line, and runs it; `cairn` and `etcdutl` use it too |
+//! | `commands` | the groups of `cairn --help`: `keys`, `changes`, `cluster`, `data` and `etcdctl` |
+//! | `writing` | plans and writes changes to many keys |
+//! | `reading` | selects and reads keys, revisions and backups |
+//! | `connection` | connects to the named cluster, and finds its members |
+//! | `base` | flags, settings, output and exit codes |
 #![forbid(unsafe_code)]
 
-mod auth;
-mod check;
-mod child;
-mod client;
-mod cluster;
-mod command;
+mod base;
 mod commands;
-mod completion;
-mod concurrency;
-mod connected;
-pub mod default_signals;
-mod dispatch;
-mod endpoint;
-mod failure;
-mod global_flags;
-mod inspect;
-mod kv;
-mod lease;
-mod log;
-mod member;
-mod migrate;
-mod mirror;
-mod output;
-mod password;
-mod relatives;
-mod role;
-mod signals;
-mod snapshot;
-mod split_words;
-mod terminal;
-mod txn;
-mod user;
-mod watch;
+mod connection;
+mod reading;
+mod tree;
+mod writing;
 
-pub use command::{Call, Command, Run, group, inherited, names};
-pub use commands::ETCDCTL;
-pub use completion::{arg, described};
-pub use dispatch::{parse, perform};
-pub use failure::{Failure, takes_escapes};
-pub use inspect::backup_now::BACKUP_NOW;
-pub use inspect::sheet::readable;
-pub use inspect::{CLIENTS, CONNECTION};
-pub use migrate::{MIGRATE_CLUSTER, MIGRATE_FINISH};
-pub use output::table;
-pub use relatives::{Relative, Relatives};
+pub use base::command::{Call, Command, Run, group, inherited, names};
+pub use base::default_signals;
+pub use base::failure::{Failure, takes_escapes};
+pub use base::flags::CONNECTION;
+pub use base::output::table;
+pub use base::sheet::readable;
+pub use commands::data::backup_now::BACKUP_NOW;
+pub use commands::data::migrate::{MIGRATE_CLUSTER, MIGRATE_FINISH};
+pub use commands::etcdctl::ETCDCTL;
+pub use commands::etcdctl::completion::{arg, described};
+pub use reading::relatives::{Relative, Relatives};
+pub use tree::{CLIENTS, parse, perform};

@@ -1,0 +1,14 @@
+//! What every command needs: its line, its settings, its output and its exit code.
+
+pub(crate) mod client;
+pub(crate) mod command;
+pub mod default_signals;
+pub(crate) mod failure;
+pub(crate) mod flags;
+pub(crate) mod log;
+pub(crate) mod output;
+pub(crate) mod password;
+pub(crate) mod sheet;
+pub(crate) mod shell;
+pub(crate) mod signals;
+pub(crate) mod terminal;

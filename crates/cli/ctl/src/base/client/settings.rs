@@ -1,0 +1,237 @@
+//! The settings of the client: global flags, environment variables and SRV records.
+
+use std::path::PathBuf;
+
+use client::{FailedAttempt, Settings};
+use discovery::Resolver;
+use go::flags::Flags;
+use tls::Client as Tls;
+
+use crate::base::failure::{ERROR, Failure};
+use crate::base::log::{self, Field};
+use crate::base::password;
+
+/// The default maximum size of a request.
+const MAX_REQUEST: usize = 2 * 1024 * 1024;
+
+/// The settings for TLS.
+#[derive(Default)]
+pub(crate) struct Secure<'a> {
+    pub(crate) cert: &'a str,
+    pub(crate) key: &'a str,
+    pub(crate) cacert: &'a str,
+    pub(crate) server_name: &'a str,
+    pub(crate) insecure_transport: bool,
+    pub(crate) skip_verify: bool,
+}
+
+impl<'a> Secure<'a> {
+    /// Reads the global flags.
+    pub(crate) fn of(flags: &'a Flags) -> Secure<'a> {
+        Secure {
+            cert: flags.text("cert"),
+            key: flags.text("key"),
+            cacert: flags.text("cacert"),
+            server_name: if flags.is_set("insecure-discovery") { "" } else { flags.text("discovery-srv") },
+            insecure_transport: flags.is_set("insecure-transport"),
+            skip_verify: flags.is_set("insecure-skip-tls-verify"),
+        }
+    }
+
+    /// The TLS client, and whether endpoints without a scheme use it.
+    ///
+    /// # Errors
+    /// A file is missing or invalid.
+    pub(crate) fn read(&self) -> Result<(Tls, bool), Failure> {
+        let says = [self.cert, self.key, self.cacert, self.server_name].iter().any(|text| !text.is_empty());
+        Ok((self.speaking(&["h2"])?, says || !self.insecure_transport || self.skip_verify))
+    }
+
+    /// The TLS client for these ALPN protocols.
+    ///
+    /// # Errors
+    /// Those of [`Secure::read`].
+    pub(crate) fn speaking(&self, protocols: &[&str]) -> Result<Tls, Failure> {
+        let file = |name: &str| (!name.is_empty()).then(|| PathBuf::from(name));
+        let settings = tls::Settings {
+            cert_file: file(self.cert),
+            key_file: file(self.key),
+            trusted_ca_file: file(self.cacert),
+            self_signed: self.skip_verify,
+            ..tls::Settings::default()
+        };
+        let client = Tls::speaking(settings, protocols).map_err(|error| match error {
+            tls::Error::File { path, error } => {
+                Failure::args(format!("open {}: {}", path.display(), go::system_words(&error)))
+            }
+            error => Failure::args(error),
+        })?;
+        Ok(match self.server_name {
+            "" => client,
+            name => client.expecting(name.to_owned()),
+        })
+    }
+}
+
+/// Reads the global flags and the environment variables.
+///
+/// # Errors
+/// They contradict each other, or a file is invalid.
+pub(crate) async fn read(flags: &mut Flags) -> Result<Settings, Failure> {
+    environment(flags)?;
+    if flags.is_set("debug") {
+        let mut known = flags.known().to_vec();
+        known.sort_by_key(|flag| flag.name);
+        for flag in known.iter().filter(|flag| crate::base::flags::is_global(flag)) {
+            let secret = ["password", "auth-jwt-token", "user"].contains(&flag.name);
+            let value = if secret && flags.is_given(flag.name) { "********" } else { flags.text(flag.name) };
+            eprintln!("{}={value}", variable(flag.name));
+        }
+    }
+    let endpoints = endpoints(flags).await?;
+    for name in ["cert", "key", "cacert"] {
+        if flags.is_given(name) && flags.text(name).is_empty() {
+            return Err(Failure::args(format!("empty string is passed to --{name} option")));
+        }
+    }
+    let size = |name: &str, usual| match usize::try_from(flags.int(name)) {
+        Ok(0) | Err(_) => usual,
+        Ok(size) => size,
+    };
+    let (send, recv) = (flags.int("max-request-bytes"), flags.int("max-recv-bytes"));
+    let (user, password) = user(flags.text("user"), flags.text("password"), "Password: ", flags)?;
+    let (tls, secure) = Secure::of(flags).read()?;
+    if recv > 0 && send > recv {
+        return Err(Failure::new(
+            crate::base::failure::BAD_CONNECTION,
+            format!("gRPC message recv limit ({recv} bytes) must be greater than send limit ({send} bytes)"),
+        ));
+    }
+    Ok(Settings {
+        endpoints,
+        dial_timeout: flags.duration("dial-timeout"),
+        keepalive_time: flags.duration("keepalive-time"),
+        keepalive_timeout: flags.duration("keepalive-timeout"),
+        max_request_bytes: size("max-request-bytes", MAX_REQUEST),
+        max_recv_bytes: size("max-recv-bytes", i32::MAX as usize),
+        tls,
+        secure,
+        user,
+        password,
+        token: flags.text("auth-jwt-token").to_owned(),
+        report,
+        ..Settings::default()
+    })
+}
+
+/// Logs a failed attempt, as etcd's client does.
+fn report(failed: &FailedAttempt<'_>) {
+    let fields = [
+        ("target", Field::Text(failed.endpoint)),
+        ("method", Field::Text(failed.method)),
+        ("attempt", Field::Number(failed.attempt as u64)),
+        ("error", Field::Text(failed.error)),
+    ];
+    log::warn("etcd-client", "retrying of unary invoker failed", &fields);
+}
+
+/// The name and the password in `--user`. Prompts for a missing password.
+///
+/// # Errors
+/// The password cannot be read.
+pub(crate) fn user(
+    user: &str,
+    password: &str,
+    prompt: &str,
+    flags: &Flags,
+) -> Result<(String, String), Failure> {
+    if user.is_empty() || !flags.text("auth-jwt-token").is_empty() {
+        return Ok(Default::default());
+    }
+    if !password.is_empty() {
+        return Ok((user.to_owned(), password.to_owned()));
+    }
+    if let Some((name, password)) = user.split_once(':') {
+        return Ok((name.to_owned(), password.to_owned()));
+    }
+    Ok((user.to_owned(), password::prompt(prompt).map_err(|error| Failure::new(ERROR, error))?))
+}
+
+/// Variables without a flag: two for `watch`, and one that selected the API version in old releases and is still set
+/// by scripts.
+const WITHOUT_FLAG: [&str; 3] = ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
+
+fn variable(name: &str) -> String {
+    format!("ETCDCTL_{}", name.to_ascii_uppercase().replace('-', "_"))
+}
+
+/// Sets flags that are not on the command line from environment variables.
+///
+/// # Errors
+/// A flag is given in both places. etcdctl exits then, too.
+fn environment(flags: &mut Flags) -> Result<(), Failure> {
+    let known: Vec<_> =
+        flags.known().iter().copied().filter(|flag| crate::base::flags::is_inherited(flag)).collect();
+    let is_bound = flags.known().iter().any(|flag| flag.name == "cluster-id")
+        && (flags.is_given("cluster") || flags.is_given("cluster-id"))
+        && flags.is_given("endpoints");
+    for (name, value) in std::env::vars_os() {
+        let (Some(name), value) = (name.to_str(), value.to_string_lossy()) else { continue };
+        if !name.starts_with("ETCDCTL_") || value.is_empty() {
+            continue;
+        }
+        match known.iter().find(|flag| variable(flag.name) == name) {
+            // A printed command names its cluster, and must work in any shell.
+            Some(flag) if is_bound && (flags.is_given(flag.name) || flag.name == "discovery-srv") => {}
+            Some(flag) if flags.is_given(flag.name) => {
+                let message = "conflicting environment variable is shadowed by corresponding command-line flag \
+                             (either unset environment variable or disable flag))";
+                log::write("fatal", "", message, &[("environment-variable", Field::Text(name))]);
+                return Err(Failure::reported(ERROR));
+            }
+            Some(flag) => {
+                if let Err(message) = flags.set(flag, &value) {
+                    log::warn("", &message, &[("environment-variable", Field::Text(name))]);
+                }
+            }
+            None if WITHOUT_FLAG.contains(&name) => {}
+            None => {
+                // The value is not logged: the variable may be a misspelled one for a password.
+                log::warn(
+                    "",
+                    "unrecognized environment variable",
+                    &[("environment-variable", Field::Text(name))],
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// `--endpoints`, or the endpoints in SRV records.
+async fn endpoints(flags: &Flags) -> Result<Vec<String>, Failure> {
+    let domain = flags.text("discovery-srv");
+    if domain.is_empty() {
+        return Ok(flags.words("endpoints"));
+    }
+    let suffix = flags.text("discovery-srv-name");
+    let found = discovery::client_endpoints(&Resolver::system(), domain, suffix).await;
+    let found = found.map_err(|message| Failure::new(ERROR, message))?;
+    let mut found: Vec<String> = found.into_iter().map(|endpoint| endpoint.url).collect();
+    if !flags.is_set("insecure-discovery") {
+        found.retain(|endpoint| {
+            let is_good = !endpoint.starts_with("http://");
+            if !is_good {
+                eprintln!("ignoring discovered insecure endpoint {endpoint:?}");
+            }
+            is_good
+        });
+    }
+    if found.is_empty() { Ok(flags.words("endpoints")) } else { Ok(found) }
+}
+
+#[cfg(test)]
+#[test]
+fn the_claimed_version_is_that_of_the_api() {
+    assert!(api::ETCD_VERSION.starts_with(&format!("{}.", client::VERSION)));
+}

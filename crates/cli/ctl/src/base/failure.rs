@@ -1,0 +1,112 @@
+//! Why a command fails. The exit codes are etcdctl's, for scripts that check them.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::io::{self, IsTerminal as _};
+
+/// For errors without a code of their own.
+pub(crate) const ERROR: u8 = 1;
+/// The connection or the login failed.
+pub(crate) const BAD_CONNECTION: u8 = 2;
+/// The standard input is invalid.
+pub(crate) const INVALID_INPUT: u8 = 3;
+/// A flag has an unknown value, or conflicts with another one.
+pub(crate) const BAD_FEATURE: u8 = 4;
+/// A command that runs until it is stopped has ended.
+pub(crate) const INTERRUPTED: u8 = 5;
+/// The arguments are invalid.
+pub(crate) const BAD_ARGS: u8 = 128;
+/// Whoever read the output has gone. Shells tell so of programs that SIGPIPE has ended.
+pub(crate) const NO_READER: u8 = 141;
+
+/// The error message and the exit code of a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The message; None if it is already printed.
+    pub message: Option<String>,
+    /// The exit code.
+    pub code: u8,
+}
+
+impl Failure {
+    /// A failure with a message.
+    pub(crate) fn new(code: u8, message: impl fmt::Display) -> Failure {
+        Failure { message: Some(message.to_string()), code }
+    }
+
+    /// The arguments are invalid.
+    pub fn args(message: impl fmt::Display) -> Failure {
+        Failure::new(BAD_ARGS, message)
+    }
+
+    /// The output format does not exist.
+    pub fn format(message: &str) -> Failure {
+        Failure::new(BAD_FEATURE, message)
+    }
+
+    /// A failure whose message is already printed.
+    pub fn reported(code: u8) -> Failure {
+        Failure { message: None, code }
+    }
+
+    /// Prints the message to standard error, in red on a terminal.
+    pub fn print(&self) {
+        if let Some(message) = &self.message {
+            let is_red = takes_escapes() && std::env::var_os("NO_COLOR").is_none();
+            let error = if is_red { "\x1b[31mError:\x1b[0m" } else { "Error:" };
+            eprintln!("{error} {message}");
+        }
+    }
+}
+
+/// True if standard error is a terminal that knows escape sequences, such as those for colours.
+pub fn takes_escapes() -> bool {
+    is_terminal() && knows_escapes(std::env::var_os("TERM").as_deref())
+}
+
+/// Editors and build tools say `dumb` of their terminals.
+pub(crate) fn knows_escapes(term: Option<&OsStr>) -> bool {
+    term.is_some_and(|term| !term.is_empty() && term != "dumb")
+}
+
+/// True if standard error is a terminal.
+pub(crate) fn is_terminal() -> bool {
+    io::stderr().is_terminal()
+}
+
+impl From<client::Error> for Failure {
+    fn from(error: client::Error) -> Failure {
+        Failure::new(ERROR, error)
+    }
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Failure {
+        Failure::new(ERROR, message)
+    }
+}
+
+impl From<backup::Error> for Failure {
+    fn from(error: backup::Error) -> Failure {
+        Failure::new(ERROR, error)
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        Failure::new(ERROR, go::system_words(&error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn colours_need_a_terminal_that_knows_them() {
+        assert!(knows_escapes(Some(OsStr::new("xterm-256color"))));
+        for term in [None, Some(""), Some("dumb")] {
+            assert!(!knows_escapes(term.map(OsStr::new)), "{term:?}");
+        }
+    }
+}

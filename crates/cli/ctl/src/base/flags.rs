@@ -1,0 +1,143 @@
+//! The flags that commands share, and constructors for flags.
+
+use go::flags::{Flag, Flags, Kind};
+
+use super::failure::Failure;
+
+pub(crate) use go::flags::{flag, switch, text};
+
+pub(crate) const fn int(name: &'static str, help: &'static str) -> Flag {
+    flag(name, Kind::Int, "0", help)
+}
+
+pub(crate) const fn short(letter: char, flag: Flag) -> Flag {
+    flag.with_letter(letter)
+}
+
+/// The flags of all commands.
+pub(crate) static GLOBAL: [Flag; 21] = [
+    flag("endpoints", Kind::Words, "127.0.0.1:2379", "gRPC endpoints"),
+    switch("debug", "enable client-side debug logging"),
+    short(
+        'w',
+        flag(
+            "write-out",
+            Kind::Text,
+            "simple",
+            "set the output format (fields, json, protobuf, simple, table)",
+        ),
+    ),
+    switch("hex", "print byte strings as hex encoded strings"),
+    flag("dial-timeout", Kind::Duration, "2s", "dial timeout for client connections"),
+    flag(
+        "command-timeout",
+        Kind::Duration,
+        "5s",
+        "timeout for short running command (excluding dial timeout)",
+    ),
+    flag("keepalive-time", Kind::Duration, "2s", "keepalive time for client connections"),
+    flag("keepalive-timeout", Kind::Duration, "6s", "keepalive timeout for client connections"),
+    int(
+        "max-request-bytes",
+        "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)",
+    ),
+    int(
+        "max-recv-bytes",
+        "client-side response receive limit in bytes (if 0, it defaults to \"math.MaxInt32\")",
+    ),
+    flag("insecure-transport", Kind::Bool, "true", "disable transport security for client connections"),
+    flag(
+        "insecure-discovery",
+        Kind::Bool,
+        "true",
+        "accept insecure SRV records describing cluster endpoints",
+    ),
+    switch(
+        "insecure-skip-tls-verify",
+        "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
+    ),
+    text("cert", "identify secure client using this TLS certificate file"),
+    text("key", "identify secure client using this TLS key file"),
+    text("cacert", "verify certificates of TLS-enabled secure servers using this CA bundle"),
+    text(
+        "auth-jwt-token",
+        "JWT token used for authentication (if this option is used, --user and --password should not be set)",
+    ),
+    text("user", "username[:password] for authentication (prompt if password is not supplied)"),
+    text(
+        "password",
+        "password for authentication (if this option is used, --user option shouldn't include password)",
+    ),
+    short('d', text("discovery-srv", "domain name to query for SRV records describing cluster endpoints")),
+    text("discovery-srv-name", "service name to query when using DNS discovery"),
+];
+
+/// True for a flag of all commands.
+pub(crate) fn is_global(flag: &Flag) -> bool {
+    GLOBAL.iter().any(|global| global.name == flag.name)
+}
+
+/// True for a flag with an environment variable: those of all commands, and those of a family.
+pub(crate) fn is_inherited(flag: &Flag) -> bool {
+    is_global(flag) || flag.name == "cluster" && flag.is_switch()
+}
+
+/// The flags of all commands of `cairn` that connect to a cluster.
+pub static CONNECTION: [Flag; GLOBAL.len() + 2] = prepended(
+    text("cluster", "refuse to work on any cluster but the one with this ID"),
+    &prepended::<{ GLOBAL.len() + 1 }>(text("cluster-id", "").hidden(), &GLOBAL),
+);
+
+/// Flags with their earlier spellings, which still work.
+const RENAMED: [(&str, &str); 3] = [("cluster", "cluster-id"), ("backup-url", "url"), ("timeline", "life")];
+
+/// The spelling in which a flag was given, or else its present one.
+pub(crate) fn spelled(flags: &Flags, name: &'static str) -> &'static str {
+    let earlier = RENAMED.into_iter().find(|(now, earlier)| *now == name && flags.is_given(earlier));
+    earlier.filter(|_| !flags.is_given(name)).map_or(name, |(_, earlier)| earlier)
+}
+
+pub(crate) const AT: &str = "a revision, or a time such as 10m, 14:05 or \"2026-12-20 14:05 UTC\"";
+
+pub(crate) const RAW: Flag = switch("raw", "show the bytes of Kubernetes objects instead of YAML");
+pub(crate) const SHOW_SECRETS: Flag = switch("show-secrets", "do not mask the data of Kubernetes Secrets");
+
+/// The seconds of `--ttl`, if it is given. An empty value must not make a key permanent.
+pub(crate) fn ttl(flags: &Flags) -> Result<Option<i64>, Failure> {
+    if !flags.is_given("ttl") {
+        return Ok(None);
+    }
+    let text = flags.text("ttl");
+    match text.parse::<i64>().ok().or_else(|| backup::seconds(text)) {
+        Some(seconds @ 1..) => Ok(Some(seconds)),
+        _ => Err(Failure::args(format!("--ttl needs whole seconds, such as 30s, 1h30m or 7d, not {text:?}"))),
+    }
+}
+
+/// Rewrites `--from-backup URL` and `--from-backup=URL` as `--from-backup --url URL`. A flag cannot have an optional value.
+pub(crate) fn with_backup_url(line: Vec<String>) -> Vec<String> {
+    const FLAG: &str = "--from-backup";
+    let mut rewritten: Vec<String> = Vec::new();
+    for word in line {
+        match word.strip_prefix(FLAG).and_then(|rest| rest.strip_prefix('=')) {
+            _ if !word.contains("://") => rewritten.push(word),
+            Some(url) => rewritten.extend([FLAG.to_owned(), format!("--url={url}")]),
+            None if !word.starts_with('-') && rewritten.last().is_some_and(|last| last == FLAG) => {
+                rewritten.push(format!("--url={word}"));
+            }
+            None => rewritten.push(word),
+        }
+    }
+    rewritten
+}
+
+/// `first`, then `rest`, which must be one shorter than the result.
+pub(crate) const fn prepended<const N: usize>(first: Flag, rest: &[Flag]) -> [Flag; N] {
+    let mut flags = [first; N];
+    let mut at = 1;
+    while at < N {
+        flags[at] = rest[at - 1];
+        at += 1;
+    }
+    flags
+}

@@ -1,0 +1,32 @@
+//! The signals that stop a waiting command.
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::failure::Failure;
+
+/// SIGINT and SIGTERM.
+pub(crate) struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Signals {
+    /// Catches the signals, which then no longer end the process.
+    ///
+    /// # Errors
+    /// The system refuses.
+    pub(crate) fn catch() -> Result<Signals, Failure> {
+        let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
+        let signals = Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? };
+        crate::base::default_signals::suspend();
+        Ok(signals)
+    }
+
+    /// Waits for a signal.
+    pub(crate) async fn come(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! `diff`: which keys differ between two revisions.
+
+use api::cairnpb::{DiffRequest, Difference};
+use go::quote;
+
+use crate::base::command::Call;
+use crate::base::failure::Failure;
+use crate::base::output::{self, line};
+use crate::base::sheet;
+use crate::connection::cluster::Cluster;
+use crate::connection::differences::is_same;
+use crate::connection::link::Doubt;
+use crate::reading::moment::{self, Typed};
+use crate::reading::scope::Scope;
+
+pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
+    let Some(mut scope) = Scope::of(&call)? else {
+        return Err(Failure::args(
+            "diff needs one prefix, --tenant, --namespace or --kind; \"\" means all keys",
+        ));
+    };
+    if call.flags.text("from").is_empty() {
+        return Err(Failure::args("diff needs --from with a revision or a time"));
+    }
+    let cluster = Cluster::connect(&mut call).await?;
+    let is_json = sheet::is_json(&cluster.output, "diff")?;
+    scope.resolve(&call, &cluster).await?;
+    let (key, range_end) = scope.range();
+    let typed = |flag| Typed { flag, text: call.flags.text(flag) };
+    let from_revision = typed("from").revision(&cluster).await?;
+    let to_revision = if typed("to").text.is_empty() { 0 } else { typed("to").revision(&cluster).await? };
+    let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
+    moment::differences(&cluster, request, |mut part| {
+        part.retain(|difference| scope.has(difference));
+        match is_json {
+            true => part.iter().try_for_each(|one| line(&output::message("cairnpb.Difference", one))),
+            false => output::text(&shown(&part, &call)),
+        }
+    })
+    .await?;
+    // Two past revisions are the same on every undamaged member that has them.
+    let is_fixed = to_revision != 0 && call.flags.text("to").parse::<i64>().is_ok();
+    if is_fixed && cluster.link().doubt() == Some(Doubt::NoQuorum) { Ok(()) } else { cluster.finish() }
+}
+
+fn shown(differences: &[Difference], call: &Call) -> String {
+    let mut text = String::new();
+    for Difference { before, after } in differences {
+        let (sign, pair) = match (before, after) {
+            (Some(before), Some(after)) if is_same(before, after) => continue,
+            (Some(_), Some(after)) => ('~', after),
+            (None, Some(after)) => ('+', after),
+            (Some(before), None) => ('-', before),
+            (None, None) => continue,
+        };
+        text += &format!("{sign} {}\n", sheet::key(&pair.key));
+        if !call.flags.is_set("values") {
+            continue;
+        }
+        if let (Some(before), Some(after)) = (before, after)
+            && before.lease != after.lease
+        {
+            let [old, new] = [before.lease, after.lease]
+                .map(|lease| if lease == 0 { "no lease".to_owned() } else { format!("lease {lease:016x}") });
+            text += &format!("    - ({old})\n    + ({new})\n");
+            if before.value == after.value {
+                continue;
+            }
+        }
+        let [old, new] = [before, after].map(|side| side.as_ref().map_or(&[][..], |pair| &pair.value));
+        match object_diff(old, new, call) {
+            Some(lines) => text += &lines,
+            None => {
+                for (sign, side) in [('-', before), ('+', after)] {
+                    text.extend(side.iter().map(|pair| format!("    {sign} {}\n", value(&pair.value, call))));
+                }
+            }
+        }
+    }
+    text
+}
+
+/// How Kubernetes objects are to be shown; none for `--raw`.
+fn objects(call: &Call) -> Option<kubernetes::Show> {
+    let show = kubernetes::Show { secrets: call.flags.is_set("show-secrets"), managed_fields: false };
+    (!call.flags.is_set("raw")).then_some(show)
+}
+
+/// The indented line diff of two versions of a Kubernetes object. An empty value means that the key did not exist.
+pub(super) fn object_diff(before: &[u8], after: &[u8], call: &Call) -> Option<String> {
+    let lines = kubernetes::diff(before, after, objects(call)?)
+        .filter(|_| !before.is_empty() || !after.is_empty())?;
+    Some(lines.lines().map(|line| format!("    {line}\n")).collect())
+}
+
+/// A value on one line. An object is only named, because its bytes can contain secrets.
+pub(super) fn value(value: &[u8], call: &Call) -> String {
+    let is_object = objects(call).is_some_and(|show| kubernetes::render(value, show).is_some());
+    if is_object { "(Kubernetes object)".to_owned() } else { quote(value) }
+}

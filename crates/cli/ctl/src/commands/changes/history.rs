@@ -1,0 +1,145 @@
+//! `history`: the versions of a key.
+
+use api::cairnpb::{HistoryRequest, HistoryResponse, Version};
+use api::etcdserverpb::RangeRequest;
+use bytes::Bytes;
+use go::text;
+use when::Time;
+
+use super::diff::{object_diff, value};
+use crate::base::command::Call;
+use crate::base::failure::Failure;
+use crate::base::output::{self, Format};
+use crate::base::sheet::{self, Sheet};
+use crate::base::shell;
+use crate::connection::cluster::Cluster;
+use crate::connection::differences::range;
+use crate::connection::link::failure;
+use crate::reading::moment::KEEP_HISTORY;
+
+/// Versions in one answer.
+const PAGE: u32 = 1_000;
+
+pub(super) async fn history(mut call: Call) -> Result<(), Failure> {
+    let [key] = &call.args[..] else { return Err(Failure::args("history needs one key")) };
+    let wanted = match usize::try_from(call.flags.int("limit")) {
+        Ok(0) => usize::MAX,
+        Ok(limit) => limit,
+        Err(_) => return Err(Failure::args("--limit cannot be negative")),
+    };
+    let mut request = HistoryRequest {
+        key: text::bytes(key),
+        with_values: call.flags.is_set("values"),
+        limit: PAGE,
+        before: 0,
+    };
+    let cluster = Cluster::connect(&mut call).await?;
+    let mut all = HistoryResponse::default();
+    loop {
+        request.limit = PAGE.min(u32::try_from(wanted - all.versions.len()).unwrap_or(PAGE));
+        let answer = cluster.ask(request.clone()).await.map_err(failure)?;
+        all.versions.extend(answer.versions);
+        all = HistoryResponse { versions: all.versions, ..answer };
+        request.before = all.versions.last().map_or(0, |last| last.revision);
+        if !all.more || all.versions.len() >= wanted {
+            break;
+        }
+    }
+    all.versions.truncate(wanted);
+    let mut sheet = Sheet::new(&["revision", " time", " change", "size", " lease", " value"]);
+    if !request.with_values {
+        sheet.heads.pop();
+    }
+    sheet.rows = all.versions.iter().map(|version| row(version, &call)).collect();
+    sheet.show(&cluster.output, || output::message("cairnpb.HistoryResponse", &all))?;
+    if cluster.output.format != Format::Json {
+        if request.with_values {
+            print_objects(&cluster, &call, request.clone(), &all).await?;
+        }
+        notes(&all).iter().for_each(|note| eprintln!("{note}"));
+        if all.versions.is_empty() && cluster.has_quorum() {
+            point_to_log(&cluster, &request.key).await;
+        }
+    }
+    cluster.finish()
+}
+
+/// Prints what each version changed in a Kubernetes object.
+async fn print_objects(
+    cluster: &Cluster,
+    call: &Call,
+    request: HistoryRequest,
+    all: &HistoryResponse,
+) -> Result<(), Failure> {
+    // The last version that is listed may have one before it.
+    let older = match all.more {
+        true => cluster.ask(HistoryRequest { limit: 1, ..request }).await.map_err(failure)?.versions,
+        false => Vec::new(),
+    };
+    for (at, version) in all.versions.iter().enumerate().filter(|(_, version)| !version.deleted) {
+        let before = all.versions.get(at + 1).or(older.first()).map_or(&[][..], |before| &before.value);
+        let lines =
+            object_diff(before, &version.value, call).or_else(|| object_diff(&[], &version.value, call));
+        if let Some(lines) = lines.filter(|lines| !lines.is_empty() && !version.value.is_empty()) {
+            output::text(&format!("\nRevision {}:\n{lines}", version.revision))?;
+        }
+    }
+    Ok(())
+}
+
+/// Mentions the keys that begin with a name that is not a key itself.
+async fn point_to_log(cluster: &Cluster, prefix: &Bytes) {
+    let (key, range_end) = range(prefix, false);
+    let below =
+        cluster.ask(RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }).await;
+    let start = match below.map_or(0, |below| below.count) {
+        0 => "For deleted keys that begin with it".to_owned(),
+        count => {
+            format!("{} with it. For their changes", sheet::count(count as usize, "key begins", "keys begin"))
+        }
+    };
+    eprintln!("{start}: cairn log {} -- {}", cluster.flags, shell::word(prefix));
+}
+
+fn row(version: &Version, call: &Call) -> Vec<String> {
+    let (change, size) = match version {
+        Version { deleted: true, .. } => ("deleted", String::new()),
+        Version { version: 1, .. } => ("created", sheet::size(version.size)),
+        _ => ("changed", sheet::size(version.size)),
+    };
+    let lease = if version.lease == 0 { String::new() } else { format!("{:016x}", version.lease) };
+    let value = if version.deleted { String::new() } else { value(&version.value, call) };
+    let mut row =
+        vec![version.revision.to_string(), sheet::time(version.time), change.to_owned(), size, lease];
+    row.extend(call.flags.is_set("values").then_some(value));
+    row
+}
+
+/// What the table does not say by itself.
+fn notes(all: &HistoryResponse) -> Vec<String> {
+    let mut notes = Vec::new();
+    if all.versions.is_empty() {
+        notes.push("There is no version of this key.".to_owned());
+    }
+    if let Some(newest) = all.versions.iter().find(|version| version.time > 0) {
+        notes.push(format!("Times are in this machine's zone ({}).", Time::local(newest.time).zone()));
+    }
+    let begins = all.versions.last().is_some_and(|oldest| oldest.version == 1);
+    if !all.more && !begins && all.compact_revision > 0 {
+        notes.push(format!("What was before revision {} is compacted.", all.compact_revision));
+        notes.push(format!("{}.", KEEP_HISTORY));
+    }
+    if all.versions.iter().any(|version| version.time == 0) {
+        notes.push(match all.times_since {
+            0 => "This member knows no times yet.".to_owned(),
+            since => format!(
+                "This member knows times since {}, as long as it ran; others may know more.",
+                Time::local(since)
+            ),
+        });
+    }
+    if all.more {
+        notes.push("There are older versions; --limit 0 lists all.".to_owned());
+    }
+    notes
+}

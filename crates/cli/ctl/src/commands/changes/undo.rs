@@ -1,0 +1,537 @@
+//! `undo`: puts keys back to what they were.
+//!
+//! The whole plan is read before anything is written, so that a compaction does not stop the command halfway. The plan is the
+//! difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for a dry run, for the command that the
+//! dry run prints, and for the command that resumes an interrupted run. What the plan was made from is a landmark of the cluster, so no
+//! other history is written to after a reconnect.
+
+mod backup;
+mod beginning;
+mod deletions;
+mod objects;
+mod obstacles;
+mod report;
+mod reverse;
+mod sweep;
+mod target;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::KeyRange;
+use api::cairnpb::{DiffRequest, Difference};
+use api::etcdserverpb::{RangeRequest, StatusRequest};
+use api::undo::PlanSum;
+use bytes::Bytes;
+use go::text;
+use kubernetes::Container;
+
+use self::backup::Backup;
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::flags::spelled;
+use crate::base::{output, sheet, shell};
+use crate::connection::cluster::Cluster;
+use crate::connection::landmark::{self, Landmark};
+use crate::connection::link::failure;
+use crate::reading::moment::{self, Typed};
+use crate::reading::scope::Scope;
+use crate::reading::tenants;
+use crate::writing::consent::{self, Consent, Plan};
+use crate::writing::plan::{self, Action, Rules, Step};
+use crate::writing::revisions::Revisions;
+use crate::writing::undo_line::UndoLine;
+use crate::writing::{quota, write};
+use deletions::Deletions;
+use obstacles::Obstacles;
+
+/// The approximate size of a version in the database, without its key and value.
+const ROW_OVERHEAD: usize = 64;
+
+pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
+    let Some(mut scope) = Scope::of(&call)? else {
+        let has_path = call.args.len() > 1 && call.flags.is_set("from-backup");
+        let hint =
+            if has_path { "--from-backup takes a URL such as file:///path" } else { "\"\" means all keys" };
+        return Err(Failure::args(format!(
+            "undo needs one prefix, --tenant, --namespace, --crd or --kind; {hint}"
+        )));
+    };
+    let from_backup = reads_backup(&call);
+    let finds_target = scope.container().is_some() && !from_backup && !call.flags.is_given("to");
+    if call.flags.text("to").is_empty() && !finds_target {
+        return Err(Failure::args("undo needs --to with a revision or a time"));
+    }
+    consent::check_flags(&call)?;
+    let for_backups =
+        ["key-file", "backup-cluster", "timeline", "life"].into_iter().find(|flag| call.flags.is_given(flag));
+    if let Some(flag) = for_backups.filter(|_| !from_backup) {
+        return Err(Failure::args(format!("--{flag} needs --backup-url or --from-backup")));
+    }
+    if call.flags.is_given("only") && from_backup {
+        return Err(Failure::args("--only cannot be used with backups"));
+    }
+    let cluster = Cluster::connect_to_voter(&mut call).await?;
+    let is_json = sheet::is_json(&cluster.output, "undo")?;
+    consent::announce(&cluster).await?;
+    scope.resolve(&call, &cluster).await?;
+    let mut undo = Undo::plan(&call, &cluster, scope, is_json).await?;
+    undo.check_found().await?;
+    undo.check_obstacles().await?;
+    let shown = match consent::obtain(&call, &cluster, is_json, &undo).await? {
+        Consent::InAdvance => BTreeMap::new(),
+        Consent::Answered => {
+            // The answer can take any time.
+            undo.check_obstacles().await?;
+            undo.steps.iter().map(|step| (step.key.clone(), step.action)).collect()
+        }
+        Consent::Withheld => return Ok(()),
+    };
+    undo.run(&shown).await
+}
+
+fn reads_backup(call: &Call) -> bool {
+    call.flags.is_set("from-backup") || call.flags.is_given(spelled(&call.flags, "backup-url"))
+}
+
+/// A planned undo.
+struct Undo<'a> {
+    call: &'a Call,
+    cluster: &'a Cluster,
+    is_json: bool,
+    scope: Scope,
+    /// The revision whose state is wanted.
+    to: i64,
+    /// That state, with `--backup-url`.
+    backup: Option<Backup>,
+    /// The last revision that is undone.
+    seen: i64,
+    /// The current revision when the plan was made.
+    current: i64,
+    /// The revisions of `--only`.
+    only: Revisions,
+    /// The revisions that this run wrote, and those of `--written`.
+    written: Revisions,
+    sum: PlanSum,
+    rules: Rules,
+    /// The keys of `--overwrite`.
+    overwritten: BTreeSet<Bytes>,
+    /// The terminating containers that the plan makes active again.
+    stopped: BTreeSet<Container>,
+    obstacles: Obstacles,
+    /// Sorted by key while the plan is made, and then in the order of writing.
+    steps: Vec<Step>,
+}
+
+impl<'a> Undo<'a> {
+    async fn plan(
+        call: &'a Call,
+        cluster: &'a Cluster,
+        scope: Scope,
+        is_json: bool,
+    ) -> Result<Self, Failure> {
+        let typed = Typed { flag: "to", text: call.flags.text("to") };
+        let (to, backup) = if reads_backup(call) {
+            let backup = target::in_backups(call, cluster, &scope, typed).await?;
+            (backup.revision, Some(backup))
+        } else if let Some(container) = scope.container().filter(|_| typed.text.is_empty()) {
+            (target::in_history(cluster, &container, None).await?, None)
+        } else {
+            let to = typed.revision(cluster).await?;
+            // A printed command keeps its revisions.
+            match scope.container().filter(|_| !call.flags.is_given("seen") && to <= cluster.revision) {
+                Some(container) => (target::in_history(cluster, &container, Some(to)).await?, None),
+                None => (to, None),
+            }
+        };
+        // Reading a backup can take long.
+        let current = if backup.is_some() { deletions::revision(cluster).await? } else { cluster.revision };
+        let given = match call.flags.text("seen") {
+            "" | "0" => current,
+            text => Typed { flag: "seen", text }.revision(cluster).await?,
+        };
+        if given > current {
+            return Err(Failure::args(format!("--seen: the last revision is {current}")));
+        }
+        // A backup outlives `--seen`. If the plan for the present has the same checksum, the keys that exist have not changed.
+        let is_compacted = backup.is_some() && is_compacted(cluster, given).await;
+        let seen = if is_compacted { current } else { given };
+        let revisions = |flag: &str, after: i64, last: i64| {
+            Revisions::parse(call.flags.text(flag), after + 1..=last).ok_or_else(|| {
+                Failure::args(format!(
+                    "--{flag} needs revisions such as 5-9,12, after {after} and up to {last}"
+                ))
+            })
+        };
+        // A backup can be from before a restore, or of another cluster.
+        if to > seen && backup.is_none() {
+            return Err(Failure::args(format!("--to: revision {to} is later than {seen}, which was seen")));
+        }
+        let rules = Rules {
+            leases: write::leases(cluster).await?,
+            without_lease: call.flags.is_set("without-lease"),
+            include_leased: call.flags.is_set("include-leased"),
+            named: BTreeSet::new(),
+            is_exact: scope.is_exact,
+        };
+        let (sum, overwritten, stopped, steps, written) = Default::default();
+        let only = revisions("only", to, seen)?;
+        let mut undo = Undo {
+            call,
+            cluster,
+            is_json,
+            scope,
+            to,
+            backup,
+            seen,
+            current,
+            only,
+            written,
+            sum,
+            rules,
+            overwritten,
+            stopped,
+            obstacles: Obstacles::default(),
+            steps,
+        };
+        undo.read_steps(|_| true).await?;
+        if is_compacted && !undo.has_given_sum() {
+            return Err(undo.outdated(given));
+        }
+        undo.check_sum()?;
+        if !is_compacted {
+            undo.written = revisions("written", seen, current)?;
+        }
+        undo.keep_only().await?;
+        undo.scope.find_roots(cluster, undo.steps.iter().filter_map(|step| step.wanted.as_ref())).await?;
+        undo.stopped.extend(sweep::possibly_stopped(&undo.scope, &undo.steps));
+        objects::skip_terminating_versions(undo.history(), &mut undo.steps, &undo.rules).await?;
+        undo.mark_later_writes().await?;
+        undo.add_overwritten().await?;
+        // An absent key may have been created and deleted again in the compacted revisions.
+        let revives = |step: &Step| step.action == Action::PutBack && !undo.overwritten.contains(&step.key);
+        if is_compacted && undo.steps.iter().any(revives) {
+            return Err(undo.outdated(given));
+        }
+        undo.obstacles = undo.past_obstacles().await?;
+        objects::order(&mut undo.steps, &undo.scope);
+        quota::make_room(&tenants::known(cluster).await, &mut undo.steps);
+        Ok(undo)
+    }
+
+    /// Refuses an empty plan for a container that does not exist, which would look like a success.
+    async fn check_found(&self) -> Result<(), Failure> {
+        if let Some(container) = self.scope.container().filter(|_| self.steps.is_empty())
+            && self.read(&container.key().into(), 0).await?.is_none()
+        {
+            let name = target::title(&container);
+            let why = format!("{name} does not exist, and revision {} has nothing to put back", self.to);
+            return Err(Failure::new(ERROR, format!("nothing was done: {why}")));
+        }
+        Ok(())
+    }
+
+    /// The cluster, if the wanted versions are from its history.
+    fn history(&self) -> Option<&'a Cluster> {
+        self.backup.is_none().then_some(self.cluster)
+    }
+
+    /// The refusal of a command whose `--seen` is compacted.
+    fn outdated(&self, given: i64) -> Failure {
+        let line = self.line(self.to, self.seen, self.sum, self.choices(), false);
+        let why = format!("revision {given} is compacted, and the keys may have changed since");
+        Failure::new(ERROR, format!("nothing was done: {why}. To see a new plan: {line}"))
+    }
+
+    /// The request for the differences of the whole range.
+    fn request(&self, from_revision: i64, to_revision: i64) -> DiffRequest {
+        let (key, range_end) = self.scope.range();
+        DiffRequest { key, range_end, from_revision, to_revision, keys_only: false }
+    }
+
+    /// Passes the selected differences to `visit`, in parts.
+    async fn visit(
+        &self,
+        request: DiffRequest,
+        mut visit: impl FnMut(Vec<Difference>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        moment::differences(self.cluster, request, |mut part| {
+            part.retain(|difference| self.scope.has(difference));
+            visit(part)
+        })
+        .await
+    }
+
+    /// Plans the selected keys that pass the filter.
+    async fn read_steps(&mut self, filter: impl Fn(&Difference) -> bool) -> Result<(), Failure> {
+        let request = self.request(self.seen, self.to);
+        // The landmark covers the whole range, and the plan only the selected keys.
+        let mut whole = PlanSum::default();
+        let mut add = |difference: Difference| {
+            landmark::add_difference(&mut whole, &difference);
+            if !self.scope.has(&difference) {
+                return;
+            }
+            landmark::add_difference(&mut self.sum, &difference);
+            if !filter(&difference) {
+                return;
+            }
+            self.stopped.extend(sweep::stopped(&self.scope, &difference));
+            let is_spared = self.scope.spares(&difference);
+            if let Some(step) = self.rules.step(difference) {
+                let action = if is_spared { Action::Spared } else { step.action };
+                self.steps.push(Step { action, ..step });
+            }
+        };
+        if let Some(backup) = &self.backup {
+            let DiffRequest { key, range_end, .. } = request;
+            let live = RangeRequest { key, range_end, revision: self.seen, ..RangeRequest::default() };
+            backup.differences(self.cluster, live).await?.into_iter().for_each(add);
+        } else {
+            moment::differences(self.cluster, request.clone(), |part| {
+                part.into_iter().for_each(&mut add);
+                Ok(())
+            })
+            .await?;
+            self.cluster.remember(Landmark::Differences(request, whole));
+        }
+        Ok(())
+    }
+
+    /// Drops the keys that a revision outside of `--only` has changed.
+    async fn keep_only(&mut self) -> Result<(), Failure> {
+        if self.only.span().is_some() {
+            let mut others = BTreeSet::new();
+            for gap in self.only.gaps(self.to + 1..=self.seen) {
+                others.extend(self.changed_in(gap).await?);
+            }
+            self.steps.retain(|step| !others.contains(&step.key));
+        }
+        Ok(())
+    }
+
+    fn has_given_sum(&self) -> bool {
+        u32::from_str_radix(self.call.flags.text("plan"), 16).is_ok_and(|printed| self.sum.matches(printed))
+    }
+
+    /// Refuses a printed command that was made for another history.
+    fn check_sum(&self) -> Result<(), Failure> {
+        let given = self.call.flags.text("plan");
+        if given.is_empty() || self.has_given_sum() {
+            return Ok(());
+        }
+        let why = "this is another cluster with the same ID, or the command was edited; without --plan and --yes it shows its plan";
+        Err(Failure::new(
+            ERROR,
+            format!("nothing was done: the keys to undo do not match --plan {given}: {why}"),
+        ))
+    }
+
+    /// Refuses a plan that would raise the alarm `NOSPACE`. That stops all writers, and the usual remedy, a compaction, would
+    /// destroy the values that are not back yet.
+    async fn check_quota(&self) -> Result<(), Failure> {
+        quota::check(&tenants::known(self.cluster).await, &self.steps)?;
+        let written =
+            self.steps.iter().filter(|step| step.action.writes()).filter_map(|step| step.wanted.as_ref());
+        let bytes: usize = written.map(|pair| pair.key.len() + pair.value.len() + ROW_OVERHEAD).sum();
+        let member = self.cluster.ask(StatusRequest {}).await.map_err(failure)?;
+        let (bytes, room) = (bytes as i64, (member.db_size_quota - member.db_size_in_use).max(0));
+        if bytes == 0 || member.db_size_quota <= 0 || bytes < room {
+            return Ok(());
+        }
+        let (bytes, room) = (sheet::size(bytes), sheet::size(room));
+        let advice = "raise --quota-backend-bytes, or undo a narrower prefix. Do not compact: that destroys the old values";
+        let message =
+            format!("nothing was done: the undo writes {bytes}, and the quota has room for {room}; {advice}");
+        Err(Failure::new(ERROR, message))
+    }
+
+    /// Finds the keys that were written after the revision that was seen, so that a dry run shows what a real one would do.
+    async fn mark_later_writes(&mut self) -> Result<(), Failure> {
+        if self.seen == self.current {
+            return Ok(());
+        }
+        moment::differences(self.cluster, self.request(self.seen, self.current), |part| {
+            for later in &part {
+                let step = plan::position(&self.steps, later).map(|at| &mut self.steps[at]);
+                if let Some(step) = step.filter(|step| step.action.writes()) {
+                    step.overtaken_by(later.after.as_ref());
+                }
+            }
+            Ok(())
+        })
+        .await?;
+        self.deletions().mark(&mut self.steps, self.current).await.map(drop)
+    }
+
+    fn deletions(&self) -> Deletions<'a> {
+        Deletions { cluster: self.cluster, seen: self.seen, named: self.overwritten.clone() }
+    }
+
+    /// Plans the keys of `--overwrite` from what they are now.
+    async fn add_overwritten(&mut self) -> Result<(), Failure> {
+        let DiffRequest { key, range_end, .. } = self.request(0, 0);
+        let range = KeyRange::from_request(&key, &range_end);
+        for value in self.call.flags.each("overwrite").into_iter().filter(|value| !value.is_empty()) {
+            // Earlier releases split every value at commas. That still holds unless the whole value is a key.
+            let keys = match go::csv::fields(value) {
+                Ok(keys) if keys.len() > 1 && !self.is_key(text::bytes(value)).await? => {
+                    keys.iter().map(|key| text::bytes(key.trim())).collect()
+                }
+                Ok(keys) if value.starts_with('"') && !range.contains(b"\"") => {
+                    keys.iter().map(|key| text::bytes(key)).collect()
+                }
+                _ => vec![text::bytes(value)],
+            };
+            if let Some(outside) = keys.iter().find(|key| !range.contains(key) || !self.scope.contains(key)) {
+                let scope = [vec![sheet::key(&self.scope.prefix)], self.scope.flags()].concat().join(" ");
+                return Err(Failure::args(format!(
+                    "--overwrite: {} is outside of {scope}",
+                    sheet::key(outside)
+                )));
+            }
+            self.overwritten.extend(keys);
+        }
+        self.rules.named.extend(self.overwritten.iter().cloned());
+        self.steps.retain(|step| !self.overwritten.contains(&step.key));
+        let mut named = Vec::new();
+        for key in &self.overwritten {
+            let (before, after) = (self.read(key, 0).await?, self.wanted(key).await?);
+            named.extend(self.rules.step(Difference { before, after }));
+        }
+        objects::skip_terminating_versions(self.history(), &mut named, &self.rules).await?;
+        self.steps.append(&mut named);
+        self.steps.sort_by(|one, other| one.key.cmp(&other.key));
+        Ok(())
+    }
+
+    async fn read(&self, key: &Bytes, revision: i64) -> Result<Option<api::mvccpb::KeyValue>, Failure> {
+        let request = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
+        Ok(self.cluster.ask(request).await.map_err(failure)?.kvs.pop())
+    }
+
+    /// What a key was at `--to`.
+    async fn wanted(&self, key: &Bytes) -> Result<Option<api::mvccpb::KeyValue>, Failure> {
+        match &self.backup {
+            Some(backup) => Ok(backup.pairs.get(key).cloned()),
+            None => self.read(key, self.to).await,
+        }
+    }
+
+    async fn is_key(&self, key: Bytes) -> Result<bool, Failure> {
+        let is_planned = self.steps.iter().any(|step| step.key == key);
+        Ok(is_planned || self.read(&key, 0).await?.is_some() || self.wanted(&key).await?.is_some())
+    }
+
+    fn say(&self, text: &str) -> Result<(), Failure> {
+        consent::say(self.is_json, text)
+    }
+
+    /// Prints these steps. For people, Leases and Events are only counted.
+    fn list<'s>(&self, steps: impl Iterator<Item = &'s Step>) -> Result<(), Failure> {
+        let common = format!("\"cluster_id\":{},\"to\":{},\"seen\":{}", self.cluster.id, self.to, self.seen);
+        for step in steps {
+            match step.action {
+                Action::AlreadyDone => {}
+                _ if self.is_json => output::text(&report::json(step, &self.obstacles, &common))?,
+                Action::Spared => {}
+                _ => output::text(&report::plain(step, &self.obstacles))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The flags that select the keys and their values, and `--written`.
+    fn choices(&self) -> Vec<String> {
+        let switches = ["without-lease", "include-leased", "force"]
+            .into_iter()
+            .filter(|name| self.call.flags.is_set(name));
+        let mut flags: Vec<String> = switches.map(|name| format!("--{name}")).collect();
+        flags.extend(self.overwritten.iter().map(|key| format!("--overwrite {}", shell::word(key))));
+        flags.extend(self.backup.iter().flat_map(|backup| backup.flags.clone()));
+        flags.extend(self.only.flag("only").into_iter().chain(self.written.flag("written")));
+        flags
+    }
+
+    fn line(&self, to: i64, seen: i64, sum: PlanSum, mut flags: Vec<String>, is_confirmed: bool) -> String {
+        let given = &self.call.flags;
+        flags.extend(
+            given.is_given("max-txn-ops").then(|| format!("--max-txn-ops {}", given.uint("max-txn-ops"))),
+        );
+        flags.splice(..0, self.scope.flags());
+        let (prefix, is_exact) = (&self.scope.prefix, self.scope.is_exact);
+        UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }.text(self.cluster)
+    }
+
+    /// The most steps in the first request.
+    fn batch(&self) -> usize {
+        write::batch(&self.call.flags)
+    }
+
+    /// Writes the plan, and reports what was done. A key is not listed if `shown` has its action.
+    async fn run(mut self, shown: &BTreeMap<Bytes, Action>) -> Result<(), Failure> {
+        let (deletions, batch, resume, before) =
+            (self.deletions(), self.batch(), self.command(), self.written.clone());
+        let Undo { steps, rules, written, .. } = &mut self;
+        let progress = deletions.write(steps, rules, batch, written, Some(&resume)).await?;
+        let outlasted = if progress.stop.is_none() { self.outlast_sweeps().await } else { Ok(()) };
+        let has_written = self.written != before;
+        // The undo has happened, even if there is no way to describe its reverse.
+        let reverse = self.reverse().await.unwrap_or_else(|failure| {
+            format!("There is no command to undo this undo: {}.\n", failure.message.unwrap_or_default())
+        });
+        let done = if progress.stop.is_some() { &self.steps[..progress.steps] } else { &self.steps[..] };
+        self.list(done.iter().filter(|step| shown.get(&step.key) != Some(&step.action)))?;
+        if progress.stop.is_none() || has_written {
+            self.say(&report::summary(done, self.to, true))?;
+        }
+        self.say(&reverse)?;
+        if let Some(Failure { message, code }) = progress.stop {
+            let (why, done, all) = (message.unwrap_or_default(), done.len() as i64, self.steps.len());
+            let how_far = format!("{} of {}", sheet::number(done), sheet::count(all, "key", "keys"));
+            return Err(Failure::new(
+                code,
+                format!("{why}; the undo stopped after {how_far}. To resume: {}", self.command()),
+            ));
+        }
+        outlasted?;
+        let shortfall = report::shortfall(done, self.seen);
+        shortfall
+            .map_or(Ok(()), |keys| Err(Failure::new(ERROR, format!("not everything was undone: {keys}"))))
+    }
+}
+
+impl Plan for Undo<'_> {
+    fn has_writes(&self) -> bool {
+        self.steps.iter().any(|step| step.action.writes())
+    }
+
+    async fn check(&self) -> Result<(), Failure> {
+        self.check_quota().await
+    }
+
+    /// Prints the plan. What it overwrites and deletes comes last, so that it is on the screen with the question.
+    fn show(&self) -> Result<(), Failure> {
+        let mut steps = Vec::from_iter(&self.steps);
+        // JSON keeps the order of writing.
+        if !self.is_json {
+            steps.sort_by_key(|step| {
+                (step.action.writes(), matches!(step.action, Action::Change | Action::Delete))
+            });
+        }
+        self.list(steps.into_iter())?;
+        self.say(&report::summary(&self.steps, self.to, false))?;
+        self.say(&self.obstacles.summary())?;
+        report::shortfall(&self.steps, self.seen)
+            .map_or(Ok(()), |keys| self.say(&format!("Not undone: {keys}.\n")))
+    }
+
+    /// The command that writes this plan, or the rest of it.
+    fn command(&self) -> String {
+        self.line(self.to, self.seen, self.sum, self.choices(), true)
+    }
+}
+
+async fn is_compacted(cluster: &Cluster, revision: i64) -> bool {
+    let read = RangeRequest { key: Bytes::from_static(b"\0"), revision, ..RangeRequest::default() };
+    cluster.ask(read).await.is_err_and(|error| error.is(api::Error::Compacted))
+}

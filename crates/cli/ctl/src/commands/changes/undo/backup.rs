@@ -1,0 +1,246 @@
+//! `undo --backup-url`: reads the wanted state from scheduled backups instead of the cluster's history.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+
+use ::backup::{Archive, Id, Keys, Objects, RestorePoint, Until, Wanted};
+use api::KeyRange;
+use api::cairnpb::Difference;
+use api::etcdserverpb::RangeRequest;
+use api::limits::TXN_STACK_BYTES;
+use api::mvccpb::KeyValue;
+use bytes::Bytes;
+use go::text;
+use tokio::sync::oneshot;
+
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::flags::spelled;
+use crate::base::shell;
+use crate::connection::cluster::Cluster;
+use crate::connection::landmark::{self, Landmark};
+use crate::connection::link::failure;
+use crate::reading::moment::{self, Moment, Typed};
+use crate::reading::relatives::Relatives;
+
+/// A range of keys as a backup has it.
+pub(super) struct Backup {
+    pub(super) revision: i64,
+    pub(super) pairs: BTreeMap<Bytes, KeyValue>,
+    /// The flags that lead a printed command to the same backups.
+    pub(super) flags: Vec<String>,
+}
+
+impl Backup {
+    /// Reads the range of `keys` at the moment that `to` names. A state that the cluster never had needs `--timeline`.
+    pub(super) async fn read(
+        call: &Call,
+        cluster: &Cluster,
+        to: Typed<'_>,
+        keys: RangeRequest,
+    ) -> Result<Backup, Failure> {
+        let range = KeyRange::from_request(&keys.key, &keys.range_end);
+        let setting = |flag: &'static str, variable: &str| match call.flags.text(spelled(&call.flags, flag)) {
+            "" => std::env::var(variable).unwrap_or_default(),
+            given => given.to_owned(),
+        };
+        let (url, key_file) =
+            (setting("backup-url", "ETCD_BACKUP_URL"), setting("key-file", "ETCD_BACKUP_KEY_FILE"));
+        if url.is_empty() {
+            return Err(Failure::args(
+                "--from-backup needs the backups' location in --backup-url or ETCD_BACKUP_URL",
+            ));
+        }
+        // The backups of another cluster are only used if it is named, or if this one has replaced it.
+        let named = call.flags.text("backup-cluster");
+        let id = match named {
+            "" => cluster.id,
+            named => u64::from_str_radix(named, 16)
+                .map_err(|_| Failure::args(format!("--backup-cluster: {named:?} is not a cluster ID")))?,
+        };
+        let timeline =
+            Some(call.flags.text(spelled(&call.flags, "timeline"))).filter(|timeline| !timeline.is_empty());
+        let timeline: Option<Id> = timeline.map(str::parse).transpose().map_err(Failure::args)?;
+        let moment = to.parse(cluster).await?;
+        let until = match moment {
+            Moment::Revision(revision) => Until::Revision(revision),
+            Moment::Time(time) => Until::Time(time.seconds),
+        };
+        // The URL of a proxy can have a password, and printed commands end up in logs.
+        let is_secret =
+            url.splitn(3, ':').nth(2).is_some_and(|rest| rest.contains('@')) || url.contains("%40");
+        let wanted = Wanted { timeline, until };
+        let mut source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
+        if named.is_empty() {
+            source.follow(wanted).await;
+        }
+        let id = source.cluster;
+        let named = if id == cluster.id { named.to_owned() } else { format!("{id:x}") };
+        let place = if is_secret { String::new() } else { format!(" at {url}") };
+        eprintln!("Reading the backups of cluster {id:x}{place}");
+        let (found, pairs) = source.read_on_thread(wanted, range).await?;
+        let (revision, timeline) = (found.moment.revision, found.timeline.to_string());
+        match moment {
+            Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
+            Moment::Revision(wanted) if wanted == revision => {}
+            Moment::Revision(wanted) => {
+                let message =
+                    format!("nothing was done: the backups gave revision {revision} instead of {wanted}");
+                return Err(Failure::new(ERROR, message));
+            }
+        }
+        let given = [
+            ("backup-url", if is_secret { "" } else { url.as_str() }),
+            ("key-file", &key_file),
+            ("backup-cluster", &named),
+            ("timeline", &timeline),
+        ];
+        let given = given.into_iter().filter(|(_, value)| !value.is_empty());
+        let given = given.map(|(flag, value)| format!("--{flag} {}", shell::word(&text::bytes(value))));
+        let backup = Backup {
+            revision,
+            pairs: pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect(),
+            flags: is_secret.then(|| "--from-backup".to_owned()).into_iter().chain(given).collect(),
+        };
+        if id == cluster.id && backup.is_of_other_history(cluster, keys).await? {
+            let what = format!(
+                "revision {revision} in the backups is of another history than this cluster's, as after a restore"
+            );
+            if !call.flags.is_given(spelled(&call.flags, "timeline")) {
+                let advice = format!(
+                    "Leave out the backups for the cluster's own history, or add --timeline {timeline} for that of the backups"
+                );
+                return Err(Failure::new(ERROR, format!("nothing was done: {what}. {advice}")));
+            }
+            eprintln!("Note: {what}.");
+        }
+        Ok(backup)
+    }
+
+    /// Whether the cluster's keys in the range of `request` show that it never had this state.
+    async fn is_of_other_history(&self, cluster: &Cluster, request: RangeRequest) -> Result<bool, Failure> {
+        let (link, mut count, mut differs) = (cluster.link(), 0, false);
+        let then = RangeRequest { revision: self.revision, ..request.clone() };
+        let compare = |live: KeyValue| {
+            count += 1;
+            differs |= self.contradicts(&live);
+        };
+        match landmark::read_keys(&link, then, compare).await {
+            Ok(_) => Ok(differs || count != self.pairs.len()),
+            Err(error) if error.is(api::Error::FutureRev) => Ok(true),
+            // The keys that have existed since then still tell.
+            Err(error) if error.is(api::Error::Compacted) => {
+                let compare = |live: KeyValue| differs |= self.contradicts(&live);
+                landmark::read_keys(&link, request, compare).await.map_err(failure)?;
+                Ok(differs)
+            }
+            Err(error) => Err(failure(error)),
+        }
+    }
+
+    /// Whether a version of a key from this revision or a later one cannot follow from this state.
+    fn contradicts(&self, live: &KeyValue) -> bool {
+        let is_origin = |stored: &KeyValue| {
+            let is_same = (stored.mod_revision, &stored.value) == (live.mod_revision, &live.value);
+            stored.create_revision == live.create_revision && (is_same || live.mod_revision > self.revision)
+        };
+        live.create_revision <= self.revision && !self.pairs.get(&live.key).is_some_and(is_origin)
+    }
+
+    /// The differences from the live keys that `request` reads to those of the backup, in the order of keys. The live keys
+    /// become a landmark of the cluster.
+    pub(super) async fn differences(
+        &self,
+        cluster: &Cluster,
+        request: RangeRequest,
+    ) -> Result<Vec<Difference>, Failure> {
+        let (mut wanted, mut found) = (self.pairs.values().peekable(), Vec::new());
+        let deleted = |pair: &KeyValue| Difference { before: None, after: Some(pair.clone()) };
+        let compare = |live: KeyValue| {
+            found.extend(std::iter::from_fn(|| wanted.next_if(|pair| pair.key < live.key)).map(deleted));
+            let after = wanted.next_if(|pair| pair.key == live.key);
+            if after != Some(&live) {
+                found.push(Difference { before: Some(live), after: after.cloned() });
+            }
+        };
+        match landmark::read_keys(&cluster.link(), request.clone(), compare).await {
+            Ok(sum) => cluster.remember(Landmark::Keys(request, sum)),
+            Err(error) => return Err(moment::out_of_range(cluster, error).await),
+        }
+        found.extend(wanted.map(deleted));
+        Ok(found)
+    }
+}
+
+/// Where the backups of a cluster are.
+struct Source {
+    url: String,
+    key_file: String,
+    cluster: u64,
+}
+
+impl Source {
+    /// Changes to the ID that the cluster had before a restore, if only that has the wanted state.
+    async fn follow(&mut self, wanted: Wanted) {
+        // Reading reports these errors.
+        let Ok(root) = Objects::open(&self.url, &tls::Client::default()) else { return };
+        let Ok(keys) = Keys::read(&self.key_file) else { return };
+        let own = self.cluster;
+        let having = Relatives::load(&root, &keys).await.having(own, wanted);
+        if having.is_empty() || having.contains(&own) {
+            return;
+        }
+        let all = Relatives::settled(&root, &keys, own).await;
+        match all.follow(own, wanted).filter(|_| all.successor(own) == Some(own)) {
+            Some(earlier) => {
+                eprintln!("This state is from before a restore, when the cluster had the ID {earlier:x}.");
+                self.cluster = earlier;
+            }
+            None => having
+                .iter()
+                .for_each(|id| eprintln!("A related cluster has this moment: --backup-cluster {id:x}")),
+        }
+    }
+
+    /// Runs [`Source::read`] on a thread with the stack that the replay of deeply nested transactions needs.
+    async fn read_on_thread(
+        self,
+        wanted: Wanted,
+        range: KeyRange,
+    ) -> Result<(RestorePoint, Vec<KeyValue>), Failure> {
+        let (sender, result) = oneshot::channel();
+        std::thread::Builder::new().stack_size(TXN_STACK_BYTES).spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let read =
+                runtime.map_err(Box::from).and_then(|runtime| runtime.block_on(self.read(wanted, &range)));
+            let _ = sender.send(read.map_err(|error| error.to_string()));
+        })?;
+        let result = result.await.unwrap_or_else(|_| Err("reading the backups has failed".to_owned()));
+        result.map_err(|why| Failure::new(ERROR, format!("nothing was done: {why}")))
+    }
+
+    /// The keys of `range` in the wanted state. What the operator may not expect about that state is printed.
+    async fn read(
+        &self,
+        wanted: Wanted,
+        range: &KeyRange,
+    ) -> Result<(RestorePoint, Vec<KeyValue>), Box<dyn Error>> {
+        let (root, keys) = (Objects::open(&self.url, &tls::Client::default())?, Keys::read(&self.key_file)?);
+        root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
+        let archive =
+            Archive::all(&root, &keys).await?.into_iter().find(|archive| archive.cluster == self.cluster);
+        let archive = archive.ok_or_else(|| {
+            format!("there are no backups of cluster {:x}; --backup-cluster selects another", self.cluster)
+        })?;
+        let (found, pairs) = ::backup::get(&archive, wanted, range).await?;
+        found.avoided.iter().for_each(|damage| eprintln!("{damage}; other objects lead to the same state"));
+        if !found.is_latest_timeline {
+            eprintln!("This state is of the earlier timeline {} of the cluster.", found.timeline);
+        }
+        let full = &found.route.full;
+        if archive.has_keys() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {
+            eprintln!("{} is not encrypted, so the key does not authenticate it.", full.name);
+        }
+        Ok((found, pairs))
+    }
+}

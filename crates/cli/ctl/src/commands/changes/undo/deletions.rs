@@ -1,0 +1,154 @@
+//! Finds the keys that were absent at the revision that was seen, and have been created and deleted again since.
+//!
+//! Such a deletion must stay. But neither a diff nor the comparison of a transaction tells an absent key from one that is absent
+//! again, so only the key's history shows it.
+//!
+//! Whenever other clients write, the histories of a request's
+//! keys are read before it is sent. If a write came between that and the request, they are read again, and a key that was put back
+//! over a deletion is deleted again. No history is read as long as the log shows no deletion between the first and the last key.
+
+use std::collections::BTreeSet;
+
+use api::cairnpb::{HistoryRequest, LogFilter, LogRequest};
+use api::etcdserverpb::RangeRequest;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
+
+use crate::base::failure::Failure;
+use crate::connection::cluster::Cluster;
+use crate::connection::link::failure;
+use crate::writing::plan::{Action, Rules, Step};
+use crate::writing::revisions::Revisions;
+use crate::writing::write::{Batches, Progress, RequestSize, Written, request, write_batch};
+
+/// The keys whose history is requested at once.
+const CONCURRENT: usize = 64;
+
+/// The current revision, by a linearizable read.
+pub(super) async fn revision(cluster: &Cluster) -> Result<i64, Failure> {
+    let read = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
+    Ok(cluster.ask(read).await.map_err(failure)?.header.unwrap_or_default().revision)
+}
+
+/// The search for one undo.
+pub(super) struct Deletions<'a> {
+    pub(super) cluster: &'a Cluster,
+    /// The revision that was seen.
+    pub(super) seen: i64,
+    /// The keys of `--overwrite`, which are put back in any case.
+    pub(super) named: BTreeSet<Bytes>,
+}
+
+impl Deletions<'_> {
+    /// Writes the steps, at most `batch` in the first request. The revisions that it creates are added to `written`.
+    pub(super) async fn write(
+        &self,
+        steps: &mut [Step],
+        rules: &mut Rules,
+        batch: usize,
+        written: &mut Revisions,
+        resume: Option<&str>,
+    ) -> Result<Progress, Failure> {
+        let absent = || steps.iter().filter(|step| step.action == Action::PutBack).map(|step| &step.key);
+        let untouched =
+            absent().min().cloned().zip(absent().max().map(|last| [last, &b"\0"[..]].concat().into()));
+        let mut writer =
+            Writer { deletions: self, checked: self.cluster.revision, untouched, latest: None, written };
+        let mut batches = Batches::new(steps.len(), RequestSize::new(batch, self.cluster.timeout), resume)?;
+        batches.write(steps, async |steps: &mut [Step]| writer.write(steps, rules).await).await;
+        Ok(batches.progress)
+    }
+
+    /// Marks the steps whose key was deleted after the revision that was seen, and was still absent at revision `at`. Returns
+    /// their keys.
+    pub(super) async fn mark(&self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {
+        let is_absent = |step: &&mut Step| step.action == Action::PutBack && !self.named.contains(&step.key);
+        let checks = steps.iter_mut().filter(is_absent).map(|step| async move {
+            let request =
+                HistoryRequest { key: step.key.clone(), limit: 1, before: at + 1, with_values: false };
+            let versions = self.cluster.ask(request).await.map_err(failure)?.versions;
+            let is_deleted =
+                versions.first().is_some_and(|newest| newest.deleted && newest.revision > self.seen);
+            if is_deleted {
+                step.overtaken_by(None);
+            }
+            Ok(is_deleted.then(|| step.key.clone()))
+        });
+        stream::iter(checks).buffer_unordered(CONCURRENT).try_filter_map(future::ok).try_collect().await
+    }
+}
+
+/// Writes one request after the other, and keeps the deletions that other clients make meanwhile.
+struct Writer<'a> {
+    deletions: &'a Deletions<'a>,
+    /// Up to this revision, the deletions of all remaining keys are known.
+    checked: i64,
+    /// The range of the keys to put back, until another client may have deleted a key in it.
+    untouched: Option<(Bytes, Bytes)>,
+    /// The revision of the last write, if no request has followed it. A read would not be more recent when it arrives.
+    latest: Option<i64>,
+    written: &'a mut Revisions,
+}
+
+impl Writer<'_> {
+    async fn write(&mut self, steps: &mut [Step], rules: &mut Rules) -> Result<Written, Failure> {
+        if !steps.iter().any(|step| step.action.writes()) {
+            return Ok(Written::Done(None));
+        }
+        let before = match self.latest.take() {
+            Some(latest) => latest,
+            None => revision(self.deletions.cluster).await?,
+        };
+        self.mark(steps, before).await?;
+        let written = write_batch(self.deletions.cluster, steps, rules).await?;
+        let Written::Done(Some(revision)) = written else { return Ok(written) };
+        self.written.add(revision..=revision);
+        if revision > before + 1 {
+            let keys = self.mark(steps, revision - 1).await?;
+            self.delete_again(keys, revision).await?;
+        } else {
+            self.latest = Some(revision);
+        }
+        if self.checked == revision - 1 {
+            self.checked = revision;
+        }
+        Ok(written)
+    }
+
+    /// As [`Deletions::mark`], unless no key can have been deleted.
+    async fn mark(&mut self, steps: &mut [Step], at: i64) -> Result<Vec<Bytes>, Failure> {
+        if let Some(range) = self.untouched.take_if(|_| at > self.checked) {
+            let (key, range_end) = range.clone();
+            let filter = Some(LogFilter { deletions_only: true, ..LogFilter::default() });
+            let (from_revision, to_revision) = (self.checked + 1, at);
+            let request = LogRequest {
+                key,
+                range_end,
+                from_revision,
+                to_revision,
+                limit: 1,
+                oldest_first: true,
+                filter,
+            };
+            let log = self.deletions.cluster.ask(request).await;
+            if log.is_ok_and(|log| {
+                log.entries.is_empty() && log.next_revision == 0 && log.compact_revision < from_revision
+            }) {
+                (self.checked, self.untouched) = (at, Some(range));
+            }
+        }
+        if at == self.checked { Ok(Vec::new()) } else { self.deletions.mark(steps, at).await }
+    }
+
+    /// Deletes the keys that were put back at `revision`, unless they were written since.
+    async fn delete_again(&mut self, keys: Vec<Bytes>, revision: i64) -> Result<(), Failure> {
+        for key in keys {
+            let step = Step::new(key, Action::Delete, None, revision);
+            let response = self.deletions.cluster.ask(request(&step)).await.map_err(failure)?;
+            if let Some(header) = response.header.filter(|_| response.succeeded) {
+                self.written.add(header.revision..=header.revision);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,134 @@
+//! Which version of a Kubernetes object `undo` writes, and when.
+//!
+//! A deletion takes several revisions. The first sets `deletionTimestamp`, and a version that has it is deleted again as soon as it
+//! is back. Controllers also act on each key at once, so the order of the writes matters.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use kubernetes::Metadata;
+
+use super::beginning::{self, Deletion, is_terminating};
+use crate::base::failure::Failure;
+use crate::connection::cluster::Cluster;
+use crate::reading::roots;
+use crate::reading::scope::Scope;
+use crate::writing::plan::{Action, Rules, Step};
+
+/// The keys whose history is requested at once.
+const CONCURRENT: usize = 16;
+
+/// The longest chain of owners that is followed. Owners can form a circle.
+const MAX_DEPTH: usize = 16;
+
+/// Makes the steps that would bring back a terminating object write the version from before its deletion began. Without that
+/// version they write nothing, unless `--overwrite` names the key. A backup has no earlier versions.
+pub(super) async fn skip_terminating_versions(
+    history: Option<&Cluster>,
+    steps: &mut [Step],
+    rules: &Rules,
+) -> Result<(), Failure> {
+    let lookups =
+        steps.iter_mut().filter(|step| step.action.writes() && step.revives).map(|step| async move {
+            let Some(wanted) = step.wanted.as_mut().filter(|wanted| is_terminating(&wanted.value)) else {
+                return Ok(());
+            };
+            let mut unmarked = None;
+            if let Some(cluster) = history
+                && let Deletion::Began(mark) =
+                    beginning::of_object(cluster, &step.key, wanted.mod_revision).await?
+            {
+                unmarked = roots::newest(cluster, &step.key, mark).await?;
+            }
+            match unmarked {
+                Some(version) => {
+                    (wanted.value, step.earlier) = (version.value, Some(version.revision));
+                }
+                _ if rules.named.contains(&step.key) => {}
+                _ => step.action = Action::Terminating,
+            }
+            Ok(())
+        });
+    stream::iter(lookups).buffer_unordered(CONCURRENT).try_collect().await
+}
+
+/// Sorts the steps into the stages in which they are written. Other keys than Kubernetes' are all in one stage.
+///
+/// 1. A Namespace or definition that still exists, because its controller deletes the contents as long as it is terminating.
+/// 2. Owners before their dependents, which the garbage collector would delete.
+/// 3. Encrypted objects, in the order of their creation. Their owners are unknown, but usually older.
+/// 4. A Namespace or definition that is put back. Until then, controllers cannot create replacements for what is still missing in it.
+pub(super) fn order(steps: &mut [Step], scope: &Scope) {
+    let metadata = |step: &Step| {
+        let wanted = step.wanted.as_ref().filter(|_| step.action.writes());
+        wanted.and_then(|wanted| kubernetes::metadata(&wanted.value))
+    };
+    let objects: Vec<Option<Metadata>> = steps.iter().map(metadata).collect();
+    let by_uid: BTreeMap<&str, &Metadata> =
+        objects.iter().flatten().map(|one| (one.uid.as_str(), one)).collect();
+    for (step, object) in steps.iter_mut().zip(&objects) {
+        let mut generation = Vec::from_iter(object);
+        step.stage = 1;
+        while step.stage < MAX_DEPTH {
+            let owners = generation.iter().flat_map(|one| &one.owners);
+            let owners: BTreeMap<_, _> =
+                owners.filter_map(|owner| by_uid.get_key_value(owner.uid.as_str())).collect();
+            if owners.is_empty() {
+                break;
+            }
+            generation = owners.into_values().copied().collect();
+            step.stage += 1;
+        }
+        if step.wanted.as_ref().and_then(|wanted| scope.container_at(wanted)).is_some() {
+            step.stage = if step.action == Action::Change { 0 } else { MAX_DEPTH + 2 };
+        } else if step.wanted.as_ref().is_some_and(|wanted| kubernetes::is_encrypted(&wanted.value)) {
+            step.stage = MAX_DEPTH + 1;
+        }
+    }
+    steps.sort_by_key(|step| {
+        let encrypted = step.wanted.as_ref().filter(|wanted| kubernetes::is_encrypted(&wanted.value));
+        (step.stage, encrypted.map(|wanted| wanted.create_revision))
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use api::cairnpb::Difference;
+    use api::mvccpb::KeyValue;
+    use bytes::Bytes;
+    use kubernetes::Selection;
+
+    use super::*;
+
+    #[test]
+    fn owners_are_written_before_their_dependents_and_a_missing_namespace_last() {
+        let step = |(name, owner): (&str, &str)| {
+            let metadata = format!(r#"{{"uid":"{name}","ownerReferences":[{{"uid":"{owner}"}}]}}"#);
+            let value = format!(r#"{{"apiVersion":"v1","kind":"A","metadata":{metadata}}}"#);
+            let value = if name.starts_with("secrets") { "k8s:enc:aescbc:v1:key:".to_owned() } else { value };
+            let pair = KeyValue {
+                key: format!("/registry/{name}").into(),
+                value: value.into(),
+                create_revision: name.len() as i64,
+                ..KeyValue::default()
+            };
+            let before = name.ends_with("stuck").then(|| KeyValue { value: Bytes::new(), ..pair.clone() });
+            Rules::default().step(Difference { before, after: Some(pair) })
+        };
+        let objects = [
+            ("namespaces/stuck", ""),
+            ("statefulsets/a/db", "unchanged"),
+            ("replicasets/a/web", "statefulsets/a/db"),
+            ("pods/a/web", "replicasets/a/web"),
+            ("pods/a/circle", "pods/a/circle"),
+            ("secrets/a/old", ""),
+            ("secrets/a/newer", ""),
+            ("namespaces/a", ""),
+        ];
+        let mut steps: Vec<Step> = objects.into_iter().rev().filter_map(step).collect();
+        let selection = Selection { root: kubernetes::ROOT.into(), ..Selection::default() };
+        order(&mut steps, &Scope { selection, ..Scope::default() });
+        let written: Vec<&[u8]> = steps.iter().map(|step| &step.key[kubernetes::ROOT.len()..]).collect();
+        assert_eq!(written, objects.map(|(name, _)| name.as_bytes()));
+    }
+}

@@ -1,0 +1,65 @@
+//! Finds the Services whose cluster IP or node port was given to another one. Kubernetes never repairs that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kubernetes::{is_encrypted, service_addresses};
+
+use super::{Object, Obstacles, Undo, scan};
+use crate::base::failure::Failure;
+use crate::base::sheet;
+use crate::writing::plan::Action;
+
+const TAKEN: &str = "Delete the other Service first, or leave this one out and create it with a new address.";
+const HIDDEN: &str = "Leave this Service out and create it again. Or add --force, and look for duplicates in `kubectl get services -A`.";
+
+pub(super) async fn find(
+    undo: &Undo<'_>,
+    objects: &[Object<'_>],
+    found: &mut Obstacles,
+) -> Result<(), Failure> {
+    let mut by_folder: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for object in objects.iter().filter(|one| one.path.is_one_of(&["services"])) {
+        by_folder.entry(object.path.folder()).or_default().push(object);
+    }
+    // The Services that end up in the wanted state had no conflict in it.
+    let undone = undo.steps.iter().filter(|step| step.action.writes() || step.action == Action::AlreadyDone);
+    let undone: BTreeSet<&Bytes> = undone.map(|step| &step.key).collect();
+    for (folder, services) in by_folder {
+        let mut holders = BTreeMap::new();
+        let mut later = None;
+        let mut later_encrypted = None;
+        scan(undo.cluster, &folder, |other| {
+            if !undone.contains(&other.key) {
+                let name = sheet::key(&other.key);
+                holders.extend(service_addresses(&other.value).into_iter().map(|one| (one, name.clone())));
+                if undo.may_be_later(other.mod_revision, undo.to) {
+                    if is_encrypted(&other.value) {
+                        later_encrypted = Some(name.clone());
+                    }
+                    later = Some(name);
+                }
+            }
+            true
+        })
+        .await?;
+        for Object { wanted, .. } in services {
+            for address in service_addresses(&wanted.value) {
+                if let Some(holder) = holders.get(&address) {
+                    found.add(
+                        &wanted.key,
+                        format!("its {} belongs to {holder}", sheet::name(&address)),
+                        TAKEN,
+                    );
+                }
+            }
+            let suspect = if is_encrypted(&wanted.value) { &later } else { &later_encrypted };
+            if let Some(other) = suspect {
+                let reason =
+                    format!("encryption hides whether a later Service, such as {other}, has its address");
+                found.add(&wanted.key, reason, HIDDEN);
+            }
+        }
+    }
+    Ok(())
+}

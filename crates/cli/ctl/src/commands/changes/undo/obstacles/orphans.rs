@@ -1,0 +1,92 @@
+//! Finds the objects that come back without their Namespace, their definition or any of their owners.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::cairnpb::Version;
+use kubernetes::Container;
+
+use super::{Object, Obstacles, Undo};
+use crate::base::failure::Failure;
+use crate::base::sheet;
+use crate::commands::changes::undo::beginning::{self, Deletion};
+use crate::commands::changes::undo::target::title;
+use crate::connection::cluster::Cluster;
+use crate::reading::roots;
+
+const OWNER: &str = "Undo the deletion of the owner instead: --namespace with an earlier --to includes both.";
+
+pub(super) async fn find(
+    undo: &Undo<'_>,
+    objects: &[Object<'_>],
+    found: &mut Obstacles,
+) -> Result<(), Failure> {
+    let planned: BTreeSet<&[u8]> = objects.iter().map(|one| &one.wanted.key[..]).collect();
+    let mut containers: BTreeMap<Container, Vec<_>> = BTreeMap::new();
+    let mut owners = BTreeMap::new();
+    for object in objects.iter().filter(|one| one.step.revives) {
+        let key = &object.wanted.key;
+        for container in Container::around(&object.path) {
+            containers.entry(container).or_default().push(key);
+        }
+        if let Some(owner) = lost_owner(undo.cluster, object, &planned, &mut owners).await? {
+            found.add(key, deleted_with(&owner), OWNER);
+        }
+    }
+    containers.retain(|one, _| !planned.contains(&one.key()[..]) && !undo.stopped.contains(one));
+    for (container, keys) in containers {
+        if let Some(reason) = absence(undo, &container).await? {
+            let advice = format!("Undo that deletion first: {}", undo.command_for(&container));
+            keys.into_iter().for_each(|key| found.add(key, reason.clone(), &advice));
+        }
+    }
+    Ok(())
+}
+
+fn deleted_with(key: &[u8]) -> String {
+    format!("will be deleted again with {}", sheet::key(key))
+}
+
+/// Why a container cannot take objects now.
+async fn absence(undo: &Undo<'_>, container: &Container) -> Result<Option<String>, Failure> {
+    let key = container.key();
+    let is_deleted = match roots::newest(undo.cluster, &key, 0).await? {
+        Some(newest) if !newest.deleted => {
+            let deletion = beginning::of_container(undo.cluster, container, newest.revision).await?;
+            return Ok((!matches!(deletion, Deletion::None)).then(|| deleted_with(&key)));
+        }
+        Some(_) => true,
+        // A backup outlives the record of the deletion.
+        None => undo.backup.is_some() && roots::is_root(undo.cluster, &container.root).await?,
+    };
+    Ok(is_deleted.then(|| format!("{} is deleted, and is not selected", title(container))))
+}
+
+/// The key of an owner, if all owners are deleted and none is planned. `newest` has the keys that were looked up before.
+async fn lost_owner(
+    cluster: &Cluster,
+    object: &Object<'_>,
+    planned: &BTreeSet<&[u8]>,
+    newest: &mut BTreeMap<Vec<u8>, Option<Version>>,
+) -> Result<Option<Vec<u8>>, Failure> {
+    let mut lost = None;
+    for owner in kubernetes::metadata(&object.wanted.value).map_or(Vec::new(), |metadata| metadata.owners) {
+        let keys = object.path.keys_of(&owner);
+        if keys.iter().any(|key| planned.contains(&key[..])) {
+            return Ok(None);
+        }
+        for key in &keys {
+            if !newest.contains_key(key) {
+                newest.insert(key.clone(), roots::newest(cluster, key, 0).await?);
+            }
+        }
+        let stored = keys.iter().find_map(|key| Some((key, newest.get(key)?.as_ref()?)));
+        let Some((key, version)) = stored else { return Ok(None) };
+        let now = kubernetes::metadata(&version.value);
+        let is_gone = version.deleted || now.is_some_and(|now| now.is_terminating || now.uid != owner.uid);
+        if !is_gone {
+            return Ok(None);
+        }
+        lost.get_or_insert_with(|| key.clone());
+    }
+    Ok(lost)
+}

@@ -1,0 +1,80 @@
+//! Finds the plans that undo only the end of a deletion.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::mvccpb::KeyValue;
+use bytes::Bytes;
+use kubernetes::{Container, is_encrypted};
+
+use super::{Object, Obstacles, Undo};
+use crate::base::failure::Failure;
+use crate::base::sheet;
+use crate::commands::changes::undo::beginning::{self, Deletion};
+
+const MAY_BE_MARKED: &str = "is encrypted, and may have been marked for deletion";
+const EARLIER: &str =
+    "Kubernetes would then delete it again. Choose a --to before that write, without --seen and --plan.";
+
+pub(super) async fn find(
+    undo: &Undo<'_>,
+    objects: &[Object<'_>],
+    found: &mut Obstacles,
+) -> Result<(), Failure> {
+    let listed: BTreeSet<&Bytes> = undo.steps.iter().map(|step| &step.key).collect();
+    let mut containers = undo.stopped.clone();
+    let mut encrypted = Vec::new();
+    for object in objects {
+        let Some(container) = undo.scope.container_at(object.wanted) else {
+            encrypted.extend((object.step.revives && is_encrypted(&object.wanted.value)).then_some(object));
+            continue;
+        };
+        if !object.step.revives && !undo.stopped.contains(&container) {
+            continue;
+        }
+        if let Some(reason) = incomplete(undo, &container, object.wanted, &listed).await? {
+            let advice = format!("Undo the whole deletion: {}", undo.command_for(&container));
+            found.add(&object.wanted.key, reason, &advice);
+        }
+        containers.insert(container);
+    }
+    let mut by_end = BTreeMap::new();
+    for Object { wanted, path, .. } in encrypted {
+        // The deletion of a container, which began after `--to`, explains that of its objects.
+        let is_explained = Container::around(path).iter().any(|one| containers.contains(one));
+        if !is_explained && let Some(end) = beginning::likely_end(undo.cluster, path, wanted).await? {
+            by_end.insert(end, wanted);
+        }
+    }
+    for (end, wanted) in by_end {
+        if !beginning::is_bulk(undo.cluster, end).await? {
+            found.add(&wanted.key, format!("{MAY_BE_MARKED} at revision {}", wanted.mod_revision), EARLIER);
+        }
+    }
+    Ok(())
+}
+
+/// Why a container does not come back whole. What `--kind` and `--exclude` leave out is not missed.
+async fn incomplete(
+    undo: &Undo<'_>,
+    container: &Container,
+    wanted: &KeyValue,
+    listed: &BTreeSet<&Bytes>,
+) -> Result<Option<String>, Failure> {
+    if beginning::is_terminating(&wanted.value) {
+        return Ok((!undo.overwritten.contains(&wanted.key)).then(|| "stays marked for deletion".to_owned()));
+    }
+    let scope = &undo.scope;
+    let intact = match beginning::of_container(undo.cluster, container, undo.to).await? {
+        Deletion::None if container.root.starts_with(&scope.prefix) => return Ok(None),
+        Deletion::None => undo.to,
+        Deletion::Began(revision) if !is_encrypted(&wanted.value) => revision - 1,
+        _ => return Ok(Some(MAY_BE_MARKED.to_owned())),
+    };
+    let mut missing = beginning::lost(undo.cluster, container, intact, undo.current).await?;
+    missing.retain(|pair| {
+        let is_spared = scope.path(pair).is_some_and(|path| path.is_lease() || path.is_event());
+        !is_spared && scope.contains(&pair.key) && !listed.contains(&pair.key)
+    });
+    let count = sheet::count(missing.len(), "object", "objects");
+    Ok(missing.first().map(|one| format!("comes back without {count}, such as {}", sheet::key(&one.key))))
+}

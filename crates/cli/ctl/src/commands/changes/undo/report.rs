@@ -1,0 +1,129 @@
+//! What `undo` prints about its steps.
+
+use api::mvccpb::KeyValue;
+use go::json_string;
+
+use super::obstacles::Obstacles;
+use crate::base::{output, sheet};
+use crate::writing::plan::{Action, Step};
+
+fn verb(action: Action) -> &'static str {
+    match action {
+        Action::PutBack => "put back",
+        Action::Change => "change",
+        Action::Delete => "delete",
+        Action::Expired | Action::Terminating | Action::TooLarge => "leave out",
+        Action::Lock | Action::Spared | Action::Leased | Action::WrittenLater | Action::AlreadyDone => {
+            "leave as is"
+        }
+    }
+}
+
+/// Why a key is not written, or what to know before it is.
+fn reason(step: &Step, obstacles: &Obstacles) -> Option<String> {
+    if let Some(reason) = obstacles.reason(&step.key).filter(|_| step.action.writes()) {
+        return Some(reason);
+    }
+    Some(match step.action {
+        Action::PutBack | Action::Change if step.loses_lease => "will never expire; may be a lock".to_owned(),
+        Action::PutBack | Action::Change => {
+            format!("as at revision {}, before its deletion began", step.earlier?)
+        }
+        Action::Delete | Action::AlreadyDone => return None,
+        Action::Spared => "Lease or Event".to_owned(),
+        Action::Terminating => "was already being deleted".to_owned(),
+        Action::Lock => "lock or election".to_owned(),
+        Action::Leased => "has or had a live lease; may be a lock".to_owned(),
+        Action::Expired => {
+            format!(
+                "its lease {:016x} is gone; may be a lock",
+                step.wanted.as_ref().map_or(0, |was| was.lease)
+            )
+        }
+        Action::WrittenLater => "written later".to_owned(),
+        Action::TooLarge => "too large for a transaction".to_owned(),
+    })
+}
+
+/// The line of a step.
+pub(super) fn plain(step: &Step, obstacles: &Obstacles) -> String {
+    let why = reason(step, obstacles).map(|why| format!("  ({why})")).unwrap_or_default();
+    format!("{:<11}  {}{why}\n", verb(step.action), sheet::key(&step.key))
+}
+
+/// The JSON line of a step. `common` has the fields that all lines share.
+pub(super) fn json(step: &Step, obstacles: &Obstacles, common: &str) -> String {
+    let key = output::message("mvccpb.KeyValue", &KeyValue { key: step.key.clone(), ..KeyValue::default() });
+    let key = key.trim_start_matches('{').trim_end_matches('}');
+    let why =
+        reason(step, obstacles).map(|why| format!(",\"reason\":{}", json_string(&why))).unwrap_or_default();
+    format!("{{\"action\":{},{key}{why},{common}}}\n", json_string(verb(step.action)))
+}
+
+fn count(steps: &[Step], action: Action) -> usize {
+    steps.iter().filter(|step| step.action == action).count()
+}
+
+/// What is written, or would be, and what needs no writing.
+pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
+    let [back, changed, deleted] =
+        [Action::PutBack, Action::Change, Action::Delete].map(|action| count(steps, action));
+    let mut text = match (back + changed + deleted, is_written) {
+        (0, _) if shortfall(steps, 0).is_some() => format!("To revision {to}: no key can be put back.\n"),
+        (0, _) => format!("Nothing is to be put back to revision {to}.\n"),
+        (_, true) => format!("To revision {to}: {back} put back, {changed} changed, {deleted} deleted.\n"),
+        (_, false) => format!(
+            "To revision {to}: {back} would be put back, {changed} changed, {deleted} deleted. Nothing is written yet.\n"
+        ),
+    };
+    if let lasting @ 1.. = steps.iter().filter(|step| step.action.writes() && step.loses_lease).count() {
+        let keys = sheet::count(lasting, "key", "keys");
+        text += &format!("{keys} that had a lease will never expire. A lock among them stays locked.\n");
+    }
+    if let done @ 1.. = count(steps, Action::AlreadyDone) {
+        text += &format!("{} already undone.\n", sheet::count(done, "key was", "keys were"));
+    }
+    if let locks @ 1.. = count(steps, Action::Lock) {
+        let locks = sheet::count(locks, "key of a lock or election is", "keys of locks and elections are");
+        text += &format!("{locks} left alone; --overwrite KEY includes one.\n");
+    }
+    if let spared @ 1.. = count(steps, Action::Spared) {
+        let spared = sheet::count(spared, "Lease or Event is", "Leases and Events are");
+        text += &format!("{spared} left alone; --kind selects them.\n");
+    }
+    text
+}
+
+/// The keys that are not undone although they were asked for, and what to do about them. None if there are none.
+pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
+    let later = format!("written after revision {seen} and left as is (--overwrite KEY undoes that, too)");
+    let kinds = [
+        (
+            Action::Expired,
+            ["key is", "keys are"],
+            "left out because the lease is gone (--without-lease puts them back for good, so a lock would never be released)",
+        ),
+        (
+            Action::Leased,
+            ["key with a live lease is", "keys with live leases are"],
+            "left as is, because clients use such keys as locks (--include-leased undoes all, --overwrite KEY one)",
+        ),
+        (
+            Action::Terminating,
+            ["object is", "objects are"],
+            "left out because Kubernetes would delete it again (choose an earlier --to; --overwrite KEY writes it with its deletionTimestamp)",
+        ),
+        (Action::WrittenLater, ["key was", "keys were"], &later),
+        (
+            Action::TooLarge,
+            ["key is", "keys are"],
+            "too large for a transaction (--overwrite KEY writes one without comparing it first; if that fails too, raise --max-request-bytes)",
+        ),
+    ];
+    let part = |(action, [one, many], what): (Action, [&str; 2], &str)| match count(steps, action) {
+        0 => None,
+        number => Some(format!("{} {what}", sheet::count(number, one, many))),
+    };
+    let parts: Vec<String> = kinds.into_iter().filter_map(part).collect();
+    (!parts.is_empty()).then(|| parts.join("; "))
+}

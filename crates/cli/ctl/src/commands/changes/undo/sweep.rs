@@ -1,0 +1,135 @@
+//! Outlasts the deletion of a namespace or a definition that is still under way.
+//!
+//! The namespace controller reads the Namespace once, and then deletes kind after kind. Making the Namespace active prevents the next
+//! such sweep, but does not stop the current one, and nothing in the store shows its end. So the undo waits until no more objects
+//! disappear, and then puts those back too.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::time::Duration;
+
+use api::cairnpb::Difference;
+use api::undo::PlanSum;
+use bytes::Bytes;
+use kubernetes::{Container, Path, is_encrypted};
+use tokio::time::{Instant, sleep};
+
+use super::{Undo, beginning, deletions, objects};
+use crate::base::failure::{ERROR, Failure, INTERRUPTED};
+use crate::base::signals::Signals;
+use crate::base::{sheet, shell};
+use crate::reading::scope::Scope;
+use crate::writing::plan::{Action, Step};
+
+/// How long no object must disappear. A sweep passes the kinds without objects within a few seconds.
+const QUIET: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_secs(2);
+
+/// The controller can update the Namespace before a round writes it, which then needs another round.
+const ROUNDS: usize = 5;
+
+/// The container whose deletion a step from `before` to `after` stops.
+pub(super) fn stopped(scope: &Scope, Difference { before, after }: &Difference) -> Option<Container> {
+    let now = before.as_ref().filter(|_| after.is_some())?;
+    scope.container_at(now).filter(|_| beginning::is_terminating(&now.value))
+}
+
+/// The encrypted containers that may be terminating, because they have changed and lost objects.
+pub(super) fn possibly_stopped(scope: &Scope, steps: &[Step]) -> Vec<Container> {
+    let changed = steps.iter().filter(|step| step.action == Action::Change && !step.revives);
+    let encrypted = changed.filter_map(|step| step.wanted.as_ref()).filter(|pair| is_encrypted(&pair.value));
+    let has_lost =
+        |one: &Container| steps.iter().any(|step| step.action == Action::PutBack && one.holds(&step.key));
+    encrypted.filter_map(|pair| scope.container_at(pair)).filter(has_lost).collect()
+}
+
+/// Whether a wanted object in one of these containers is missing, terminating or replaced. The container always counts, because
+/// the end of a sweep removes its finalizer.
+fn is_lost(containers: &BTreeSet<Container>, Difference { before, after }: &Difference) -> bool {
+    let Some(wanted) = after else { return false };
+    if Container::at(&wanted.key).is_some_and(|one| containers.contains(&one)) {
+        return true;
+    }
+    let holder = containers.iter().find(|one| one.holds(&wanted.key));
+    let Some(path) = holder.and_then(|one| Path::parse(&one.root, &wanted.key)) else { return false };
+    let Some(now) = before else { return true };
+    if is_encrypted(&now.value) {
+        // A mark looks like any other update.
+        return now.version == 1 || !path.is_one_of(&beginning::UNMARKED);
+    }
+    let both = kubernetes::metadata(&now.value).zip(kubernetes::metadata(&wanted.value));
+    both.is_some_and(|(now, wanted)| now.is_terminating || now.uid != wanted.uid)
+}
+
+impl Undo<'_> {
+    /// Puts back what Kubernetes has deleted since the plan was made. These steps replace the earlier ones of their keys.
+    pub(super) async fn outlast_sweeps(&mut self) -> Result<(), Failure> {
+        if self.stopped.is_empty() {
+            return Ok(());
+        }
+        let backup = self.backup.iter().flat_map(|backup| backup.flags.clone());
+        let flags: Vec<String> = self.scope.flags().into_iter().chain(backup).collect();
+        let exact = if self.scope.is_exact { " --exact" } else { "" };
+        let (prefix, flags) = (shell::word(&self.scope.prefix), flags.join(" "));
+        let rest = format!("cairn undo {prefix}{exact} {flags} --to {} {}", self.to, self.cluster.flags);
+        let names = sheet::name(&Vec::from_iter(self.stopped.iter().map(|one| one.name.as_str())).join(", "));
+        eprintln!(
+            "Kubernetes may still be deleting objects in {names}. Waiting until it has deleted none for {} s, to put those back too.\n\
+             If it is interrupted, this shows what is missing: {rest}",
+            QUIET.as_secs()
+        );
+        let (mut steps, plan) = (mem::take(&mut self.steps), (self.seen, self.sum));
+        let result = self.rounds(&mut steps).await;
+        (self.steps, (self.seen, self.sum)) = (steps, plan);
+        result.map_err(|Failure { message, code }| {
+            let why = message.unwrap_or_default();
+            Failure::new(code, format!("{why}; objects may still be missing. To see them: {rest}"))
+        })
+    }
+
+    async fn rounds(&mut self, done: &mut Vec<Step>) -> Result<(), Failure> {
+        for _ in 0..ROUNDS {
+            let containers = mem::take(&mut self.stopped);
+            let mut signals = Signals::catch()?;
+            tokio::select! {
+                planned = self.plan_when_quiet(&containers) => planned?,
+                () = signals.come() => return Err(Failure::new(INTERRUPTED, "interrupted")),
+            }
+            let (deletions, batch) = (self.deletions(), self.batch());
+            let Undo { steps, rules, written, .. } = self;
+            let progress = deletions.write(steps, rules, batch, written, None).await?;
+            steps.truncate(progress.steps);
+            let again: BTreeSet<&Bytes> = steps.iter().map(|step| &step.key).collect();
+            done.retain(|step| !again.contains(&step.key));
+            done.append(steps);
+            if progress.stop.is_some() || self.stopped.is_empty() {
+                return progress.stop.map_or(Ok(()), Err);
+            }
+        }
+        Err(Failure::new(ERROR, "the deletion is still under way"))
+    }
+
+    /// Plans the lost objects, once no other has joined them for [`QUIET`]. Their number is finite, so that time comes.
+    async fn plan_when_quiet(&mut self, containers: &BTreeSet<Container>) -> Result<(), Failure> {
+        let (mut lost, mut last_loss) = (BTreeSet::new(), Instant::now());
+        loop {
+            (self.seen, self.sum) = (deletions::revision(self.cluster).await?, PlanSum::default());
+            self.steps.clear();
+            self.stopped.clear();
+            self.read_steps(|difference| is_lost(containers, difference)).await?;
+            self.steps.retain(|step| step.action.writes());
+            let known = lost.len();
+            lost.extend(self.steps.iter().map(|step| step.key.clone()));
+            if lost.len() > known {
+                last_loss = Instant::now();
+            }
+            if last_loss.elapsed() >= QUIET {
+                break;
+            }
+            sleep(POLL).await;
+        }
+        objects::skip_terminating_versions(self.history(), &mut self.steps, &self.rules).await?;
+        objects::order(&mut self.steps, &self.scope);
+        self.check_quota().await
+    }
+}

@@ -1,0 +1,162 @@
+//! The commands that operate a cluster. `usage` is `du` and `find`; `budget` and `replicas` are parts of `status` and `top`.
+
+mod budget;
+mod check;
+pub(crate) mod linearizability;
+mod promote;
+mod replicas;
+mod status;
+mod tenant;
+mod top;
+mod usage;
+
+use go::flags::Kind;
+
+use crate::base::command::{Command, Run, group};
+use crate::base::flags::{flag, switch, text};
+
+const STATUS: &str = r#"Shows all members of the cluster: the leader, how far the others are behind, the
+sizes of the stores, the memory budgets, and problems, the worst first.
+
+One endpoint is enough, because every member knows the others. Name standbys and
+former members too, to have them checked. The exit code is 1 if the cluster
+cannot serve reads and writes, or if the endpoints lead to several clusters."#;
+
+const TOP: &str = r#"Shows who reads, writes, lists and watches most, summed over all members. The
+page is refreshed every second until you press q.
+
+Rates cover the last 5 to 10 seconds. EVENTS are those sent to watchers. BYTES
+are those of keys and values. With more than 2,000 different names a row can be
+too low, by at most the number under MISSING.
+
+Above the rows is the memory budget, with the clients that wait for it or were
+refused in the last ten minutes."#;
+
+const DU: &str = r#"Shows the number of keys and bytes in each folder.
+
+SIZE is what exists now: keys, values and about ten bytes of metadata per key.
+OLD is what a compaction can free: overwritten versions and deletions. SHARE is
+that of both together.
+
+The tenants at or below the prefix follow. A ! marks one that has used 80% of
+its quota."#;
+
+const FIND: &str = r#"Lists the keys whose name contains a text, ignoring case. With a prefix, only
+the part of each name after that prefix is searched."#;
+
+const PROMOTE: &str = r#"Turns the replica at --endpoints into a new cluster of one member, which other machines can --join.
+
+With --planned, the source is first fenced against writes, for good. Nothing is lost, revisions stay, and the old
+members become replicas. If the command is interrupted, at most one side accepts writes: run it again, or use --revert.
+
+Without --planned, the source must be lost. Writes that had not reached the replica are gone, revisions are raised
+and marked as compacted, and locks do not survive."#;
+
+const PROMOTE_EXAMPLE: &str = r#"  cairn replica promote --planned --dry-run --endpoints http://standby:2379
+  cairn replica promote --planned --endpoints http://standby:2379
+  cairn replica promote --endpoints http://standby:2379"#;
+
+const CHECK_CLUSTER: &str = r#"Tests a running cluster, and says what to do about each failure:
+
+  - all members respond, and reads through each of them see the newest write
+  - all members have the same data
+  - a lease expires on time
+  - WAL syncs are fast, clocks agree, and certificates do not expire soon
+
+It lasts a few seconds. It writes two keys below cairn-check/, whose leases
+delete them even if it is interrupted. To compare the data, each member reads
+its whole store once. The exit code is 1 if a check fails."#;
+
+pub(crate) static COMMANDS: &[Command] = &[
+    Command {
+        usage: "status",
+        group: group::CLUSTER,
+        short: "Shows the members and their problems",
+        long: STATUS,
+        run: Some(Run::Client(|call| Box::pin(status::status(call)))),
+        ..Command::NONE
+    },
+    Command { group: group::CLUSTER, ..tenant::COMMAND },
+    Command {
+        usage: "top",
+        group: group::CLUSTER,
+        short: "Shows the load on the cluster by prefix, key, client, user or method",
+        long: TOP,
+        flags: &[
+            flag("by", Kind::Text, "prefix", "group requests by prefix, key, client, user or method"),
+            flag("limit", Kind::Uint32, "20", "maximum number of rows"),
+            switch("once", "print one page and exit"),
+        ],
+        run: Some(Run::Client(|call| Box::pin(top::top(call)))),
+        ..Command::NONE
+    },
+    Command {
+        usage: "du [prefix]",
+        group: group::CLUSTER,
+        short: "Shows the number and size of the keys under each prefix",
+        long: DU,
+        flags: &[
+            flag("depth", Kind::Uint32, "2", "number of levels to show below the prefix"),
+            text("separator", "separator between levels, instead of a slash"),
+            switch("all", "also show individual keys"),
+            switch("largest", "list the biggest keys instead of folders"),
+            flag(
+                "limit",
+                Kind::Uint32,
+                "0",
+                "show only this many of the biggest rows, or all for 0 (20 with --largest)",
+            ),
+        ],
+        run: Some(Run::Client(|call| Box::pin(usage::du(call)))),
+        ..Command::NONE
+    },
+    Command {
+        usage: "find <text> [prefix]",
+        group: group::CLUSTER,
+        short: "Lists the keys whose name contains a text, ignoring case",
+        long: FIND,
+        flags: &[flag("limit", Kind::Uint32, "100", "maximum number of keys, or 0 for all")],
+        run: Some(Run::Client(|call| Box::pin(usage::find(call)))),
+        ..Command::NONE
+    },
+    Command {
+        usage: "check",
+        group: group::CLUSTER,
+        short: "Tests a cluster",
+        below: &[
+            Command {
+                usage: "cluster",
+                short: "Tests reads, data, leases, disks, clocks and certificates",
+                long: CHECK_CLUSTER,
+                run: Some(Run::Client(|call| Box::pin(check::cluster(call)))),
+                ..Command::NONE
+            },
+            linearizability::COMMAND,
+        ],
+        ..Command::NONE
+    },
+    Command {
+        usage: "replica",
+        group: group::CLUSTER,
+        short: "Promotes a replica",
+        below: &[Command {
+            usage: "promote",
+            short: "Turns a replica into a new cluster of one member",
+            long: PROMOTE,
+            example: PROMOTE_EXAMPLE,
+            flags: &[
+                switch("planned", "fence the source first, so that nothing is lost"),
+                switch("fence-only", "with --planned: stop after the fence, which can still be reverted"),
+                switch(
+                    "revert",
+                    "lift the fence of an unfinished planned promotion; a member's endpoint works too",
+                ),
+                switch("dry-run", "only print the checks and the last revision that the replica has"),
+                switch("force", "without --planned: promote even though another side accepts writes"),
+            ],
+            run: Some(Run::Client(|call| Box::pin(promote::promote(call)))),
+            ..Command::NONE
+        }],
+        ..Command::NONE
+    },
+];

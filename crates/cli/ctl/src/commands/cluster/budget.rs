@@ -1,0 +1,88 @@
+//! The memory budgets of the members, as `status` and `top` show them.
+
+use std::cmp::Reverse;
+
+use api::cairnpb::MemoryBudget;
+use go::json_string;
+
+use crate::base::output;
+use crate::base::sheet::{self, Sheet};
+
+/// The most clients that are listed.
+const CLIENTS: usize = 10;
+
+/// The budgets by the name of their member. Members that run etcd or an earlier release have none.
+#[derive(Default)]
+pub(super) struct Budgets(pub(super) Vec<(String, MemoryBudget)>);
+
+impl Budgets {
+    /// A table with a row for each member, after an empty line.
+    pub(super) fn members(&self) -> String {
+        let heads =
+            [" member", "memory", "budget", "reserved", "waiting", "delayed", "refused", "canceled", " mode"];
+        let row = |(name, budget): &(String, MemoryBudget)| {
+            let limit = if budget.limit == 0 { "no limit".to_owned() } else { sheet::size(budget.limit) };
+            let mut row = vec![name.clone(), limit];
+            row.extend([budget.capacity, budget.reserved].map(sheet::size));
+            row.extend([budget.waiting, budget.delayed, budget.refused, budget.canceled].map(sheet::number));
+            row.push(sheet::name(&budget.mode));
+            row
+        };
+        paragraph(&Sheet { rows: self.0.iter().map(row).collect(), ..Sheet::new(&heads) })
+    }
+
+    /// Whether a request waits, or was refused recently.
+    pub(super) fn are_short(&self) -> bool {
+        self.0.iter().any(|(_, budget)| budget.waiting > 0 || !budget.clients.is_empty())
+    }
+
+    /// One line with the sums of all members.
+    pub(super) fn summary(&self) -> String {
+        if self.0.is_empty() {
+            return String::new();
+        }
+        let sum = |field: fn(&MemoryBudget) -> i64| {
+            self.0.iter().map(|(_, budget)| field(budget)).fold(0, i64::saturating_add)
+        };
+        format!(
+            "Memory budget: {} of {} reserved, {} waiting, {} refused\n",
+            sheet::size(sum(|budget| budget.reserved)),
+            sheet::size(sum(|budget| budget.capacity)),
+            sheet::number(sum(|budget| budget.waiting)),
+            sheet::number(sum(|budget| budget.refused)),
+        )
+    }
+
+    /// A table of the clients that wait or were refused recently, after an empty line.
+    pub(super) fn clients(&self) -> String {
+        let mut all = Vec::new();
+        for (name, budget) in &self.0 {
+            all.extend(budget.clients.iter().map(|client| (name, client)));
+        }
+        all.sort_by_key(|(_, client)| Reverse(client.waiting.saturating_add(client.refused)));
+        let rows = all.into_iter().take(CLIENTS).map(|(name, client)| {
+            let user =
+                if client.user.is_empty() { String::new() } else { format!(" (user {})", client.user) };
+            let who = sheet::name(&format!("{}{user}", client.address));
+            vec![name.clone(), sheet::number(client.waiting), sheet::number(client.refused), who]
+        });
+        paragraph(&Sheet {
+            rows: rows.collect(),
+            ..Sheet::new(&[" member", "waiting", "refused", " client"])
+        })
+    }
+
+    /// A JSON array.
+    pub(super) fn json(&self) -> String {
+        let each = self.0.iter().map(|(name, budget)| {
+            let budget = output::message("cairnpb.MemoryBudget", budget);
+            format!("{{\"member\":{},\"budget\":{budget}}}", json_string(name))
+        });
+        format!("[{}]", each.collect::<Vec<_>>().join(","))
+    }
+}
+
+/// Nothing for a table without rows.
+fn paragraph(sheet: &Sheet) -> String {
+    if sheet.rows.is_empty() { String::new() } else { format!("\n{}", sheet.plain()) }
+}

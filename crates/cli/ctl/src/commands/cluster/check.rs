@@ -1,0 +1,461 @@
+//! `check cluster`: tries what a cluster promises, without harm to what it holds.
+//!
+//! All keys that it writes belong to a lease, so they go even if it is interrupted.
+
+use std::time::{Duration, Instant};
+
+use api::UnaryRequest;
+use api::cairnpb::OverviewResponse;
+use api::etcdserverpb::{
+    HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest,
+};
+use api::limits::CERTIFICATE_NOTICE;
+use futures_util::future::{join, join_all};
+use go::json_string;
+
+use crate::base::client::Client;
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::output::{self, Format, text};
+use crate::base::sheet;
+use crate::connection::cluster::Cluster;
+use crate::connection::link::{Link, learner_refusal, reason};
+use crate::connection::survey::Survey;
+use crate::connection::survey::census::Kind;
+use crate::reading::moment::now;
+
+/// How often each member writes, and all are read.
+const ROUNDS: usize = 3;
+/// The lease that must end, in seconds.
+const SHORT_LEASE: i64 = 2;
+/// How much later than after its time a lease may end: the leader looks twice a second, and deletes in batches.
+const LEASE_LATE: Duration = Duration::from_secs(3);
+/// The lease of all other keys, in seconds.
+const LONG_LEASE: i64 = 120;
+/// What 99 of 100 syncs of a log should take at most, in seconds. etcd's documentation asks for 10 ms; a bucket ends above it.
+const FAST_SYNC: f64 = 0.016;
+/// How far clocks may lie apart, in milliseconds.
+const CLOCKS: i64 = 500;
+/// How often data is compared until all members have compacted to the same revision.
+const COMPARISONS: usize = 5;
+
+/// A member that responds.
+struct Member {
+    name: String,
+    /// Whether the user named its endpoint.
+    is_named: bool,
+    client: Client,
+    overview: OverviewResponse,
+    /// The time of its clock less this machine's, and how wrong that may be, in milliseconds.
+    clock: (i64, i64),
+}
+
+/// What one of the checks has found.
+struct Finding {
+    check: &'static str,
+    /// What was seen if nothing is wrong.
+    seen: String,
+    wrong: Vec<String>,
+    advice: &'static str,
+}
+
+pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!("check cluster accepts only flags, not {word:?}")));
+    }
+    let (cluster, survey) = Cluster::survey(&mut call).await?;
+    survey.require_one_cluster()?;
+    let output = cluster.output;
+    if !matches!(output.format, Format::Simple | Format::Json) {
+        return Err(Failure::args("check cluster writes the formats simple and json"));
+    }
+    if !survey.census.names_member {
+        return Err(Failure::new(ERROR, "this is a replica: name a member in --endpoints"));
+    }
+    let (members, answers) = reach(&cluster, &survey).await;
+    let voters: Vec<&Member> = members.iter().filter(|member| !member.overview.is_learner).collect();
+    // The lease is granted at a named endpoint. All other writes need it, so they fail in another cluster with the same IDs.
+    let why = || match answers.wrong.first() {
+        _ if survey.anchor.is_learner() => learner_refusal(&survey.anchor.endpoint, "write"),
+        Some(why) => why.clone(),
+        None => "name a voting member in --endpoints".to_owned(),
+    };
+    let first = voters.iter().find(|member| member.is_named).ok_or_else(|| Failure::new(ERROR, why()))?;
+    let trial = Trial { call: &call, prefix: prefix()? };
+    let mut findings = vec![answers];
+    findings.extend(surveyed(&survey));
+    match trial.ask(&first.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await {
+        Ok(lease) => {
+            let (reads, leases) = join(trial.reads(&voters, lease.id), trial.lease(first)).await;
+            // It ends by itself otherwise.
+            let _ = trial.ask(&first.client, LeaseRevokeRequest { id: lease.id }).await;
+            findings.extend([reads, leases]);
+        }
+        Err(why) => findings.push(Finding {
+            check: "writes",
+            seen: String::new(),
+            wrong: vec![format!("{} accepts none: {why}", first.name)],
+            advice: if cluster.has_quorum() {
+                "`cairn status` shows alarms, and what to do about them."
+            } else {
+                "More than half of the voting members must run and reach each other: start those that do not respond. `cairn status` shows those that run and do not vote."
+            },
+        }),
+    }
+    let mut data = trial.data(&voters, !findings[0].wrong.is_empty()).await;
+    // A learner refuses to hash its data.
+    if voters.len() < members.len() && data.wrong.is_empty() {
+        data.seen += "; learners are not compared";
+    }
+    findings.push(data);
+    findings.extend(damage(members.iter().flat_map(|member| &member.overview.alarms)));
+    // etcd reports neither its syncs nor its clock.
+    let (measured, others): (Vec<&Member>, Vec<&Member>) =
+        members.iter().partition(|member| !member.overview.cairn_version.is_empty());
+    for mut finding in [syncs(&measured), clocks(&measured)] {
+        let names: Vec<&str> = others.iter().map(|member| member.name.as_str()).collect();
+        match (measured.is_empty(), names.is_empty()) {
+            (true, _) => "not measured: all members run etcd".clone_into(&mut finding.seen),
+            (false, false) => finding.seen += &format!("; not measured on etcd ({})", names.join(", ")),
+            (false, true) => {}
+        }
+        findings.push(finding);
+    }
+    findings.push(certificates(&call, &members).await);
+    match output.format {
+        Format::Json => output::line(&json(&findings))?,
+        _ => text(&plain(&findings))?,
+    }
+    if findings.iter().all(|finding| finding.wrong.is_empty()) {
+        Ok(())
+    } else {
+        Err(Failure::reported(ERROR))
+    }
+}
+
+/// The alarms that report damaged data, if there are any. A full store shows in the writes.
+fn damage<'a>(alarms: impl Iterator<Item = &'a api::etcdserverpb::AlarmMember>) -> Option<Finding> {
+    let alarms = alarms.filter(|alarm| alarm.alarm() != api::etcdserverpb::AlarmType::Nospace);
+    let named: std::collections::BTreeSet<u64> = alarms.map(|alarm| alarm.member_id).collect();
+    let describe = |id| match id {
+        0 => "members have different data".to_owned(),
+        id => format!("member {id:x} is damaged"),
+    };
+    (!named.is_empty()).then(|| Finding {
+        check: "alarms",
+        seen: String::new(),
+        wrong: named.into_iter().map(describe).collect(),
+        advice: "`cairn status` shows the alarms, and what to do about them.",
+    })
+}
+
+/// Where the keys of this run are.
+fn prefix() -> Result<String, Failure> {
+    let random = getrandom::u64().map_err(|error| Failure::new(ERROR, error))?;
+    Ok(format!("cairn-check/{random:016x}/"))
+}
+
+/// The findings of the survey, if there are any. A spare endpoint without a server harms nothing.
+fn surveyed(survey: &Survey) -> Option<Finding> {
+    let all = &survey.census.findings;
+    let (spare, wrong): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.kind == Kind::Silent);
+    (!all.is_empty()).then(|| Finding {
+        check: "survey",
+        seen: Vec::from_iter(spare.iter().map(|one| one.text.as_str())).join("; "),
+        wrong: wrong.iter().map(ToString::to_string).collect(),
+        advice: "`cairn status` with the same endpoints has the details.",
+    })
+}
+
+/// Reads the clock of every member.
+async fn reach(cluster: &Cluster, survey: &Survey) -> (Vec<Member>, Finding) {
+    let greeted = join_all(survey.census.members.iter().map(|row| async move {
+        let greeting = async { greet(cluster, &row.name, survey.link(row)?).await };
+        greeting.await.map_err(|why| format!("{}: {why}", row.name))
+    }))
+    .await;
+    let wrong: Vec<String> = greeted.iter().filter_map(|one| one.as_ref().err().cloned()).collect();
+    let all = greeted.len();
+    let members: Vec<Member> = greeted.into_iter().flatten().collect();
+    let finding = Finding {
+        check: "members",
+        seen: format!("{} of {all} answer", members.len()),
+        wrong,
+        advice: "Start it, or see whether its client address can be reached from here. `cairn status` shows all members.",
+    };
+    (members, finding)
+}
+
+async fn greet(cluster: &Cluster, name: &str, link: Link) -> Result<Member, String> {
+    let (before, asked) = (millis(), Instant::now());
+    let overview = link.overview().await.map_err(reason)?;
+    let took = i64::try_from(asked.elapsed().as_millis()).unwrap_or(i64::MAX);
+    let clock = (overview.clock - before - took / 2, took / 2 + 1);
+    let is_named = cluster.settings.endpoints.contains(&link.endpoint);
+    Ok(Member { name: name.to_owned(), is_named, client: link.client, overview, clock })
+}
+
+fn millis() -> i64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// The checks that write.
+struct Trial<'a> {
+    call: &'a Call,
+    prefix: String,
+}
+
+impl Trial<'_> {
+    async fn ask<Q: UnaryRequest>(&self, client: &Client, question: Q) -> Result<Q::Response, String> {
+        client.ask(question, Some(tokio::time::Instant::now() + self.call.timeout())).await.map_err(reason)
+    }
+
+    async fn value(&self, member: &Member, key: &str) -> Result<Option<String>, String> {
+        let found = self
+            .ask(&member.client, RangeRequest { key: key.to_owned().into(), ..Default::default() })
+            .await?;
+        Ok(found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
+    }
+
+    /// Writes through each member, and reads through all.
+    async fn reads(&self, members: &[&Member], lease: i64) -> Finding {
+        let key = format!("{}reads", self.prefix);
+        let (mut seen, mut wrong, mut is_old) = (0, Vec::new(), false);
+        for round in 0..ROUNDS {
+            for writer in members {
+                let value = format!("{round} {}", writer.name);
+                let put = PutRequest {
+                    key: key.clone().into(),
+                    value: value.clone().into(),
+                    lease,
+                    ..Default::default()
+                };
+                if let Err(why) = self.ask(&writer.client, put).await {
+                    wrong.push(format!("{} does not write: {why}", writer.name));
+                    continue;
+                }
+                for reader in members {
+                    match self.value(reader, &key).await {
+                        Ok(Some(found)) if found == value => seen += 1,
+                        Ok(found) => {
+                            is_old = true;
+                            wrong.push(format!(
+                                "{} reads {found:?} after {} has acknowledged {value:?}",
+                                reader.name, writer.name
+                            ));
+                        }
+                        Err(why) => wrong.push(format!("{} does not read: {why}", reader.name)),
+                    }
+                }
+            }
+        }
+        // Each round may say the same.
+        wrong.sort();
+        wrong.dedup();
+        Finding {
+            check: "reads",
+            seen: format!("{} saw the newest write", sheet::count(seen, "read", "reads")),
+            wrong,
+            advice: if is_old {
+                "Old answers must never happen: keep the logs of all members, and report it."
+            } else {
+                "Try again if the cluster was just electing. `cairn status` says what else there is to do."
+            },
+        }
+    }
+
+    /// Grants a short lease with a key, and waits until the key is gone.
+    async fn lease(&self, member: &Member) -> Finding {
+        let (seen, wrong) = match self.end_of_lease(member).await {
+            Ok((ttl, lived, _)) if lived < ttl => {
+                (String::new(), vec![format!("a lease of {ttl:?} ended after {lived:.1?}")])
+            }
+            Ok((ttl, lived, slack)) if lived > ttl + slack => {
+                (String::new(), vec![format!("a lease of {ttl:?} was there for {lived:.1?}")])
+            }
+            Ok((ttl, lived, _)) => (format!("a lease of {ttl:?} ended after {lived:.1?}"), Vec::new()),
+            Err(why) => (String::new(), vec![format!("{} does not end one: {why}", member.name)]),
+        };
+        Finding {
+            check: "leases",
+            seen,
+            wrong,
+            advice: "The leader is busy, or has just changed. See its log, its processor and its disk.",
+        }
+    }
+
+    /// Returns the time to live of a lease, how long it lived, and how much longer than the former that may be.
+    async fn end_of_lease(&self, member: &Member) -> Result<(Duration, Duration, Duration), String> {
+        let key = format!("{}lease", self.prefix);
+        let asked = Instant::now();
+        let granted = self.ask(&member.client, LeaseGrantRequest { ttl: SHORT_LEASE, id: 0 }).await?;
+        // The revocation, and the read that finds it, take about as long as the grant.
+        let slack = LEASE_LATE + 3 * asked.elapsed();
+        let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
+        let put = PutRequest { key: key.clone().into(), lease: granted.id, ..Default::default() };
+        self.ask(&member.client, put).await?;
+        // Longer than that it is late in any case.
+        while self.value(member, &key).await?.is_some() && asked.elapsed() < ttl + 2 * slack {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok((ttl, asked.elapsed(), slack))
+    }
+
+    /// Compares the hashes of all members at one revision.
+    async fn data(&self, members: &[&Member], lacks_members: bool) -> Finding {
+        let mut finding = Finding {
+            check: "data",
+            seen: String::new(),
+            wrong: Vec::new(),
+            advice: "Find out which member differs from most, remove it from the cluster and add it anew: docs/reference/corruption.md.",
+        };
+        if members.len() < 2 && lacks_members {
+            finding.wrong.push("not compared: no other member responds".to_owned());
+            finding.advice = "Run the check again when the other members can be reached.";
+            return finding;
+        }
+        if members.len() < 2 {
+            "there is no other voting member to compare with".clone_into(&mut finding.seen);
+            return finding;
+        }
+        // Up to where all members are by now.
+        let heads = members.iter().map(|member| self.ask(&member.client, StatusRequest::default()));
+        let heads = join_all(heads).await.into_iter().flatten().filter_map(|status| status.header);
+        let revision = heads.map(|header| header.revision).min();
+        for _ in 0..COMPARISONS {
+            let asked = members.iter().map(|member| async {
+                let question = HashKvRequest { revision: revision.unwrap_or(0) };
+                // A large store takes longer than other calls.
+                member.client.ask(question, None).await.map(|answer| (answer.compact_revision, answer.hash))
+            });
+            let hashes: Vec<_> = join_all(asked).await.into_iter().collect();
+            if let Some(error) = hashes.iter().find_map(|hash| hash.as_ref().err()) {
+                finding.wrong.push(format!("not compared: {}", reason(error.clone())));
+                finding.advice = "Try again. If authentication is on, this takes a user with the role root.";
+                return finding;
+            }
+            let hashes: Vec<(i64, u32)> = hashes.into_iter().flatten().collect();
+            if hashes.iter().any(|(compacted, _)| *compacted != hashes[0].0) {
+                continue;
+            }
+            if hashes.iter().all(|hash| *hash == hashes[0]) {
+                let (all, revision) = (members.len(), revision.unwrap_or(0));
+                finding.seen = format!("{all} members have the same data at revision {revision}");
+            } else {
+                let each = members
+                    .iter()
+                    .zip(&hashes)
+                    .map(|(member, (_, hash))| format!("{}: {hash:08x}", member.name));
+                finding.wrong.push(format!("members differ: {}", each.collect::<Vec<_>>().join(", ")));
+            }
+            return finding;
+        }
+        finding.wrong.push("not compared: a compaction is under way".to_owned());
+        finding.advice = "Run the check again when it has finished.";
+        finding
+    }
+}
+
+fn syncs(members: &[&Member]) -> Finding {
+    let slow = members.iter().filter(|member| member.overview.log_sync_p99 > FAST_SYNC);
+    let millis = |member: &Member| format!("{}: {:.0} ms", member.name, member.overview.log_sync_p99 * 1e3);
+    Finding {
+        check: "disks",
+        seen: format!(
+            "99 of 100 syncs of the log take at most {}",
+            members.iter().map(|member| millis(member)).collect::<Vec<_>>().join(", ")
+        ),
+        wrong: slow.map(|member| format!("slow syncs of the log by {}", millis(member))).collect(),
+        advice: "Every write waits for them. Give the log a disk of its own (--wal-dir), or a faster one.",
+    }
+}
+
+fn clocks(members: &[&Member]) -> Finding {
+    let slowest = members.iter().min_by_key(|member| member.clock.0);
+    let fastest = members.iter().max_by_key(|member| member.clock.0);
+    let (mut seen, mut wrong) = (String::new(), Vec::new());
+    if let (Some(slow), Some(fast)) = (slowest, fastest) {
+        let apart = fast.clock.0 - slow.clock.0;
+        let unsure = fast.clock.1 + slow.clock.1;
+        if apart - unsure > CLOCKS {
+            wrong.push(format!("the clock of {} is {apart} ms ahead of that of {}", fast.name, slow.name));
+        }
+        seen = format!("they lie at most {} ms apart", apart + unsure);
+    }
+    Finding {
+        check: "clocks",
+        seen,
+        wrong,
+        advice: "Nothing is lost by it, but times in logs and backups mislead, and certificates may be refused. Let the machines keep time by NTP.",
+    }
+}
+
+/// Checks the files that each member reports, the certificate that it presents, and the files of this command.
+async fn certificates(call: &Call, members: &[Member]) -> Finding {
+    let presented = join_all(members.iter().map(|member| member.client.certificate_end())).await;
+    let uses_tls = presented.iter().any(Option::is_some);
+    let (mut known, mut unreported) = (Vec::new(), Vec::new());
+    for (Member { name, overview, .. }, presented) in members.iter().zip(presented) {
+        let reported = overview.certificates.as_ref().map_or(&[][..], |all| &all.expiries);
+        known.extend(reported.iter().map(|one| (one.time, format!("{name}: the {}", one.description))));
+        // A proxy can present another one.
+        let other = presented.filter(|time| reported.iter().all(|one| one.time != *time));
+        known.extend(other.map(|time| (time, format!("{name}: the certificate at its client address"))));
+        unreported.extend(overview.certificates.is_none().then_some(name.as_str()));
+    }
+    let file = |flag| Some(call.flags.text(flag)).filter(|file| uses_tls && !file.is_empty()).map(Into::into);
+    let own =
+        tls::Settings { cert_file: file("cert"), trusted_ca_file: file("cacert"), ..Default::default() };
+    let own = tls::CertificateFiles::of(&own).expiries(now());
+    known.extend(own.iter().map(|one| (one.time, format!("this command's {one}"))));
+    let mut seen = match known.iter().map(|(time, _)| *time).min() {
+        Some(first) => format!("the first ends {}", sheet::time(first)),
+        None => "clients connect without TLS".to_owned(),
+    };
+    if !unreported.is_empty() {
+        seen += &format!("; peer certificates and CAs are not reported by {}", unreported.join(", "));
+    }
+    let soon = known.iter().filter(|(time, _)| time - now() < CERTIFICATE_NOTICE);
+    let wrong = soon.map(|(time, what)| match usize::try_from(time - now()) {
+        Ok(left) => {
+            format!("{what} ends in {}, {}", sheet::count(left / 86_400, "day", "days"), sheet::time(*time))
+        }
+        Err(_) => format!("{what} ended {}", sheet::time(*time)),
+    });
+    Finding {
+        check: "certificates",
+        seen,
+        wrong: wrong.collect(),
+        advice: "Replace the files in time: members read new ones without a restart.",
+    }
+}
+
+fn plain(findings: &[Finding]) -> String {
+    let mut lines = String::new();
+    for Finding { check, seen, wrong, advice } in findings {
+        if wrong.is_empty() {
+            lines += &format!("ok     {check}: {seen}\n");
+            continue;
+        }
+        wrong.iter().for_each(|wrong| lines += &format!("WRONG  {check}: {wrong}\n"));
+        lines += &format!("       {advice}\n");
+    }
+    lines
+}
+
+fn json(findings: &[Finding]) -> String {
+    let each = findings.iter().map(|Finding { check, seen, wrong, advice }| {
+        let wrong: Vec<String> = wrong.iter().map(|wrong| json_string(wrong)).collect();
+        let advice = if wrong.is_empty() { "" } else { advice };
+        format!(
+            r#"{{"check":{},"ok":{},"seen":{},"wrong":[{}],"advice":{}}}"#,
+            json_string(check),
+            wrong.is_empty(),
+            json_string(seen),
+            wrong.join(","),
+            json_string(advice)
+        )
+    });
+    format!("[{}]", each.collect::<Vec<_>>().join(","))
+}

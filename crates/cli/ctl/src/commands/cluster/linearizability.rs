@@ -1,0 +1,51 @@
+//! `check linearizability`: gives the crate `faulttest` etcdctl's connection flags, and the signals.
+
+use faulttest::{NO_VERDICT, Options};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::base::client::settings;
+use crate::base::command::{Call, Command, Run};
+use crate::base::default_signals;
+use crate::base::failure::{Failure, is_terminal};
+use crate::base::signals::Signals;
+
+pub(crate) const COMMAND: Command = Command {
+    usage: "linearizability",
+    short: "Runs a Jepsen-style test, and writes a report",
+    long: faulttest::DESCRIPTION,
+    example: faulttest::EXAMPLES,
+    flags: &faulttest::FLAGS,
+    run: Some(Run::Client(|call| Box::pin(run(call)))),
+    ..Command::NONE
+};
+
+async fn run(call: Call) -> Result<(), Failure> {
+    match check(call).await {
+        Ok(0) => Ok(()),
+        Ok(code) => Err(Failure::reported(code)),
+        Err(failure) => Err(Failure { code: NO_VERDICT, ..failure }),
+    }
+}
+
+async fn check(mut call: Call) -> Result<u8, Failure> {
+    let failure = |error| Failure::new(NO_VERDICT, format!("{error:#}"));
+    faulttest::become_server(&call.flags, &call.args).map_err(failure)?;
+    let options = Options::read(&call.flags, &call.args).map_err(failure)?;
+    if !options.is_recorded {
+        let external = if options.is_external { Some(settings::read(&mut call.flags).await?) } else { None };
+        let mut signals = Signals::catch()?;
+        // Not under `nohup`, which redirects the output.
+        let mut hangup = is_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
+        let interrupt = async {
+            tokio::select! {
+                () = signals.come() => {}
+                Some(()) = async { hangup.as_mut()?.recv().await } => {}
+            }
+            // A second signal does not wait for the cleanup.
+            default_signals::restore();
+        };
+        faulttest::record(&options, external, Box::pin(interrupt)).await.map_err(failure)?;
+        default_signals::restore();
+    }
+    faulttest::conclude(&options).map_err(failure)
+}

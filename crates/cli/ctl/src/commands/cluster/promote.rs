@@ -1,0 +1,213 @@
+//! `replica promote`: turns a replica into a cluster, and waits until that serves.
+
+use std::time::Duration;
+
+use api::cairnpb::promote_replica_request::Action;
+use api::cairnpb::promotion_check::Verdict;
+use api::cairnpb::{PromoteReplicaRequest, PromoteReplicaResponse, Promotion, PromotionCheck};
+use client::FailedAttempt;
+use tokio::time::{Instant, sleep};
+
+use crate::base::client::{Client, Error, Settings};
+use crate::base::command::Call;
+use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
+use crate::base::{output, sheet};
+use crate::connection::cluster::wanted_cluster;
+use crate::connection::link::failure;
+use crate::connection::survey::{Survey, Surveyor};
+
+/// The time for the step, and for the restart that follows it, unless `--command-timeout` is given.
+const PATIENCE: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(50);
+
+pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
+    let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
+    let (settings, output) = call.settings().await?;
+    let is_json = sheet::is_json(&output, "replica promote")?;
+    let mut surveyor = Surveyor::new(&call, settings.clone())?;
+    let endpoint = match &settings.endpoints[..] {
+        [endpoint] => endpoint.clone(),
+        _ if action == Action::Revert => {
+            let survey = surveyor.survey().await?;
+            survey.require_one_cluster()?;
+            survey.anchor.endpoint
+        }
+        _ => return Err(Failure::args("--endpoints must name exactly one replica".to_owned())),
+    };
+    // A login needs a quorum, so the replica checks the password itself.
+    let (user, password) = (settings.user.clone(), settings.password.clone());
+    let report = |_: &FailedAttempt<'_>| {};
+    let settings = Settings {
+        user: String::new(),
+        password: String::new(),
+        report,
+        single_connection: true,
+        ..settings.at(&endpoint)
+    };
+    let request = |action: Action| PromoteReplicaRequest {
+        action: action.into(),
+        force,
+        user: user.clone(),
+        password: password.clone(),
+        dry_run: Action::Get.into(),
+    };
+    // An earlier release ignores this field, and only reports.
+    let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
+    let step = PromoteReplicaRequest { dry_run: dry_run.into(), ..request(action) };
+    let patience = if call.flags.is_given("command-timeout") { call.timeout() } else { PATIENCE };
+
+    if let Some(trouble) = client::explain(&settings, &endpoint).await {
+        return Err(Failure::new(BAD_CONNECTION, surveyor.inquire(&endpoint).await.unwrap_or(trouble)));
+    }
+    let client = Client::connect(&settings).await.map_err(failure)?;
+    let before = client.ask(request(Action::Get), Some(Instant::now() + patience)).await.map_err(failure)?;
+    let header = before.header.unwrap_or_default();
+    if let Some(wanted) = wanted.filter(|wanted| *wanted != header.cluster_id) {
+        let found = header.cluster_id;
+        return Err(Failure::new(
+            ERROR,
+            format!("{endpoint} belongs to cluster {found:x}, but this command is for cluster {wanted:x}"),
+        ));
+    }
+    let mut response =
+        client.ask(step, Some(Instant::now() + patience)).await.map_err(|error| match error {
+            _ if error.is_unavailable() || matches!(error, Error::Late) => Failure::new(
+                ERROR,
+                format!(
+                    "the outcome is unknown ({error}). Run the command again; `cairn status` shows the state"
+                ),
+            ),
+            Error::Refused(status) => Failure::new(ERROR, status.message()),
+            error => failure(error),
+        })?;
+    drop(client);
+    // Only a dry run: an emergency must not wait for members, or for a login.
+    if action == Action::Get && response.promotion.is_none() {
+        surveyor.is_patient = false;
+        let survey = surveyor.glance(None).await;
+        if survey.as_ref().is_ok_and(|survey| survey.census.names_member) && response.checks.is_empty() {
+            return Err(Failure::new(
+                ERROR,
+                "the promotion would be refused: this is a member, not a replica",
+            ));
+        }
+        response.checks.push(members(survey));
+    }
+
+    let until = Instant::now() + patience;
+    while matches!(action, Action::Planned | Action::Unplanned) && response.promotion.is_none() {
+        if Instant::now() > until {
+            let advice = "Look at its log. It finishes the promotion at its next start; run the command again to see the result";
+            return Err(Failure::new(
+                ERROR,
+                format!("the promotion is decided, but {endpoint} does not serve yet. {advice}"),
+            ));
+        }
+        sleep(POLL).await;
+        let Ok(client) = Client::connect(&settings).await else { continue };
+        let now =
+            client.ask(request(Action::Get), Some(Instant::now() + 10 * POLL + call.timeout())).await.ok();
+        let is_same =
+            |now: &PromoteReplicaResponse| now.header.is_some_and(|now| now.member_id == header.member_id);
+        response.promotion = now.filter(is_same).and_then(|now| now.promotion);
+    }
+    output::line(&if is_json {
+        output::message("cairnpb.PromoteReplicaResponse", &response)
+    } else {
+        checks(&response.checks, action == Action::Get) + &describe(action, &response)
+    })?;
+    match action == Action::Get && response.checks.iter().any(|check| check.verdict() == Verdict::Failed) {
+        true => Err(Failure::new(ERROR, "the promotion would be refused")),
+        false => Ok(()),
+    }
+}
+
+/// The replica's members as clients see them from here. It refuses nothing: the replica decides.
+fn members(survey: Result<Survey, Failure>) -> PromotionCheck {
+    let (verdict, text) = match survey {
+        Err(failure) => (Verdict::Warning, format!("not surveyed: {}", failure.message.unwrap_or_default())),
+        Ok(Survey { census, .. }) => {
+            let all = census.members.len();
+            let mut parts = vec![format!("{} of {all} respond from here", all - census.absences().count())];
+            parts.extend(census.absences().chain(census.findings.iter().map(ToString::to_string)));
+            (if parts.len() > 1 { Verdict::Warning } else { Verdict::Ok }, parts.join("; "))
+        }
+    };
+    PromotionCheck { name: "members".to_owned(), verdict: verdict.into(), text }
+}
+
+/// A line for each check, or only for those with a warning.
+fn checks(checks: &[PromotionCheck], all: bool) -> String {
+    let line = |check: &PromotionCheck| {
+        let verdict = match check.verdict() {
+            Verdict::Ok => "ok",
+            Verdict::Warning => "warning",
+            Verdict::Failed => "FAILED",
+        };
+        format!("{verdict:<8} {:<9} {}\n", check.name, check.text)
+    };
+    checks.iter().filter(|check| all || check.verdict() != Verdict::Ok).map(line).collect()
+}
+
+fn action(call: &Call) -> Result<Action, Failure> {
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!(
+            "replica promote accepts no argument, but got {word:?}; name the replica in --endpoints"
+        )));
+    }
+    match ["planned", "fence-only", "revert", "force"].map(|flag| call.flags.is_set(flag)) {
+        [_, false, false, false] if call.flags.is_set("dry-run") => Ok(Action::Get),
+        _ if call.flags.is_set("dry-run") => {
+            Err(Failure::args("--dry-run excludes --fence-only, --revert and --force".to_owned()))
+        }
+        [false, false, false, _] => Ok(Action::Unplanned),
+        [true, false, false, false] => Ok(Action::Planned),
+        [true, true, false, false] => Ok(Action::Fence),
+        [_, false, true, false] => Ok(Action::Revert),
+        [_, _, _, true] => Err(Failure::args(
+            "--force cannot be combined with --planned, --fence-only or --revert".to_owned(),
+        )),
+        _ => Err(Failure::args("--fence-only needs --planned, and excludes --revert".to_owned())),
+    }
+}
+
+fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
+    let (name, revision) = (sheet::name(&response.name), response.header.unwrap_or_default().revision);
+    let Promotion { is_planned, last_revision, age, first_revision, peer_urls } = match (
+        action,
+        &response.promotion,
+    ) {
+        (Action::Get, _) => return format!("{name} has revision {revision}. Nothing was changed."),
+        (Action::Revert, _) if response.has_changed => {
+            return "The fence is lifted, and the cluster accepts writes again.".to_owned();
+        }
+        (Action::Revert, _) => return "The cluster is not fenced, and no promotion is under way.".to_owned(),
+        (_, Some(promotion)) => promotion,
+        (_, None) => {
+            return format!(
+                "The cluster is fenced at revision {revision}, which {name} has.\n\
+                 Finish with `cairn replica promote --planned`, or allow writes again with `cairn replica promote --revert`."
+            );
+        }
+    };
+    let urls = peer_urls.join(",");
+    let head = match response.has_changed {
+        true => format!("Promoted {name}. It is a new cluster of one member, with the peer URL {urls}."),
+        false => format!("{name} has been promoted before. Its peer URL is {urls}."),
+    };
+    let age =
+        if *age < 0 { "of unknown age".to_owned() } else { format!("current {age} s before the promotion") };
+    let result = match is_planned {
+        true => format!(
+            "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions continue.\n\
+             The old members become replicas of it by themselves. If either side runs an earlier release, restart them with \
+             --replica-of {urls}"
+        ),
+        false => format!(
+            "The last revision from the source is {last_revision}, {age}. Later writes of the source are lost.\n\
+             Revisions continue at {first_revision}, and earlier ones are compacted. Locks have not survived.\n\
+             The old members are not fenced: keep them from serving clients."
+        ),
+    };
+    format!("{head}\n{result}\nLeases have their whole time again. Other machines can now --join this one.")
+}

@@ -1,0 +1,355 @@
+//! `tenant`: prefixes with a quota, and how `status` and `du` show them.
+
+mod export;
+mod user;
+
+use std::cmp::Reverse;
+
+use api::cairnpb::{ChangeTenantRequest, ChangeTenantResponse, OverviewResponse, Tenant};
+use api::tenants::WARN_PERCENT;
+use go::flags::Flags;
+
+use crate::base::client::Error;
+use crate::base::command::{Call, Command, Run};
+use crate::base::failure::{ERROR, Failure};
+use crate::base::flags::text;
+use crate::base::output;
+use crate::base::sheet::{self, Sheet};
+use crate::connection::cluster::Cluster;
+use crate::connection::link::{failure, is_unknown_call, reason};
+use crate::reading::tenants::is_switched_on;
+
+/// The most tenants that `status` lists.
+const FULLEST: usize = 10;
+
+const SET: &str = r#"Creates a tenant, or changes it. A new one needs --prefix and --quota. Flags that
+are left out keep their values. Prefixes may nest.
+
+At its quota, the tenant's new keys are refused with "database space exceeded".
+No alarm is raised, and its keys can still be deleted.
+
+--write-rate protects the kept history of all tenants. It allows bursts of ten
+seconds. Faster writes wait, and get "too many requests" after two seconds.
+
+The tenant's user has a compaction of its own. It gets the role tenant-NAME,
+which can read and write the prefix. A missing user is added without a password,
+and can only log in with a client certificate. For a password, add the user
+first, with `cairn ctl user add`.
+
+Here --user is not the login. Log in with a client certificate, ETCDCTL_USER or
+--login."#;
+
+const SET_EXAMPLE: &str = r#"  cairn tenant set reports --prefix /registry/reports.kyverno.io/ --quota 500MiB
+  cairn tenant set shop --prefix /shop/ --quota 400MiB --user shop
+  cairn tenant set shop --quota 1GiB --write-rate 200KiB --login root"#;
+
+const LIST: &str = r#"Lists the tenants in the order of their prefixes.
+
+SIZE is that of the existing keys, as in `cairn du`. REFUSALS are the writes that
+the members have refused since they started. A ! marks a tenant that has used
+80% of its quota."#;
+
+const EXPORT: &str = r#"Writes the keys of a tenant and their leases as an etcd snapshot, for `etcdutl
+snapshot restore` or `cairn snapshot restore`.
+
+The keys are those of one revision, and keep their names and revisions. Earlier
+revisions are marked as compacted. The snapshot has no users, and authentication
+is off in it. The command holds all keys of the tenant in memory."#;
+
+pub(super) const COMMAND: Command = Command {
+    usage: "tenant",
+    short: "Manages prefixes with a quota",
+    shared: &[text("login", "username[:password] to log in with (prompt if password is not supplied)")],
+    below: &[
+        Command {
+            usage: "set <name>",
+            short: "Gives a prefix a quota, and optionally a user with its own compaction",
+            long: SET,
+            example: SET_EXAMPLE,
+            flags: &[
+                text("prefix", "the beginning of the tenant's keys, such as /shop/"),
+                text("quota", "the size that its keys may have, such as 500MiB"),
+                text("user", "the tenant's user, or \"\" for none"),
+                text(
+                    "write-rate",
+                    "the size that it may write per second, such as 200KiB, or 0 for no limit",
+                ),
+            ],
+            run: Some(Run::Client(|call| Box::pin(set(call)))),
+            ..Command::NONE
+        },
+        Command {
+            usage: "list",
+            short: "Lists the tenants with their sizes, quotas and refusals",
+            long: LIST,
+            run: Some(Run::Client(|call| Box::pin(list(call)))),
+            ..Command::NONE
+        },
+        Command::leaf(
+            "remove <name>",
+            "Removes a tenant, and leaves its keys, user and role",
+            Run::Client(|call| Box::pin(remove(call))),
+        ),
+        Command {
+            usage: "export <name> <file>",
+            short: "Writes the keys of a tenant as an etcd snapshot",
+            long: EXPORT,
+            run: Some(Run::Client(|call| Box::pin(export::export(call)))),
+            ..Command::NONE
+        },
+    ],
+    ..Command::NONE
+};
+
+async fn set(mut call: Call) -> Result<(), Failure> {
+    if call.flags.each("user").iter().any(|user| user.contains(':')) {
+        return Err(Failure::args("--user is the tenant's user here, and has no colon; log in with --login"));
+    }
+    let [name] = &call.args[..] else { return Err(Failure::args("tenant set needs one name")) };
+    let given = |flag| call.flags.is_given(flag).then(|| call.flags.text(flag));
+    let write_rate =
+        given("write-rate").map(|text| size("write-rate", text.trim_end_matches("/s"))).transpose()?;
+    let request = ChangeTenantRequest {
+        name: name.clone(),
+        prefix: given("prefix").map(go::text::bytes),
+        quota: given("quota").map(|text| size("quota", text)).transpose()?,
+        write_rate,
+        user: given("user").map(str::to_owned),
+        remove: false,
+    };
+    let cluster = connect(&mut call).await?;
+    let is_json = sheet::is_json(&cluster.output, "tenant set")?;
+    let response = change(&cluster, request).await?;
+    let tenant =
+        response.after.as_ref().ok_or_else(|| Failure::new(ERROR, "the tenant was removed meanwhile"))?;
+    let Tenant { name, prefix, user, .. } = tenant;
+    let (shown, size, quota) = (sheet::key(prefix), sheet::size(tenant.bytes), sheet::size(tenant.quota));
+    output::line(&if is_json {
+        output::message("cairnpb.ChangeTenantResponse", &response)
+    } else {
+        let user = if user.is_empty() { "no user".to_owned() } else { format!("user {}", sheet::name(user)) };
+        let rate = shown_rate(tenant).map(|rate| format!(", write rate {rate}")).unwrap_or_default();
+        format!("Tenant {name}: prefix {shown}, {size} of {quota} ({}%), {user}{rate}", tenant.percent())
+    })?;
+    if !prefix.ends_with(b"/") {
+        let longer = sheet::key(&[prefix, &b"2/"[..]].concat());
+        eprintln!("The prefix does not end with a slash, so it also covers keys such as {longer}.");
+    }
+    if tenant.bytes >= tenant.quota {
+        eprintln!("The tenant is over its quota already: its new keys are refused.");
+    }
+    if let Some(warning) = cluster.link().overview().await.ok().and_then(|own| own.quota_warning()) {
+        eprintln!("{warning}");
+    }
+    let previous = match &response.before {
+        Some(before) => vec![before.user.clone()],
+        None => user::left_with_role(&cluster, tenant).await.map_err(failure)?,
+    };
+    for previous in previous {
+        user::revoke_previous(&cluster, tenant, &previous).await?;
+    }
+    user::grant(&cluster, tenant).await.map_err(|error| {
+        let why = reason(error);
+        Failure::new(
+            ERROR,
+            format!("the tenant is set, but not its user's role: {why}; run the command again"),
+        )
+    })?;
+    if write_rate.is_some_and(|rate| rate > 0) && tenant.write_rate == 0 {
+        let why = "the tenant is set, but not its write rate: the member runs an earlier release of Cairn";
+        return Err(Failure::new(ERROR, why));
+    }
+    Ok(())
+}
+
+fn shown_rate(tenant: &Tenant) -> Option<String> {
+    (tenant.write_rate > 0).then(|| format!("{}/s", sheet::size(tenant.write_rate)))
+}
+
+fn size(flag: &str, text: &str) -> Result<i64, Failure> {
+    let bytes = admission::parse_size(text.trim()).and_then(|bytes| i64::try_from(bytes).ok());
+    bytes.ok_or_else(|| Failure::args(format!("--{flag}: {text:?} is not a size such as 500MiB or 2GB")))
+}
+
+async fn remove(mut call: Call) -> Result<(), Failure> {
+    let [name] = &call.args[..] else { return Err(Failure::args("tenant remove needs one name")) };
+    let request = ChangeTenantRequest { name: name.clone(), remove: true, ..ChangeTenantRequest::default() };
+    let cluster = connect(&mut call).await?;
+    let is_json = sheet::is_json(&cluster.output, "tenant remove")?;
+    let response = change(&cluster, request).await?;
+    if is_json {
+        return output::line(&output::message("cairnpb.ChangeTenantResponse", &response));
+    }
+    let Tenant { name, prefix, user, .. } = response.before.unwrap_or_default();
+    output::line(&format!("Removed tenant {name}. The keys under {} stay.", sheet::key(&prefix)))?;
+    if user.is_empty() {
+        return Ok(());
+    }
+    let (user, role) = (sheet::name(&user), user::role(&name));
+    output::line(&format!("User {user} and role {role} stay, but that user can no longer compact."))
+}
+
+async fn list(mut call: Call) -> Result<(), Failure> {
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!("tenant list accepts only flags, not {word:?}")));
+    }
+    take_login(&mut call)?;
+    let cluster = Cluster::connect(&mut call).await?;
+    let own = cluster.ask(api::cairnpb::OverviewRequest {}).await.map_err(refusal)?;
+    let all = OverviewResponse {
+        header: own.header,
+        history: own.history.clone(),
+        tenants: of_all_members(&cluster, &own).await,
+        ..OverviewResponse::default()
+    };
+    table(&all.tenants).show(&cluster.output, || output::message("cairnpb.OverviewResponse", &all))?;
+    if all.tenants.is_empty() {
+        eprintln!("There are no tenants. `cairn tenant set` creates one.");
+    }
+    for warning in own.history_warning().into_iter().chain(own.quota_warning()) {
+        eprintln!("{warning}");
+    }
+    cluster.finish()
+}
+
+/// Makes `--login` the global `--user`. That of `tenant set` is dropped, so read it first.
+fn take_login(call: &mut Call) -> Result<(), Failure> {
+    let login = if call.name == "set" || call.flags.is_given("login") { "login" } else { "user" };
+    let mut flags = Flags::new(call.root.shared.iter().collect());
+    for flag in call.root.shared {
+        for value in call.flags.each(if flag.name == "user" { login } else { flag.name }) {
+            flags.set(flag, value).map_err(Failure::args)?;
+        }
+    }
+    call.flags = flags;
+    Ok(())
+}
+
+/// Connects to a voting member with current data.
+async fn connect(call: &mut Call) -> Result<Cluster, Failure> {
+    take_login(call)?;
+    let cluster = Cluster::connect_to_voter(call).await.map_err(with_login_hint)?;
+    cluster.require_current()?;
+    Ok(cluster)
+}
+
+async fn change(cluster: &Cluster, request: ChangeTenantRequest) -> Result<ChangeTenantResponse, Failure> {
+    // Not repeated: the second response would lack the previous user.
+    cluster.link().ask(request).await.map_err(refusal)
+}
+
+/// As [`failure`], for an RPC about tenants.
+fn refusal(error: Error) -> Failure {
+    match &error {
+        _ if is_unknown_call(&error) => Failure::new(
+            ERROR,
+            "this member has no tenants: it runs etcd, or a version of Cairn before 0.2.0",
+        ),
+        Error::Refused(status) if !client::is_known(status.message()) => {
+            Failure::new(ERROR, status.message())
+        }
+        _ => with_login_hint(failure(error)),
+    }
+}
+
+fn with_login_hint(failure: Failure) -> Failure {
+    Failure { message: failure.message.map(|why| why.replace("--user root", "--login root")), ..failure }
+}
+
+async fn of_all_members(cluster: &Cluster, own: &OverviewResponse) -> Vec<Tenant> {
+    if own.tenants.is_empty() {
+        return Vec::new();
+    }
+    let id = |one: &OverviewResponse| one.header.unwrap_or_default().member_id;
+    let rows = cluster.rows().await.into_iter().flat_map(|(rows, _)| rows);
+    let all: Vec<OverviewResponse> = rows.filter_map(|row| row.said.ok()).collect();
+    merged(&Vec::from_iter(all.iter().filter(|other| id(other) != id(own)).chain([own])))
+}
+
+/// What `status` says about a member that does not enforce the rules of the others, after a rollback with them switched on.
+pub(super) fn disagreement<'a>(
+    own: &OverviewResponse,
+    mut all: impl Iterator<Item = &'a OverviewResponse>,
+) -> Option<String> {
+    if own.cairn_version.is_empty() || own.cairn_version.starts_with("0.1.") {
+        return all.any(is_switched_on).then(|| {
+            "It ignores tenants and --keep-history, which are on. Upgrade it, or switch them off.".to_owned()
+        });
+    }
+    let has_rule = |one: &Tenant| {
+        let rule = (&one.name, &one.prefix, one.quota, &one.user, one.write_rate);
+        own.tenants
+            .iter()
+            .any(|known| (&known.name, &known.prefix, known.quota, &known.user, known.write_rate) == rule)
+    };
+    let peers = all.filter(|other| other.applied_index == own.applied_index);
+    let Tenant { name, .. } = peers.flat_map(|other| &other.tenants).find(|one| !has_rule(one))?;
+    Some(format!(
+        "It lacks another member's rule for tenant {name}, since one of them has missed a change. Run `cairn tenant set {name}` with all of its flags, or `remove` through a member that has the rule."
+    ))
+}
+
+/// The tenants of the member that has applied most, with the refusals of all.
+fn merged(overviews: &[&OverviewResponse]) -> Vec<Tenant> {
+    // The overview of an etcd member has no tenants.
+    let newest = overviews.iter().max_by_key(|one| (!one.cairn_version.is_empty(), one.applied_index));
+    let mut tenants = newest.map(|newest| newest.tenants.clone()).unwrap_or_default();
+    for tenant in &mut tenants {
+        let reports = overviews.iter().flat_map(|one| &one.tenants).filter(|other| other.name == tenant.name);
+        let reports: Vec<&Tenant> = reports.collect();
+        tenant.refusals = reports.iter().map(|other| other.refusals).sum();
+        tenant.delays = reports.iter().map(|other| other.delays).sum();
+    }
+    tenants
+}
+
+fn table(tenants: &[Tenant]) -> Sheet {
+    let has_rates = tenants.iter().any(|tenant| tenant.write_rate > 0);
+    let row = |tenant: &Tenant| {
+        let mark = if tenant.percent() >= WARN_PERCENT { "! " } else { "" };
+        let mut cells = vec![
+            tenant.name.clone(),
+            sheet::key(&tenant.prefix),
+            sheet::size(tenant.bytes),
+            sheet::size(tenant.quota),
+            format!("{mark}{}%", tenant.percent()),
+            sheet::number(tenant.keys),
+            sheet::number(tenant.refusals),
+            sheet::name(&tenant.user),
+        ];
+        cells.extend(has_rates.then(|| shown_rate(tenant).unwrap_or_default()));
+        cells
+    };
+    let mut heads = vec![" tenant", " prefix", "size", "quota", "used", "keys", "refusals", " user"];
+    heads.extend(has_rates.then_some("write rate"));
+    Sheet { rows: tenants.iter().map(row).collect(), ..Sheet::new(&heads) }
+}
+
+/// Prints a table of tenants below another one, if there are any.
+fn append(cluster: &Cluster, tenants: &[Tenant]) -> Result<(), Failure> {
+    if tenants.is_empty() || cluster.output.format == output::Format::Json {
+        return Ok(());
+    }
+    output::text("\n")?;
+    table(tenants).show(&cluster.output, String::new)
+}
+
+/// Prints the fullest tenants, for `status`.
+pub(super) fn show_fullest(cluster: &Cluster, overviews: &[&OverviewResponse]) -> Result<(), Failure> {
+    let mut tenants = merged(overviews);
+    tenants.sort_by_key(|tenant| Reverse(tenant.percent()));
+    let (fullest, rest) = tenants.split_at(tenants.len().min(FULLEST));
+    append(cluster, fullest)?;
+    match rest.len() {
+        0 => Ok(()),
+        more => output::line(&format!("and {} more: see `cairn tenant list`", sheet::number(more as i64))),
+    }
+}
+
+/// Prints the tenants at or below a prefix, for `du`.
+pub(super) async fn show_below(cluster: &Cluster, prefix: &[u8]) -> Result<(), Failure> {
+    let Ok(own) = cluster.link().overview().await else { return Ok(()) };
+    let mut tenants = of_all_members(cluster, &own).await;
+    tenants.retain(|tenant| tenant.prefix.starts_with(prefix));
+    append(cluster, &tenants)
+}

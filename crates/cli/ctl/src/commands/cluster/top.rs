@@ -1,0 +1,307 @@
+//! `top`: who keeps the cluster busy.
+
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal as _, Read as _};
+use std::pin::pin;
+use std::time::Duration;
+
+use api::cairnpb::{TopBy, TopRequest, TopResponse, TopRow};
+use go::json_string;
+use rustix::termios::{LocalModes, tcgetpgrp};
+use tokio::sync::oneshot;
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::budget::Budgets;
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::output::{Format, line, text};
+use crate::base::sheet::{self, Sheet};
+use crate::base::signals::Signals;
+use crate::base::terminal::ModesOff;
+use crate::connection::cluster::{Cluster, Reached};
+use crate::connection::link::{failure, reason};
+use crate::reading::moment;
+
+/// How often the members are asked.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// How often members without a connection are tried again.
+const RECONNECT: Duration = Duration::from_secs(5);
+
+/// Rows that each member is asked for: all that it may have.
+const ROWS: u32 = 10_000;
+
+/// Calls per second.
+#[derive(Clone, Copy, Default)]
+struct Rates {
+    reads: f64,
+    writes: f64,
+    lists: f64,
+    events: f64,
+    bytes: f64,
+    error: f64,
+}
+
+impl Rates {
+    fn calls(&self) -> f64 {
+        self.reads + self.writes + self.lists + self.events
+    }
+
+    fn add(&mut self, row: &TopRow, seconds: f64) {
+        let rate = |count: i64| count as f64 / seconds.max(0.1);
+        self.reads += rate(row.reads);
+        self.writes += rate(row.writes);
+        self.lists += rate(row.lists);
+        self.events += rate(row.watches);
+        self.bytes += rate(row.bytes);
+        self.error += rate(row.error);
+    }
+}
+
+/// The answers of all members together.
+#[derive(Default)]
+struct Merged {
+    members: usize,
+    /// The members whose calls are not counted, each with the reason.
+    missing: Vec<String>,
+    seconds: f64,
+    total: Rates,
+    rows: Vec<(String, Rates)>,
+    budgets: Budgets,
+}
+
+impl Merged {
+    fn of(answers: &[TopResponse], limit: usize) -> Merged {
+        let mut merged = Merged { members: answers.len(), ..Merged::default() };
+        let mut rows: BTreeMap<&str, Rates> = BTreeMap::new();
+        for answer in answers {
+            merged.seconds = merged.seconds.max(answer.seconds);
+            answer.total.iter().for_each(|total| merged.total.add(total, answer.seconds));
+            for row in &answer.rows {
+                rows.entry(&row.name).or_default().add(row, answer.seconds);
+            }
+        }
+        merged.rows = rows.into_iter().map(|(name, rates)| (name.to_owned(), rates)).collect();
+        merged.rows.sort_by(|(_, a), (_, b)| b.calls().total_cmp(&a.calls()));
+        merged.rows.truncate(limit);
+        merged
+    }
+
+    fn shortfall(&self) -> Option<String> {
+        (!self.missing.is_empty())
+            .then(|| format!("the calls of these members are missing: {}", self.missing.join(", ")))
+    }
+
+    fn head(&self) -> String {
+        let members = sheet::count(self.members, "member", "members");
+        format!(
+            "{}  {members}, the last {:.0} s: {} calls and events a second\n{}{}\n",
+            when::Time::local(moment::now()),
+            self.seconds,
+            rate(self.total.calls()),
+            self.budgets.summary(),
+            self.budgets.clients()
+        )
+    }
+
+    fn sheet(&self, by: &'static str) -> Sheet {
+        let mut sheet =
+            Sheet::new(&["reads/s", "writes/s", "lists/s", "events/s", "bytes/s", "missing/s", by]);
+        let row = |(name, rates): &(String, Rates)| {
+            vec![
+                rate(rates.reads),
+                rate(rates.writes),
+                rate(rates.lists),
+                rate(rates.events),
+                sheet::size(rates.bytes as i64),
+                // How much a row may lack, if many others are as heavy.
+                if rates.error > 0.0 { format!("< {}", rate(rates.error.max(0.1))) } else { String::new() },
+                if name.is_empty() { "(none)".to_owned() } else { sheet::name(name) },
+            ]
+        };
+        sheet.rows = self.rows.iter().map(row).collect();
+        sheet
+    }
+
+    fn json(&self) -> String {
+        let rates = |name: Option<&str>, rates: &Rates| {
+            let name = name.map(|name| format!("\"name\":{},", json_string(name))).unwrap_or_default();
+            let Rates { reads, writes, lists, events, bytes, error } = rates;
+            format!(
+                "{{{name}\"reads\":{reads:.1},\"writes\":{writes:.1},\"lists\":{lists:.1},\"events\":{events:.1},\
+                 \"bytes\":{bytes:.0},\"missing\":{error:.1}}}"
+            )
+        };
+        let rows: Vec<String> = self.rows.iter().map(|(name, row)| rates(Some(name), row)).collect();
+        format!(
+            "{{\"time\":{},\"members\":{},\"missing_members\":{},\"seconds\":{:.1},\"total_per_second\":{},\"per_second\":[{}],\"budgets\":{}}}",
+            moment::now(),
+            self.members,
+            self.missing.len(),
+            self.seconds,
+            rates(None, &self.total),
+            rows.join(","),
+            self.budgets.json()
+        )
+    }
+}
+
+/// A rate, with a fraction if it is small.
+fn rate(rate: f64) -> String {
+    match rate {
+        0.0 => "0".to_owned(),
+        ..9.95 => format!("{rate:.1}"),
+        _ => sheet::number(rate.round() as i64),
+    }
+}
+
+pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!("top accepts only flags, not {word:?}")));
+    }
+    let (by, head) = match call.flags.text("by") {
+        "prefix" => (TopBy::Prefix, " prefix"),
+        "key" => (TopBy::Key, " key"),
+        "client" => (TopBy::Client, " client"),
+        "user" => (TopBy::User, " user"),
+        "method" => (TopBy::Method, " method"),
+        other => {
+            return Err(Failure::args(format!("--by is prefix, key, client, user or method, not {other:?}")));
+        }
+    };
+    let limit = usize::try_from(call.flags.uint("limit")).unwrap_or(usize::MAX);
+    let cluster = Cluster::connect(&mut call).await?;
+    if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
+        return Err(sheet::unsupported());
+    }
+    let request = TopRequest { by: by.into(), limit: ROWS, ..TopRequest::default() };
+    let page = Page { cluster: &cluster, request, head, limit };
+    let mut members = cluster.reach_all().await?;
+    if call.flags.is_set("once") {
+        let merged = page.read(&mut members).await?;
+        page.print(&merged, str::to_owned)?;
+        return merged.shortfall().map_or(Ok(()), |missing| Err(Failure::new(ERROR, missing)));
+    }
+    let mut signals = Signals::catch()?;
+    // A job in the background would be stopped for reading the terminal.
+    let is_in_background = tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp());
+    let reads_keys = io::stdin().is_terminal() && io::stdout().is_terminal() && !is_in_background;
+    let _keys = reads_keys.then(|| ModesOff::new(LocalModes::ICANON | LocalModes::ECHO));
+    tokio::select! {
+        failed = page.repeat(members) => failed,
+        () = signals.come() => Ok(()),
+        Ok(()) = async { quit_key().await }, if reads_keys => Ok(()),
+    }
+}
+
+/// Completes when `q` is typed.
+fn quit_key() -> oneshot::Receiver<()> {
+    let (sender, receiver) = oneshot::channel();
+    std::thread::spawn(move || {
+        if io::stdin().lock().bytes().map_while(Result::ok).any(|key| key.eq_ignore_ascii_case(&b'q')) {
+            let _ = sender.send(());
+        }
+    });
+    receiver
+}
+
+/// What a page of `top` shows.
+struct Page<'a> {
+    cluster: &'a Cluster,
+    request: TopRequest,
+    /// The heading of the names.
+    head: &'static str,
+    limit: usize,
+}
+
+impl Page<'_> {
+    /// Asks all members that are connected. One that fails loses its connection, so that it does not delay the next page.
+    async fn read(&self, members: &mut [Reached]) -> Result<Merged, Failure> {
+        let links = members.iter().filter_map(|member| member.link.as_ref().ok());
+        let results = self.cluster.gather(links.map(|link| link.ask(self.request))).await;
+        let (mut responses, mut budgets, mut refusal) = (Vec::new(), Budgets::default(), None);
+        for (member, result) in members.iter_mut().filter(|member| member.link.is_ok()).zip(results) {
+            match result.unwrap_or(Err(crate::base::client::Error::Late)) {
+                Ok(mut response) => {
+                    budgets.0.extend(response.budget.take().map(|budget| (member.name.clone(), budget)));
+                    responses.push(response);
+                }
+                Err(error) => member.link = Err(reason(refusal.insert(error).clone())),
+            }
+        }
+        if responses.is_empty() {
+            return Err(refusal.map_or_else(|| Failure::new(ERROR, "no member responds"), failure));
+        }
+        let missing =
+            members.iter().filter_map(|one| Some(format!("{} ({})", one.name, one.link.as_ref().err()?)));
+        Ok(Merged { missing: missing.collect(), budgets, ..Merged::of(&responses, self.limit) })
+    }
+
+    fn print(&self, merged: &Merged, arrange: impl Fn(&str) -> String) -> Result<(), Failure> {
+        match self.cluster.output.format {
+            Format::Json => line(&merged.json()),
+            Format::Table => merged.sheet(self.head).show(&self.cluster.output, String::new),
+            _ => text(&arrange(&(merged.head() + &merged.sheet(self.head).plain()))),
+        }
+    }
+
+    /// Prints a page each second. Meanwhile it connects again to members that were lost.
+    async fn repeat(&self, mut members: Vec<Reached>) -> Result<(), Failure> {
+        let is_redrawn = self.cluster.output.format == Format::Simple && is_screen();
+        if is_redrawn {
+            text("\x1b[2J")?;
+        }
+        let mut tick = interval(EVERY);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let mut reconnecting = pin!(async {
+                tokio::time::sleep(RECONNECT).await;
+                self.cluster.reach_all().await
+            });
+            let reached = loop {
+                tokio::select! {
+                    reached = &mut reconnecting, if members.iter().any(|member| member.link.is_err()) => break reached,
+                    _ = tick.tick() => {}
+                }
+                let merged = self.read(&mut members).await?;
+                let note = merged.shortfall().map(|missing| missing + "\n").unwrap_or_default();
+                let page = |page: &str| format!("{page}{note}");
+                self.print(
+                    &merged,
+                    |text| if is_redrawn { redrawn(&page(text)) } else { page(text) + "\n" },
+                )?;
+            };
+            members = reached.unwrap_or(members);
+        }
+    }
+}
+
+/// Whether standard output is a terminal that knows escape sequences.
+fn is_screen() -> bool {
+    io::stdout().is_terminal() && crate::base::failure::knows_escapes(std::env::var_os("TERM").as_deref())
+}
+
+/// A page in the place of the one before, without a flicker: from the upper left corner, each line to its end, then all below.
+fn redrawn(page: &str) -> String {
+    format!("\x1b[H{}\x1b[J", page.replace('\n', "\x1b[K\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_added_up_by_their_own_seconds() {
+        let row = |name: &str, reads, error| TopRow { name: name.into(), reads, error, ..TopRow::default() };
+        let answer = |seconds, rows: Vec<TopRow>| {
+            let total = Some(row("", rows.iter().map(|row| row.reads).sum(), 0));
+            TopResponse { seconds, rows, total, ..TopResponse::default() }
+        };
+        let answers =
+            [answer(5.0, vec![row("a", 50, 5), row("b", 100, 0)]), answer(10.0, vec![row("a", 300, 0)])];
+        let merged = Merged::of(&answers, 1);
+        assert_eq!((merged.rows.len(), merged.rows[0].0.as_str()), (1, "a"));
+        assert_eq!((merged.rows[0].1.reads, merged.rows[0].1.error, merged.total.reads), (40.0, 1.0, 60.0));
+        assert_eq!([0.0, 0.25, 9.9, 12.4, 12_345.0].map(rate), ["0", "0.2", "9.9", "12", "12,345"]);
+    }
+}

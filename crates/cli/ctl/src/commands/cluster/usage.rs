@@ -1,0 +1,172 @@
+//! `du` and `find`: keys by their size and by their name.
+
+use std::cmp::Reverse;
+
+use api::cairnpb::{LargestRequest, SearchRequest, Usage, UsageRequest, UsageResponse};
+use bytes::Bytes;
+use go::text;
+
+use super::tenant;
+use crate::base::command::Call;
+use crate::base::failure::Failure;
+use crate::base::output;
+use crate::base::sheet::{self, Sheet};
+use crate::connection::cluster::Cluster;
+use crate::reading::usage::pages;
+
+/// The most parts in a response.
+const PAGE: u32 = 10_000;
+
+/// The keys that `--largest` lists by default.
+const LARGEST: u32 = 20;
+
+pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
+    let prefix = match &call.args[..] {
+        [] => Bytes::new(),
+        [prefix] => text::bytes(prefix),
+        _ => return Err(Failure::args("du accepts one prefix, or none for all keys")),
+    };
+    let limit = u32::try_from(call.flags.uint("limit")).unwrap_or(u32::MAX);
+    if call.flags.is_set("largest") {
+        if let Some(flag) = ["depth", "separator", "all"].iter().find(|flag| call.flags.is_given(flag)) {
+            return Err(Failure::args(format!("--largest lists single keys, so --{flag} has no effect")));
+        }
+        if limit > PAGE {
+            return Err(Failure::args(format!("--largest lists at most {PAGE} keys")));
+        }
+        let limit = match limit {
+            0 if call.flags.is_given("limit") => PAGE,
+            0 => LARGEST,
+            limit => limit,
+        };
+        return largest(&Cluster::connect(&mut call).await?, prefix, limit).await;
+    }
+    let request = UsageRequest {
+        prefix,
+        depth: u32::try_from(call.flags.uint("depth")).unwrap_or(u32::MAX),
+        separator: text::bytes(call.flags.text("separator")),
+        limit: PAGE,
+        from: Bytes::new(),
+        folders_only: !call.flags.is_set("all"),
+        guess_folders: !call.flags.is_given("separator"),
+    };
+    let cluster = Cluster::connect(&mut call).await?;
+    let ask = async |from| cluster.ask(UsageRequest { from, ..request.clone() }).await;
+    let mut all = pages(ask, |_| false).await?;
+    let total = all.total.clone().unwrap_or_default();
+    let (rest, rows) = (outside(&total, &all.parts), all.parts.len());
+    if limit > 0 {
+        all.parts.sort_by_key(|part| Reverse(part.bytes + part.old_bytes));
+        all.parts.truncate(limit as usize);
+    }
+    let name = if total.name.is_empty() {
+        "all keys".to_owned()
+    } else {
+        format!("all below {}", sheet::key(&total.name))
+    };
+    let mut sheet = table(&total, &all.parts);
+    sheet.rows.insert(0, row(&total, &total, name));
+    if request.folders_only && rest.keys > 0 && rows > 0 {
+        sheet.rows.push(row(&total, &rest, "(in no folder: see --all or --largest)".to_owned()));
+    }
+    show(&cluster, &sheet, &all)?;
+    tenant::show_below(&cluster, &request.prefix).await?;
+    if request.folders_only && rest.keys > 0 && rows == 0 {
+        eprintln!("There are no folders. --all lists all keys, and --largest the biggest.");
+    }
+    if all.parts.len() < rows {
+        eprintln!("These are the {} biggest of {} rows.", all.parts.len(), sheet::number(rows as i64));
+    }
+    cluster.finish()
+}
+
+async fn largest(cluster: &Cluster, prefix: Bytes, limit: u32) -> Result<(), Failure> {
+    let ask = async |from| {
+        cluster.ask(LargestRequest { prefix: prefix.clone(), limit, from, children: false }).await
+    };
+    // Each response has the biggest keys of another part of the range.
+    let merge = |parts: &mut Vec<Usage>| {
+        parts.sort_by_key(|part| Reverse(part.bytes));
+        parts.truncate(limit as usize);
+        false
+    };
+    let all = pages(ask, merge).await?;
+    let total = all.total.clone().unwrap_or_default();
+    show(cluster, &table(&total, &all.parts), &all)?;
+    if all.parts.len() == limit as usize && total.keys > i64::from(limit) {
+        eprintln!(
+            "These are the {} biggest of {} keys.",
+            sheet::number(limit.into()),
+            sheet::number(total.keys)
+        );
+    }
+    cluster.finish()
+}
+
+pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
+    let (part, prefix) = match &call.args[..] {
+        [part] if !part.is_empty() => (text::bytes(part), Bytes::new()),
+        [part, prefix] if !part.is_empty() => (text::bytes(part), text::bytes(prefix)),
+        _ => return Err(Failure::args("find needs a part of a name, and accepts a prefix after it")),
+    };
+    let limit =
+        usize::try_from(call.flags.uint("limit")).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    let cluster = Cluster::connect(&mut call).await?;
+    // One more than the limit shows whether there are more.
+    let page = u32::try_from(limit.saturating_add(1)).map_or(PAGE, |wanted| wanted.min(PAGE));
+    let ask = async |from| {
+        cluster.ask(SearchRequest { prefix: prefix.clone(), text: part.clone(), limit: page, from }).await
+    };
+    let mut all = pages(ask, |parts| parts.len() > limit).await?;
+    all.next = all.parts.get(limit).map(|next| next.name.clone()).unwrap_or_default();
+    all.parts.truncate(limit);
+    let mut sheet = Sheet::new(&["size", " key"]);
+    sheet.rows = all.parts.iter().map(|key| vec![sheet::size(key.bytes), sheet::key(&key.name)]).collect();
+    show(&cluster, &sheet, &all)?;
+    let (part, prefix) = (sheet::key(&part), (!prefix.is_empty()).then(|| sheet::key(&prefix)));
+    match (all.parts.is_empty(), prefix) {
+        (true, None) => eprintln!("No key contains {part}."),
+        (true, Some(prefix)) => {
+            eprintln!("No key contains {part} after the prefix {prefix}, which is not searched.")
+        }
+        (false, _) => {}
+    }
+    if !all.next.is_empty() {
+        eprintln!("These are the first {limit} keys; --limit 0 lists all.");
+    }
+    cluster.finish()
+}
+
+/// What `total` has besides `folders`, in which each folder comes before its subfolders.
+fn outside(total: &Usage, folders: &[Usage]) -> Usage {
+    let (mut rest, mut top) = (total.clone(), None::<&Bytes>);
+    for folder in folders {
+        if top.is_none_or(|top| !folder.name.starts_with(top)) {
+            top = Some(&folder.name);
+            rest.keys -= folder.keys;
+            rest.bytes -= folder.bytes;
+            rest.old_bytes -= folder.old_bytes;
+        }
+    }
+    rest
+}
+
+fn table(total: &Usage, parts: &[Usage]) -> Sheet {
+    let rows = parts.iter().map(|part| row(total, part, sheet::key(&part.name))).collect();
+    Sheet { rows, ..Sheet::new(&["keys", "size", "old", "share", " name"]) }
+}
+
+fn row(total: &Usage, part: &Usage, name: String) -> Vec<String> {
+    let share = (part.bytes + part.old_bytes) as f64 * 100.0 / (total.bytes + total.old_bytes).max(1) as f64;
+    vec![
+        sheet::number(part.keys),
+        sheet::size(part.bytes),
+        sheet::size(part.old_bytes),
+        format!("{share:.1}%"),
+        name,
+    ]
+}
+
+fn show(cluster: &Cluster, sheet: &Sheet, all: &UsageResponse) -> Result<(), Failure> {
+    sheet.show(&cluster.output, || output::message("cairnpb.UsageResponse", all))
+}

@@ -1,0 +1,52 @@
+//! `backup now`: asks the leader for a full backup.
+
+use api::cairnpb::{BackUpRequest, BackUpResponse};
+use go::json_string;
+use tokio::time::Instant;
+
+use crate::base::command::{Call, Command, Run};
+use crate::base::failure::{ERROR, Failure};
+use crate::base::{output, sheet};
+use crate::connection::cluster::Cluster;
+use crate::connection::link::failure;
+
+/// `cairn backup now`.
+pub const BACKUP_NOW: Command = Command {
+    usage: "now",
+    short: "Makes the leader write a full backup",
+    long: "Makes the leader write a full backup, and waits until it can be restored.\n\n\
+           Any member's endpoint works. There is no timeout unless --command-timeout is given.",
+    run: Some(Run::Client(|call| Box::pin(now(call)))),
+    ..Command::NONE
+};
+
+async fn now(mut call: Call) -> Result<(), Failure> {
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!("backup now accepts no argument, but got {word:?}")));
+    }
+    let cluster = Cluster::connect(&mut call).await?;
+    cluster.require_quorum()?;
+    let is_json = sheet::is_json(&cluster.output, "backup now")?;
+    let overview = cluster.link().overview().await.map_err(failure)?;
+    if overview.is_replica {
+        return Err(Failure::new(
+            ERROR,
+            "this is a replica, which writes no backups: name a member in --endpoints",
+        ));
+    }
+    let leader = overview.leader;
+    let mut links = cluster.reach_all().await?.into_iter().filter_map(|member| member.link.ok());
+    let link = links.find(|link| link.header().member_id == leader);
+    let link = link.ok_or_else(|| Failure::new(ERROR, format!("cannot reach the leader {leader:x}")))?;
+    let until = call.flags.is_given("command-timeout").then(|| Instant::now() + cluster.timeout);
+    let BackUpResponse { name, backup, .. } =
+        link.client.ask(BackUpRequest {}, until).await.map_err(failure)?;
+    let backup = backup.unwrap_or_default();
+    let (time, revision, size) = (backup.time, backup.revision, backup.size);
+    output::line(&match is_json {
+        true => {
+            format!(r#"{{"name":{},"time":{time},"revision":{revision},"size":{size}}}"#, json_string(&name))
+        }
+        false => format!("wrote {name}: revision {revision}, {}", sheet::size(size)),
+    })
+}

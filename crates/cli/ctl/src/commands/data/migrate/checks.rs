@@ -1,0 +1,325 @@
+//! Checks whether a cluster can be moved. Each check prints a line.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use Finding::{Fail, Note, Pass};
+use api::cairnpb::OverviewRequest;
+use api::etcdserverpb::{AlarmType, RangeRequest};
+use futures_util::future::join_all;
+
+use super::members::{Kind, Member, Members};
+use crate::base::failure::Failure;
+use crate::base::output::line;
+use crate::reading::tenants::is_switched_on;
+
+/// The result of a check.
+#[derive(Debug, PartialEq, Eq)]
+enum Finding {
+    Pass(String),
+    /// Something to know or to do, but no obstacle.
+    Note(String),
+    Fail(String),
+}
+
+/// Runs all checks. Returns true if the cluster can be moved.
+///
+/// # Errors
+/// The member list is not available.
+pub(super) async fn all(
+    members: &mut Members,
+    to: Kind,
+    replaced: &BTreeMap<String, String>,
+) -> Result<bool, Failure> {
+    let all = members.query_all().await?;
+    let mut is_fit = true;
+    let mut print = |about: &str, found: Finding| {
+        let (mark, message) = match found {
+            Pass(message) => ("ok", message),
+            Note(message) => ("note", message),
+            Fail(message) => {
+                is_fit = false;
+                ("STOP", message)
+            }
+        };
+        line(&format!("{mark:<6}{about:<10}{message}"))
+    };
+    print("members", present(&all))?;
+    for finding in &members.census.findings {
+        print("survey", Note(finding.to_string()))?;
+    }
+    print("versions", versions(&all))?;
+    print("cluster", cluster_version(members, &all, to).await)?;
+    print("health", health(members, &all).await)?;
+    print("alarms", alarms(members).await)?;
+    if to == Kind::Etcd && has_tenants_or_history(members, &all).await {
+        let advice = "etcd has neither tenants nor --keep-history: switch them off first (docs/tenants.md)";
+        print("tenants", Fail(advice.to_owned()))?;
+    }
+    if to == Kind::Etcd {
+        // Members do not tell clients whether they have one.
+        let advice = "members with a cluster secret refuse etcd: remove it first (docs/migrate-from-etcd.md)";
+        print("secret", Note(advice.to_owned()))?;
+    }
+    print("learners", learners(&all))?;
+    // An earlier check reports members without an answer.
+    if all.iter().all(|member| member.info.is_ok()) {
+        print("data", data(members, &all).await)?;
+    }
+    print("entries", entries(members, &all).await)?;
+    print("gates", gates(members, &all).await)?;
+    print("disk", disk(&all))?;
+    plan(&all, to, replaced).into_iter().try_for_each(|step| print("plan", step))?;
+    Ok(is_fit)
+}
+
+fn join_names(names: impl IntoIterator<Item = String>) -> String {
+    names.into_iter().collect::<Vec<_>>().join(", ")
+}
+
+fn present(all: &[Member]) -> Finding {
+    let absence =
+        |one: &Member| Some(format!("{} does not respond: {}", one.name(), one.info.as_ref().err()?));
+    let absences: Vec<String> = all.iter().filter_map(absence).collect();
+    if !absences.is_empty() {
+        return Fail(absences.join("; "));
+    }
+    let leader = all.iter().find(|member| member.leads());
+    match leader {
+        Some(leader) => Pass(format!(
+            "{}; {} is the leader",
+            join_names(all.iter().map(Member::described)),
+            leader.name()
+        )),
+        None => Fail("the cluster has no leader".to_owned()),
+    }
+}
+
+/// The major, minor and patch number of a version.
+fn numbers(version: &str) -> Option<(u32, u32, u32)> {
+    let mut parts = version.split(['.', '-', '+']).map(|part| part.parse().ok());
+    Some((parts.next()??, parts.next()??, parts.next()??))
+}
+
+/// The members that run etcd, with their versions.
+fn etcds(all: &[Member]) -> impl Iterator<Item = ((u32, u32, u32), &Member)> {
+    all.iter().filter(|member| member.kind() == Some(Kind::Etcd)).filter_map(|member| {
+        let info = member.info.as_ref().ok()?;
+        Some((numbers(&info.status.version)?, member))
+    })
+}
+
+fn versions(all: &[Member]) -> Finding {
+    let Some((oldest, old)) = etcds(all).min_by_key(|(version, _)| *version) else {
+        return Pass("no member runs etcd".to_owned());
+    };
+    let newest = etcds(all).max_by_key(|(version, _)| *version);
+    if oldest < (3, 5, 0) {
+        return Fail(format!("{}: upgrade all members to etcd 3.5 or newer first", old.described()));
+    }
+    if let Some((_, new)) = newest.filter(|(version, _)| *version >= (3, 8, 0)) {
+        return Fail(format!("{}: Cairn can share a cluster only with etcd 3.5 to 3.7", new.described()));
+    }
+    let message = match oldest {
+        (3, 5, ..3) => "can lose an entry if it is killed, so stop it gracefully (SIGTERM)",
+        (3, 5, ..17) => "can diverge after a transaction that writes and then reads a compacted revision",
+        _ => return Pass("etcd 3.5 to 3.7 and Cairn can share a cluster".to_owned()),
+    };
+    Note(format!("{} {message}; the latest patch release fixes this", old.described()))
+}
+
+/// The cluster version decides which etcd can join.
+async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding {
+    if let Some(version) = all.iter().find_map(Member::downgrade) {
+        let message = "wait for it to finish, or run `etcdctl downgrade cancel`";
+        return Fail(format!("a downgrade to {version} is in progress: {message}"));
+    }
+    for member in all {
+        let Some(minor) = members.cluster_version(&member.listed).await else { continue };
+        return match to {
+            Kind::Cairn if minor == "3.7" => Pass(format!("the cluster version is {minor}")),
+            Kind::Cairn => {
+                Pass(format!("the cluster version stays {minor} until you run `cairn migrate finish`"))
+            }
+            Kind::Etcd => Note(format!("the cluster version is {minor}: an older etcd cannot join")),
+        };
+    }
+    Note("cannot read the cluster version from /version".to_owned())
+}
+
+async fn health(members: &Members, all: &[Member]) -> Finding {
+    let asked = all.iter().map(|member| async move {
+        if member.info.is_err() {
+            return Some(format!("{} does not respond", member.name()));
+        }
+        let question = RangeRequest { key: "health".into(), ..RangeRequest::default() };
+        match members.ask_one(&member.listed, question).await {
+            // A missing permission is an answer too. Learners do not answer linearizable reads.
+            Err(error) if !error.is(api::Error::PermissionDenied) && !member.listed.is_learner => {
+                Some(format!("{}: {error}", member.name()))
+            }
+            _ => None,
+        }
+    });
+    let trouble: Vec<String> = join_all(asked).await.into_iter().flatten().collect();
+    if trouble.is_empty() { Pass("every member serves reads".to_owned()) } else { Fail(join_names(trouble)) }
+}
+
+async fn has_tenants_or_history(members: &Members, all: &[Member]) -> bool {
+    let of_cairn = all.iter().filter(|member| member.kind() == Some(Kind::Cairn));
+    let overviews =
+        join_all(of_cairn.map(|member| members.ask_one(&member.listed, OverviewRequest {}))).await;
+    overviews.iter().flatten().any(is_switched_on)
+}
+
+async fn alarms(members: &Members) -> Finding {
+    match members.alarms().await {
+        Ok(alarms) if alarms.is_empty() => Pass("none".to_owned()),
+        Ok(alarms) => Fail(join_names(alarms.iter().map(|alarm| {
+            let kind = AlarmType::try_from(alarm.alarm).map_or("unknown", |kind| kind.as_str_name());
+            format!("{kind} at {:x}", alarm.member_id)
+        }))),
+        Err(failure) => Fail(failure.message.unwrap_or_default()),
+    }
+}
+
+fn learners(all: &[Member]) -> Finding {
+    let learners: Vec<String> =
+        all.iter().filter(|member| member.listed.is_learner).map(Member::name).collect();
+    match learners.is_empty() {
+        true => Pass("none".to_owned()),
+        false => Fail(format!("{}: promote or remove them first", join_names(learners))),
+    }
+}
+
+async fn data(members: &Members, all: &[Member]) -> Finding {
+    match members.compare(all).await {
+        Ok(revision) => Pass(format!("the same on all members at revision {revision}")),
+        Err(message) => Fail(message),
+    }
+}
+
+/// Checks whether each member can apply the entries of all others.
+async fn entries(members: &Members, all: &[Member]) -> Finding {
+    let oldest = etcds(all).find(|(version, _)| *version < (3, 6, 0));
+    let ends = etcds(all).find(|(version, _)| ((3, 7, 0)..(3, 7, 4)).contains(version));
+    if let (Some((_, old)), Some((_, new))) = (oldest, ends) {
+        let (old, new) = (old.described(), new.described());
+        return Fail(format!("{new} crashes on entries that {old} writes at startup: upgrade it to 3.7.4"));
+    }
+    for (_, member) in etcds(all) {
+        let page = members.page(&member.listed, "/v2/keys").await.unwrap_or_default();
+        if page.contains("\"nodes\"") {
+            return Fail(format!("{} has keys of the v2 API, which Cairn does not support", member.name()));
+        }
+    }
+    Pass("every member can apply the entries of all others".to_owned())
+}
+
+/// The feature gates that are on, from the metrics.
+fn switched_on(page: &str) -> BTreeSet<&str> {
+    let gates = page.lines().filter_map(|line| {
+        let (name, rest) = line.strip_prefix("etcd_server_feature_enabled{name=\"")?.split_once('"')?;
+        rest.ends_with(" 1").then_some(name)
+    });
+    gates.collect()
+}
+
+async fn gates(members: &Members, all: &[Member]) -> Finding {
+    let pages = join_all(all.iter().map(|member| members.page(&member.listed, "/metrics"))).await;
+    if pages.iter().any(Option::is_none) {
+        return Note("cannot read /metrics; start each member with its current feature gates".to_owned());
+    }
+    let on: BTreeSet<&str> = pages.iter().flatten().flat_map(|page| switched_on(page)).collect();
+    match on.is_empty() {
+        true => Pass("no feature gate is enabled".to_owned()),
+        false => Pass(format!("{}: all known to Cairn", join_names(on.into_iter().map(str::to_owned)))),
+    }
+}
+
+fn disk(all: &[Member]) -> Finding {
+    let sizes = all.iter().filter_map(|member| Some(member.info.as_ref().ok()?.status.db_size));
+    let mebibytes = sizes.max().unwrap_or(0) / (1 << 20) + 1;
+    Note(format!(
+        "each machine needs {} MiB of free disk space; check with `df`, because this command cannot",
+        2 * mebibytes
+    ))
+}
+
+/// What happens to each member, in that order. A misspelled name in `--replace` would convert that member in place.
+fn plan(all: &[Member], to: Kind, replaced: &BTreeMap<String, String>) -> Vec<Finding> {
+    let mut moving: Vec<&Member> = all.iter().filter(|member| member.is_to_move(to)).collect();
+    moving.sort_by_key(|member| member.leads());
+    let steps = moving.iter().map(|member| match replaced.get(&member.listed.name) {
+        Some(url) => Note(format!("{} is removed, once a new member at {url} has all data", member.name())),
+        None => Note(format!("{} is converted in place, and its old files are kept", member.name())),
+    });
+    // An earlier run may have replaced it.
+    let unknown = replaced.iter().filter(|(name, url)| {
+        !all.iter().any(|member| member.listed.name == **name || member.listed.peer_ur_ls.contains(url))
+    });
+    steps.chain(unknown.map(|(name, _)| Fail(format!("--replace: there is no member {name}")))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use api::etcdserverpb::{Member as Listed, StatusResponse};
+
+    use super::super::members::ServerInfo;
+    use super::*;
+
+    fn members(versions: &[&str]) -> Vec<Member> {
+        let member = |(id, version): (u64, &&str)| {
+            let status =
+                StatusResponse { version: (*version).to_owned(), leader: 1, ..StatusResponse::default() };
+            let listed = Listed { id, name: format!("m{id}"), ..Listed::default() };
+            Member { listed, info: Ok(ServerInfo { kind: Kind::Etcd, status }) }
+        };
+        (1..).zip(versions).map(member).collect()
+    }
+
+    #[test]
+    fn only_compatible_versions_are_accepted() {
+        let found = |all: &[&str]| match versions(&members(all)) {
+            Pass(_) => "ok",
+            Note(_) => "note",
+            Fail(_) => "against",
+        };
+        assert_eq!(found(&["3.5.29", "3.7.4", "3.6.0"]), "ok");
+        assert_eq!(found(&["3.5.1", "3.7.4"]), "note");
+        assert_eq!(found(&["3.5.16"]), "note");
+        assert_eq!(found(&["3.5.29", "3.4.30"]), "against");
+        assert_eq!(found(&["3.7.4", "3.8.0-alpha.0"]), "against");
+    }
+
+    #[test]
+    fn a_member_that_does_not_answer_prevents_a_migration() {
+        let mut all = members(&["3.5.29", "3.5.29"]);
+        assert_eq!(present(&all), Pass("m1 (etcd 3.5.29), m2 (etcd 3.5.29); m1 is the leader".to_owned()));
+        all[1].info = Err("connection refused".to_owned());
+        assert_eq!(present(&all), Fail("m2 does not respond: connection refused".to_owned()));
+    }
+
+    #[test]
+    fn the_plan_names_every_removal_and_refuses_an_unknown_member() {
+        let mut all = members(&["3.5.29", "3.5.29"]);
+        let plan = |all: &[Member], name: &str| {
+            plan(all, Kind::Cairn, &BTreeMap::from([(name.to_owned(), "http://new:2380".to_owned())]))
+        };
+        let in_place = |name| Note(format!("{name} is converted in place, and its old files are kept"));
+        let removal = Note("m1 is removed, once a new member at http://new:2380 has all data".to_owned());
+        assert_eq!(plan(&all, "m1"), [in_place("m2"), removal]);
+        assert_eq!(plan(&all, "m3").pop(), Some(Fail("--replace: there is no member m3".to_owned())));
+        // The same command, after it has replaced m3.
+        all[1].listed.peer_ur_ls = vec!["http://new:2380".to_owned()];
+        all[1].info.iter_mut().for_each(|info| info.kind = Kind::Cairn);
+        assert_eq!(plan(&all, "m3"), [in_place("m1")]);
+    }
+
+    #[test]
+    fn feature_gates_are_read_from_the_metrics() {
+        let page = "# TYPE etcd_server_feature_enabled gauge\n\
+                    etcd_server_feature_enabled{name=\"AllAlpha\",stage=\"ALPHA\"} 0\n\
+                    etcd_server_feature_enabled{name=\"CompactHashCheck\",stage=\"ALPHA\"} 1\n";
+        assert_eq!(switched_on(page).into_iter().collect::<Vec<_>>(), ["CompactHashCheck"]);
+    }
+}

@@ -1,0 +1,312 @@
+//! Moves the members. What has to be done on a member's machine is printed for the operator.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::etcdserverpb::{
+    Member as Listed, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
+};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::members::{Kind, Member, Members};
+use crate::base::failure::{ERROR, Failure};
+use crate::base::output::line;
+
+/// The interval of queries while waiting.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many queries in a row another member may fail to answer while one is being changed.
+const MAX_FAILURES: u32 = 10;
+
+/// The number of attempts to transfer leadership. A transfer fails if the new leader is behind.
+const TRANSFERS: usize = 10;
+
+pub(super) struct Steps {
+    pub(super) members: Members,
+    /// The server that all members shall run.
+    pub(super) to: Kind,
+    /// The peer URLs of new members, by the names of the members that they replace.
+    pub(super) replaced: BTreeMap<String, String>,
+    /// How long to wait for the operator and for a member to catch up.
+    pub(super) wait: Duration,
+}
+
+/// The error that stops the move, with a hint how to continue.
+fn stopped(message: impl std::fmt::Display) -> Failure {
+    Failure::new(
+        ERROR,
+        format!("{message}\nThe migration has stopped. Run the same command again to resume it."),
+    )
+}
+
+impl Steps {
+    /// Completes the step at which an earlier run was stopped.
+    pub(super) async fn finish_last(&mut self) -> Result<(), Failure> {
+        let all = self.query_all().await?;
+        let failures: Vec<&Member> = all.iter().filter(|member| member.info.is_err()).collect();
+        let learners: Vec<&Member> = all.iter().filter(|member| member.listed.is_learner).collect();
+        match (&failures[..], &learners[..]) {
+            ([member], []) => self.swap(member, &all).await?,
+            // Any other learner was not added by this command. The checks report it.
+            ([] | [_], [new]) if self.is_new(new) && new.kind().is_none_or(|kind| kind == self.to) => {
+                let name = if new.listed.name.is_empty() { self.name_for("new") } else { new.name() };
+                self.join(&new.listed.peer_ur_ls, &name, &all).await?;
+            }
+            _ => return Ok(()),
+        }
+        self.wait_until_equal().await
+    }
+
+    /// Whether all members have moved.
+    pub(super) async fn is_done(&mut self) -> Result<bool, Failure> {
+        Ok(!self.query_all().await?.iter().any(|member| member.is_to_move(self.to)))
+    }
+
+    /// Moves all members that run another server.
+    pub(super) async fn run(mut self) -> Result<(), Failure> {
+        loop {
+            let all = self.query_all().await?;
+            let rest: Vec<&Member> = all.iter().filter(|member| member.is_to_move(self.to)).collect();
+            // The leader is last, so that leadership is transferred once, to a member that has moved.
+            let Some(next) = rest.iter().min_by_key(|member| member.leads()) else { break };
+            line(&format!("\n{} of {} members to go; next is {}", rest.len(), all.len(), next.described()))?;
+            match self.replaced.get(&next.listed.name).cloned() {
+                Some(url) => self.replace(next, &url, &all).await?,
+                None => {
+                    self.hand_over(next, &all).await?;
+                    self.swap(next, &all).await?;
+                }
+            }
+            self.wait_until_equal().await?;
+        }
+        let back = match self.to {
+            Kind::Cairn => {
+                "To roll back, run the same command with --back. After `cairn migrate finish`, that requires etcd 3.7."
+            }
+            Kind::Etcd => "To migrate to Cairn, run the same command without --back.",
+        };
+        line(&format!("\nEvery member runs {}. {back}", self.to))
+    }
+
+    /// Whether `--replace` names this member as a new one.
+    fn is_new(&self, member: &Member) -> bool {
+        self.replaced.values().any(|url| member.listed.peer_ur_ls.contains(url))
+    }
+
+    /// Transfers leadership, if this member is the leader.
+    async fn hand_over(&self, leaving: &Member, all: &[Member]) -> Result<(), Failure> {
+        if !leaving.leads() {
+            return Ok(());
+        }
+        let successors = all.iter().filter(|member| {
+            member.listed.id != leaving.listed.id && !member.listed.is_learner && member.info.is_ok()
+        });
+        // Members that have moved are preferred, since the others would have to transfer it again.
+        let Some(successor) = successors.max_by_key(|member| member.kind() == Some(self.to)) else {
+            return Ok(());
+        };
+        let mut last = String::new();
+        for _ in 0..TRANSFERS {
+            let question = MoveLeaderRequest { target_id: successor.listed.id };
+            if let Err(error) = self.members.ask_one(&leaving.listed, question).await {
+                last = format!(": {error}");
+            }
+            let leader = self.members.query(&leaving.listed).await.map(|info| info.status.leader);
+            if leader.is_ok_and(|leader| leader != 0 && leader != leaving.listed.id) {
+                return line(&format!(
+                    "  leadership was transferred from {} to {}",
+                    leaving.name(),
+                    successor.name()
+                ));
+            }
+            sleep(INTERVAL).await;
+        }
+        Err(stopped(format!("{} is still the leader{last}", leaving.name())))
+    }
+
+    /// Asks the operator to change a member's server, and waits for it. If another member changes instead, that will do.
+    async fn swap(&self, member: &Member, all: &[Member]) -> Result<(), Failure> {
+        let name = member.name();
+        line(&format!("  On the machine of {name} ({})", member.listed.peer_ur_ls.join(", ")))?;
+        line(match self.to {
+            Kind::Cairn => {
+                "    stop etcd, and start Cairn with the same flags, environment or config file on the same data \
+                 directory"
+            }
+            Kind::Etcd => {
+                "    stop Cairn, run `cairn migrate export --in-place --data-dir DIRECTORY`, and start etcd there \
+                 with its previous settings"
+            }
+        })?;
+        line(&format!("  Waiting until {name} runs {} ...", self.to))?;
+        let others: Vec<&Member> = all.iter().filter(|other| other.listed.id != member.listed.id).collect();
+        let mut failures = vec![0; others.len()];
+        let until = Instant::now() + self.wait;
+        loop {
+            let own = self.members.query(&member.listed).await;
+            if own.as_ref().is_ok_and(|info| info.kind == self.to) {
+                return Ok(());
+            }
+            if own.is_err()
+                && let Some(other) = self.members.stranger_at(&member.listed).await
+            {
+                return Err(stopped(format!(
+                    "the address of {name} is served by member {other:x}: was it started on a different data \
+                     directory?"
+                )));
+            }
+            let info = join_all(others.iter().map(|other| self.members.query(&other.listed))).await;
+            let mut moved = others.iter().zip(&info).filter(|(other, info)| {
+                other.is_to_move(self.to) && info.as_ref().is_ok_and(|info| info.kind == self.to)
+            });
+            if let Some((other, _)) = moved.next() {
+                return line(&format!("  {} was switched instead, and now runs {}", other.name(), self.to));
+            }
+            for (count, info) in failures.iter_mut().zip(info) {
+                *count = if info.is_ok() { 0 } else { *count + 1 };
+            }
+            // While this member runs, another one may be the one that is changed.
+            let silent =
+                failures.iter().filter(|count| **count >= MAX_FAILURES).count() + usize::from(own.is_err());
+            if let Some(at) = failures.iter().position(|count| *count >= MAX_FAILURES).filter(|_| silent > 1)
+            {
+                return Err(stopped(format!(
+                    "{} stopped responding while {name} is being switched. Get both running again before you continue",
+                    others[at].name()
+                )));
+            }
+            if Instant::now() > until {
+                return Err(stopped(format!(
+                    "{name} is still not running {} after {:?}",
+                    self.to, self.wait
+                )));
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Adds a new member, waits until it has caught up, and removes the old one.
+    async fn replace(&mut self, old: &Member, url: &str, all: &[Member]) -> Result<(), Failure> {
+        let name = self.name_for(&old.name());
+        // An earlier run may have added it.
+        if !all.iter().any(|member| member.listed.peer_ur_ls.iter().any(|at| at == url)) {
+            self.join(&[url.to_owned()], &name, all).await?;
+        }
+        self.hand_over(old, all).await?;
+        // The request may go to the old member itself, which can exit before it responds.
+        if let Err(failure) = self.members.change(MemberRemoveRequest { id: old.listed.id }).await
+            && self.query_all().await?.iter().any(|member| member.listed.id == old.listed.id)
+        {
+            return Err(failure);
+        }
+        line(&format!("  {} was removed and will exit; clients now need the address of {name}", old.name()))
+    }
+
+    fn name_for(&self, old: &str) -> String {
+        format!("{old}-{}", self.to.to_string().to_lowercase())
+    }
+
+    /// Adds a learner, prints how to start it, and promotes it once it has caught up.
+    async fn join(&mut self, urls: &[String], name: &str, all: &[Member]) -> Result<(), Failure> {
+        let mut list: Vec<Listed> = all.iter().map(|member| member.listed.clone()).collect();
+        let new = match list.iter().find(|member| member.peer_ur_ls == urls) {
+            Some(new) => new.clone(),
+            None => {
+                let question = MemberAddRequest { peer_ur_ls: urls.to_vec(), is_learner: true };
+                let added = self.members.change(question).await?;
+                list = added.members;
+                added.member.unwrap_or_default()
+            }
+        };
+        if new.name.is_empty() {
+            let founders = list.iter().flat_map(|member| {
+                let called = if member.id == new.id { name } else { &member.name };
+                member.peer_ur_ls.iter().map(move |url| format!("{called}={url}"))
+            });
+            let founders = founders.collect::<Vec<_>>().join(",");
+            line(&format!(
+                "  Start {} there on an empty data directory, with the usual flags and:",
+                self.to
+            ))?;
+            line(&format!("    --name={name} --initial-cluster-state=existing"))?;
+            line(&format!("    --initial-advertise-peer-urls={}", urls.join(",")))?;
+            line(&format!("    --initial-cluster={founders}"))?;
+        }
+        line(&format!("  Waiting until {name} has all data ..."))?;
+        self.promote(new.id, name).await
+    }
+
+    /// Promotes a learner once it has caught up.
+    async fn promote(&mut self, id: u64, name: &str) -> Result<(), Failure> {
+        let until = Instant::now() + self.wait;
+        let mut refusal = String::new();
+        loop {
+            let all = self.query_all().await?;
+            let Some(new) = all.iter().find(|member| member.listed.id == id) else {
+                return Err(stopped(format!("{name} is no longer a member")));
+            };
+            if let Ok(info) = &new.info {
+                if info.kind != self.to {
+                    return Err(stopped(format!("{name} runs {} instead of {}", info.kind, self.to)));
+                }
+                if !new.listed.is_learner {
+                    return Ok(());
+                }
+                // etcd loses the user when it forwards this request to the leader, so it goes there directly.
+                if let Some(leader) = all.iter().find(|member| member.leads())
+                    && let Err(error) =
+                        self.members.ask_one(&leader.listed, MemberPromoteRequest { id }).await
+                {
+                    refusal = format!(": {error}");
+                }
+            }
+            if Instant::now() > until {
+                return Err(stopped(format!("{name} is still a learner after {:?}{refusal}", self.wait)));
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Waits until all members have a leader and have applied what was committed, and compares their data.
+    async fn wait_until_equal(&mut self) -> Result<(), Failure> {
+        let until = Instant::now() + self.wait;
+        let goal = self.committed().await;
+        loop {
+            let all = self.query_all().await?;
+            let behind = all.iter().find(|member| match &member.info {
+                Ok(info) => info.status.leader == 0 || info.status.raft_applied_index < goal,
+                Err(_) => true,
+            });
+            let Some(behind) = behind else {
+                let revision = self.members.compare(&all).await.map_err(stopped)?;
+                return line(&format!(
+                    "  all {} members have the same data at revision {revision}",
+                    all.len()
+                ));
+            };
+            if Instant::now() > until {
+                return Err(stopped(format!("{} has not caught up after {:?}", behind.name(), self.wait)));
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Queries all members. Without a leader the member list is not available for a moment.
+    async fn query_all(&mut self) -> Result<Vec<Member>, Failure> {
+        for _ in 0..MAX_FAILURES {
+            if let Ok(all) = self.members.query_all().await {
+                return Ok(all);
+            }
+            sleep(INTERVAL).await;
+        }
+        self.members.query_all().await
+    }
+
+    /// The highest commit index that any member reports.
+    async fn committed(&mut self) -> u64 {
+        let all = self.query_all().await.unwrap_or_default();
+        let known = all.iter().filter_map(|member| Some(member.info.as_ref().ok()?.status.raft_index));
+        known.max().unwrap_or(0)
+    }
+}

@@ -1,0 +1,311 @@
+//! `check perf` and `check datascale`: the throughput of a cluster, and the memory that data needs.
+
+use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use api::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest};
+use api::key_range::prefix_end;
+use bytes::Bytes;
+use go::quote;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::Instant as Until;
+
+use crate::base::client::{Client, Settings};
+use crate::base::command::Call;
+use crate::base::failure::{BAD_FEATURE, ERROR, Failure, INVALID_INPUT, is_terminal};
+use crate::base::output::line;
+use crate::base::signals::Signals;
+use crate::connection::connected::connect;
+
+/// The duration of the writes.
+const DURATION: Duration = Duration::from_secs(60);
+/// The timeout for cleaning up.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A workload: its names; writes per second, and clients for them; number of keys, and clients for those.
+struct Load {
+    names: [&'static str; 2],
+    rate: usize,
+    writers: usize,
+    keys: usize,
+    fillers: usize,
+}
+
+const LOADS: [Load; 4] = [
+    Load { names: ["s", "small"], rate: 150, writers: 50, keys: 10_000, fillers: 50 },
+    Load { names: ["m", "medium"], rate: 1000, writers: 200, keys: 100_000, fillers: 200 },
+    Load { names: ["l", "large"], rate: 8000, writers: 500, keys: 1_000_000, fillers: 500 },
+    Load { names: ["xl", "xLarge"], rate: 15_000, writers: 1000, keys: 3_000_000, fillers: 1000 },
+];
+
+fn load(call: &Call) -> Result<&'static Load, Failure> {
+    let name = call.flags.text("load");
+    let load = LOADS.iter().find(|load| load.names.contains(&name));
+    load.ok_or_else(|| Failure::new(BAD_FEATURE, format!("unknown load option {name}")))
+}
+
+/// The results of the writes.
+#[derive(Default)]
+struct WriteStats {
+    /// The latency of each write, in seconds.
+    took: Vec<f64>,
+    errors: BTreeMap<String, usize>,
+}
+
+impl WriteStats {
+    fn slowest(&self) -> f64 {
+        self.took.iter().copied().fold(0.0, f64::max)
+    }
+
+    fn deviation(&self) -> f64 {
+        let count = self.took.len().max(1) as f64;
+        let mean = self.took.iter().sum::<f64>() / count;
+        (self.took.iter().map(|took| (took - mean).powi(2)).sum::<f64>() / count).sqrt()
+    }
+}
+
+/// Generates requests: keys of this length with a random start below the prefix, and zeros as values.
+struct Writes {
+    prefix: String,
+    key: usize,
+    value: usize,
+}
+
+impl Writes {
+    fn next(&self) -> Result<PutRequest, Failure> {
+        let mut key = vec![0; self.key];
+        let random = getrandom::u64().map_err(|error| Failure::new(ERROR, error))?;
+        key[..8].copy_from_slice(&random.to_le_bytes());
+        let key = [self.prefix.as_bytes(), &key].concat();
+        Ok(PutRequest { key: key.into(), value: vec![0; self.value].into(), ..PutRequest::default() })
+    }
+}
+
+async fn clients(settings: &Settings, count: usize) -> Result<Vec<Client>, Failure> {
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        clients.push(connect(settings).await?);
+    }
+    Ok(clients)
+}
+
+/// Checks that there are no keys below the prefix, since cleaning up deletes them.
+async fn check_unused(client: &Client, prefix: &str, command: &str) -> Result<(), Failure> {
+    let (key, range_end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix.as_bytes()));
+    let question = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
+    if client.ask(question, Some(Until::now() + DURATION)).await?.kvs.is_empty() {
+        return Ok(());
+    }
+    let quoted = quote(prefix.as_bytes());
+    Err(Failure::new(INVALID_INPUT, format!("prefix {quoted} has keys. Delete with {command} first")))
+}
+
+/// Writes everything that `requests` receives, with all clients.
+async fn write(clients: &[Client], requests: mpsc::Receiver<PutRequest>) -> WriteStats {
+    let requests = Mutex::new(requests);
+    let stats = std::sync::Mutex::new(WriteStats::default());
+    let writers = clients.iter().map(|client| async {
+        loop {
+            let next = requests.lock().await.recv().await;
+            let Some(request) = next else { return };
+            let start = Instant::now();
+            let answer = client.ask(request, None).await;
+            let took = start.elapsed().as_secs_f64();
+            let mut stats = stats.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            match answer {
+                Ok(_) => stats.took.push(took),
+                Err(error) => *stats.errors.entry(error.to_string()).or_default() += 1,
+            }
+        }
+    });
+    futures_util::future::join_all(writers).await;
+    stats.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+/// Deletes the keys, and compacts and defragments if the flags say so.
+async fn clean_up(client: &Client, settings: &Settings, prefix: &str, call: &Call) -> Result<(), Failure> {
+    let until = || Some(Until::now() + CLEANUP_TIMEOUT);
+    let (key, range_end) = (Bytes::from(prefix.to_owned()), prefix_end(prefix.as_bytes()));
+    let deleted = client.ask(DeleteRangeRequest { key, range_end, prev_kv: false }, until()).await?;
+    if call.flags.is_set("auto-compact") {
+        let revision = deleted.header.map_or(0, |header| header.revision);
+        line(&format!("Compacting with revision {revision}"))?;
+        client.ask(CompactionRequest { revision, physical: true }, until()).await?;
+        line(&format!("Compacted with revision {revision}"))?;
+    }
+    if call.flags.is_set("auto-defrag") {
+        for endpoint in &settings.endpoints {
+            line(&format!("Defragmenting {}", quote(endpoint.as_bytes())))?;
+            connect(&settings.at(endpoint)).await?.ask(DefragmentRequest {}, until()).await?;
+            line(&format!("Defragmented {}", quote(endpoint.as_bytes())))?;
+        }
+    }
+    Ok(())
+}
+
+fn draw(done: usize, total: usize) {
+    if is_terminal() {
+        eprint!("\r\x1b[K{done} of {total}");
+    }
+}
+
+fn print_errors(stats: &WriteStats) -> Result<bool, Failure> {
+    if stats.errors.is_empty() {
+        return Ok(true);
+    }
+    line("FAIL: too many errors")?;
+    for (error, count) in &stats.errors {
+        line(&format!("FAIL: ERROR({error}) -> {count}"))?;
+    }
+    Ok(false)
+}
+
+pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
+    let load = load(&call)?;
+    let prefix = call.flags.text("prefix").to_owned();
+    let (settings, _) = call.settings().await?;
+    let clients = clients(&settings, load.writers).await?;
+    check_unused(&clients[0], &prefix, &format!("'etcdctl del --prefix {prefix}'")).await?;
+    let (sender, requests) = mpsc::channel(load.writers);
+    let writes = Writes { prefix: prefix.clone(), key: 256, value: 1024 };
+    let start = Instant::now();
+    let sending = async move {
+        let (mut sent, mut seconds) = (0, 0);
+        while start.elapsed() < DURATION {
+            if sent as f64 >= start.elapsed().as_secs_f64() * load.rate as f64 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                continue;
+            }
+            if start.elapsed().as_secs() > seconds {
+                seconds = start.elapsed().as_secs();
+                draw(seconds as usize, DURATION.as_secs() as usize);
+            }
+            if sender.send(writes.next()?).await.is_err() {
+                break;
+            }
+            sent += 1;
+        }
+        Ok::<_, Failure>(())
+    };
+    let mut signals = Signals::catch()?;
+    let work = async { tokio::join!(sending, write(&clients, requests)) };
+    let (sent_all, stats) = tokio::select! {
+        done = work => done,
+        () = signals.come() => {
+            clean_up(&clients[0], &settings, &prefix, &call).await?;
+            return Err(Failure::new(ERROR, "context canceled"));
+        }
+    };
+    let took = start.elapsed().as_secs_f64();
+    if is_terminal() {
+        eprint!("\r\x1b[K");
+    }
+    sent_all?;
+    if let Err(failure) = clean_up(&clients[0], &settings, &prefix, &call).await {
+        let message = failure.message.unwrap_or_default();
+        line(&format!("FAIL: Cleanup failed during key deletion: ERROR({message})"))?;
+    }
+    judge(&stats, stats.took.len() as f64 / took, load.rate as f64)
+}
+
+/// Prints whether so many writes a second were fast enough.
+fn judge(stats: &WriteStats, rate: f64, wanted: f64) -> Result<(), Failure> {
+    let (slowest, deviation) = (stats.slowest(), stats.deviation());
+    let mut good = print_errors(stats)?;
+    let mut judge = |passes: bool, pass: String, fail: String| {
+        good &= passes;
+        line(if passes { &pass } else { &fail })
+    };
+    let writes = rate as u64 + 1;
+    judge(
+        rate / wanted > 0.9,
+        format!("PASS: Throughput is {writes} writes/s"),
+        format!("FAIL: Throughput too low: {writes} writes/s"),
+    )?;
+    judge(
+        slowest <= 0.5,
+        format!("PASS: Slowest request took {slowest:.6}s"),
+        format!("Slowest request took too long: {slowest:.6}s"),
+    )?;
+    judge(
+        deviation <= 0.1,
+        format!("PASS: Stddev is {deviation:.6}s"),
+        format!("Stddev too high: {deviation:.6}s"),
+    )?;
+    line(if good { "PASS" } else { "FAIL" })?;
+    if good { Ok(()) } else { Err(Failure::reported(ERROR)) }
+}
+
+pub(crate) async fn datascale(mut call: Call) -> Result<(), Failure> {
+    let load = load(&call)?;
+    let prefix = call.flags.text("prefix").to_owned();
+    let (settings, _) = call.settings().await?;
+    let clients = clients(&settings, load.fillers).await?;
+    check_unused(&clients[0], &prefix, &format!("etcdctl del --prefix {prefix}")).await?;
+    let endpoint = settings.endpoints.first().cloned().unwrap_or_default();
+    let memory = |when: &str| {
+        memory(&endpoint).ok_or_else(|| {
+            let what = "Could not read process_resident_memory_bytes";
+            match line(&format!("FAIL: {what} {when} the put operations.")) {
+                Ok(()) => Failure::reported(ERROR),
+                Err(failure) => failure,
+            }
+        })
+    };
+    let before = memory("before")?;
+    line(&format!(
+        "Start data scale check for work load [{} key-value pairs, 1024 bytes per key-value, {} concurrent clients].",
+        load.keys, load.fillers
+    ))?;
+    let (sender, requests) = mpsc::channel(load.fillers);
+    let writes = Writes { prefix: prefix.clone(), key: 512, value: 512 };
+    let sending = async move {
+        for sent in 0..load.keys {
+            if sent % 1000 == 0 {
+                draw(sent, load.keys);
+            }
+            if sender.send(writes.next()?).await.is_err() {
+                break;
+            }
+        }
+        Ok::<_, Failure>(())
+    };
+    let (sent_all, stats) = tokio::join!(sending, write(&clients, requests));
+    if is_terminal() {
+        eprint!("\r\x1b[K");
+    }
+    sent_all?;
+    let after = memory("after");
+    clean_up(&clients[0], &settings, &prefix, &call).await?;
+    let used = (after? - before) / f64::from(1024 * 1024);
+    if !print_errors(&stats)? {
+        return Err(Failure::reported(ERROR));
+    }
+    line(&format!("PASS: Approximate system memory used : {used:.2} MB."))
+}
+
+/// Reads the resident memory of the process at an endpoint from its metrics.
+fn memory(endpoint: &str) -> Option<f64> {
+    let address = endpoint.trim_start_matches("http://").split('/').next()?.to_owned();
+    let fetch = || {
+        let mut stream = TcpStream::connect(&address)?;
+        stream.set_read_timeout(Some(CLEANUP_TIMEOUT))?;
+        write!(stream, "GET /metrics HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
+        let mut text = String::new();
+        stream.read_to_string(&mut text)?;
+        Ok::<_, std::io::Error>(text)
+    };
+    match fetch() {
+        Ok(text) => {
+            let line = text.lines().find_map(|line| line.strip_prefix("process_resident_memory_bytes "));
+            line.and_then(|value| value.trim().parse().ok())
+        }
+        Err(error) => {
+            // What follows says that it failed.
+            let _ = line(&format!("fetch error: {error}"));
+            None
+        }
+    }
+}

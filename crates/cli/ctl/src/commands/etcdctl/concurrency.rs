@@ -1,0 +1,272 @@
+//! `lock` and `elect`: the owner of the oldest key below a name holds the lock or is the leader.
+
+use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    WatchCreateRequest,
+};
+use api::key_range::prefix_end;
+use api::mvccpb::event::EventType;
+use bytes::Bytes;
+use tokio::process::Command;
+
+use super::child::{exit_message, spawn_error};
+use crate::base::client::lease::Session;
+use crate::base::client::watch::Watch;
+use crate::base::client::{Client, Error};
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::output::Printable;
+use crate::base::signals::Signals;
+use crate::connection::connected::Connected;
+
+/// The TTL of a candidate's lease, in seconds.
+const ELECTION_TTL: i64 = 60;
+
+/// The key of this process below a name.
+struct Candidate {
+    prefix: Bytes,
+    key: Bytes,
+    /// The create revision of the key.
+    revision: i64,
+}
+
+impl Candidate {
+    /// Creates the key.
+    async fn enter(client: &Client, name: &str, value: &str, lease: i64) -> Result<Candidate, Error> {
+        let prefix = Bytes::from(format!("{name}/"));
+        let key = Bytes::from(format!("{name}/{lease:x}"));
+        let put =
+            PutRequest { key: key.clone(), value: value.to_owned().into(), lease, ..Default::default() };
+        let request = TxnRequest {
+            compare: vec![created_at(&key, 0)],
+            success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
+            failure: Vec::new(),
+        };
+        let answer = client.ask(request, None).await?;
+        let revision = answer.header.map_or(0, |header| header.revision);
+        Ok(Candidate { prefix, key, revision })
+    }
+
+    /// Creates the key, or ends the session on an error or a signal: the key may have been created all the same, and nobody
+    /// else would get a turn before the lease ends.
+    async fn enter_or_give_up(
+        client: &Client,
+        name: &str,
+        value: &str,
+        session: &Session,
+        signals: &mut Signals,
+    ) -> Result<Candidate, Failure> {
+        let entered = tokio::select! {
+            entered = Candidate::enter(client, name, value, session.lease) => entered.map_err(Failure::from),
+            () = signals.come() => Err(Failure::new(ERROR, "context canceled")),
+        };
+        if entered.is_err() {
+            session.give_up(client).await;
+        }
+        entered
+    }
+
+    /// Waits until there is no older key.
+    async fn wait(&self, client: &Client) -> Result<RangeResponse, Failure> {
+        loop {
+            let before = RangeRequest {
+                key: self.prefix.clone(),
+                range_end: prefix_end(&self.prefix),
+                limit: 1,
+                sort_order: SortOrder::Descend.into(),
+                sort_target: SortTarget::Create.into(),
+                max_create_revision: self.revision - 1,
+                ..RangeRequest::default()
+            };
+            let answer = client.ask(before, None).await?;
+            let Some(last) = answer.kvs.first() else { break };
+            let watch = WatchCreateRequest {
+                key: last.key.clone(),
+                start_revision: answer.header.as_ref().map_or(0, |header| header.revision),
+                ..WatchCreateRequest::default()
+            };
+            let mut watch = Watch::new(client, watch, false);
+            loop {
+                let notice = watch.next().await;
+                let lost = || Failure::new(ERROR, "lost watcher waiting for delete");
+                let notice = notice.ok_or_else(lost)?;
+                if let Some(error) = notice.error {
+                    return Err(Failure::new(ERROR, error));
+                }
+                if notice.events.iter().any(|event| event.r#type() == EventType::Delete) {
+                    break;
+                }
+            }
+        }
+        // The lease may have expired meanwhile, which deletes the key.
+        let own = client.ask(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
+        match own.kvs.first() {
+            Some(kv) if kv.create_revision == self.revision => Ok(own),
+            _ => Err(Failure::new(ERROR, "mutex: session is expired")),
+        }
+    }
+
+    /// Deletes the key, unless another process has created it anew.
+    async fn withdraw(&self, client: &Client) -> Result<(), Error> {
+        let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
+        let request = TxnRequest {
+            compare: vec![created_at(&self.key, self.revision)],
+            success: vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }],
+            failure: Vec::new(),
+        };
+        client.ask(request, None).await.map(drop)
+    }
+
+    /// Waits until this process is first. Deletes the key on an error or a signal.
+    async fn wait_or_withdraw(
+        &self,
+        client: &Client,
+        signals: &mut Signals,
+    ) -> Result<RangeResponse, Failure> {
+        let waited = tokio::select! {
+            waited = self.wait(client) => waited,
+            () = signals.come() => Err(Failure::new(ERROR, "context canceled")),
+        };
+        if waited.is_err() {
+            // If that fails, the key is deleted when the lease expires.
+            let _ = self.withdraw(client).await;
+        }
+        waited
+    }
+}
+
+fn created_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Create.into(),
+        key: key.clone(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+        ..Compare::default()
+    }
+}
+
+pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
+    let Some((name, run)) = call.args.split_first() else {
+        return Err(Failure::args("lock takes a lock name argument and an optional command to execute"));
+    };
+    let (name, run) = (name.clone(), run.to_vec());
+    let ttl = call.flags.int("ttl");
+    let connected = call.connect().await?;
+    let client = &connected.client;
+    let mut session = Session::start(client, if ttl > 0 { ttl } else { ELECTION_TTL }).await?;
+    let mut signals = Signals::catch()?;
+    let candidate = Candidate::enter_or_give_up(client, &name, "", &session, &mut signals).await?;
+    let response = candidate.wait_or_withdraw(client, &mut signals).await?;
+    if let Some((program, args)) = run.split_first() {
+        let revision = response.header.map_or(0, |header| header.revision);
+        let mut command = Command::new(program);
+        command
+            .args(args)
+            .stdin(std::process::Stdio::null())
+            .env("ETCD_LOCK_KEY", String::from_utf8_lossy(&candidate.key).as_ref())
+            .env("ETCD_LOCK_REV", revision.to_string());
+        let ended = command.status().await;
+        let withdrawn = candidate.withdraw(client).await;
+        return match ended {
+            Ok(status) if status.success() => Ok(withdrawn?),
+            Ok(status) => {
+                let code = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX);
+                Err(Failure::new(code, exit_message(status)))
+            }
+            Err(error) => Err(Failure::new(ERROR, spawn_error(program, &error))),
+        };
+    }
+    connected.show(&Printable::Get(&response))?;
+    tokio::select! {
+        () = signals.come() => Ok(candidate.withdraw(client).await?),
+        () = session.ended() => Err(Failure::new(ERROR, "session expired")),
+    }
+}
+
+pub(crate) async fn elect(mut call: Call) -> Result<(), Failure> {
+    let listen = call.flags.is_set("listen");
+    let args = call.args.clone();
+    match &args[..] {
+        [name] if listen => observe(&call.connect().await?, name).await,
+        [_] => Err(Failure::args("no proposal argument but -l not set")),
+        [_, _] if listen => Err(Failure::args("proposal given but -l is set")),
+        [name, proposal] => campaign(&call.connect().await?, name, proposal).await,
+        _ => Err(Failure::args("elect takes one election name argument and an optional proposal argument")),
+    }
+}
+
+async fn campaign(connected: &Connected, name: &str, proposal: &str) -> Result<(), Failure> {
+    let client = &connected.client;
+    let mut session = Session::start(client, ELECTION_TTL).await?;
+    let mut signals = Signals::catch()?;
+    let candidate = Candidate::enter_or_give_up(client, name, proposal, &session, &mut signals).await?;
+    let won = candidate.wait_or_withdraw(client, &mut signals).await?;
+    connected.show(&Printable::Get(&won))?;
+    tokio::select! {
+        () = signals.come() => Ok(candidate.withdraw(client).await?),
+        () = session.ended() => Err(Failure::new(ERROR, "elect: session expired")),
+    }
+}
+
+/// Prints the leader, and each new one.
+async fn observe(connected: &Connected, name: &str) -> Result<(), Failure> {
+    let mut signals = Signals::catch()?;
+    tokio::select! {
+        ended = follow_leaders(connected, name) => ended,
+        () = signals.come() => Ok(()),
+    }
+}
+
+async fn follow_leaders(connected: &Connected, name: &str) -> Result<(), Failure> {
+    let client = &connected.client;
+    let prefix = Bytes::from(format!("{name}/"));
+    let lost = || Failure::new(ERROR, "elect: observer lost");
+    let first = RangeRequest {
+        key: prefix.clone(),
+        range_end: prefix_end(&prefix),
+        limit: 1,
+        sort_order: SortOrder::Ascend.into(),
+        sort_target: SortTarget::Create.into(),
+        ..RangeRequest::default()
+    };
+    loop {
+        let mut leader = client.ask(first.clone(), None).await?;
+        let revision = leader.header.as_ref().map_or(0, |header| header.revision);
+        let watch = match leader.kvs.first() {
+            Some(kv) => WatchCreateRequest {
+                key: kv.key.clone(),
+                start_revision: revision + 1,
+                ..WatchCreateRequest::default()
+            },
+            // The next key below the name is the new leader's.
+            None => WatchCreateRequest {
+                key: prefix.clone(),
+                range_end: prefix_end(&prefix),
+                start_revision: revision + 1,
+                ..WatchCreateRequest::default()
+            },
+        };
+        let is_led = !leader.kvs.is_empty();
+        if is_led {
+            leader.count = 0;
+            leader.more = false;
+            connected.show(&Printable::Get(&leader))?;
+        }
+        let mut watch = Watch::new(client, watch, false);
+        'led: loop {
+            let notice = watch.next().await.filter(|notice| !notice.canceled).ok_or_else(lost)?;
+            for event in notice.events {
+                if !is_led || event.r#type() == EventType::Delete {
+                    break 'led;
+                }
+                let header = Some(notice.header);
+                let changed =
+                    RangeResponse { header, kvs: event.kv.into_iter().collect(), ..Default::default() };
+                connected.show(&Printable::Get(&changed))?;
+            }
+        }
+    }
+}

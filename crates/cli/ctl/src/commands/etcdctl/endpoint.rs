@@ -1,0 +1,128 @@
+//! `endpoint health`, `status` and `hashkv`: requests to each endpoint.
+
+use std::time::Instant;
+
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{
+    AlarmRequest, AlarmType, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
+};
+use futures_util::future::join_all;
+use go::show_duration;
+use tokio::time::Instant as Until;
+
+use crate::base::client::{Client, Settings};
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::output::{Health, Printable};
+use crate::connection::connected::connect;
+
+/// The endpoints of the flags or, with `--cluster`, those of all members.
+///
+/// # Errors
+/// The member list is not available.
+pub(crate) async fn endpoints(call: &Call, settings: &Settings) -> Result<Vec<String>, Failure> {
+    if !call.flags.is_set("cluster") {
+        return Ok(settings.endpoints.clone());
+    }
+    let client = Client::connect(settings).await?;
+    let until = Some(Until::now() + call.timeout());
+    let members = client.ask(MemberListRequest { linearizable: true }, until).await.map_err(|error| {
+        let message = "failed to fetch endpoints from etcd cluster member list";
+        Failure::new(ERROR, format!("{message}: {error}"))
+    })?;
+    Ok(members.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+}
+
+pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
+    let (settings, output) = call.settings().await?;
+    let endpoints = endpoints(&call, &settings).await?;
+    let timeout = call.timeout();
+    let settings = &settings;
+    let asked = endpoints.into_iter().map(|endpoint| async move {
+        let settings = settings.at(&endpoint);
+        let mut health = Health { endpoint, healthy: false, took: String::new(), error: String::new() };
+        match Client::connect(&settings).await {
+            Ok(client) => {
+                let start = Instant::now();
+                let until = Until::now() + timeout;
+                let found = trouble(&client, until).await;
+                health.took = show_duration(found.0.unwrap_or_else(|| start.elapsed()));
+                health.error = found.1;
+            }
+            Err(error) => health.error = error.to_string(),
+        }
+        health.healthy = health.error.is_empty();
+        health
+    });
+    let mut all = join_all(asked).await;
+    // Healthy endpoints come first.
+    all.sort_by_key(|health| !health.healthy);
+    output.show(&Printable::Health(&all))?;
+    match all.iter().all(|health| health.healthy) {
+        true => Ok(()),
+        false => Err(Failure::new(ERROR, "unhealthy cluster")),
+    }
+}
+
+/// The latency of a read, and what is wrong with the endpoint; empty if nothing is.
+async fn trouble(client: &Client, until: Until) -> (Option<std::time::Duration>, String) {
+    let start = Instant::now();
+    // A linearizable read. A missing permission is an answer too.
+    let read =
+        client.ask(RangeRequest { key: "health".into(), ..RangeRequest::default() }, Some(until)).await;
+    let took = start.elapsed();
+    if let Err(error) = read
+        && !error.is(api::Error::PermissionDenied)
+    {
+        return (Some(took), error.to_string());
+    }
+    let question = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
+    let message = match client.ask(question, Some(until)).await {
+        Ok(answer) if answer.alarms.is_empty() => String::new(),
+        Ok(answer) => {
+            let names = answer.alarms.iter().map(|alarm| match AlarmType::try_from(alarm.alarm) {
+                Ok(AlarmType::Nospace) => "NOSPACE ",
+                Ok(AlarmType::Corrupt) => "CORRUPT ",
+                _ => "UNKNOWN ",
+            });
+            format!("Active Alarm(s): {}", names.collect::<String>())
+        }
+        Err(_) => "Unable to fetch the alarm list".to_owned(),
+    };
+    (Some(took), message)
+}
+
+pub(crate) async fn status(mut call: Call) -> Result<(), Failure> {
+    let (settings, output) = call.settings().await?;
+    let (mut all, mut failed) = (Vec::new(), false);
+    for endpoint in endpoints(&call, &settings).await? {
+        let client = connect(&settings.at(&endpoint)).await?;
+        match client.ask(StatusRequest {}, Some(Until::now() + call.timeout())).await {
+            Ok(answer) => all.push((endpoint, answer)),
+            Err(error) => {
+                eprintln!("Failed to get the status of endpoint {endpoint} ({error})");
+                failed = true;
+            }
+        }
+    }
+    output.show(&Printable::Status(&all))?;
+    if failed { Err(Failure::reported(ERROR)) } else { Ok(()) }
+}
+
+pub(crate) async fn hashkv(mut call: Call) -> Result<(), Failure> {
+    let (settings, output) = call.settings().await?;
+    let revision = call.flags.int("rev");
+    let (mut all, mut last) = (Vec::new(), None);
+    for endpoint in endpoints(&call, &settings).await? {
+        let client = connect(&settings.at(&endpoint)).await?;
+        match client.ask(HashKvRequest { revision }, Some(Until::now() + call.timeout())).await {
+            Ok(answer) => all.push((endpoint, answer)),
+            Err(error) => {
+                eprintln!("Failed to get the hash of endpoint {endpoint} ({error})");
+                last = Some(error);
+            }
+        }
+    }
+    output.show(&Printable::HashKv(&all))?;
+    last.map_or(Ok(()), |error| Err(error.into()))
+}

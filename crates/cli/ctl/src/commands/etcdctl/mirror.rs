@@ -1,0 +1,180 @@
+//! `make-mirror`: copies keys to another cluster, and keeps them up to date.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
+use api::key_range::prefix_end;
+use api::mvccpb::event::EventType;
+use bytes::Bytes;
+
+use crate::base::client::settings::{Secure, user};
+use crate::base::client::watch::Watch;
+use crate::base::client::{Client, Settings};
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::output::line;
+use crate::connection::connected::connect;
+
+/// The number of keys in a read.
+const BATCH: i64 = 1000;
+/// How often the number of copied keys is printed.
+const REPORT: Duration = Duration::from_secs(30);
+
+struct Mirror {
+    from: Client,
+    to: Client,
+    prefix: Bytes,
+    destination: Bytes,
+    most: usize,
+    copied: Arc<AtomicU64>,
+}
+
+pub(crate) async fn make_mirror(mut call: Call) -> Result<(), Failure> {
+    let [destination] = &call.args[..] else {
+        return Err(Failure::args("make-mirror takes one destination argument"));
+    };
+    let destination = destination.clone();
+    let connected = call.connect().await?;
+    let flags = &call.flags;
+    let (name, password) =
+        user(flags.text("dest-user"), flags.text("dest-password"), "Destination Password: ", flags)?;
+    let secure = Secure {
+        cert: flags.text("dest-cert"),
+        key: flags.text("dest-key"),
+        cacert: flags.text("dest-cacert"),
+        insecure_transport: flags.is_set("dest-insecure-transport"),
+        ..Secure::default()
+    };
+    let (tls, secure) = secure.read()?;
+    let there = Settings {
+        endpoints: vec![destination],
+        tls,
+        secure,
+        user: name,
+        password,
+        token: String::new(),
+        ..connected.settings.clone()
+    };
+    let to = connect(&there).await?;
+    let prefix = flags.text("prefix").to_owned();
+    let destination = match (flags.text("dest-prefix"), flags.is_set("no-dest-prefix")) {
+        ("", true) => String::new(),
+        ("", false) => prefix.clone(),
+        (named, false) => named.to_owned(),
+        (_, true) => {
+            let message = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
+            return Err(Failure::args(message));
+        }
+    };
+    let most = usize::try_from(flags.int("max-txn-ops")).unwrap_or(0).max(1);
+    let copied = Arc::new(AtomicU64::new(0));
+    let mirror = Mirror {
+        from: connected.client.clone(),
+        to,
+        prefix: prefix.into(),
+        destination: destination.into(),
+        most,
+        copied: Arc::clone(&copied),
+    };
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(REPORT).await;
+            // If nobody reads the output, the command ends elsewhere.
+            let _ = line(&copied.load(Ordering::Relaxed).to_string());
+        }
+    });
+    let start = match flags.int("rev") - 1 {
+        ..=0 => mirror.copy_all().await?,
+        before => before,
+    };
+    mirror.follow(start + 1).await
+}
+
+impl Mirror {
+    /// The key in the destination cluster.
+    fn renamed(&self, key: &Bytes) -> Bytes {
+        let rest = key.strip_prefix(&self.prefix[..]).unwrap_or(key);
+        [&self.destination[..], rest].concat().into()
+    }
+
+    fn range(&self) -> (Bytes, Bytes) {
+        let open = Bytes::from_static(b"\0");
+        if self.prefix.is_empty() {
+            (open.clone(), open)
+        } else {
+            (self.prefix.clone(), prefix_end(&self.prefix))
+        }
+    }
+
+    /// Copies all keys at one revision, and returns it.
+    async fn copy_all(&self) -> Result<i64, Failure> {
+        let (mut key, range_end) = self.range();
+        let mut revision = 0;
+        loop {
+            let range_end = range_end.clone();
+            let question = RangeRequest { key, range_end, limit: BATCH, revision, ..RangeRequest::default() };
+            let answer = self.from.ask(question, None).await?;
+            if revision == 0 {
+                revision = answer.header.map_or(0, |header| header.revision);
+            }
+            let Some(last) = answer.kvs.last().map(|kv| kv.key.clone()) else { return Ok(revision) };
+            for kv in answer.kvs {
+                let put = PutRequest { key: self.renamed(&kv.key), value: kv.value, ..PutRequest::default() };
+                self.to.ask(put, None).await?;
+                self.copied.fetch_add(1, Ordering::Relaxed);
+            }
+            if !answer.more {
+                return Ok(revision);
+            }
+            key = [&last[..], &[0]].concat().into();
+        }
+    }
+
+    /// Copies all changes from a revision on. A transaction stays one, up to the maximum number of operations.
+    async fn follow(&self, start_revision: i64) -> Result<(), Failure> {
+        let (key, range_end) = self.range();
+        let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
+        let mut watch = Watch::new(&self.from, create, false);
+        while let Some(notice) = watch.next().await {
+            if let Some(error) = notice.error {
+                return Err(Failure::new(ERROR, error));
+            }
+            let (mut requests, mut last) = (Vec::new(), 0);
+            for event in notice.events {
+                let kind = event.r#type();
+                let Some(kv) = event.kv else { continue };
+                if (last != 0 && kv.mod_revision > last) || requests.len() == self.most {
+                    self.commit(&mut requests).await?;
+                }
+                last = kv.mod_revision;
+                let key = self.renamed(&kv.key);
+                requests.push(match kind {
+                    EventType::Put => {
+                        Request::RequestPut(PutRequest { key, value: kv.value, ..PutRequest::default() })
+                    }
+                    EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
+                        key,
+                        ..DeleteRangeRequest::default()
+                    }),
+                });
+            }
+            self.commit(&mut requests).await?;
+        }
+        Err(Failure::new(ERROR, "the watch has ended"))
+    }
+
+    async fn commit(&self, requests: &mut Vec<Request>) -> Result<(), Failure> {
+        if requests.is_empty() {
+            return Ok(());
+        }
+        self.copied.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        let success = requests.drain(..).map(|request| RequestOp { request: Some(request) }).collect();
+        self.to.ask(TxnRequest { success, ..TxnRequest::default() }, None).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,135 @@
+//! `txn`: a transaction with comparisons and requests from standard input.
+
+use std::io::{self, BufRead};
+
+use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{Compare, RequestOp, TxnRequest};
+use go::flags::Flags;
+use go::{int, quote, text, unquote};
+
+use super::kv;
+use super::split_words::split_words;
+use crate::base::command::{Call, Command};
+use crate::base::failure::{Failure, INVALID_INPUT};
+use crate::base::output::Printable;
+
+pub(crate) async fn txn(mut call: Call) -> Result<(), Failure> {
+    if !call.args.is_empty() {
+        return Err(Failure::args("txn command does not accept argument"));
+    }
+    let connected = call.connect().await?;
+    let interactive = call.flags.is_set("interactive");
+    let mut lines = Lines(io::stdin().lock());
+    let prompt = |message: &str| if interactive { crate::base::output::line(message) } else { Ok(()) };
+    let wrong = |message: String| Failure::new(INVALID_INPUT, message);
+    let mut request = TxnRequest::default();
+    prompt("compares:")?;
+    while let Some(line) = lines.next()? {
+        request.compare.push(compare(&line).map_err(wrong)?);
+    }
+    prompt("success requests (get, put, del):")?;
+    while let Some(line) = lines.next()? {
+        request.success.push(operation(&line, call.root).await?);
+    }
+    prompt("failure requests (get, put, del):")?;
+    while let Some(line) = lines.next()? {
+        request.failure.push(operation(&line, call.root).await?);
+    }
+    drop(lines);
+    let answer = connected.ask_without_timeout(request).await?;
+    connected.show(&Printable::Txn(&answer))
+}
+
+struct Lines<R>(R);
+
+impl<R: BufRead> Lines<R> {
+    /// The next line of a list; None at its end.
+    fn next(&mut self) -> Result<Option<String>, Failure> {
+        let mut line = Vec::new();
+        self.0.read_until(b'\n', &mut line)?;
+        if line.pop() != Some(b'\n') {
+            return Err(Failure::new(INVALID_INPUT, "EOF"));
+        }
+        let line = text::of(&line).trim().to_owned();
+        Ok((!line.is_empty()).then_some(line))
+    }
+}
+
+/// Parses a comparison such as `value("key") = "x"`.
+fn compare(line: &str) -> Result<Compare, String> {
+    let malformed = || format!("malformed comparison: {line}");
+    let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
+    let got = |key: &[u8], sign| format!("{}; got {target}({}) {sign} \"\"", malformed(), quote(key));
+    let (key, rest) = unquote(rest.trim_start()).ok_or_else(|| got(b"", ""))?;
+    let rest = rest.strip_prefix(')').ok_or_else(|| got(&key, ""))?.trim_start();
+    let (sign, rest) = rest.split_once(' ').unwrap_or((rest, ""));
+    let (value, _) = unquote(rest.trim_start()).ok_or_else(|| got(&key, sign))?;
+    let result = match sign {
+        "=" => CompareResult::Equal,
+        "!=" => CompareResult::NotEqual,
+        ">" => CompareResult::Greater,
+        "<" => CompareResult::Less,
+        _ => return Err(format!("{} (unknown operator {sign})", malformed())),
+    };
+    let text = String::from_utf8_lossy(&value);
+    let number = |base| int(&text, base).map_err(|_| format!("invalid txn compare request: {line}"));
+    let (target, union) = match target {
+        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
+        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
+        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
+        _ => return Err(format!("{} (unknown target {target})", malformed())),
+    };
+    Ok(Compare {
+        result: result.into(),
+        target: target.into(),
+        key: key.into(),
+        target_union: Some(union),
+        ..Compare::default()
+    })
+}
+
+/// Parses a `get`, `put` or `del`, written as on a command line.
+async fn operation(line: &str, root: &'static Command) -> Result<RequestOp, Failure> {
+    let words = split_words(line).map_err(|message| Failure::new(INVALID_INPUT, message))?;
+    let wrong = |what: &str| Failure::new(INVALID_INPUT, format!("invalid txn {what}: {line}"));
+    if words.len() < 2 {
+        return Err(wrong("compare request"));
+    }
+    let (path, rest) = go::command::find(root, &words);
+    let (Some(command), true) = (path.get(1), path.len() == 2) else { return Err(wrong("request")) };
+    let mut flags = Flags::new(command.flags.iter().collect());
+    let args = flags.parse(&rest).map_err(|_| wrong("request"))?;
+    let request = match command.name() {
+        "get" => Request::RequestRange(kv::get_request(&args, &flags)?),
+        "put" => Request::RequestPut(kv::put_request(&args, &flags)?),
+        "del" => Request::RequestDeleteRange(kv::del_request(&args, &flags).await?),
+        _ => return Err(wrong("request")),
+    };
+    Ok(RequestOp { request: Some(request) })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn comparisons_name_a_key_a_sign_and_a_value() {
+        let read = compare(r#"mod("a b") > "5""#).unwrap();
+        assert_eq!(read.target_union, Some(TargetUnion::ModRevision(5)));
+        assert_eq!((&read.key[..], read.result()), (&b"a b"[..], CompareResult::Greater));
+        let read = compare(r#"val("\x00")  != "\"""#).unwrap();
+        assert_eq!((&read.key[..], read.target_union), (&b"\0"[..], Some(TargetUnion::Value("\"".into()))));
+        for (line, message) in [
+            ("foo", "malformed comparison: foo"),
+            ("colour(\"a\") = \"1\"", "malformed comparison: colour(\"a\") = \"1\" (unknown target colour)"),
+            ("version(\"a\") = \"x\"", "invalid txn compare request: version(\"a\") = \"x\""),
+        ] {
+            assert_eq!(compare(line).unwrap_err(), message);
+        }
+    }
+}

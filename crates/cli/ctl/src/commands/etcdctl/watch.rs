@@ -1,0 +1,225 @@
+//! `watch`: prints events, interactively too, and runs a command for each event.
+
+use std::io::{self, BufRead as _};
+use std::sync::Arc;
+
+use api::etcdserverpb::WatchCreateRequest;
+use api::key_range::prefix_end;
+use bytes::Bytes;
+use go::flags::{Flag, Flags};
+use go::{quote, text};
+use tokio::sync::{Notify, mpsc};
+
+use super::child::{exit_message, spawn_error};
+use super::split_words::split_words;
+use crate::base::client::Client;
+use crate::base::client::watch::{Notice, Watch};
+use crate::base::command::{Call, Command};
+use crate::base::failure::{BAD_ARGS, ERROR, Failure, INTERRUPTED, INVALID_INPUT};
+use crate::base::flags::{int, short, switch};
+use crate::base::output::{Output, Printable, line};
+
+pub(crate) const FLAGS: [Flag; 5] = [
+    short('i', switch("interactive", "Interactive mode")),
+    switch("prefix", "Watch on a prefix if prefix is set"),
+    int("rev", "Revision to start watching"),
+    switch("prev-kv", "get the previous key-value pair before the event happens"),
+    switch("progress-notify", "get periodic watch progress notification from server"),
+];
+
+/// The key and the range's end from the environment.
+type Named = Option<(String, Option<String>)>;
+
+const BAD_NUMBER: &str = "bad number of arguments";
+
+fn named() -> Result<Named, Failure> {
+    let read = |name| std::env::var(name).ok().filter(|text| !text.is_empty());
+    match (read("ETCDCTL_WATCH_KEY"), read("ETCDCTL_WATCH_RANGE_END")) {
+        (None, Some(end)) => Err(Failure::args(format!(
+            "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={}",
+            quote(end.as_bytes())
+        ))),
+        (key, end) => Ok(key.map(|key| (key, end))),
+    }
+}
+
+pub(crate) async fn watch(mut call: Call) -> Result<(), Failure> {
+    let named = named()?;
+    if call.flags.is_set("interactive") {
+        return interactive(call, &named).await;
+    }
+    let (keys, run) = arguments(&call.args, &call.line, &named).map_err(Failure::args)?;
+    let connected = call.connect().await?;
+    let create = create(&keys, &call.flags).map_err(Failure::args)?;
+    let watch = Watch::new(&connected.client, create, true);
+    follow(watch, connected.output, &run, None).await?;
+    Err(Failure::new(INTERRUPTED, "watch is canceled by the server"))
+}
+
+/// The keys, and the command behind `--`. `args` does not have the `--`, so `line` is needed too.
+fn arguments(args: &[String], line: &[String], named: &Named) -> Result<(Vec<String>, Vec<String>), String> {
+    let run = match line.iter().position(|word| word == "--") {
+        Some(at) => line[at + 1..].to_vec(),
+        None => Vec::new(),
+    };
+    let has_command = line.iter().any(|word| word == "--");
+    if has_command && run.is_empty() {
+        return Err(format!("{BAD_NUMBER} (found separator --, but no commands)"));
+    }
+    let mut keys = args[..args.len().saturating_sub(run.len())].to_vec();
+    if let Some((key, end)) = named {
+        if !keys.is_empty() {
+            return Err(format!("{BAD_NUMBER} (found conflicting environment key)"));
+        }
+        keys = std::iter::once(key).chain(end).cloned().collect();
+    }
+    if keys.is_empty() { Err(BAD_NUMBER.to_owned()) } else { Ok((keys, run)) }
+}
+
+fn create(keys: &[String], flags: &Flags) -> Result<WatchCreateRequest, String> {
+    let key = text::bytes(keys.first().map_or("", String::as_str));
+    let is_prefix = flags.is_set("prefix");
+    let (key, range_end) = match keys.get(1) {
+        Some(_) if is_prefix => return Err("`range_end` and `--prefix` are mutually exclusive".to_owned()),
+        Some(end) => (key, text::bytes(end)),
+        None if is_prefix && key.is_empty() => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
+        None if is_prefix => (key.clone(), prefix_end(&key)),
+        None => (key, Bytes::new()),
+    };
+    Ok(WatchCreateRequest {
+        key,
+        range_end,
+        start_revision: flags.int("rev"),
+        prev_kv: flags.is_set("prev-kv"),
+        progress_notify: flags.is_set("progress-notify"),
+        ..WatchCreateRequest::default()
+    })
+}
+
+/// Prints the responses of a watch until it ends. Requests progress when `progress` is notified.
+async fn follow(
+    mut watch: Watch,
+    output: Output,
+    run: &[String],
+    progress: Option<Arc<Notify>>,
+) -> Result<(), Failure> {
+    loop {
+        let asked = async {
+            match &progress {
+                Some(progress) => progress.notified().await,
+                None => std::future::pending().await,
+            }
+        };
+        let notice = tokio::select! {
+            notice = watch.next() => notice,
+            () = asked => {
+                watch.ask_progress();
+                continue;
+            }
+        };
+        let Some(notice) = notice else { return Ok(()) };
+        if let Some(error) = &notice.error {
+            eprintln!("watch was canceled ({error})");
+        }
+        if notice.is_progress() {
+            line(&format!("progress notify: {}", notice.header.revision))?;
+        }
+        output.show(&Printable::Watch(&notice))?;
+        execute(run, &notice).await?;
+    }
+}
+
+/// Runs the command once for each event.
+async fn execute(run: &[String], notice: &Notice) -> Result<(), Failure> {
+    let [program, args @ ..] = run else { return Ok(()) };
+    for event in &notice.events {
+        let kv = event.kv.clone().unwrap_or_default();
+        let mut command = tokio::process::Command::new(program);
+        command
+            .args(args)
+            .stdin(std::process::Stdio::null())
+            .env("ETCD_WATCH_REVISION", notice.header.revision.to_string())
+            .env("ETCD_WATCH_EVENT_TYPE", quote(event.r#type().as_str_name().as_bytes()))
+            .env("ETCD_WATCH_KEY", quote(&kv.key))
+            .env("ETCD_WATCH_VALUE", quote(&kv.value));
+        let message = match command.status().await {
+            Ok(status) if status.success() => continue,
+            Ok(status) => exit_message(status),
+            Err(error) => spawn_error(program, &error),
+        };
+        eprintln!("command {} error ({message})", quoted(run));
+        return Err(Failure::reported(ERROR));
+    }
+    Ok(())
+}
+
+fn quoted(words: &[String]) -> String {
+    let words: Vec<String> = words.iter().map(|word| quote(word.as_bytes())).collect();
+    format!("[{}]", words.join(" "))
+}
+
+/// Reads `watch …` and `progress` from standard input. All watches run at the same time.
+async fn interactive(mut call: Call, named: &Named) -> Result<(), Failure> {
+    let connected = call.connect().await?;
+    let (failed, mut failures) = mpsc::unbounded_channel();
+    let mut watches: Vec<Arc<Notify>> = Vec::new();
+    let (sender, mut lines) = mpsc::unbounded_channel();
+    // A read cannot be cancelled, so it has a thread, which ends with the process.
+    std::thread::spawn(move || {
+        for line in io::stdin().lock().lines() {
+            if line.is_err() || sender.send(line).is_err() {
+                break;
+            }
+        }
+    });
+    loop {
+        let line = tokio::select! {
+            line = lines.recv() => line,
+            Some(failure) = failures.recv() => return Err(failure),
+        };
+        let Some(Ok(line)) = line else {
+            return Err(Failure::new(INVALID_INPUT, "error reading watch request line: EOF"));
+        };
+        let words = split_words(&line).map_err(|message| Failure::new(INVALID_INPUT, message))?;
+        match words.first().map(String::as_str) {
+            None => eprintln!("Invalid command: {line} (watch and progress supported)"),
+            Some("watch") if words.len() < 2 && named.is_none() => {
+                eprintln!("Invalid command {line} (command type or key is not provided)");
+            }
+            Some("watch") => match open(&words[1..], named, &connected.client, call.root) {
+                Ok((watch, run)) => {
+                    let progress = Arc::new(Notify::new());
+                    watches.push(Arc::clone(&progress));
+                    let (failed, output) = (failed.clone(), connected.output);
+                    tokio::spawn(async move {
+                        if let Err(failure) = follow(watch, output, &run, Some(progress)).await {
+                            let _ = failed.send(failure);
+                        }
+                    });
+                }
+                Err((0, message)) => eprintln!("Invalid command {line} ({message})"),
+                Err((code, message)) => return Err(Failure::new(code, message)),
+            },
+            Some("progress") => watches.iter().for_each(|watch| watch.notify_one()),
+            Some(_) => eprintln!("Invalid command {line} (only support watch)"),
+        }
+    }
+}
+
+/// Creates the watch for a line. The error is an exit code and a message; with code 0 the command continues.
+fn open(
+    line: &[String],
+    named: &Named,
+    client: &Client,
+    root: &'static Command,
+) -> Result<(Watch, Vec<String>), (u8, String)> {
+    let name = ["watch".to_owned()];
+    let (path, _) = go::command::find(root, &name);
+    let own = path.last().map(|command| command.flags.iter().collect()).unwrap_or_default();
+    let mut flags = Flags::new(own);
+    let bad = |message| (BAD_ARGS, message);
+    let args = flags.parse(line).map_err(bad)?;
+    let (keys, run) = arguments(&args, line, named).map_err(bad)?;
+    let create = create(&keys, &flags).map_err(|message| (0, message))?;
+    Ok((Watch::new(client, create, true), run))
+}

@@ -1,0 +1,149 @@
+//! The daily commands for keys. They need only etcd's API, and only the permissions for their keys.
+//!
+//! `put`, `del` and `watch` are etcdctl's, on a connection whose cluster is checked. The others have a file each.
+
+mod export;
+mod get;
+mod import;
+mod list;
+mod meter;
+
+use api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use go::flags::{Flag, Kind};
+
+use super::etcdctl::{kv, watch};
+use crate::base::command::{Call, Command, Run, group};
+use crate::base::failure::Failure;
+use crate::base::flags::{AT, RAW, SHOW_SECRETS, flag, prepended, short, switch, text, ttl};
+use crate::base::output::Printable;
+
+pub(crate) static COMMANDS: &[Command] = &[GET, PUT, DEL, LS, WATCH, EXPORT, IMPORT];
+
+static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 4] = {
+    let mut flags = [RAW; kv::GET_FLAGS.len() + 4];
+    (flags[0], flags[1]) = (text("at", AT), SHOW_SECRETS);
+    flags[2] = switch("yaml", "show Kubernetes objects as YAML in a pipe too, as on a terminal");
+    let mut at = 0;
+    while at < kv::GET_FLAGS.len() {
+        let flag = kv::GET_FLAGS[at];
+        flags[at + 4] = if matches!(flag.name.as_bytes(), b"rev") { flag.hidden() } else { flag };
+        at += 1;
+    }
+    flags
+};
+
+const GET_HELP: &str = r#"Gets keys like etcdctl get, optionally at an earlier revision or time.
+
+A time without a zone is in the zone of this machine. It means the last revision
+before that second began, and needs the role root. On a terminal, control
+characters are escaped, Kubernetes objects are printed as YAML, and Secrets are
+masked."#;
+
+const GET: Command = Command {
+    usage: "get [options] <key> [range_end]",
+    group: group::KEYS,
+    short: "Gets keys like etcdctl get, optionally at an earlier revision or time",
+    long: GET_HELP,
+    flags: &GET_FLAGS,
+    run: Some(Run::Client(|call| Box::pin(get::get(call)))),
+    ..Command::NONE
+};
+
+const PUT_FLAGS: [Flag; kv::PUT_FLAGS.len() + 1] =
+    prepended(text("ttl", "delete the key after this time, such as 30s or 7d"), &kv::PUT_FLAGS);
+
+const PUT: Command = Command {
+    usage: "put <key> [value]",
+    group: group::KEYS,
+    short: "Writes a key, optionally with a TTL",
+    long: "Writes a key like etcdctl put. Without a value, it reads standard input.",
+    flags: &PUT_FLAGS,
+    run: Some(Run::Client(|call| Box::pin(put(call)))),
+    ..Command::NONE
+};
+
+const DEL: Command = Command {
+    usage: "del <key> [range_end]",
+    group: group::KEYS,
+    short: "Deletes keys like etcdctl del",
+    flags: &kv::DEL_FLAGS,
+    run: Some(Run::Client(|call| Box::pin(kv::del(call)))),
+    ..Command::NONE
+};
+
+const WATCH: Command = Command {
+    usage: "watch <key> [range_end] [-- command]",
+    group: group::KEYS,
+    short: "Prints changes as they happen, like etcdctl watch",
+    flags: &watch::FLAGS,
+    run: Some(Run::Client(|call| Box::pin(watch::watch(call)))),
+    ..Command::NONE
+};
+
+const LS: Command = Command {
+    usage: "ls [prefix]",
+    group: group::KEYS,
+    short: "Lists one level of folders and keys",
+    flags: &[
+        short('l', switch("long", "add each key's size, remaining TTL and value")),
+        flag("separator", Kind::Text, "/", "separator between levels"),
+    ],
+    run: Some(Run::Client(|call| Box::pin(list::list(call)))),
+    ..Command::NONE
+};
+
+const EXPORT: Command = Command {
+    usage: "export <prefix>",
+    group: group::KEYS,
+    short: "Prints the keys of one revision as editable JSON",
+    flags: &[text("at", AT)],
+    run: Some(Run::Client(|call| Box::pin(export::export(call)))),
+    ..Command::NONE
+};
+
+const IMPORT_HELP: &str = r#"Writes the keys from `cairn export`, `etcdctl get -w json` or `consul kv export`.
+The file - is standard input. Other keys stay as they are.
+
+On a terminal it shows the plan and asks. Otherwise it needs --yes. The exit code
+is 1 if a key was left because of a lease or a later write."#;
+
+const IMPORT: Command = Command {
+    usage: "import <file>",
+    group: group::KEYS,
+    short: "Writes the keys of an export, also etcdctl's or Consul's",
+    long: IMPORT_HELP,
+    flags: &[
+        switch("yes", "write without asking"),
+        switch("dry-run", "only print the plan, also on a terminal"),
+        text("to-prefix", "write below this prefix instead of the export's"),
+        text("from-prefix", "the prefix that --to-prefix replaces, if the file names none"),
+        text("ttl", "give the keys that had a lease a new one with this TTL"),
+        switch("without-lease", "make the keys that had a lease permanent"),
+        switch("include-leased", "also change keys that have a live lease, which they keep"),
+        flag("max-txn-ops", Kind::Uint32, "128", "maximum number of operations in a transaction"),
+    ],
+    run: Some(Run::Client(|call| Box::pin(import::import(call)))),
+    ..Command::NONE
+};
+
+async fn put(mut call: Call) -> Result<(), Failure> {
+    // etcdctl drops them, and so stores the first word of an unquoted value.
+    if call.args.len() > 2 {
+        return Err(Failure::args("put needs one key and one value; quote a value that has spaces"));
+    }
+    let Some(ttl) = ttl(&call.flags)? else { return kv::put(call).await };
+    let mut request = kv::put_request(&call.args, &call.flags)?;
+    if request.lease != 0 || request.ignore_lease {
+        return Err(Failure::args("--ttl cannot be combined with --lease or --ignore-lease"));
+    }
+    let connected = call.connect().await?;
+    let id = connected.ask(LeaseGrantRequest { ttl, id: 0 }).await?.id;
+    request.lease = id;
+    let response = connected.ask(request).await;
+    // After another error the put may have happened, and the revocation would delete the key.
+    let refusals = [api::Error::PermissionDenied, api::Error::KeyNotFound, api::Error::RequestTooLarge];
+    if response.as_ref().is_err_and(|error| refusals.into_iter().any(|refusal| error.is(refusal))) {
+        let _ = connected.ask(LeaseRevokeRequest { id }).await;
+    }
+    connected.show(&Printable::Put(&response?))
+}

@@ -1,0 +1,55 @@
+//! `get`: etcdctl's, with `--at` and with readable values.
+
+use std::io::{self, IsTerminal as _};
+
+use tokio::time::Instant;
+
+use crate::base::command::Call;
+use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
+use crate::base::output::Format;
+use crate::base::sheet;
+use crate::commands::etcdctl::kv;
+use crate::connection::cluster::Cluster;
+use crate::connection::connected::Connected;
+use crate::reading::moment::Typed;
+
+pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
+    let at = call.flags.text("at").to_owned();
+    if !at.is_empty() && call.flags.int("rev") != 0 {
+        return Err(Failure::args("--at and --rev name two revisions; leave out one of them"));
+    }
+    let mut request = kv::get_request(&call.args, &call.flags)?;
+    let cluster = match Cluster::connect(&mut call).await {
+        // The exit code of `etcdctl get`, which is 2 only if a login fails.
+        Err(failure)
+            if failure.code == BAD_CONNECTION && at.is_empty() && call.flags.text("user").is_empty() =>
+        {
+            return Err(Failure { code: ERROR, ..failure });
+        }
+        connected => connected?,
+    };
+    if !at.is_empty() {
+        request.revision = Typed { flag: "at", text: &at }.revision(&cluster).await?;
+    }
+    if !request.serializable {
+        cluster.require_current()?;
+        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
+        request.serializable = cluster.link().is_learner();
+    }
+    let (client, until) = (cluster.link().client, Some(Instant::now() + cluster.timeout));
+    let connected = Connected { client, output: cluster.output, settings: cluster.settings.clone(), until };
+    let mut response = kv::read(&call, &connected, request).await?;
+    // A pipe gets the bytes as they are, unless it asks for YAML.
+    let is_readable = io::stdout().is_terminal() || call.flags.is_set("yaml");
+    if is_readable && cluster.output.format == Format::Simple && !call.flags.is_set("hex") {
+        for pair in &mut response.kvs {
+            let value = match call.flags.is_set("raw") {
+                true => sheet::printable(&pair.value),
+                false => sheet::readable(&pair.value, call.flags.is_set("show-secrets")),
+            };
+            (pair.key, pair.value) = (sheet::printable(&pair.key).into(), value.into());
+        }
+    }
+    kv::show_get(&call, &connected, &response)?;
+    cluster.finish()
+}

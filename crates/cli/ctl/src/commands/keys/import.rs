@@ -1,0 +1,335 @@
+//! `import`: writes the keys of a file.
+//!
+//! The whole file is checked, and compared with the cluster, before anything is written. Memory holds only a [`Decision`] for each
+//! key. Asking and writing are those of `undo`, so a key that changes after the plan stays, and the same command resumes an import.
+
+mod formats;
+mod probe;
+mod report;
+mod reverse;
+mod scanner;
+mod source;
+
+use api::cairnpb::{OverviewRequest, Tenant};
+use api::etcdserverpb::StatusRequest;
+use api::mvccpb::KeyValue;
+use api::tenants::is_compaction_counter;
+use api::undo::is_lock;
+use go::text;
+
+use self::formats::Entry;
+use self::probe::{Found, Probe};
+use self::reverse::Reverse;
+use self::source::Source;
+use super::meter::Meter;
+use crate::base::client::lease::Session;
+use crate::base::command::Call;
+use crate::base::failure::Failure;
+use crate::base::flags::ttl;
+use crate::base::{output, sheet, shell};
+use crate::connection::cluster::Cluster;
+use crate::connection::link::failure;
+use crate::reading::tenants;
+use crate::writing::consent::{self, Consent, Plan};
+use crate::writing::plan::{Action, Rules, Step};
+use crate::writing::quota;
+use crate::writing::write::{self, Batches, RequestSize, Written};
+
+/// The approximate bytes besides its key and value that a key adds to the database, and to a tenant.
+const ROW_OVERHEAD: i64 = 64;
+const TENANT_OVERHEAD: i64 = 10;
+
+/// What happens to a key of the file. [`Action::PutBack`] creates it.
+#[derive(Clone, Copy)]
+struct Decision {
+    action: Action,
+    /// Its `mod_revision` when the plan was made; 0 if it did not exist.
+    seen: i64,
+    /// Its lease then, which it keeps.
+    lease: i64,
+    /// Its bytes then.
+    replaced: u32,
+}
+
+impl Decision {
+    /// `granted` is the lease of `--ttl`, or 0.
+    fn step(self, entry: Entry, granted: i64) -> Step {
+        let lease = if self.lease == 0 && entry.lease != 0 { granted } else { self.lease };
+        let wanted = KeyValue { key: entry.key.clone(), value: entry.value, lease, ..KeyValue::default() };
+        Step { replaced: self.replaced, ..Step::new(entry.key, self.action, Some(wanted), self.seen) }
+    }
+}
+
+pub(super) async fn import(mut call: Call) -> Result<(), Failure> {
+    let [path] = &call.args[..] else {
+        return Err(Failure::args("import needs one file, or - for standard input"));
+    };
+    consent::check_flags(&call)?;
+    let ttl = ttl(&call.flags)?;
+    if ttl.is_some() && call.flags.is_set("without-lease") {
+        return Err(Failure::args("--ttl and --without-lease contradict each other"));
+    }
+    let source = Source::read(path, &call.flags)?;
+    let cluster = Cluster::connect_to_voter(&mut call).await?;
+    let is_json = sheet::is_json(&cluster.output, "import")?;
+    consent::announce(&cluster).await?;
+    let mut import = Import {
+        call: &call,
+        cluster: &cluster,
+        source: &source,
+        is_json,
+        decisions: Vec::with_capacity(source.count),
+        bytes: 0,
+        largest: None,
+        has_leased: false,
+        tenants: tenants::known(&cluster).await.into_iter().map(|tenant| (tenant, 0)).collect(),
+    };
+    import.plan().await?;
+    import.warn();
+    match consent::obtain(&call, &cluster, is_json, &import).await? {
+        Consent::Withheld => Ok(()),
+        Consent::InAdvance | Consent::Answered => import.run(ttl).await,
+    }
+}
+
+/// A planned import.
+struct Import<'a> {
+    call: &'a Call,
+    cluster: &'a Cluster,
+    source: &'a Source,
+    is_json: bool,
+    /// In the order of the file.
+    decisions: Vec<Decision>,
+    /// What the writes add to the database.
+    bytes: i64,
+    /// The key with the largest request.
+    largest: Option<(Entry, Decision)>,
+    /// Whether a key is written that needs the lease of `--ttl`.
+    has_leased: bool,
+    /// Each with the bytes that the writes add to it.
+    tenants: Vec<(Tenant, i64)>,
+}
+
+impl<'a> Import<'a> {
+    fn probe(&self) -> Probe<'a> {
+        Probe { cluster: self.cluster, source: self.source, batch: write::batch(&self.call.flags) }
+    }
+
+    async fn plan(&mut self) -> Result<(), Failure> {
+        let source = self.source;
+        let mut meter = Meter::new("Comparing");
+        for part in source.parts() {
+            let part = part?;
+            for (entry, now) in part.iter().zip(self.probe().read(&part).await?) {
+                self.decide(entry, now)?;
+            }
+            meter.show(self.decisions.len(), Some(source.count));
+        }
+        Ok(())
+    }
+
+    /// Points out what the user may not expect of the plan.
+    fn warn(&self) {
+        let is_newer = |one: &&Decision| one.action == Action::Change && self.source.predates(one.seen);
+        if let keys @ 1.. = self.decisions.iter().filter(is_newer).count() {
+            let keys = sheet::count(keys, "key", "keys");
+            eprintln!(
+                "Note: if the file is from this cluster, it overwrites {keys} that changed after the export."
+            );
+        }
+        if self.call.flags.is_given("ttl") && self.has_writes() && !self.has_leased {
+            eprintln!("Note: --ttl has no effect. It applies only to keys that have a lease in the file.");
+        }
+    }
+
+    fn decide(&mut self, entry: &Entry, now: Option<Found>) -> Result<(), Failure> {
+        let flags = &self.call.flags;
+        let lease = now.map_or(0, |now| now.lease);
+        let lacks_lease = entry.lease != 0 && lease == 0;
+        let action = match now {
+            Some(now) if now.has_same_value => Action::AlreadyDone,
+            _ if is_compaction_counter(&entry.key) => Action::Spared,
+            _ if is_lock(&entry.key, entry.lease) || is_lock(&entry.key, lease) => Action::Lock,
+            _ if lease != 0 && !flags.is_set("include-leased") => Action::Leased,
+            _ if lacks_lease && !flags.is_given("ttl") && !flags.is_set("without-lease") => Action::Expired,
+            Some(_) => Action::Change,
+            None => Action::PutBack,
+        };
+        if action == Action::Change && !self.source.about.has_values {
+            return Err(self
+                .source
+                .refusal(entry, "would lose its value: the file has none, as with --keys-only"));
+        }
+        let (seen, replaced) = now.map_or((0, 0), |now| (now.mod_revision, now.size as u32));
+        let decision = Decision { action, seen, lease, replaced };
+        self.decisions.push(decision);
+        if !action.writes() {
+            return Ok(());
+        }
+        let size = (entry.key.len() + entry.value.len()) as i64;
+        self.bytes += size + ROW_OVERHEAD;
+        self.has_leased |= lacks_lease;
+        let growth = now.map_or(size + TENANT_OVERHEAD, |now| size - now.size as i64);
+        for (_, added) in self.tenants.iter_mut().filter(|(tenant, _)| entry.key.starts_with(&tenant.prefix))
+        {
+            *added += growth;
+        }
+        let request_size = |entry: &Entry| 3 * entry.key.len() + entry.value.len();
+        if self.largest.as_ref().is_none_or(|(largest, _)| request_size(largest) < request_size(entry)) {
+            self.largest = Some((entry.clone(), decision));
+        }
+        Ok(())
+    }
+
+    /// Prints the keys whose action passes the filter. Unchanged ones are only counted.
+    fn list(&self, filter: impl Fn(Action) -> bool) -> Result<(), Failure> {
+        let is_listed =
+            |decision: &Decision| decision.action != Action::AlreadyDone && filter(decision.action);
+        if !self.decisions.iter().any(is_listed) {
+            return Ok(());
+        }
+        let mut decisions = self.decisions.iter();
+        for part in self.source.parts() {
+            let listed = part?.into_iter().zip(&mut decisions).filter(|(_, decision)| is_listed(decision));
+            let lines =
+                listed.map(|(entry, decision)| report::line(&entry.key, decision.action, self.is_json));
+            output::text(&String::from_iter(lines))?;
+        }
+        Ok(())
+    }
+
+    /// Finds the keys that the members would refuse. A dry run does not, so that it needs only the permission to read.
+    async fn rehearse(&self) -> Result<(), Failure> {
+        let Some((entry, decision)) = &self.largest else { return Ok(()) };
+        self.probe().check_size(entry, write::request(&decision.step(entry.clone(), 0))).await?;
+        // Only root gets the overview.
+        if self.cluster.ask(OverviewRequest {}).await.is_ok() {
+            return Ok(());
+        }
+        let mut meter = Meter::new("Checking permissions");
+        let mut decisions = self.decisions.iter();
+        for part in self.source.parts() {
+            let mut part = part?;
+            part.retain(|_| decisions.next().is_some_and(|decision| decision.action.writes()));
+            self.probe().check_permissions(&part).await?;
+            meter.show(self.source.count - decisions.len(), Some(self.source.count));
+        }
+        Ok(())
+    }
+
+    /// Writes the plan, and leaves the results in `decisions`. Returns why it stopped early.
+    async fn write(&mut self, granted: i64, reverse: &mut Reverse) -> Result<Option<Failure>, Failure> {
+        let cluster = self.cluster;
+        let mut rules = Rules::default();
+        let size = RequestSize::new(write::batch(&self.call.flags), cluster.timeout);
+        let mut batches = Batches::new(self.source.count, size, None)?;
+        for part in self.source.parts() {
+            let decisions = &mut self.decisions[batches.progress.steps..];
+            let pairs = part?.into_iter().zip(decisions.iter());
+            let mut steps: Vec<Step> = pairs.map(|(entry, decision)| decision.step(entry, granted)).collect();
+            let send = async |steps: &mut [Step]| -> Result<Written, Failure> {
+                let written = write::write_batch(cluster, steps, &mut rules).await?;
+                if let Written::Done(Some(revision)) = written {
+                    reverse.add(revision, steps);
+                }
+                Ok(written)
+            };
+            batches.write(&mut steps, send).await;
+            decisions.iter_mut().zip(steps).for_each(|(decision, step)| decision.action = step.action);
+            if batches.progress.stop.is_some() {
+                break;
+            }
+        }
+        self.decisions.truncate(batches.progress.steps);
+        Ok(batches.progress.stop)
+    }
+
+    async fn run(mut self, ttl: Option<i64>) -> Result<(), Failure> {
+        self.rehearse().await?;
+        // It is renewed until the import ends.
+        let granted = match ttl.filter(|_| self.has_leased) {
+            Some(ttl) => Session::start(&self.cluster.link().client, ttl).await.map_err(failure)?.lease,
+            None => 0,
+        };
+        let unchanged = report::count(&self.decisions, Action::AlreadyDone);
+        let mut reverse = Reverse::default();
+        let stop = self.write(granted, &mut reverse).await?;
+        crate::base::default_signals::restore();
+        self.list(|action| self.is_json || !action.writes())?;
+        consent::say(self.is_json, &report::summary(&self.decisions, true))?;
+        if let keys @ 1.. = report::count(&self.decisions, Action::AlreadyDone).saturating_sub(unchanged) {
+            let keys = sheet::count(keys, "key", "keys");
+            eprintln!(
+                "Note: an undo leaves {keys} that another client or a repeated request had just written."
+            );
+        }
+        consent::say(self.is_json, &reverse.text(self.cluster).await)?;
+        if let Some(Failure { message, code }) = stop {
+            let why = message.unwrap_or_default();
+            let [done, all] =
+                [self.decisions.len(), self.source.count].map(|keys| sheet::number(keys as i64));
+            let resume = self.command();
+            return Err(Failure::new(
+                code,
+                format!("{why}; the import stopped after {done} of {all} keys. To resume: {resume}"),
+            ));
+        }
+        match report::shortfall(&self.decisions) {
+            Some(keys) => Err(Failure::from(format!("not everything was imported: {keys}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Plan for Import<'_> {
+    fn has_writes(&self) -> bool {
+        self.largest.is_some()
+    }
+
+    /// What it overwrites comes last, so that it is on the screen with the question.
+    fn show(&self) -> Result<(), Failure> {
+        self.list(|action| action != Action::Change)?;
+        self.list(|action| action == Action::Change)?;
+        let left = report::shortfall(&self.decisions).map(|keys| format!("Not imported: {keys}.\n"));
+        let summary = report::summary(&self.decisions, false);
+        consent::say(self.is_json, &format!("{summary}{}", left.unwrap_or_default()))
+    }
+
+    /// Checks the quotas. Exceeding that of the cluster would stop all writers.
+    async fn check(&self) -> Result<(), Failure> {
+        for (tenant, growth) in self.tenants.iter().filter(|(_, growth)| *growth > 0) {
+            let sum = Step { growth: *growth, ..Step::new(tenant.prefix.clone(), Action::PutBack, None, 0) };
+            quota::check(std::slice::from_ref(tenant), &[sum])?;
+        }
+        // etcd 3.5 reports no quota, and 3.6 may report it only to root.
+        let member = self.cluster.ask(StatusRequest {}).await.unwrap_or_default();
+        let room = (member.db_size_quota - member.db_size_in_use).max(0);
+        if member.db_size_quota <= 0 || self.bytes <= room {
+            return Ok(());
+        }
+        let why = format!(
+            "the import writes {}, and the quota has room for {}",
+            sheet::size(self.bytes),
+            sheet::size(room)
+        );
+        Err(Failure::from(format!("nothing was written: {why}; raise --quota-backend-bytes")))
+    }
+
+    fn command(&self) -> String {
+        let given = &self.call.flags;
+        let path = &self.call.args[0];
+        let folder = if path.len() > 1 && path.starts_with('-') { "./" } else { "" };
+        let mut line = format!("cairn import {folder}{}", shell::word(&text::bytes(path)));
+        for flag in self.call.command().flags.iter().filter(|flag| !["yes", "dry-run"].contains(&flag.name)) {
+            let name = flag.name;
+            match flag.is_switch() {
+                true if given.is_set(name) => line += &format!(" --{name}"),
+                false if given.is_given(name) => {
+                    line += &format!(" --{name} {}", shell::word(&text::bytes(given.text(name))));
+                }
+                _ => {}
+            }
+        }
+        format!("{line} {} --yes", self.cluster.flags)
+    }
+}

@@ -1,0 +1,134 @@
+//! The requests of an import that change nothing. They name single keys, so they need no permission for the keys in between.
+
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::formats::Entry;
+use super::source::Source;
+use crate::base::failure::Failure;
+use crate::connection::cluster::Cluster;
+use crate::connection::link::failure;
+use crate::reading::pages::is_too_long;
+use crate::writing::write::{self, operation};
+
+/// The requests that are in flight at once.
+const CONCURRENT: usize = 8;
+
+/// What a key of the file is in the cluster. Its value is not kept, since it can be much longer than that in the file.
+#[derive(Clone, Copy)]
+pub(super) struct Found {
+    pub(super) has_same_value: bool,
+    /// The bytes of its key and value.
+    pub(super) size: usize,
+    pub(super) mod_revision: i64,
+    pub(super) lease: i64,
+}
+
+pub(super) struct Probe<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) source: &'a Source,
+    /// The most keys in a request.
+    pub(super) batch: usize,
+}
+
+impl Probe<'_> {
+    /// What these keys are now.
+    pub(super) async fn read(&self, entries: &[Entry]) -> Result<Vec<Option<Found>>, Failure> {
+        let request = |entries: &[Entry]| {
+            let reads =
+                entries.iter().map(|entry| RangeRequest { key: entry.key.clone(), ..Default::default() });
+            TxnRequest {
+                success: reads.map(Request::RequestRange).map(operation).collect(),
+                ..Default::default()
+            }
+        };
+        let found = self.send_all(entries, "read", request).await?;
+        if found.len() != entries.len() {
+            return Err(Failure::from("the response to a transaction is incomplete".to_owned()));
+        }
+        Ok(found)
+    }
+
+    /// Fails unless the user may write these keys.
+    pub(super) async fn check_permissions(&self, entries: &[Entry]) -> Result<(), Failure> {
+        let request = |entries: &[Entry]| {
+            let puts =
+                entries.iter().map(|entry| PutRequest { key: entry.key.clone(), ..Default::default() });
+            never_run(puts.map(Request::RequestPut).map(operation).collect())
+        };
+        self.send_all(entries, "write", request).await.map(drop)
+    }
+
+    /// Fails unless the members accept a request as large as the one that writes this key.
+    pub(super) async fn check_size(&self, entry: &Entry, real: TxnRequest) -> Result<(), Failure> {
+        // The same operations, with a read that is as long as the comparison.
+        let request = |_: &[Entry]| TxnRequest {
+            success: vec![real.failure.clone(); 2].concat(),
+            ..never_run(real.success.clone())
+        };
+        self.send_first(1, std::slice::from_ref(entry), "write", request).await.map(drop)
+    }
+
+    /// Sends the requests for all keys, several at once. Returns what they have read, or the failure of the first key that has one.
+    async fn send_all(
+        &self,
+        entries: &[Entry],
+        verb: &str,
+        request: impl Fn(&[Entry]) -> TxnRequest,
+    ) -> Result<Vec<Option<Found>>, Failure> {
+        let (request, in_flight) = (&request, entries.len().div_ceil(self.batch).min(CONCURRENT));
+        let batches = entries.chunks(self.batch).map(|mut rest| async move {
+            let mut all = Vec::new();
+            while !rest.is_empty() {
+                let (count, responses) = self.send_first(in_flight, rest, verb, request).await?;
+                all.extend(rest.iter().zip(responses).map(|(entry, response)| found(entry, response)));
+                rest = &rest[count..];
+            }
+            Ok(all)
+        });
+        stream::iter(batches).buffered(CONCURRENT).try_concat().await
+    }
+
+    /// Sends the request for as many of the first keys as the members accept, and returns their number with the responses.
+    async fn send_first(
+        &self,
+        in_flight: usize,
+        entries: &[Entry],
+        verb: &str,
+        request: impl Fn(&[Entry]) -> TxnRequest,
+    ) -> Result<(usize, Vec<ResponseOp>), Failure> {
+        let mut count = entries.len();
+        loop {
+            let why = match write::send(self.cluster, in_flight, request(&entries[..count])).await {
+                Ok(Some(response)) => return Ok((count, response.responses)),
+                Ok(None) => "is too large for --max-request-bytes".to_owned(),
+                Err(error) if is_too_long(&error) => "has a value above --max-recv-bytes".to_owned(),
+                Err(error) if error.is(api::Error::PermissionDenied) => {
+                    format!("is a key that this user has no permission to {verb}")
+                }
+                Err(error) => return Err(failure(error)),
+            };
+            if count == 1 {
+                return Err(self.source.refusal(&entries[0], &why));
+            }
+            count /= 2;
+        }
+    }
+}
+
+fn found(entry: &Entry, response: ResponseOp) -> Option<Found> {
+    let Response::ResponseRange(range) = response.response? else { return None };
+    range.kvs.first().map(|now| Found {
+        has_same_value: now.value == entry.value,
+        size: now.key.len() + now.value.len(),
+        mod_revision: now.mod_revision,
+        lease: now.lease,
+    })
+}
+
+/// Members check both branches of a transaction. One without comparisons always succeeds.
+fn never_run(failure: Vec<RequestOp>) -> TxnRequest {
+    TxnRequest { failure, ..TxnRequest::default() }
+}

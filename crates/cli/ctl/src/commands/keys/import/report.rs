@@ -1,0 +1,54 @@
+//! What `import` prints about its keys.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use super::Decision;
+use crate::base::sheet;
+use crate::writing::plan::Action;
+
+/// Why a key is not written although it was asked for, and what to do about it.
+const SHORTFALLS: [(Action, &str, &str); 4] = [
+    (Action::Expired, "had a lease", "--ttl grants a new one; --without-lease makes them permanent"),
+    (Action::Leased, "in use with a live lease", "--include-leased changes the value"),
+    (Action::WrittenLater, "changed after the plan was made", "import again to overwrite that"),
+    (Action::TooLarge, "too large for a transaction", "raise --max-request-bytes"),
+];
+
+/// The line of a key.
+pub(super) fn line(key: &[u8], action: Action, is_json: bool) -> String {
+    let (verb, reason) = match action {
+        Action::PutBack => ("create", None),
+        Action::Change => ("change", None),
+        Action::Lock => ("leave out", Some("lock or election")),
+        Action::Spared => ("leave out", Some("Kubernetes' compaction counter")),
+        _ => ("leave out", SHORTFALLS.iter().find(|row| row.0 == action).map(|row| row.1)),
+    };
+    if is_json {
+        let reason = reason.map(|why| format!(",\"reason\":\"{why}\"")).unwrap_or_default();
+        return format!("{{\"action\":\"{verb}\",\"key\":\"{}\"{reason}}}\n", STANDARD.encode(key));
+    }
+    let reason = reason.map(|why| format!("  ({why})")).unwrap_or_default();
+    format!("{verb:<9}  {}{reason}\n", sheet::key(key))
+}
+
+pub(super) fn count(decisions: &[Decision], action: Action) -> usize {
+    decisions.iter().filter(|decision| decision.action == action).count()
+}
+
+pub(super) fn summary(decisions: &[Decision], is_written: bool) -> String {
+    let [created, changed, same] = [Action::PutBack, Action::Change, Action::AlreadyDone]
+        .map(|action| sheet::number(count(decisions, action) as i64));
+    let mood = if is_written { "" } else { "would be " };
+    format!("{created} {mood}created, {changed} {mood}changed, {same} unchanged.\n")
+}
+
+/// The keys that are not imported; none if there are none.
+pub(super) fn shortfall(decisions: &[Decision]) -> Option<String> {
+    let part = |(action, why, advice): (Action, &str, &str)| match count(decisions, action) {
+        0 => None,
+        keys => Some(format!("{} {why} ({advice})", sheet::count(keys, "key", "keys"))),
+    };
+    let parts: Vec<String> = SHORTFALLS.into_iter().filter_map(part).collect();
+    (!parts.is_empty()).then(|| parts.join("; "))
+}

@@ -1,0 +1,96 @@
+//! The command that undoes an import, and nothing that other clients wrote meanwhile.
+
+use std::io::{self, IsTerminal as _};
+
+use api::cairnpb::{DiffRequest, Difference};
+use api::undo::PlanSum;
+use bytes::Bytes;
+
+use crate::base::client::Error;
+use crate::base::shell;
+use crate::connection::cluster::Cluster;
+use crate::connection::link::is_unknown_call;
+use crate::connection::{differences, landmark};
+use crate::writing::plan::Step;
+use crate::writing::revisions::Revisions;
+use crate::writing::undo_line::UndoLine;
+
+/// What an import has written.
+#[derive(Default)]
+pub(super) struct Reverse {
+    revisions: Revisions,
+    /// The deepest folder that has all keys.
+    folder: Option<Bytes>,
+    has_leases: bool,
+}
+
+impl Reverse {
+    /// Adds the steps of the request that has created a revision.
+    pub(super) fn add(&mut self, revision: i64, steps: &[Step]) {
+        self.revisions.add(revision..=revision);
+        for step in steps.iter().filter(|step| step.action.writes()) {
+            self.has_leases |= step.wanted.as_ref().is_some_and(|pair| pair.lease != 0);
+            let folder = self.folder.get_or_insert_with(|| step.key.clone());
+            // No argument of a command can have a NUL.
+            let fits = |folder: &[u8]| {
+                folder.ends_with(b"/") && step.key.starts_with(folder) && !folder.contains(&0)
+            };
+            while !folder.is_empty() && !fits(folder) {
+                folder.truncate(folder.len() - 1);
+            }
+        }
+    }
+
+    /// The line with the command; empty if nothing was written.
+    pub(super) async fn text(mut self, cluster: &Cluster) -> String {
+        let Some(span) = self.revisions.span() else { return String::new() };
+        let prefix = self.folder.clone().unwrap_or_default();
+        let to = span.start() - 1;
+        let seen = *span.end();
+        let sum = checksum(cluster, &prefix, seen, to).await;
+        if sum.as_ref().is_err_and(is_unknown_call) {
+            let export = format!("cairn export --at {to} {} -- {}", cluster.flags, shell::word(&prefix));
+            return format!("etcd has no undo. To see the earlier values: {export}\n");
+        }
+        // Revisions that changed nothing in the folder only make the command longer.
+        for gap in self.revisions.gaps(span.clone()).into_iter().filter(|_| sum.is_ok()) {
+            let changes = checksum(cluster, &prefix, gap.start() - 1, *gap.end()).await;
+            if changes.is_ok_and(|changes| changes == PlanSum::default()) {
+                self.revisions.add(gap);
+            }
+        }
+        let has_gaps = !self.revisions.gaps(span).is_empty();
+        let mut flags = Vec::from_iter(self.revisions.flag("only").filter(|_| has_gaps));
+        flags.extend(self.has_leases.then(|| "--include-leased".to_owned()));
+        let Ok(sum) = sum else {
+            // Without a checksum it could be for another history, so it shows its plan first.
+            flags.push(cluster.flags.clone());
+            let flags = format!("--to {to} --seen {seen} {}", flags.join(" "));
+            return format!(
+                "To undo it, with the role root: cairn undo {flags} -- {}\n",
+                shell::word(&prefix)
+            );
+        };
+        let is_confirmed = !io::stdout().is_terminal();
+        let line =
+            UndoLine { prefix: &prefix, is_exact: false, to, seen, plan: sum.value(), flags, is_confirmed };
+        format!("To undo it: {}\n", line.text(cluster))
+    }
+}
+
+async fn checksum(
+    cluster: &Cluster,
+    prefix: &Bytes,
+    from_revision: i64,
+    to_revision: i64,
+) -> Result<PlanSum, Error> {
+    let (key, range_end) = differences::range(prefix, false);
+    let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
+    let mut sum = PlanSum::default();
+    let add = |part: Vec<Difference>| {
+        part.iter().for_each(|difference| landmark::add_difference(&mut sum, difference));
+        Ok::<(), ()>(())
+    };
+    let _ = differences::read(&cluster.link(), request, add).await?;
+    Ok(sum)
+}

@@ -1,0 +1,143 @@
+//! The checked keys of a file, under their new names.
+//!
+//! They are copied to a temporary file without a name. So memory does not grow with the values, standard input can be read
+//! repeatedly, and an edit after the plan was shown changes nothing.
+
+use std::cell::RefCell;
+use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _};
+
+use bytes::Bytes;
+use go::flags::Flags;
+use go::text;
+use tempfile::SpooledTempFile;
+
+use super::formats::{self, About, Entry};
+use crate::base::failure::Failure;
+use crate::base::sheet;
+use crate::commands::keys::meter::Meter;
+
+/// A smaller copy stays in memory, and needs no writable folder.
+const IN_MEMORY: usize = 16 << 20;
+/// A part ends at so many keys or bytes. The keys are a multiple of those in a request.
+const PART_KEYS: usize = 32 * 127;
+const PART_BYTES: u64 = 4 << 20;
+
+pub(super) struct Source {
+    name: String,
+    copy: RefCell<SpooledTempFile>,
+    pub(super) about: About,
+    pub(super) count: usize,
+    /// The prefix that is replaced, and its replacement.
+    moved: Option<(Bytes, Bytes)>,
+}
+
+/// The failure for a line of a file.
+fn refusal(name: &str, line: u64, why: &str) -> Failure {
+    Failure::from(format!("nothing was written: {name}, line {line}: {why}"))
+}
+
+fn no_copy(error: &io::Error) -> String {
+    format!("cannot write a temporary file ({}); TMPDIR selects its folder", go::system_words(error))
+}
+
+impl Source {
+    pub(super) fn read(path: &str, flags: &Flags) -> Result<Source, Failure> {
+        let to = text::bytes(flags.text("to-prefix"));
+        if to.is_empty() && (flags.is_given("to-prefix") || flags.is_given("from-prefix")) {
+            return Err(Failure::args("--to-prefix is empty or missing"));
+        }
+        let unreadable = |error: io::Error| format!("open {path}: {}", go::system_words(&error));
+        let (name, mut input): (&str, Box<dyn Read>) = match path {
+            "-" => ("standard input", Box::new(io::stdin())),
+            _ => (path, Box::new(File::open(path).map_err(unreadable)?)),
+        };
+        let mut copy = BufWriter::new(SpooledTempFile::new(IN_MEMORY));
+        let mut meter = Meter::new("Reading");
+        // Two hashes stand for a key, which can be long.
+        let hashers = [RandomState::new(), RandomState::new()];
+        let mut seen: Vec<(u64, u64, u64)> = Vec::new();
+        let about = formats::read(&mut *input, &mut |Entry { key, value, lease, line }| {
+            seen.push((hashers[0].hash_one(&key), hashers[1].hash_one(&key), line));
+            meter.show(seen.len(), None);
+            let head =
+                [key.len() as u64, value.len() as u64, lease.cast_unsigned(), line].map(u64::to_le_bytes);
+            let record = [head.as_flattened(), &key[..], &value[..]].concat();
+            copy.write_all(&record).map_err(|error| no_copy(&error))
+        });
+        let about = about.map_err(|flaw| refusal(name, flaw.line, &flaw.why))?;
+        seen.sort_unstable();
+        if let Some(pair) = seen.windows(2).find(|pair| (pair[0].0, pair[0].1) == (pair[1].0, pair[1].1)) {
+            return Err(refusal(name, pair[1].2, &format!("this key is also on line {}", pair[0].2)));
+        }
+        drop(meter);
+        let from = match flags.is_given("from-prefix") {
+            true => text::bytes(flags.text("from-prefix")),
+            false => about.prefix.clone(),
+        };
+        if !from.is_empty() && !to.is_empty() && from.ends_with(b"/") != to.ends_with(b"/") {
+            let [from, to] = [&from, &to].map(|prefix| sheet::key(prefix));
+            eprintln!("Note: {to} replaces {from}, and only one of them ends with a slash.");
+        }
+        if from.is_empty() && !to.is_empty() {
+            eprintln!(
+                "Note: {} is put before each whole key. --from-prefix names a part to replace.",
+                sheet::key(&to)
+            );
+        }
+        about.notes.iter().for_each(|note| eprintln!("Note: {note}."));
+        let copy = RefCell::new(copy.into_inner().map_err(|error| no_copy(error.error()))?);
+        let moved = (!to.is_empty()).then_some((from, to));
+        Ok(Source { name: name.to_owned(), copy, about, count: seen.len(), moved })
+    }
+
+    /// Whether a key of this revision was written after the export, supposing that the file is from the same cluster.
+    pub(super) fn predates(&self, revision: i64) -> bool {
+        self.moved.is_none() && self.about.revision.is_some_and(|exported| exported < revision)
+    }
+
+    /// The failure for a key that cannot be imported.
+    pub(super) fn refusal(&self, entry: &Entry, why: &str) -> Failure {
+        refusal(&self.name, entry.line, &format!("{} {why}", sheet::key(&entry.key)))
+    }
+
+    /// All keys in the order of the file, some at a time.
+    pub(super) fn parts(&self) -> impl Iterator<Item = Result<Vec<Entry>, Failure>> {
+        let mut offset = 0;
+        let mut left = self.count;
+        std::iter::from_fn(move || {
+            let part = (left > 0).then(|| self.part(&mut offset, left.min(PART_KEYS)))?;
+            left -= part.as_ref().map_or(left, Vec::len);
+            Some(part)
+        })
+    }
+
+    fn part(&self, offset: &mut u64, most: usize) -> Result<Vec<Entry>, Failure> {
+        let mut copy = self.copy.borrow_mut();
+        let end = copy.seek(SeekFrom::Start(*offset))? + PART_BYTES;
+        let mut copy = BufReader::new(&mut *copy);
+        let mut part = Vec::new();
+        while part.len() < most && *offset < end {
+            let mut head = [[0_u8; 8]; 4];
+            copy.read_exact(head.as_flattened_mut())?;
+            let [key_length, value_length, lease, line] = head.map(u64::from_le_bytes);
+            let mut both = vec![0; (key_length + value_length) as usize];
+            copy.read_exact(&mut both)?;
+            *offset += (size_of_val(&head) + both.len()) as u64;
+            let mut value = Bytes::from(both);
+            let key = value.split_to(key_length as usize);
+            part.push(self.renamed(Entry { key, value, lease: lease.cast_signed(), line })?);
+        }
+        Ok(part)
+    }
+
+    fn renamed(&self, entry: Entry) -> Result<Entry, Failure> {
+        let Some((from, to)) = &self.moved else { return Ok(entry) };
+        let Some(rest) = entry.key.strip_prefix(&from[..]) else {
+            let why = format!("does not begin with {}, which --to-prefix replaces", sheet::key(from));
+            return Err(self.refusal(&entry, &why));
+        };
+        Ok(Entry { key: [&to[..], rest].concat().into(), ..entry })
+    }
+}

@@ -1,0 +1,9 @@
+//! Connects to the named cluster, checks its identity, and finds its members.
+
+pub(crate) mod cluster;
+pub(crate) mod connected;
+pub(crate) mod differences;
+pub(crate) mod landmark;
+pub(crate) mod link;
+pub(crate) mod survey;
+pub(crate) mod twins;

@@ -1,0 +1,296 @@
+//! A connection to one member, and what its errors mean.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use api::UnaryRequest;
+use api::cairnpb::{LogRequest, MemberReport, MembersRequest, OverviewRequest, OverviewResponse};
+use api::etcdserverpb::{Member, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, timeout_at};
+
+use crate::base::client::{Client, Error, Settings};
+use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
+
+/// Why the data of a member cannot be called current.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Doubt {
+    /// An alarm names the member, or it has found damage itself.
+    Damaged,
+    /// Members have different data, and no majority shows which one is damaged.
+    Disputed,
+    NoQuorum,
+}
+
+/// A connection to one member, whose identity is known.
+#[derive(Clone)]
+pub(crate) struct Link {
+    pub(crate) endpoint: String,
+    pub(crate) client: Client,
+    pub(crate) timeout: Duration,
+    /// How long it took to connect and to log in.
+    pub(crate) took: Duration,
+    pub(crate) is_cairn: bool,
+    pub(crate) status: StatusResponse,
+    /// False if the member was asked to confirm with a quorum that it is up to date, and could not.
+    pub(crate) has_quorum: bool,
+    /// Whether the member has found damage in its data. There may be no alarm for that.
+    is_damaged: bool,
+}
+
+impl Link {
+    /// A learner refuses logins. It is sent `token` instead, if a voting member has issued one.
+    pub(crate) async fn open(
+        settings: &Settings,
+        timeout: Duration,
+        needs_status: bool,
+        endpoint: &str,
+        token: Option<&str>,
+    ) -> Result<Link, Failure> {
+        let settings = Settings { single_connection: true, ..settings.at(endpoint) };
+        let began = Instant::now();
+        let greet = async {
+            let connected = match (Client::connect(&settings).await, token) {
+                (Err(error), Some(token)) if error.is(api::Error::NotSupportedForLearner) => {
+                    let (user, password, token) = (String::new(), String::new(), token.to_owned());
+                    Client::connect(&Settings { user, password, token, ..settings.clone() }).await
+                }
+                (connected, _) => connected,
+            };
+            let client = connected.map_err(|error| login_failure(endpoint, &error))?;
+            let until = Some(Instant::now() + timeout);
+            let response = match client.ask_whole(StatusRequest {}, until).await {
+                Err(error) if error.is(api::Error::PermissionDenied) && !needs_status => {
+                    let list = client.ask_whole(MemberListRequest { linearizable: false }, until).await;
+                    list.map(|list| {
+                        list.map(|list| StatusResponse { header: list.header, ..Default::default() })
+                    })
+                }
+                response => response,
+            };
+            match response {
+                Ok(response) => Ok(Link {
+                    endpoint: endpoint.to_owned(),
+                    client,
+                    timeout,
+                    took: began.elapsed(),
+                    is_cairn: response.metadata().contains_key("x-cairn-version"),
+                    status: response.into_inner(),
+                    has_quorum: true,
+                    is_damaged: false,
+                }),
+                Err(Error::Late) => Err(Failure::new(ERROR, silence(endpoint))),
+                Err(error) => Err(failure(error)),
+            }
+        };
+        // A client retries until its deadline. This finds a closed or wrong port at once.
+        let trouble = client::explain(&settings, endpoint).shared();
+        let unreachable = |trouble| Failure::new(BAD_CONNECTION, trouble);
+        tokio::select! {
+            greeted = pin!(greet) => match greeted {
+                Ok(link) => Ok(link),
+                Err(failure) => Err(trouble.clone().await.map_or(failure, unreachable)),
+            },
+            Some(trouble) = trouble.clone() => Err(unreachable(trouble)),
+        }
+    }
+
+    pub(crate) fn header(&self) -> ResponseHeader {
+        self.status.header.unwrap_or_default()
+    }
+
+    pub(crate) fn is_learner(&self) -> bool {
+        self.status.is_learner
+    }
+
+    /// The most serious reason not to trust the member's data.
+    pub(crate) fn doubt(&self) -> Option<Doubt> {
+        // A status lists the alarms as text. Unlike the list of alarms, it needs no quorum and no permission.
+        let has_alarm = |member: u64, kind: &str| {
+            self.status.errors.iter().any(|error| error.trim() == format!("memberID:{member} alarm:{kind}"))
+        };
+        let id = self.header().member_id;
+        if self.is_damaged || has_alarm(id, "CORRUPT") || has_alarm(id, "REPAIR_BLOCKED") {
+            Some(Doubt::Damaged)
+        } else if has_alarm(0, "CORRUPT")
+            || self.status.errors.iter().any(|error| error.trim() == "alarm:CORRUPT")
+        {
+            Some(Doubt::Disputed)
+        } else {
+            (!self.has_quorum).then_some(Doubt::NoQuorum)
+        }
+    }
+
+    /// Sends a request, with the whole `--command-timeout`.
+    pub(crate) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+        self.client.ask(request, Some(Instant::now() + self.timeout)).await
+    }
+
+    /// As [`Link::ask`], with time for the member to read all its data beside clients.
+    pub(crate) async fn ask_to_read_all<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+        const BYTES_PER_SECOND: u64 = 25_000_000;
+        let reading = Duration::from_secs(self.status.db_size.unsigned_abs() / BYTES_PER_SECOND);
+        self.client.ask(request, Some(Instant::now() + self.timeout + reading)).await
+    }
+
+    /// Waits until the member has applied everything that was committed before, and finds out what [`Link::doubt`] needs.
+    pub(crate) async fn catch_up(&mut self) -> Result<(), Failure> {
+        let confirming = async {
+            match self.is_learner() {
+                // A learner refuses etcd's linearizable requests.
+                true => self.ask(empty_log()).await.map(drop),
+                false => self.ask(MemberListRequest { linearizable: true }).await.map(drop),
+            }
+        };
+        let (confirmed, overview) = tokio::join!(confirming, self.ask(OverviewRequest {}));
+        let is_confirmed = match confirmed {
+            Err(error) if error.is(api::Error::PermissionDenied) => return Err(failure(error)),
+            confirmed => confirmed.is_ok(),
+        };
+        self.is_damaged = overview.is_ok_and(|overview| overview.is_damaged);
+        let has_status =
+            self.or_known(self.ask(StatusRequest {}).await).map(|status| self.status = status).is_ok();
+        self.has_quorum = is_confirmed && has_status;
+        Ok(())
+    }
+
+    /// A new status, or the known one if this user gets none.
+    pub(super) fn or_known(&self, response: Result<StatusResponse, Error>) -> Result<StatusResponse, Error> {
+        match response {
+            Err(error) if error.is(api::Error::PermissionDenied) => Ok(self.status.clone()),
+            response => response,
+        }
+    }
+
+    /// How many of Cairn's own RPCs the member has: 0 for etcd, 1 for a release without `Log`, and 2 for all.
+    pub(super) async fn abilities(&self) -> u8 {
+        let (overview, log) = tokio::join!(self.ask(OverviewRequest {}), self.ask(empty_log()));
+        [overview.err(), log.err()]
+            .iter()
+            .map(|error| u8::from(!error.as_ref().is_some_and(is_unknown_call)))
+            .sum()
+    }
+
+    /// The member list. A replica lists itself, and then the members.
+    pub(crate) async fn members(&self) -> Result<Vec<Member>, Error> {
+        if !self.is_learner() {
+            return Ok(self.ask(MemberListRequest { linearizable: false }).await?.members);
+        }
+        // A learner refuses etcd's request for it.
+        let member = |MemberReport { id, name, client_urls, is_learner, .. }| Member {
+            id,
+            name,
+            client_ur_ls: client_urls,
+            is_learner,
+            ..Member::default()
+        };
+        Ok(self.ask(MembersRequest {}).await?.members.into_iter().map(member).collect())
+    }
+
+    /// The member's overview. That of an etcd member has what its status has, and no `cairn_version`.
+    pub(crate) async fn overview(&self) -> Result<OverviewResponse, Error> {
+        match self.ask(OverviewRequest {}).await {
+            Err(error) if is_unknown_call(&error) => Ok(OverviewResponse {
+                header: self.status.header,
+                etcd_version: self.status.version.clone(),
+                leader: self.status.leader,
+                is_learner: self.status.is_learner,
+                committed_index: self.status.raft_index,
+                applied_index: self.status.raft_applied_index,
+                db_size: self.status.db_size,
+                db_size_in_use: self.status.db_size_in_use,
+                quota: self.status.db_size_quota,
+                advice: self.status.errors.clone(),
+                ..OverviewResponse::default()
+            }),
+            response => response,
+        }
+    }
+}
+
+fn login_failure(endpoint: &str, error: &Error) -> Failure {
+    let message = match error {
+        _ if error.is(api::Error::NotSupportedForLearner) => learner_refusal(endpoint, "check a password"),
+        _ if error.is_unavailable() => format!(
+            "the login at {endpoint} did not complete ({error}): a password needs a quorum, a client certificate does not"
+        ),
+        _ => error.to_string(),
+    };
+    Failure::new(BAD_CONNECTION, message)
+}
+
+pub(crate) fn learner_refusal(endpoint: &str, task: &str) -> String {
+    format!("{endpoint} is a learner, which cannot {task}: add a voting member to --endpoints")
+}
+
+/// A request that lists nothing.
+fn empty_log() -> LogRequest {
+    LogRequest { from_revision: i64::MAX, ..LogRequest::default() }
+}
+
+/// The failure of a command that can use none of its endpoints.
+pub(crate) fn no_response(failures: Vec<Failure>) -> Failure {
+    let code = failures.iter().map(|failure| failure.code).min().unwrap_or(BAD_CONNECTION);
+    let mut messages: Vec<String> = failures.into_iter().filter_map(|failure| failure.message).collect();
+    messages.dedup();
+    Failure::new(
+        code,
+        if messages.is_empty() { "there is no endpoint".to_owned() } else { messages.join("; ") },
+    )
+}
+
+/// Runs all futures at once. After the first good result, the others get `grace` of the time that it took.
+pub(crate) async fn gather<T>(
+    futures: impl Iterator<Item = impl Future<Output = T>>,
+    is_good: impl Fn(&T) -> bool,
+    grace: impl Fn(Duration) -> Duration,
+) -> Vec<Option<T>> {
+    let began = Instant::now();
+    let mut running: FuturesUnordered<_> =
+        futures.enumerate().map(|(at, future)| future.map(move |result| (at, result))).collect();
+    let mut results: Vec<Option<T>> = std::iter::repeat_with(|| None).take(running.len()).collect();
+    let mut deadline = None;
+    loop {
+        let next = match deadline {
+            Some(deadline) => timeout_at(deadline, running.next()).await.ok().flatten(),
+            None => running.next().await,
+        };
+        let Some((at, result)) = next else { return results };
+        if deadline.is_none() && is_good(&result) {
+            deadline = Some(Instant::now() + grace(began.elapsed()));
+        }
+        results[at] = Some(result);
+    }
+}
+
+pub(crate) fn silence(endpoint: &str) -> String {
+    format!("{endpoint} does not respond")
+}
+
+/// Whether the server does not have an RPC of Cairn's own.
+pub(crate) fn is_unknown_call(error: &Error) -> bool {
+    let is_unknown = |text: &str| text.starts_with("unknown service") || text.starts_with("unknown method");
+    matches!(error, Error::Refused(status) if is_unknown(status.message()))
+}
+
+/// The error of a request, with advice where there is some.
+pub(crate) fn failure(error: Error) -> Failure {
+    let message = match &error {
+        _ if is_unknown_call(&error) => {
+            "this member lacks the RPC: it runs etcd, or an earlier version of Cairn"
+        }
+        _ if error.is(api::Error::UserEmpty) => "authentication is on: log in, for example with --user root",
+        _ if error.is(api::Error::PermissionDenied) => "permission denied: this command needs the role root",
+        Error::Late => "there was no response within --command-timeout",
+        // Cairn's own messages need no gRPC code beside them.
+        Error::Refused(status) if status.message().starts_with("this member ") => status.message(),
+        _ => return error.into(),
+    };
+    Failure::new(ERROR, message)
+}
+
+/// The message of [`failure`].
+pub(crate) fn reason(error: Error) -> String {
+    failure(error).message.unwrap_or_default()
+}

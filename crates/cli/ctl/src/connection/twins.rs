@@ -1,0 +1,90 @@
+//! Tells the members of a cluster from those of a twin: another cluster with the same cluster ID and member IDs.
+//!
+//! IDs are derived from settings, so a restored copy or a test cluster can have them, too. Only evidence counts: a member that is slow,
+//! lacks an RPC or has compacted a revision is not called a twin.
+
+use std::time::Duration;
+
+use api::cairnpb::{MemberReport, MembersRequest, OverviewRequest, OverviewResponse};
+use api::etcdserverpb::{MemberListRequest, StatusRequest};
+use tokio::time::timeout;
+
+use super::landmark::Landmark;
+use super::link::{Doubt, Link};
+
+/// How long a comparison may take besides its round trips. By default, a member waits a second for the reports of its peers.
+const COMPARISON_TIME: Duration = Duration::from_secs(2);
+
+/// By how many seconds two reports of the start of one process can differ.
+const START_TOLERANCE: u64 = 1;
+
+/// What the peers of a member report to it. Empty if it lacks the RPC.
+pub(crate) async fn reports(link: &Link) -> Vec<MemberReport> {
+    link.ask(MembersRequest {}).await.map(|response| response.members).unwrap_or_default()
+}
+
+/// Whether two connections with one cluster ID lead to different clusters. `peers` are the [`reports`] of `one`, or empty.
+pub(crate) async fn are_twins(one: &Link, other: &Link, peers: &[MemberReport]) -> bool {
+    // Connecting took at least two round trips, and a comparison takes up to six on each connection.
+    let limit = COMPARISON_TIME + 3 * (one.took + other.took);
+    timeout(limit, compare(one, other, peers)).await.ok().flatten().unwrap_or(false)
+}
+
+async fn compare(one: &Link, other: &Link, peers: &[MemberReport]) -> Option<bool> {
+    if !one.is_cairn || !other.is_cairn {
+        let (first, second) = tokio::join!(is_ahead(one, other), is_ahead(other, one));
+        return Some(first == Some(true) || second == Some(true));
+    }
+    let before = one.ask(OverviewRequest {}).await.ok()?;
+    let found = other.ask(OverviewRequest {}).await.ok()?;
+    let is_same_member = id(&before) == id(&found);
+    if is_same_member {
+        // The applied index of one process only grows.
+        let after = one.ask(OverviewRequest {}).await.ok()?;
+        let is_between = (before.applied_index..=after.applied_index).contains(&found.applied_index);
+        if !is_same_process(&before, &found) || id(&after) == id(&found) && !is_between {
+            return Some(true);
+        }
+    } else if report_of(peers, &found).is_some_and(|peer| !is_same_process(peer, &found)) {
+        return Some(true);
+    }
+    let is_damaged = |link: &Link| matches!(link.doubt(), Some(Doubt::Damaged | Doubt::Disputed));
+    if before.is_damaged || found.is_damaged || is_damaged(one) || is_damaged(other) {
+        return None;
+    }
+    let revision = before.header?.revision.min(found.header?.revision);
+    if Landmark::change(one, revision).await?.is_at(other).await.ok()? {
+        return Some(false);
+    }
+    // The histories differ. If the peer is the process that has this command's connection, it is a member with damaged data.
+    let is_peer = |peer: &OverviewResponse| is_same_process(peer, &found) && peer.connections > 0;
+    Some(is_same_member || !report_of(&reports(one).await, &found).is_some_and(is_peer))
+}
+
+/// Whether `one` has applied an entry that the cluster of `other` has not committed. It needs only etcd's RPCs.
+async fn is_ahead(one: &Link, other: &Link) -> Option<bool> {
+    let applied = one.ask(StatusRequest {}).await.ok()?.raft_applied_index;
+    let confirmed = other.ask(MemberListRequest { linearizable: true }).await.ok()?;
+    let status = other.ask(StatusRequest {}).await.ok()?;
+    // A proxy can pass the two requests to different members.
+    let is_same = confirmed.header?.member_id == status.header?.member_id;
+    // etcd before 3.5 ignores `linearizable`.
+    let is_old = ["3.3.", "3.4."].iter().any(|old| status.version.starts_with(old));
+    (is_same && !is_old).then_some(applied > status.raft_index.max(status.raft_applied_index))
+}
+
+fn id(overview: &OverviewResponse) -> u64 {
+    overview.header.unwrap_or_default().member_id
+}
+
+/// Earlier releases report no process number, but only their start.
+pub(crate) fn is_same_process(one: &OverviewResponse, other: &OverviewResponse) -> bool {
+    match (one.process, other.process) {
+        (0, _) | (_, 0) => one.started.abs_diff(other.started) <= START_TOLERANCE,
+        (one, other) => one == other,
+    }
+}
+
+fn report_of<'a>(peers: &'a [MemberReport], member: &OverviewResponse) -> Option<&'a OverviewResponse> {
+    peers.iter().find(|peer| peer.id == id(member))?.overview.as_ref()
+}

@@ -1,0 +1,144 @@
+//! Revisions and times in flags. Every time is echoed with its date, zone and revision.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use api::cairnpb::{DiffRequest, Difference, MomentRequest, OverviewRequest};
+use when::Time;
+
+use crate::base::client::Error;
+use crate::base::failure::{ERROR, Failure};
+use crate::connection::cluster::Cluster;
+use crate::connection::differences;
+use crate::connection::link::{failure, reason};
+
+/// The advice that follows the news that history is compacted.
+pub(crate) const KEEP_HISTORY: &str = "Members with --keep-history keep compacted revisions for longer";
+
+/// Seconds since 1970.
+pub(crate) fn now() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
+}
+
+/// What a flag names.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Moment {
+    Revision(i64),
+    Time(Time),
+}
+
+/// A flag with a revision or a time as its value.
+#[derive(Clone, Copy)]
+pub(crate) struct Typed<'a> {
+    pub(crate) flag: &'a str,
+    pub(crate) text: &'a str,
+}
+
+impl Typed<'_> {
+    /// The revision that the flag names by its number or by a time.
+    pub(crate) async fn revision(self, cluster: &Cluster) -> Result<i64, Failure> {
+        match self.parse(cluster).await? {
+            Moment::Revision(revision) => Ok(revision),
+            Moment::Time(time) => {
+                let found = revision_at(cluster, time).await;
+                let revision = found.map_err(|error| self.unknown(time, &reason(error)))?;
+                self.echo(time, &format!("revision {revision}"));
+                Ok(revision)
+            }
+        }
+    }
+
+    /// Parses the value. A time must be in the past.
+    pub(crate) async fn parse(self, cluster: &Cluster) -> Result<Moment, Failure> {
+        let Typed { flag, text } = self;
+        match number(text) {
+            Some(revision @ 1..) => return Ok(Moment::Revision(revision)),
+            Some(_) => return Err(Failure::args(format!("--{flag}: revisions begin at 1"))),
+            None => {}
+        }
+        // The members' clocks date the revisions, so "10 minutes ago" must not depend on this machine's.
+        let now = cluster.ask(OverviewRequest {}).await.map_or_else(|_| now(), |member| member.clock / 1_000);
+        let time = when::parse(text, now).map_err(|error| Failure::args(format!("--{flag}: {error}")))?;
+        if time.seconds > now {
+            return Err(Failure::args(format!("--{flag} {text:?} means {time}, which is in the future")));
+        }
+        if text.trim().eq_ignore_ascii_case("now") {
+            self.echo(time, &format!("revision {}", cluster.revision));
+            return Ok(Moment::Revision(cluster.revision));
+        }
+        Ok(Moment::Time(time))
+    }
+
+    /// Prints how the value was understood, to standard error.
+    pub(crate) fn echo(self, time: Time, meaning: &str) {
+        let rounded = if time.nanos > 0 { " (rounded down to the second)" } else { "" };
+        eprintln!("--{} {:?} means {time}{rounded}: {meaning}", self.flag, self.text);
+    }
+
+    pub(crate) fn unknown(self, time: Time, why: &str) -> Failure {
+        Failure::new(ERROR, format!("--{} {:?} means {time}, but {why}", self.flag, self.text))
+    }
+}
+
+/// A number, also with commas between thousands, as tables and the console print it.
+fn number(text: &str) -> Option<i64> {
+    let text = text.trim();
+    text.split(',').skip(1).all(|group| group.len() == 3).then(|| text.replace(',', "").parse().ok())?
+}
+
+/// The last revision that is not later than `time`. A member only knows the times at which it ran, so the others are asked, too.
+pub(crate) async fn revision_at(cluster: &Cluster, time: Time) -> Result<i64, Error> {
+    let request = MomentRequest { time: time.seconds, revision: 0 };
+    let first = match cluster.ask(request).await {
+        Ok(response) => return Ok(response.revision),
+        Err(error) => error,
+    };
+    for link in cluster.reach_all().await.unwrap_or_default().into_iter().flat_map(|member| member.link) {
+        if let Ok(response) = link.ask(request).await {
+            return Ok(response.revision);
+        }
+    }
+    Err(first)
+}
+
+/// As [`failure`], for a request with a revision that may be compacted or in the future.
+pub(crate) async fn out_of_range(cluster: &Cluster, error: Error) -> Failure {
+    if error.is(api::Error::FutureRev) {
+        let stale = cluster.finish().err();
+        return stale
+            .unwrap_or_else(|| Failure::new(ERROR, format!("{error}; the last is {}", cluster.revision)));
+    }
+    if error.is(api::Error::Compacted)
+        && let Ok(overview) = cluster.ask(OverviewRequest {}).await
+    {
+        let advice = "a backup may have it: see `cairn undo --backup-url` and `cairn backup get`";
+        let oldest = overview.compact_revision;
+        return Failure::new(
+            ERROR,
+            format!("what was there before revision {oldest} is compacted; {advice}. {KEEP_HISTORY}"),
+        );
+    }
+    failure(error)
+}
+
+/// As [`differences::read`], with advice if a revision is out of range.
+pub(crate) async fn differences(
+    cluster: &Cluster,
+    request: DiffRequest,
+    visit: impl FnMut(Vec<Difference>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    match differences::read(&cluster.link(), request, visit).await {
+        Ok(visited) => visited,
+        Err(error) => Err(out_of_range(cluster, error).await),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revisions_may_have_commas_between_thousands() {
+        let texts = ["7", "1,001", "12,345,678", "1,5", "10m", ""];
+        assert_eq!(texts.map(number), [Some(7), Some(1_001), Some(12_345_678), None, None, None]);
+    }
+}

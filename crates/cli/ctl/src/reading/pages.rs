@@ -1,0 +1,101 @@
+//! Reads the keys with a prefix in responses of a bounded size.
+
+use std::time::{Duration, Instant};
+
+use api::etcdserverpb::{RangeRequest, RangeResponse};
+use api::key_range::prefix_end;
+use bytes::Bytes;
+
+use super::moment;
+use crate::base::client::Error;
+use crate::base::failure::Failure;
+use crate::base::sheet;
+use crate::connection::cluster::Cluster;
+use crate::connection::differences;
+
+/// The keys in the first page. Later ones double, up to [`MOST_KEYS`] or about [`PAGE_BYTES`].
+pub(crate) const FIRST_KEYS: i64 = 16;
+/// etcd counts all remaining keys for each page, so pages must be long.
+const MOST_KEYS: i64 = 10_000;
+const PAGE_BYTES: i64 = 2 << 20;
+
+/// The bytes of the page after one that took so long: on a slow link, what arrives in half of the timeout.
+fn next_bytes(bytes: usize, took: Duration, timeout: Duration) -> i64 {
+    ((bytes as f64 * timeout.div_duration_f64(2 * took)) as i64).clamp(PAGE_BYTES / 8, PAGE_BYTES)
+}
+
+/// Whether a response is above `--max-recv-bytes`. Only tonic's text tells.
+pub(crate) fn is_too_long(error: &Error) -> bool {
+    matches!(error, Error::Refused(status) if status.message().contains("decoded message length too large"))
+}
+
+pub(crate) struct Pages<'a> {
+    cluster: &'a Cluster,
+    prefix: Bytes,
+    /// The request for the next page.
+    pub(crate) request: RangeRequest,
+    has_more: bool,
+}
+
+impl<'a> Pages<'a> {
+    pub(crate) fn new(cluster: &'a Cluster, prefix: &Bytes) -> Pages<'a> {
+        let (key, range_end) = differences::range(prefix, false);
+        // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
+        let serializable = cluster.link().is_learner();
+        let request = RangeRequest { key, range_end, limit: FIRST_KEYS, serializable, ..Default::default() };
+        Pages { cluster, prefix: prefix.clone(), request, has_more: true }
+    }
+
+    /// The next page. The first one may be empty.
+    pub(crate) async fn read(&mut self) -> Result<Option<RangeResponse>, Error> {
+        if !self.has_more {
+            return Ok(None);
+        }
+        let began = Instant::now();
+        let page = loop {
+            match self.cluster.ask(self.request.clone()).await {
+                // Large values follow small ones.
+                Err(error) if is_too_long(&error) && self.request.limit > 1 => {
+                    self.request.limit = (self.request.limit / 16).max(1);
+                }
+                response => break response?,
+            }
+        };
+        self.has_more = page.more && !page.kvs.is_empty();
+        if let Some(last) = page.kvs.last() {
+            let bytes: usize = page.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
+            let fitting = next_bytes(bytes, began.elapsed(), self.cluster.timeout) * page.kvs.len() as i64
+                / bytes.max(1) as i64;
+            self.request.limit = fitting.min(2 * self.request.limit).clamp(1, MOST_KEYS);
+            self.request.key = [&last.key[..], b"\0"].concat().into();
+        }
+        Ok(Some(page))
+    }
+
+    /// Continues after all keys in a folder.
+    pub(crate) fn skip(&mut self, folder: &[u8]) {
+        self.request.key = prefix_end(folder);
+        self.has_more &= self.request.key != self.request.range_end;
+    }
+
+    /// Explains an error of [`Pages::read`].
+    pub(crate) async fn failure(&self, error: Error) -> Failure {
+        if !error.is(api::Error::PermissionDenied) {
+            return moment::out_of_range(self.cluster, error).await;
+        }
+        let why = format!("this user may not read all keys that begin with {}", sheet::key(&self.prefix));
+        Failure::from(format!("permission denied: {why}; name a prefix that its roles grant"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_fit_into_the_timeout_on_a_slow_link() {
+        let next = |bytes, millis| next_bytes(bytes, Duration::from_millis(millis), Duration::from_secs(5));
+        assert_eq!([next(1_000_000, 100), next(1_000_000, 4_000)], [PAGE_BYTES, 625_000]);
+        assert_eq!(next(100, 4_000), PAGE_BYTES / 8, "a slow member is no reason for tiny pages");
+    }
+}

@@ -1,0 +1,43 @@
+//! Finds an API server's `--etcd-prefix`, which is called a root here. A key alone does not show where its root ends:
+//! `/registry/blue/namespaces/shop` can be a Namespace, or an object of the kind `blue`.
+
+use api::cairnpb::{HistoryRequest, Version};
+use bytes::Bytes;
+use kubernetes::Container;
+
+use crate::base::failure::Failure;
+use crate::connection::cluster::Cluster;
+use crate::connection::link::{failure, is_unknown_call};
+
+/// The most slashes in a root that is looked for.
+const MAX_DEPTH: usize = 8;
+
+/// Whether an API server has written a value.
+pub(crate) fn is_object(value: &[u8]) -> bool {
+    kubernetes::is_encrypted(value) || kubernetes::metadata(value).is_some()
+}
+
+/// The newest version of a key before a revision, or of all for 0. None also where histories cannot be read: on etcd, and without
+/// the role root. An undo from a backup works there.
+pub(crate) async fn newest(cluster: &Cluster, key: &[u8], before: i64) -> Result<Option<Version>, Failure> {
+    let request = HistoryRequest { key: Bytes::copy_from_slice(key), with_values: true, limit: 1, before };
+    match cluster.ask(request).await {
+        Ok(mut page) => Ok(page.versions.pop()),
+        Err(error) if is_unknown_call(&error) || error.is(api::Error::PermissionDenied) => Ok(None),
+        Err(error) => Err(failure(error)),
+    }
+}
+
+/// Whether a folder has the Namespace `default`, which every API server creates and none deletes.
+pub(crate) async fn is_root(cluster: &Cluster, folder: &[u8]) -> Result<bool, Failure> {
+    let found = newest(cluster, &Container::namespace(folder, "default").key(), 0).await?;
+    Ok(found.is_some_and(|version| is_object(&version.value)))
+}
+
+/// The folders above a key that can be its root, the longest first.
+pub(crate) fn candidates(key: &[u8]) -> Vec<&[u8]> {
+    let slashes = (0..key.len()).filter(|at| key[*at] == b'/').take(MAX_DEPTH);
+    let mut folders: Vec<&[u8]> = slashes.map(|at| &key[..=at]).collect();
+    folders.reverse();
+    folders
+}

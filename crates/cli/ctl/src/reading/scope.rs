@@ -1,0 +1,247 @@
+//! The keys that `log`, `diff` and `undo` work on: a prefix or `--tenant`, narrowed by `--namespace`, `--crd`, `--kind` and `--exclude`.
+
+use std::collections::BTreeSet;
+
+use api::cairnpb::{Difference, Tenant, UsageRequest};
+use api::mvccpb::KeyValue;
+use bytes::Bytes;
+use go::text;
+use kubernetes::{Container, Path, ROOT, Selection};
+
+use super::{roots, usage};
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::{sheet, shell};
+use crate::connection::cluster::Cluster;
+use crate::connection::differences;
+use crate::connection::link::failure;
+
+/// The keys that a command line names.
+#[derive(Default)]
+pub(crate) struct Scope {
+    pub(crate) prefix: Bytes,
+    pub(crate) is_exact: bool,
+    pub(crate) selection: Selection,
+    /// The value of `--crd`.
+    pub(crate) definition: String,
+    /// The roots of other API servers than that of `selection`, which a short prefix can cover.
+    pub(crate) other_roots: BTreeSet<Vec<u8>>,
+}
+
+impl Scope {
+    /// Reads the argument and the flags. None if there are several arguments, or if nothing names keys. [`Scope::resolve`]
+    /// completes the result.
+    pub(crate) fn of(call: &Call) -> Result<Option<Scope>, Failure> {
+        let excluded = call.flags.each("exclude").into_iter().map(|prefix| text::bytes(prefix).to_vec());
+        let selection = Selection {
+            root: ROOT.into(),
+            namespace: call.flags.text("namespace").to_owned(),
+            kinds: call.flags.words("kind"),
+            excluded: excluded.collect(),
+        };
+        // An unset shell variable must not widen the selection.
+        for flag in ["tenant", "namespace", "crd", "kind", "exclude"] {
+            if call.flags.each(flag).contains(&"") {
+                return Err(Failure::args(format!("--{flag} is empty: give it a value, or leave it out")));
+            }
+        }
+        let definition = call.flags.text("crd").to_owned();
+        if !definition.is_empty() && selection.is_of_objects() {
+            return Err(Failure::args("--crd cannot be used with --namespace or --kind"));
+        }
+        if !definition.is_empty() && !definition.contains('.') {
+            return Err(Failure::args("--crd needs a full name, such as widgets.example.com"));
+        }
+        let mut scope =
+            Scope { is_exact: call.flags.is_set("exact"), selection, definition, ..Scope::default() };
+        match &call.args[..] {
+            [] if scope.is_of_objects() => scope.prefix = ROOT.into(),
+            [] if call.name == "log" || call.flags.is_given("tenant") && !scope.is_exact => {}
+            [prefix] => scope.prefix = text::bytes(prefix),
+            _ => return Ok(None),
+        }
+        Ok(Some(scope))
+    }
+
+    /// Adds what only the cluster knows: the prefix of `--tenant`, and the API server's root.
+    pub(crate) async fn resolve(&mut self, call: &Call, cluster: &Cluster) -> Result<(), Failure> {
+        let name = call.flags.text("tenant");
+        let tenants = match cluster.link().overview().await {
+            Err(error) if name.is_empty() && error.is(api::Error::PermissionDenied) => Vec::new(),
+            overview => overview.map_err(failure)?.tenants,
+        };
+        let tenant = named(&tenants, name)?;
+        if let Some(tenant) = tenant.filter(|_| call.args.is_empty()) {
+            self.prefix = tenant.prefix.clone();
+        }
+        let folder = [self.prefix.strip_suffix(b"/").unwrap_or(&self.prefix), b"/"].concat();
+        let root = self.root_above(cluster, &folder).await?;
+        // `--etcd-prefix=/cp1` means /cp1/, and not /cp10/ too. A printed command keeps its keys.
+        let is_whole = root == Some(&folder[..]) || tenants.iter().any(|one| one.prefix == folder);
+        let is_literal = self.is_exact || self.prefix.is_empty() || call.flags.is_given("plan");
+        if is_whole && !is_literal && self.prefix != folder {
+            eprintln!(
+                "Using the prefix {}, which is that of a tenant or an API server.",
+                sheet::key(&folder)
+            );
+            self.prefix = folder.clone().into();
+        }
+        if tenant.is_some_and(|tenant| !self.prefix.starts_with(&tenant.prefix)) {
+            let prefix = sheet::key(&self.prefix);
+            return Err(Failure::args(format!("{prefix} is outside of tenant {}", sheet::name(name))));
+        }
+        let is_default =
+            self.prefix.starts_with(ROOT.as_bytes()) || ROOT.as_bytes().starts_with(&self.prefix);
+        match root {
+            Some(root) => self.selection.root = root.to_vec(),
+            None if self.is_of_objects() && !is_default => self.selection.root = folder,
+            None => {}
+        }
+        self.check_names(cluster).await;
+        Ok(())
+    }
+
+    /// The longest root at or above a folder. The folder itself is one if the selected container is or was stored in it.
+    async fn root_above<'f>(&self, cluster: &Cluster, folder: &'f [u8]) -> Result<Option<&'f [u8]>, Failure> {
+        if let Some(selected) = self.container() {
+            let key = Container { root: folder.to_vec(), ..selected }.key();
+            if roots::newest(cluster, &key, 0).await?.is_some() {
+                return Ok(Some(folder));
+            }
+        }
+        for candidate in roots::candidates(folder) {
+            if roots::is_root(cluster, candidate).await? {
+                return Ok(Some(candidate));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Finds the roots of the objects that no known root explains.
+    pub(crate) async fn find_roots(
+        &mut self,
+        cluster: &Cluster,
+        pairs: impl Iterator<Item = &KeyValue>,
+    ) -> Result<(), Failure> {
+        let mut tried = BTreeSet::new();
+        for pair in pairs {
+            // No name has a slash.
+            let is_explained = self.path(pair).is_some_and(|path| !path.name.contains('/'));
+            let mut folders = roots::candidates(&pair.key);
+            folders.retain(|folder| !tried.contains(folder));
+            if is_explained || folders.is_empty() || !roots::is_object(&pair.value) {
+                continue;
+            }
+            for folder in folders {
+                tried.insert(folder);
+                if roots::is_root(cluster, folder).await? {
+                    self.other_roots.insert(folder.to_vec());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn is_of_objects(&self) -> bool {
+        self.selection.is_of_objects() || !self.definition.is_empty()
+    }
+
+    /// What `--namespace` or `--crd` names.
+    pub(crate) fn container(&self) -> Option<Container> {
+        match (self.selection.namespace.as_str(), self.definition.as_str()) {
+            ("", "") => None,
+            ("", name) => Some(Container::definition(&self.selection.root, name)),
+            (name, _) => Some(Container::namespace(&self.selection.root, name)),
+        }
+    }
+
+    /// Warns of a namespace or a kind that no stored object has, since a misspelled one would look as if nothing had changed. It is
+    /// no error, because a backup may have such objects.
+    async fn check_names(&self, cluster: &Cluster) {
+        let Selection { root, namespace, kinds, .. } = &self.selection;
+        if !self.selection.is_of_objects() {
+            return;
+        }
+        let request = UsageRequest {
+            prefix: root.clone().into(),
+            depth: 3,
+            folders_only: true,
+            ..UsageRequest::default()
+        };
+        let ask = async |from| cluster.ask(UsageRequest { from, ..request.clone() }).await;
+        // The user may be allowed to read only the prefix.
+        let Ok(folders) = usage::pages(ask, |_| false).await else { return };
+        let all = Selection { root: root.clone(), ..Selection::default() };
+        let is_unknown = |one: Selection| !folders.parts.iter().any(|folder| one.contains(&folder.name));
+        if is_unknown(Selection { namespace: namespace.clone(), ..all.clone() }) && !namespace.is_empty() {
+            eprintln!("No stored object is in the namespace {}.", sheet::name(namespace));
+            eprintln!(
+                "If the API server's --etcd-prefix is not {}, give it as the argument, or use --tenant.",
+                sheet::key(root)
+            );
+        }
+        for kind in
+            kinds.iter().filter(|kind| is_unknown(Selection { kinds: vec![(*kind).clone()], ..all.clone() }))
+        {
+            let (kind, root) = (sheet::name(kind), shell::word(root));
+            eprintln!("No stored object has the kind {kind}; `cairn du {root}` lists those that exist.");
+        }
+    }
+
+    /// The key and the end of the range to read.
+    pub(crate) fn range(&self) -> (Bytes, Bytes) {
+        differences::range(&self.prefix, self.is_exact)
+    }
+
+    /// Whether a key within the range is selected.
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        let definition = self.container().filter(|one| !one.is_namespace);
+        self.selection.contains(key) && definition.is_none_or(|one| one.holds(key) || one.key() == key)
+    }
+
+    /// Whether a difference within the range is selected.
+    pub(crate) fn has(&self, difference: &Difference) -> bool {
+        differences::key(difference).is_some_and(|key| self.contains(key))
+    }
+
+    /// The parts of a key, if it is that of a Kubernetes object.
+    pub(crate) fn path<'k>(&self, pair: &'k KeyValue) -> Option<Path<'k>> {
+        let roots = self.other_roots.iter().chain([&self.selection.root]);
+        let root = roots.filter(|root| pair.key.starts_with(root)).max_by_key(|root| root.len());
+        Path::find(root.unwrap_or(&self.selection.root), &pair.key, &pair.value)
+    }
+
+    /// The container that is stored at a key.
+    pub(crate) fn container_at(&self, pair: &KeyValue) -> Option<Container> {
+        Container::at(&pair.key).filter(|one| self.path(pair).is_some_and(|path| path.root == one.root))
+    }
+
+    /// Whether a selected key is a Lease or an Event that neither `--kind` nor the prefix names.
+    pub(crate) fn spares(&self, difference: &Difference) -> bool {
+        let mut paths = difference.before.iter().chain(&difference.after).filter_map(|pair| self.path(pair));
+        self.selection.kinds.is_empty()
+            && paths.any(|path| {
+                (path.is_lease() || path.is_event()) && Path::parse(path.root, &self.prefix).is_none()
+            })
+    }
+
+    /// The flags that give a printed command the same selection.
+    pub(crate) fn flags(&self) -> Vec<String> {
+        let Selection { namespace, kinds, excluded, .. } = &self.selection;
+        let names = [("namespace", namespace.as_bytes()), ("crd", self.definition.as_bytes())];
+        let names = names.into_iter().filter(|(_, name)| !name.is_empty());
+        let kinds = kinds.iter().map(|kind| ("kind", kind.as_bytes()));
+        let all = names.chain(kinds).chain(excluded.iter().map(|prefix| ("exclude", &prefix[..])));
+        all.map(|(flag, value)| format!("--{flag} {}", shell::word(value))).collect()
+    }
+}
+
+/// The tenant of `--tenant`; none without that flag.
+fn named<'t>(tenants: &'t [Tenant], name: &str) -> Result<Option<&'t Tenant>, Failure> {
+    let tenant = tenants.iter().find(|tenant| tenant.name == name);
+    if tenant.is_none() && !name.is_empty() {
+        let message = format!("there is no tenant {}; `cairn tenant list` shows all", sheet::name(name));
+        return Err(Failure::new(ERROR, message));
+    }
+    Ok(tenant)
+}

@@ -1,0 +1,26 @@
+//! Reads the sizes of keys and folders.
+
+use api::cairnpb::{Usage, UsageResponse};
+use bytes::Bytes;
+
+use crate::base::client::Error;
+use crate::base::failure::Failure;
+use crate::connection::link::failure;
+
+/// Joins the pages of a response. `is_enough` sees the parts after each page, and may drop some.
+pub(crate) async fn pages(
+    ask: impl AsyncFn(Bytes) -> Result<UsageResponse, Error>,
+    is_enough: impl Fn(&mut Vec<Usage>) -> bool,
+) -> Result<UsageResponse, Failure> {
+    let (mut all, mut from) = (UsageResponse::default(), Bytes::new());
+    loop {
+        let page = ask(from).await.map_err(failure)?;
+        all.header = all.header.or(page.header);
+        all.total = all.total.or(page.total);
+        all.parts.extend(page.parts);
+        if is_enough(&mut all.parts) || page.next.is_empty() {
+            return Ok(all);
+        }
+        from = page.next;
+    }
+}

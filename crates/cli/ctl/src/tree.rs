@@ -1,0 +1,177 @@
+//! Finds the command of a line in a tree, parses its flags, and runs it.
+//!
+//! Scripts read the messages, so there are two forms. After a mistake, a client prints its usage, as etcdctl does. A command for
+//! files names `--help`, as etcdutl does.
+
+use go::command::{arguments, find, help, known, nearest_flag, usage};
+use go::flags::Flags;
+
+use crate::base::command::{Call, Command, Run, group, inherited, is_client, names};
+use crate::base::failure::{self, ERROR, Failure};
+use crate::base::flags::{GLOBAL, with_backup_url};
+use crate::base::output;
+use crate::commands::cluster::{self, linearizability};
+use crate::commands::etcdctl::{ETCDCTL, completion};
+use crate::commands::{changes, keys};
+
+/// The commands of `cairn` that connect to a cluster, apart from those in `backup` and `migrate`.
+pub static CLIENTS: [&[Command]; 3] = [cluster::COMMANDS, changes::COMMANDS, keys::COMMANDS];
+
+/// Runs a line, which does not have the program's name. Returns what is left to print to standard output.
+///
+/// # Errors
+/// The line is invalid, or the command fails.
+pub fn perform(root: &'static Command, line: &[String]) -> Result<String, Failure> {
+    let first = root.below.iter().find(|command| line.first().is_some_and(|word| word == command.name()));
+    if let Some(Run::Program(run)) = first.and_then(|command| command.run) {
+        return run(line);
+    }
+    let call = parse(root, line)?;
+    match call.command().run.filter(|_| !call.flags.is_set("help")) {
+        _ if call.name == "help" => print_help_about(&call.args)?,
+        Some(Run::Files(run)) => return run(&call),
+        Some(Run::Client(run)) => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let result = runtime.block_on(run(call));
+            // A thread may still be blocked on standard input.
+            runtime.shutdown_background();
+            result?;
+        }
+        _ if is_client(call.command()) => output::text(&page(&call.path))?,
+        _ => return Ok(help(&call.path)),
+    }
+    Ok(String::new())
+}
+
+/// Parses a line. It names a command that can run, or asks for help.
+///
+/// # Errors
+/// A command or a flag is unknown, or a value is invalid.
+pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
+    let (path, mut rest) = find(root, line);
+    let path = inherited(&path);
+    let command = path[path.len() - 1];
+    let is_etcdctl = root.name() == "etcdctl";
+    // Before the flags, which are those of the command that was meant.
+    if let Some(word) = arguments(&path, &rest).first().map(|at| &rest[*at]) {
+        if is_etcdctl && path.len() == 1 {
+            return Err(unknown_to_etcdctl(word));
+        }
+        if let Some(meant) = elsewhere(&path, word) {
+            return Err(unknown_command(&path, word, Some(&meant)));
+        }
+    }
+    if command.flags.iter().any(|flag| flag.name == "from-backup") {
+        rest = with_backup_url(rest);
+    }
+    let mut flags = Flags::new(known(&path));
+    let args = flags.parse(&rest).map_err(|message| invalid_flag(&path, message))?;
+    let accepts_arguments = is_client(command) || command.usage.contains('<');
+    match (command.run, args.first()) {
+        _ if flags.is_set("help") => {}
+        _ if is_etcdctl && command.name() == "completion" => {
+            completion::check(&args).map_err(|message| mistake(&path, &message))?;
+        }
+        _ if is_etcdctl => {}
+        (Some(_), None) => {}
+        (Some(_), Some(_)) if accepts_arguments => {}
+        (None, None) if root.name() == "etcdutl" => {}
+        (None, None) => return Err(mistake(&path, "a command is missing")),
+        (None, Some(word)) if word == "help" => {
+            // `etcdutl help snapshot` is `etcdutl snapshot --help`.
+            let others = line.iter().filter(|word| *word != "help").cloned();
+            return parse(root, &Vec::from_iter(others.chain(["--help".to_owned()])));
+        }
+        (_, Some(word)) => return Err(unknown_command(&path, word, command.like(word).first().copied())),
+    }
+    Ok(Call { name: command.name(), flags, args, line: line.to_vec(), root: path[0], path })
+}
+
+/// Where `cairn` has a command that a family lacks: in etcdctl's family of that name, or at the top.
+fn elsewhere(path: &[&'static Command], word: &str) -> Option<String> {
+    let [root, family] = path else { return None };
+    if root.name() != "cairn" || family.run.is_some() {
+        return None;
+    }
+    let below = |above: &'static Command, name: &str| above.below.iter().find(|one| one.name() == name);
+    if below(&ETCDCTL, family.name()).and_then(|family| below(family, word)).is_some() {
+        return Some(format!("cairn ctl {} {word}", family.name()));
+    }
+    // `tenant ls` is about tenants, not keys.
+    below(root, word).filter(|top| top.group != group::KEYS).map(|_| format!("cairn {word}"))
+}
+
+fn ends_in_client(path: &[&'static Command]) -> bool {
+    path.last().is_some_and(|last| is_client(last))
+}
+
+/// The failure for an invalid line.
+fn mistake(path: &[&'static Command], message: &str) -> Failure {
+    // There, the exit code 1 means a violation.
+    let gives_verdict = path.last().is_some_and(|last| last.usage == linearizability::COMMAND.usage);
+    let code = if gives_verdict { faulttest::NO_VERDICT } else { ERROR };
+    match ends_in_client(path) {
+        true => Failure::new(code, format!("{message}\n{}", usage(path))),
+        false => Failure::new(code, format!("{message}\nRun '{} --help' for usage.", names(path))),
+    }
+}
+
+fn invalid_flag(path: &[&'static Command], mut message: String) -> Failure {
+    let may_suggest = match path[0].name() {
+        "etcdctl" => failure::is_terminal(),
+        program => program == "cairn",
+    };
+    let unknown = message.strip_prefix("unknown flag: --").filter(|_| may_suggest);
+    match unknown.and_then(|name| nearest_flag(path, name)) {
+        Some(near) if ends_in_client(path) => eprintln!("Did you mean --{near}?"),
+        Some(near) => message += &format!("\nDid you mean --{near}?"),
+        None => {}
+    }
+    mistake(path, &message)
+}
+
+fn unknown_command(path: &[&'static Command], word: &str, meant: Option<&str>) -> Failure {
+    let (mut message, separator) = match ends_in_client(path) {
+        true => (format!("unknown command {word:?}"), ". "),
+        false => (format!("unknown command {word:?} for {:?}", names(path)), "\n"),
+    };
+    if let Some(meant) = meant.filter(|_| path[0].name() == "cairn") {
+        message += &format!("{separator}Did you mean {meant}?");
+    }
+    mistake(path, &message)
+}
+
+fn unknown_to_etcdctl(word: &str) -> Failure {
+    let like = ETCDCTL.like(word);
+    let mut message = format!("unknown command {word:?} for \"etcdctl\"\n");
+    if !like.is_empty() {
+        let like: String = like.iter().map(|name| format!("\t{name}\n")).collect();
+        message += &format!("\nDid you mean this?\n{like}\n");
+    }
+    Failure::new(ERROR, message + "Run 'etcdctl --help' for usage.")
+}
+
+/// The output of `--help` for a client.
+fn page(path: &[&'static Command]) -> String {
+    let is_etcdctl = path.first().is_some_and(|root| root.name() == "etcdctl");
+    let options =
+        "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).\n";
+    if is_etcdctl {
+        return help(path) + options;
+    }
+    // `tenant set` has a `--user` of its own, which hides the global one.
+    let is_own = |name| path.last().is_some_and(|command| command.flags.iter().any(|flag| flag.name == name));
+    let is_hidden = |line: &str| GLOBAL.iter().any(|flag| is_own(flag.name) && line.contains(flag.help));
+    help(path).split_inclusive('\n').filter(|line| !is_hidden(line)).collect()
+}
+
+/// `etcdctl help COMMAND`.
+fn print_help_about(words: &[String]) -> Result<(), Failure> {
+    let (path, rest) = find(&ETCDCTL, words);
+    if rest.is_empty() || path.len() > 1 {
+        return output::text(&page(&path));
+    }
+    let topics: Vec<String> = words.iter().map(|word| format!("`{word}`")).collect();
+    eprint!("Unknown help topic [{}]\n{}", topics.join(" "), usage(&path));
+    Ok(())
+}

@@ -1,0 +1,8 @@
+//! Plans changes to keys, checks their size, asks for consent, and writes them.
+
+pub(crate) mod consent;
+pub(crate) mod plan;
+pub(crate) mod quota;
+pub(crate) mod revisions;
+pub(crate) mod undo_line;
+pub(crate) mod write;

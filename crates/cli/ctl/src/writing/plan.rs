@@ -1,0 +1,252 @@
+//! What `undo` does to each key. Nothing here sends a request.
+
+use std::collections::BTreeSet;
+
+use api::cairnpb::Difference;
+use api::mvccpb::KeyValue;
+use api::tenants::is_compaction_counter;
+use api::undo::is_lock;
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::connection::differences::{self, is_same};
+
+/// What happens to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    PutBack,
+    Change,
+    Delete,
+    /// It belongs to a lock or an election. Deleting it would let in a second holder, and putting it back would block the lock.
+    Lock,
+    /// It is a Lease or an Event of Kubernetes. Their writers keep them current, and an old Lease can give an election two leaders.
+    Spared,
+    /// It is a Kubernetes object that was already being deleted, and no earlier version is left.
+    Terminating,
+    /// It has a live lease, or would get one. Some clients build locks and elections from such keys, under any name.
+    Leased,
+    /// Its lease is gone, so it would never expire.
+    Expired,
+    /// It was written after the revision that was seen.
+    WrittenLater,
+    /// It was written after that revision, and is already as wanted: an interrupted run has probably done it.
+    AlreadyDone,
+    /// The transaction that compares and writes it is larger than the members accept.
+    TooLarge,
+}
+
+impl Action {
+    pub(crate) fn writes(self) -> bool {
+        matches!(self, Action::PutBack | Action::Change | Action::Delete)
+    }
+}
+
+/// A key that differs from what it was.
+pub(crate) struct Step {
+    pub(crate) key: Bytes,
+    pub(crate) action: Action,
+    /// What it was; none if it did not exist.
+    pub(crate) wanted: Option<KeyValue>,
+    /// Its `mod_revision` at the revision that was seen; 0 if it did not exist then.
+    pub(crate) seen: i64,
+    /// The bytes that writing it adds to the size of its tenants.
+    pub(crate) growth: i64,
+    /// The bytes of the version that it replaces, which watchers may ask for.
+    pub(crate) replaced: u32,
+    /// Whether it had a lease that is gone, and is written without one.
+    pub(crate) loses_lease: bool,
+    /// Whether it was deleted after the wanted version, even if it has been created again.
+    pub(crate) revives: bool,
+    /// The revision of the value in `wanted`, if that is from before the object's deletion began.
+    pub(crate) earlier: Option<i64>,
+    /// Lower stages are written first, and no request has steps of two stages.
+    pub(crate) stage: usize,
+}
+
+impl Step {
+    pub(crate) fn new(key: Bytes, action: Action, wanted: Option<KeyValue>, seen: i64) -> Step {
+        Step {
+            key,
+            action,
+            wanted,
+            seen,
+            growth: 0,
+            replaced: 0,
+            loses_lease: false,
+            revives: false,
+            earlier: None,
+            stage: 0,
+        }
+    }
+
+    /// Whether `found` is what this step writes.
+    pub(crate) fn is_reached_by(&self, found: Option<&KeyValue>) -> bool {
+        match (found, &self.wanted) {
+            (Some(found), Some(wanted)) => is_same(found, wanted),
+            (found, wanted) => found.is_none() && wanted.is_none(),
+        }
+    }
+
+    /// Gives up the write, because the key has become `found` since the revision that was seen.
+    pub(crate) fn overtaken_by(&mut self, found: Option<&KeyValue>) {
+        self.action = if self.is_reached_by(found) { Action::AlreadyDone } else { Action::WrittenLater };
+    }
+}
+
+/// What decides the action for a key.
+#[derive(Default)]
+pub(crate) struct Rules {
+    /// The leases that exist.
+    pub(crate) leases: BTreeSet<i64>,
+    pub(crate) without_lease: bool,
+    pub(crate) include_leased: bool,
+    /// The keys of `--overwrite`.
+    pub(crate) named: BTreeSet<Bytes>,
+    /// Whether `--exact` names the only key. That unprotects a `NAME/LEASE` key, for which no command is ever printed, but no other
+    /// key with a lease: `log` prints `--exact` for each of those.
+    pub(crate) is_exact: bool,
+}
+
+impl Rules {
+    /// The step from `before`, which was seen, to `after`, which is wanted. None if only their revisions differ, and for a compaction
+    /// counter: an API server panics if that vanishes.
+    pub(crate) fn step(&self, difference: Difference) -> Option<Step> {
+        let Difference { before: now, after: mut wanted } = difference;
+        let key =
+            now.as_ref().or(wanted.as_ref()).filter(|pair| !is_compaction_counter(&pair.key))?.key.clone();
+        let [held_by, wanted_lease] = [&now, &wanted].map(|pair| pair.as_ref().map_or(0, |pair| pair.lease));
+        let is_gone = wanted_lease != 0 && !self.leases.contains(&wanted_lease);
+        if let Some(wanted) = wanted.as_mut().filter(|_| is_gone && self.without_lease) {
+            wanted.lease = 0;
+        }
+        let is_lock = is_lock(&key, held_by) || is_lock(&key, wanted_lease);
+        let is_protected = !(self.named.contains(&key) || self.is_exact && is_lock);
+        let is_leased = self.leases.contains(&held_by) || self.leases.contains(&wanted_lease);
+        let action = match (&now, &wanted) {
+            (Some(now), Some(wanted)) if is_same(now, wanted) => return None,
+            _ if is_protected && is_lock => Action::Lock,
+            _ if is_protected && is_leased && !self.include_leased => Action::Leased,
+            _ if is_gone && !self.without_lease => Action::Expired,
+            (None, _) => Action::PutBack,
+            (Some(_), Some(_)) => Action::Change,
+            (Some(_), None) => Action::Delete,
+        };
+        let [created, was_created] =
+            [&now, &wanted].map(|pair| pair.as_ref().map(|pair| pair.create_revision));
+        let [size, wanted_size] =
+            [&now, &wanted].map(|pair| pair.as_ref().map_or(0, KeyValue::encoded_len) as i64);
+        let step = Step::new(key, action, wanted, now.map_or(0, |now| now.mod_revision));
+        Some(Step {
+            growth: wanted_size - size,
+            replaced: size as u32,
+            loses_lease: is_gone && self.without_lease,
+            revives: created != was_created,
+            ..step
+        })
+    }
+
+    /// Applies the rules again after a lease has expired.
+    pub(crate) fn expire(&self, steps: &mut [Step]) {
+        for step in steps.iter_mut().filter(|step| step.action.writes()) {
+            let is_gone = |wanted: &&mut KeyValue| wanted.lease != 0 && !self.leases.contains(&wanted.lease);
+            match step.wanted.as_mut().filter(is_gone) {
+                Some(wanted) if self.without_lease => (wanted.lease, step.loses_lease) = (0, true),
+                Some(_) => step.action = Action::Expired,
+                None => {}
+            }
+        }
+    }
+}
+
+/// The step of a key. `steps` are sorted by key.
+pub(crate) fn position(steps: &[Step], difference: &Difference) -> Option<usize> {
+    let key = differences::key(difference)?;
+    steps.binary_search_by(|step| step.key.cmp(key)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lease 7 and lease 9 exist, and lease 8 is gone.
+    fn action(
+        key: &'static str,
+        now: Option<(&'static str, i64)>,
+        was: Option<(&'static str, i64)>,
+        flag: &str,
+    ) -> Option<Action> {
+        let pair = |(value, lease): (&'static str, i64)| KeyValue {
+            key: key.into(),
+            value: value.into(),
+            lease,
+            ..KeyValue::default()
+        };
+        let rules = Rules {
+            leases: BTreeSet::from([7, 9]),
+            without_lease: flag.contains("without-lease"),
+            include_leased: flag.contains("include-leased"),
+            is_exact: flag.contains("exact"),
+            named: flag.contains("named").then(|| key.into()).into_iter().collect(),
+        };
+        rules.step(Difference { before: now.map(pair), after: was.map(pair) }).map(|step| step.action)
+    }
+
+    #[test]
+    fn each_difference_has_its_action() {
+        for (now, was, flag, expected) in [
+            (None, Some(("a", 0)), "", Some(Action::PutBack)),
+            (None, Some(("a", 7)), "include-leased", Some(Action::PutBack)),
+            (Some(("b", 0)), Some(("a", 0)), "", Some(Action::Change)),
+            (Some(("a", 7)), Some(("a", 7)), "", None),
+            (Some(("b", 0)), None, "", Some(Action::Delete)),
+            (None, Some(("a", 8)), "", Some(Action::Expired)),
+            (None, Some(("a", 8)), "without-lease", Some(Action::PutBack)),
+            (Some(("a", 0)), Some(("a", 8)), "without-lease", None),
+            (Some(("a", 7)), None, "", Some(Action::Leased)),
+            (Some(("b", 7)), Some(("a", 9)), "", Some(Action::Leased)),
+            (Some(("b", 7)), Some(("a", 8)), "without-lease", Some(Action::Leased)),
+            (Some(("a", 7)), Some(("a", 0)), "include-leased", Some(Action::Change)),
+            (Some(("a", 7)), None, "named", Some(Action::Delete)),
+            (Some(("a", 7)), None, "exact", Some(Action::Leased)),
+        ] {
+            assert_eq!(action("k", now, was, flag), expected, "{now:?} to {was:?} with {flag:?}");
+        }
+    }
+
+    /// Any key with a live lease can be a lock that is taken by a put if the key is absent.
+    #[test]
+    fn a_key_that_has_or_would_get_a_live_lease_is_only_written_on_request() {
+        let states = |value| [None, Some((value, 0)), Some((value, 7)), Some((value, 8)), Some((value, 9))];
+        let is_live = |state: Option<(&str, i64)>| matches!(state, Some((_, 7 | 9)));
+        for (now, was) in states("new").into_iter().flat_map(|now| states("old").map(|was| (now, was))) {
+            if is_live(now) || is_live(was) {
+                for flag in ["", "exact", "without-lease", "exact without-lease"] {
+                    assert_eq!(action("k", now, was, flag), Some(Action::Leased), "{now:?} {was:?} {flag}");
+                }
+                for flag in ["named without-lease", "include-leased without-lease"] {
+                    assert!(action("k", now, was, flag).is_some_and(Action::writes));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn no_flag_but_its_name_writes_the_key_of_a_lock() {
+        for (key, lease) in [("lock/7", 7), ("lock/8", 8)] {
+            let (old, new) = (Some(("old", lease)), Some(("new", lease)));
+            for (now, was) in [(new, None), (None, old), (new, old)] {
+                for flag in ["", "without-lease", "include-leased", "without-lease include-leased"] {
+                    assert_eq!(
+                        action(key, now, was, flag),
+                        Some(Action::Lock),
+                        "{now:?} to {was:?} with {flag:?}"
+                    );
+                }
+                for flag in ["named without-lease", "exact without-lease"] {
+                    assert!(action(key, now, was, flag).is_some_and(Action::writes));
+                }
+            }
+        }
+        assert_eq!(action("order/7", Some(("a", 0)), None, ""), Some(Action::Delete));
+    }
+}

@@ -1,0 +1,63 @@
+//! The quotas of the tenants that an undo writes to.
+
+use api::cairnpb::Tenant;
+
+use super::plan::{Action, Step};
+use crate::base::client::Error;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::sheet;
+use crate::connection::cluster::Cluster;
+use crate::connection::link::failure;
+
+fn writes<'a>(tenant: &'a Tenant, steps: &'a [Step]) -> impl Iterator<Item = &'a Step> {
+    steps.iter().filter(|step| step.action.writes() && step.key.starts_with(&tenant.prefix))
+}
+
+fn advice(Tenant { name, .. }: &Tenant) -> String {
+    format!("raise it with `cairn tenant set {name} --quota SIZE`")
+}
+
+/// Moves the steps that free space to the first stage, in tenants that have no room for the others. A member does not subtract
+/// what the same request frees.
+pub(crate) fn make_room(tenants: &[Tenant], steps: &mut [Step]) {
+    for tenant in tenants {
+        if tenant.bytes + writes(tenant, steps).map(|step| step.growth.max(0)).sum::<i64>() > tenant.quota {
+            let freeing =
+                steps.iter_mut().filter(|step| step.growth < 0 && step.key.starts_with(&tenant.prefix));
+            freeing.for_each(|step| step.stage = 0);
+        }
+    }
+    steps.sort_by_key(|step| step.stage);
+}
+
+/// Refuses steps that put keys back and leave a tenant above its quota. The members would stop them halfway.
+pub(crate) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
+    for tenant in tenants {
+        let size = tenant.bytes + writes(tenant, steps).map(|step| step.growth).sum::<i64>();
+        if size > tenant.quota && writes(tenant, steps).any(|step| step.action == Action::PutBack) {
+            let (name, size, quota) = (&tenant.name, sheet::size(size), sheet::size(tenant.quota));
+            let why = format!("tenant {name} would have {size}, and its quota is {quota}");
+            return Err(Failure::new(ERROR, format!("nothing was done: {why}; {}", advice(tenant))));
+        }
+    }
+    Ok(())
+}
+
+/// As [`failure`], for the request with these steps. The refusal of a tenant's quota has the same text as that of the cluster's.
+pub(crate) async fn explain(cluster: &Cluster, steps: &[Step], error: Error) -> Failure {
+    if error.is(api::Error::NoSpace)
+        && let Ok(overview) = cluster.link().overview().await
+        && overview.alarms.is_empty()
+    {
+        let refusing =
+            overview.tenants.iter().filter(|one| one.refusals > 0 && writes(one, steps).next().is_some());
+        if let Some(tenant) = refusing.min_by_key(|tenant| tenant.quota - tenant.bytes) {
+            let (name, quota) = (&tenant.name, sheet::size(tenant.quota));
+            return Failure::new(
+                ERROR,
+                format!("tenant {name} would exceed its quota of {quota}; {}", advice(tenant)),
+            );
+        }
+    }
+    failure(error)
+}

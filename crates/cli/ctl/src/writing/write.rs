@@ -1,0 +1,377 @@
+//! Writes the steps of a plan.
+//!
+//! Each key has a small transaction that compares its revision with the one that was seen, and many of these are sent in one request.
+//! So a key that was written meanwhile stays, the others are still put back, and repeating a request or the whole command is safe.
+//!
+//! Only one request is in flight, so the keys that are written are always the first ones of the plan. To need few round trips,
+//! requests grow while they are quick, and nest their transactions in groups to stay within `--max-txn-ops`.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use api::UnaryRequest;
+use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    TxnResponse,
+};
+use api::mvccpb::KeyValue;
+use bytes::Bytes;
+use go::flags::Flags;
+
+use super::plan::{Action, Rules, Step};
+use super::quota;
+use crate::base::client::Error;
+use crate::base::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
+use crate::base::sheet;
+use crate::base::signals::Signals;
+use crate::connection::cluster::Cluster;
+use crate::connection::link::failure;
+
+/// The bytes of keys and values in the first request. Later ones have up to twice as many, which is still below
+/// `--max-request-bytes`. A longer value is sent alone.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// A request has at most so many times the steps of the first. The writes of other clients wait while it is applied.
+const MAX_GROWTH: usize = 8;
+
+/// How often a request is retried because a lease has expired meanwhile.
+const ATTEMPTS: usize = 10;
+
+/// How far the writing got.
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// The number of steps whose result is known.
+    pub(crate) steps: usize,
+    /// Why it stopped before the last step.
+    pub(crate) stop: Option<Failure>,
+}
+
+/// The leases that exist.
+pub(crate) async fn leases(cluster: &Cluster) -> Result<BTreeSet<i64>, Failure> {
+    let response = cluster.ask(LeaseLeasesRequest {}).await.map_err(failure)?;
+    Ok(response.leases.into_iter().map(|lease| lease.id).collect())
+}
+
+/// The most steps in a request without groups, by `--max-txn-ops`.
+pub(crate) fn batch(flags: &Flags) -> usize {
+    usize::try_from(flags.uint("max-txn-ops") - 1).unwrap_or(usize::MAX)
+}
+
+/// Divides a plan into requests, and shows the progress. The plan can arrive in parts.
+pub(crate) struct Batches<'a> {
+    signals: Signals,
+    is_interrupted: bool,
+    size: RequestSize,
+    /// The command that resumes the plan, until it is printed.
+    resume: Option<&'a str>,
+    total: usize,
+    pub(crate) progress: Progress,
+}
+
+impl<'a> Batches<'a> {
+    pub(crate) fn new(total: usize, size: RequestSize, resume: Option<&'a str>) -> Result<Self, Failure> {
+        let signals = Signals::catch()?;
+        Ok(Batches { signals, is_interrupted: false, size, resume, total, progress: Progress::default() })
+    }
+
+    /// Passes the steps to `send`, a request's worth at a time. After a signal it finishes the request that is under way, and
+    /// stops.
+    pub(crate) async fn write(
+        &mut self,
+        steps: &mut [Step],
+        mut send: impl AsyncFnMut(&mut [Step]) -> Result<Written, Failure>,
+    ) {
+        let first = self.progress.steps;
+        while self.progress.steps < first + steps.len() && self.progress.stop.is_none() {
+            if self.is_interrupted {
+                self.progress.stop = Some(Failure::new(INTERRUPTED, "interrupted"));
+                break;
+            }
+            let rest = &mut steps[self.progress.steps - first..];
+            let count = self.size.of(rest);
+            let writes = |steps: &[Step]| steps.iter().any(|step| step.action.writes());
+            if let Some(resume) = self.resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
+                // Printed first, because a process that is killed prints nothing.
+                let erase = if takes_escapes() { "\r\x1b[K" } else { "" };
+                eprintln!("{erase}If it is interrupted, this resumes it: {resume}");
+            }
+            let began = Instant::now();
+            let mut writing = pin!(send(&mut rest[..count]));
+            let written = tokio::select! {
+                written = &mut writing => written,
+                () = self.signals.come() => {
+                    self.is_interrupted = true;
+                    writing.await
+                }
+            };
+            match written {
+                // The members have a low `--max-request-bytes` or `--max-txn-ops`.
+                Ok(Written::TooLarge) => self.size.accepted = count / 2,
+                Ok(Written::Done(revision)) => {
+                    self.progress.steps += count;
+                    if revision.is_some() {
+                        self.size.adapt(began.elapsed());
+                    }
+                }
+                Ok(Written::Throttled(_)) if self.size.retries > 0 => {
+                    (self.size.retries, self.size.growth) = (self.size.retries - 1, 1);
+                }
+                Ok(Written::Throttled(failure)) | Err(failure) => self.progress.stop = Some(failure),
+            }
+            if takes_escapes() {
+                let done = sheet::number(self.progress.steps as i64);
+                eprint!("\rWriting: {done} of {}", sheet::count(self.total, "key", "keys"));
+            }
+        }
+        if takes_escapes() {
+            eprint!("\r\x1b[K");
+        }
+    }
+}
+
+/// The size of the next request.
+pub(crate) struct RequestSize {
+    /// The most steps in the first request.
+    first: usize,
+    /// The most steps that the members accept, as far as is known.
+    accepted: usize,
+    growth: usize,
+    /// How often a write rate may refuse it: once for each request that the last one has saved.
+    retries: usize,
+    timeout: Duration,
+}
+
+impl RequestSize {
+    /// For the result of [`batch`], and requests with this timeout.
+    pub(crate) fn new(batch: usize, timeout: Duration) -> RequestSize {
+        RequestSize {
+            first: batch,
+            accepted: (batch / 2).saturating_pow(2).max(batch),
+            growth: 1,
+            retries: 0,
+            timeout,
+        }
+    }
+
+    /// How many of the first steps fit into the request; at least one.
+    fn of(&self, steps: &[Step]) -> usize {
+        let mut replaced = 0;
+        let grown = steps.iter().take(self.first.saturating_mul(self.growth)).take_while(|step| {
+            // A watcher gets a revision in one message, with the previous values, and most clients accept 4 MiB.
+            replaced += step.replaced as usize;
+            replaced <= 2 * BATCH_BYTES
+        });
+        let (most, mut bytes) = (grown.count().max(self.first).min(self.accepted), 0);
+        let fitting = steps.iter().take(most).take_while(|step| {
+            // The key is in the comparison, the write and the read.
+            bytes += 3 * step.key.len() + step.wanted.as_ref().map_or(0, |wanted| wanted.value.len()) + 64;
+            bytes <= BATCH_BYTES * self.growth.min(2) && step.stage == steps[0].stage
+        });
+        fitting.count().max(1)
+    }
+
+    /// Doubles the size if that leaves half of the timeout to spare, and halves it otherwise.
+    fn adapt(&mut self, took: Duration) {
+        self.retries = self.growth - 1;
+        self.growth =
+            if took < self.timeout / 4 { self.growth * 2 } else { self.growth / 2 }.clamp(1, MAX_GROWTH);
+    }
+}
+
+/// The result of a request.
+pub(crate) enum Written {
+    /// With the revision that it created, if it changed a key.
+    Done(Option<i64>),
+    /// It was refused for its size, or for the number of its operations.
+    TooLarge,
+    /// It was refused after it had waited for a write rate, or for memory.
+    Throttled(Failure),
+}
+
+fn is_too_large(error: &Error) -> bool {
+    error.is(api::Error::RequestTooLarge)
+        || error.is(api::Error::TooManyOps)
+        || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
+}
+
+/// Sends one of `in_flight` writes. None if it is too large for the members, or for the command's own `--max-request-bytes`.
+pub(crate) async fn send<Q: UnaryRequest + Clone>(
+    cluster: &Cluster,
+    in_flight: usize,
+    request: Q,
+) -> Result<Option<Q::Response>, Error> {
+    if request.encoded_len() > cluster.settings.max_request_bytes {
+        return Ok(None);
+    }
+    cluster
+        .ask_among(in_flight, request)
+        .await
+        .map(Some)
+        .or_else(|error| if is_too_large(&error) { Ok(None) } else { Err(error) })
+}
+
+/// Writes the steps in one request. [`Written::TooLarge`] only if there are several.
+pub(crate) async fn write_batch(
+    cluster: &Cluster,
+    steps: &mut [Step],
+    rules: &mut Rules,
+) -> Result<Written, Failure> {
+    match (write_compared(cluster, steps, rules).await?, steps) {
+        (Written::TooLarge, [step]) => write_too_large(cluster, step, rules).await.map(Written::Done),
+        (written, _) => Ok(written),
+    }
+}
+
+/// A value can fit into a put, but not into a transaction. A put compares nothing, so the key must be named by `--overwrite`.
+async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> Result<Option<i64>, Failure> {
+    if let Some(wanted) = step.wanted.as_ref().filter(|_| rules.named.contains(&step.key)) {
+        match send(cluster, 1, put(wanted)).await {
+            Ok(Some(response)) => return Ok(response.header.map(|header| header.revision)),
+            Ok(None) => {}
+            Err(error) => return Err(quota::explain(cluster, std::slice::from_ref(step), error).await),
+        }
+    }
+    step.action = Action::TooLarge;
+    Ok(None)
+}
+
+async fn write_compared(
+    cluster: &Cluster,
+    steps: &mut [Step],
+    rules: &mut Rules,
+) -> Result<Written, Failure> {
+    for _ in 0..ATTEMPTS {
+        let each: Vec<TxnRequest> = steps.iter().filter(|step| step.action.writes()).map(request).collect();
+        if each.is_empty() {
+            return Ok(Written::Done(None));
+        }
+        let response = match send(cluster, 1, grouped(each)).await {
+            Ok(Some(response)) => response,
+            Ok(None) => return Ok(Written::TooLarge),
+            Err(error) if error.is(api::Error::LeaseNotFound) => {
+                rules.leases = leases(cluster).await?;
+                rules.expire(steps);
+                continue;
+            }
+            Err(error) if error.is(api::Error::RequestTooManyRequests) => {
+                return Ok(Written::Throttled(quota::explain(cluster, steps, error).await));
+            }
+            Err(error) => return Err(quota::explain(cluster, steps, error).await),
+        };
+        let mut revision = None;
+        for (step, txn) in steps.iter_mut().filter(|step| step.action.writes()).zip(results(&response)) {
+            match txn.responses.first().and_then(|first| first.response.as_ref()) {
+                Some(Response::ResponseRange(found)) => step.overtaken_by(found.kvs.first()),
+                _ => revision = response.header.map(|header| header.revision),
+            }
+        }
+        return Ok(Written::Done(revision));
+    }
+    Err(Failure::new(ERROR, "leases expire faster than their keys can be put back"))
+}
+
+/// One transaction that runs these in their order. `--max-txn-ops` limits the sum of the lengths of nested lists, so there are as
+/// many groups as each has transactions.
+fn grouped(each: Vec<TxnRequest>) -> TxnRequest {
+    // A single one is not nested, so that it fits any `--max-txn-ops`.
+    let nest = |each: Vec<TxnRequest>| match <[TxnRequest; 1]>::try_from(each) {
+        Ok([one]) => one,
+        Err(each) => {
+            let success = each.into_iter().map(Request::RequestTxn).map(operation).collect();
+            TxnRequest { success, ..TxnRequest::default() }
+        }
+    };
+    let (count, mut each) = (each.len(), each.into_iter());
+    let length = count.isqrt().max(1);
+    nest((0..count.div_ceil(length)).map(|_| nest(each.by_ref().take(length).collect())).collect())
+}
+
+/// The responses to the transactions that were [`grouped`].
+fn results(response: &TxnResponse) -> Vec<&TxnResponse> {
+    let nested = response.responses.iter().flat_map(|result| match &result.response {
+        Some(Response::ResponseTxn(txn)) => results(txn),
+        _ => vec![response],
+    });
+    nested.collect()
+}
+
+/// The transaction for one key. It only reads the key if that is no longer what was seen.
+pub(crate) fn request(step: &Step) -> TxnRequest {
+    let key = || step.key.clone();
+    let compare = Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        key: key(),
+        range_end: Bytes::new(),
+        target_union: Some(TargetUnion::ModRevision(step.seen)),
+    };
+    let write = match &step.wanted {
+        Some(wanted) => Request::RequestPut(put(wanted)),
+        None => Request::RequestDeleteRange(DeleteRangeRequest { key: key(), ..Default::default() }),
+    };
+    let read = Request::RequestRange(RangeRequest { key: key(), ..Default::default() });
+    TxnRequest { compare: vec![compare], success: vec![operation(write)], failure: vec![operation(read)] }
+}
+
+fn put(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
+    PutRequest { key: key.clone(), value: value.clone(), lease: *lease, ..Default::default() }
+}
+
+pub(crate) fn operation(request: Request) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(4);
+
+    fn steps(count: usize) -> Vec<Step> {
+        (0..count).map(|key| Step::new(key.to_string().into(), Action::Delete, None, 1)).collect()
+    }
+
+    /// The `--max-txn-ops` that a transaction needs. Adds its keys in their order.
+    fn needed(txn: &TxnRequest, keys: &mut Vec<Bytes>) -> usize {
+        keys.extend(txn.compare.iter().map(|compare| compare.key.clone()));
+        let nested = txn.success.iter().map(|one| match &one.request {
+            Some(Request::RequestTxn(nested)) => needed(nested, keys),
+            _ => 0,
+        });
+        txn.success.len() + nested.max().unwrap_or(0)
+    }
+
+    #[test]
+    fn groups_keep_the_order_and_the_limit_of_operations() {
+        for batch in 1..20 {
+            for steps in (1..=RequestSize::new(batch, TIMEOUT).accepted).map(steps) {
+                let mut keys = Vec::new();
+                let operations = needed(&grouped(steps.iter().map(request).collect()), &mut keys);
+                assert!(operations <= batch + 1, "{} steps need {operations}", steps.len());
+                assert!(keys.iter().eq(steps.iter().map(|step| &step.key)));
+            }
+        }
+    }
+
+    #[test]
+    fn requests_that_replace_long_values_do_not_grow() {
+        let size = RequestSize { growth: MAX_GROWTH, ..RequestSize::new(127, TIMEOUT) };
+        for (replaced, length) in [(1_000, 1_016), (4_096, 256), (10_000, 127)] {
+            let steps = Vec::from_iter(steps(2_000).into_iter().map(|step| Step { replaced, ..step }));
+            assert_eq!(size.of(&steps), length);
+        }
+    }
+
+    #[test]
+    fn requests_grow_only_while_they_are_quick() {
+        let (mut size, steps) = (RequestSize::new(127, TIMEOUT), steps(2_000));
+        for (length, seconds) in [(127, 1), (127, 0), (254, 0), (508, 0), (1_016, 0), (1_016, 1), (508, 0)] {
+            assert_eq!(size.of(&steps), length);
+            size.adapt(Duration::from_secs(seconds));
+        }
+    }
+}
