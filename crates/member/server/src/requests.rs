@@ -211,8 +211,12 @@ impl ServiceHost for Member {
         }
     }
 
-    async fn hash_password(&self, password: String) -> Result<String, service::Error> {
-        self.passwords.hash(password).await
+    async fn hash_password(
+        &self,
+        password: String,
+        current: Option<String>,
+    ) -> Result<String, service::Error> {
+        self.passwords.hash(password, current).await
     }
 
     async fn verify_password(&self, password: String, hash: Option<String>) -> Result<bool, Error> {

@@ -101,8 +101,12 @@ pub trait ServiceHost: Consensus + Clock {
     /// Starts a task that runs [`crate::renewals::forward`].
     fn spawn_renewal_forwarder(&self);
 
-    /// The hash of a password, with a new salt.
-    fn hash_password(&self, password: String) -> impl Future<Output = Result<String, Error>> + Send;
+    /// The hash of a password: `current` if that is one with the configured cost, or else one with a new salt.
+    fn hash_password(
+        &self,
+        password: String,
+        current: Option<String>,
+    ) -> impl Future<Output = Result<String, Error>> + Send;
 
     /// Whether a password has this hash. It must take the same time without a hash, so that the time reveals no user names.
     fn verify_password(

@@ -3,14 +3,17 @@
 //! As in etcd, everything goes through the log, reads included, and permissions are checked where it is applied. Passwords are
 //! hashed and the letters of a simple token are drawn before the proposal. No password enters the Raft log or the server log.
 
+use api::authpb::permission::Type;
 use api::etcdserverpb::{self as pb, InternalAuthenticateRequest, ResponseHeader};
 use api::limits::NAME_BYTES;
 use api::raft_request::Command;
+use apply::permission::Need;
 use apply::{AuthReply, Body, Rejection};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join;
 
+use crate::access::Reader;
 use crate::consensus::{execute, propose_anonymously};
 use crate::{Call, Error, ServiceHost, flow, header};
 
@@ -65,9 +68,14 @@ fn check_name(name: &str) -> Result<(), Error> {
 }
 
 /// Takes a password out of a request, and returns its hash as the log stores it.
-async fn hash(host: &impl ServiceHost, call: &Call, password: &mut String) -> Result<String, Error> {
+async fn hash(
+    host: &impl ServiceHost,
+    call: &Call,
+    password: &mut String,
+    current: Option<String>,
+) -> Result<String, Error> {
     let _in_flight = flow::admit_call(host, call, b"", || password.len())?;
-    Ok(BASE64_STANDARD.encode(host.hash_password(std::mem::take(password)).await?))
+    Ok(BASE64_STANDARD.encode(host.hash_password(std::mem::take(password), current).await?))
 }
 
 /// `Auth/UserAdd`.
@@ -80,19 +88,26 @@ pub async fn user_add(
     if request.options.is_some_and(|options| options.no_password) {
         request.password.clear();
     } else {
-        request.hashed_password = hash(host, call, &mut request.password).await?;
+        request.hashed_password = hash(host, call, &mut request.password, None).await?;
     }
     Ok(pb::AuthUserAddResponse { header: change(host, call, request).await? })
 }
 
 /// `Auth/UserChangePassword`.
+///
+/// Open calls end when their user's hash changes, so an unchanged password keeps its hash. The entry is an ordinary one, which all
+/// releases and etcd apply alike.
 pub async fn user_change_password(
     host: &impl ServiceHost,
     call: &Call,
     mut request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Error> {
     if !request.password.is_empty() {
-        request.hashed_password = hash(host, call, &mut request.password).await?;
+        // Others are refused in the log, and must not learn from the latency whether they have guessed the password.
+        let root = Reader::of(host, call, &[Need::Root]).ok();
+        let current = root.and_then(|_| host.shared().auth.read(|store| store.password_hash(&request.name)));
+        let current = current.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
+        request.hashed_password = hash(host, call, &mut request.password, current).await?;
     }
     Ok(pb::AuthUserChangePasswordResponse { header: change(host, call, request).await? })
 }
@@ -110,23 +125,28 @@ pub async fn role_add(
 /// `Auth/RoleGrantPermission`.
 ///
 /// etcd's members update only the first permission with the same key, and otherwise add one, so an old permission for the same
-/// range could remain. It is revoked by an entry right before the grant.
+/// range could remain. If that permits more than the new one, it is revoked by an entry right before the grant. Nothing else is
+/// revoked, because watches can end between the two entries.
 pub async fn role_grant_permission(
     host: &impl ServiceHost,
     call: &Call,
     request: pb::AuthRoleGrantPermissionRequest,
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Error> {
     host.read_index().await?;
-    let revoke = request.perm.as_ref().and_then(|permission| {
-        let (role, key, range_end) =
-            (request.name.clone(), permission.key.clone(), permission.range_end.clone());
-        let remains = host.shared().auth.read(|store| store.keeps_permission_beside(&role, &key, &range_end));
-        remains.then_some(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
-    });
-    let header = match revoke {
-        None => change(host, call, request).await?,
-        // The revocation fails if another client was faster.
-        Some(revoke) => join(change(host, call, revoke), change(host, call, request)).await.1?,
+    let new = request.perm.clone().unwrap_or_default();
+    let header = match host.shared().auth.read(|store| store.permission_kept_beside(&request.name, &new)) {
+        // An entry would add a copy.
+        Some(kept) if kept == new.perm_type => {
+            Reader::of(host, call, &[Need::Root])?;
+            Some(header(host, 0))
+        }
+        Some(_) if new.perm_type() != Type::Readwrite => {
+            let (role, key, range_end) = (request.name.clone(), new.key, new.range_end);
+            let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
+            // The revocation fails if another client was faster.
+            join(change(host, call, revoke), change(host, call, request)).await.1?
+        }
+        _ => change(host, call, request).await?,
     };
     Ok(pb::AuthRoleGrantPermissionResponse { header })
 }

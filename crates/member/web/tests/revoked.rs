@@ -8,8 +8,8 @@ use api::etcdserverpb::maintenance_client::MaintenanceClient;
 use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{
-    AuthUserAddRequest, DefragmentRequest, PutRequest, SnapshotRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse,
+    AuthRoleGrantPermissionRequest, AuthUserAddRequest, DefragmentRequest, PutRequest, SnapshotRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use api::v3lockpb::lock_client::LockClient;
 use api::v3lockpb::{LockRequest, UnlockRequest};
@@ -113,6 +113,36 @@ fn watches_end_with_the_right_to_read_their_keys_and_others_do_not_notice() {
 }
 
 #[test]
+fn repeated_settings_end_no_watch() {
+    with_users_of_member(
+        |_| (),
+        async |channel, member| {
+            let mut admin = Admin::of(&channel).await;
+            admin.add_role("one", &[("a", "")]).await;
+            admin.grant("one", Type::Read, "a", "b").await;
+            admin.add_user("ann", "one").await;
+            admin.enable().await;
+            let ann = admin.log_in("ann").await;
+            let mut watch = Watch::of(&channel, &ann, &[("a", "b")]).await;
+            // A watch notices a short revocation only by chance, but the auth revision shows each.
+            for (kind, entries) in [(Type::Read, 0), (Type::Readwrite, 1), (Type::Readwrite, 0)] {
+                let before = member.auth().revision();
+                admin.grant("one", kind, "a", "b").await;
+                assert_eq!(member.auth().revision(), before + entries);
+            }
+            let perm = member.auth().read(|store| store.role_permissions("one")).unwrap().pop();
+            let grant = signed(AuthRoleGrantPermissionRequest { name: "one".to_owned(), perm }, &ann);
+            let refused = admin.auth.role_grant_permission(grant).await.unwrap_err();
+            assert_eq!(refused.message(), "etcdserver: permission denied");
+            admin.grant("one", Type::Readwrite, "a", "").await;
+            admin.change_password("ann", "annpw").await;
+            put(&channel, &admin.log_in("ann").await, "aa").await;
+            watch.sees(0, "aa").await;
+        },
+    );
+}
+
+#[test]
 fn a_range_that_is_granted_again_has_the_permission_that_was_granted_last() {
     with_users(
         |_| (),
@@ -176,6 +206,7 @@ fn a_wait_for_a_lock_may_last_longer_than_its_token() {
 
             // Whoever loses the right to wait gets an error at once, and is no longer in the queue.
             admin.token = admin.log_in("root").await;
+            admin.change_password("ann", "annpw").await;
             admin.change_password("bob", "other").await;
             assert!(of_bob.await.unwrap().is_err());
             queue.sees(0, "lock/3").await;

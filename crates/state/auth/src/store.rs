@@ -351,12 +351,15 @@ impl Store {
         Ok(())
     }
 
-    /// Whether [`Store::grant_permission`] would leave another permission for the same range beside the new one, since
-    /// it is not the first one with its key. Whoever grants it revokes the range first.
-    pub fn keeps_permission_beside(&self, role: &str, key: &[u8], range_end: &[u8]) -> bool {
-        let Some(role) = self.roles.get(role) else { return false };
-        let with_key = role.key_permission.iter().filter(|known| known.key == key);
-        with_key.skip(1).any(|known| known.range_end == range_end)
+    /// What a role may do by its permissions for exactly this range, if [`Store::grant_permission`] would leave one of them
+    /// beside the new one, since it is not the first one with its key.
+    pub fn permission_kept_beside(&self, role: &str, new: &Permission) -> Option<i32> {
+        let with_key = self.roles.get(role)?.key_permission.iter().filter(|known| known.key == new.key);
+        with_key.clone().skip(1).find(|known| known.range_end == new.range_end)?;
+        let kinds = with_key.filter(|known| known.range_end == new.range_end).map(|known| known.perm_type);
+        kinds
+            .filter(|kind| Type::try_from(*kind).is_ok())
+            .reduce(|a, b| if a == b { a } else { Type::Readwrite.into() })
     }
 
     /// # Errors

@@ -109,13 +109,23 @@ impl Passwords {
         Self { cost, threads, shared: Arc::default(), verified: VerifiedPasswords::default() }
     }
 
-    /// The hash of a password, with a fresh salt.
-    pub(crate) async fn hash(&self, password: String) -> Result<String, service::Error> {
+    /// The hash of a password: `current` if that is one with the cost of new hashes, or else one with a fresh salt.
+    pub(crate) async fn hash(
+        &self,
+        password: String,
+        current: Option<String>,
+    ) -> Result<String, service::Error> {
         if password.len() > LONGEST {
             return Err(service::Error::PasswordTooLong);
         }
         let cost = self.cost;
         let hashed = self.run(None, move || {
+            if let Some(hash) = current
+                && cost_of(&hash) == Some(cost)
+                && bcrypt::verify(&password, &hash).unwrap_or(false)
+            {
+                return Some(hash);
+            }
             let mut salt = [0; 16];
             getrandom::fill(&mut salt).ok()?;
             let parts = bcrypt::hash_with_salt(password, cost, salt).ok()?;
@@ -266,10 +276,10 @@ mod tests {
     #[test]
     fn only_the_right_password_matches_its_hash() {
         let passwords = Passwords::new(4);
-        let hash = wait(passwords.hash("secret".into())).unwrap();
+        let hash = wait(passwords.hash("secret".into(), None)).unwrap();
         assert!(hash.starts_with("$2a$04$"), "the form that Go's library writes: {hash}");
         assert_eq!(hash.len(), 60);
-        assert_ne!(hash, wait(passwords.hash("secret".into())).unwrap(), "a salt of its own");
+        assert_ne!(hash, wait(passwords.hash("secret".into(), None)).unwrap(), "a salt of its own");
         for (password, hash, is_right) in [
             ("secret", Some(hash.clone()), true),
             ("secret ", Some(hash), false),
@@ -284,6 +294,15 @@ mod tests {
                 Ok(is_right),
                 "{hash:?}"
             );
+        }
+    }
+
+    #[test]
+    fn a_hash_is_kept_for_the_same_password_and_cost() {
+        let old = wait(Passwords::new(4).hash("secret".into(), None)).unwrap();
+        for (password, cost, is_kept) in [("secret", 4, true), ("Secret", 4, false), ("secret", 5, false)] {
+            let new = wait(Passwords::new(cost).hash(password.into(), Some(old.clone()))).unwrap();
+            assert_eq!(new == old, is_kept, "{password} {cost}");
         }
     }
 
@@ -331,15 +350,15 @@ mod tests {
                 assert_eq!(rounds(hash, ceiling), whole, "{hash:?}");
             }
         }
-        let hash = wait(Passwords::new(4).hash("secret".into())).unwrap();
+        let hash = wait(Passwords::new(4).hash("secret".into(), None)).unwrap();
         assert!(compare(Some(&hash), 6, |hash| bcrypt::verify("secret", hash).unwrap()));
     }
 
     #[test]
     fn a_password_longer_than_bcrypt_reads_is_refused() {
         let passwords = Passwords::new(4);
-        assert!(wait(passwords.hash("p".repeat(72))).is_ok());
-        let refusal = wait(passwords.hash("p".repeat(73))).unwrap_err();
+        assert!(wait(passwords.hash("p".repeat(72), None)).is_ok());
+        let refusal = wait(passwords.hash("p".repeat(73), None)).unwrap_err();
         assert_eq!(refusal.to_string(), "bcrypt: password length exceeds 72 bytes");
     }
 

@@ -135,7 +135,11 @@ impl ServiceHost for Thread<'_> {
     }
 
     /// A password is its own hash, since bcrypt would take most of a run's time.
-    fn hash_password(&self, password: String) -> impl Future<Output = Result<String, service::Error>> + Send {
+    fn hash_password(
+        &self,
+        password: String,
+        _: Option<String>,
+    ) -> impl Future<Output = Result<String, service::Error>> + Send {
         std::future::ready(Ok(password))
     }
 
