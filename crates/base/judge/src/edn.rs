@@ -1,20 +1,24 @@
-//! The part of EDN, the notation of Jepsen's histories, that the recorder writes.
+//! EDN, the notation of Jepsen's histories.
 
 use std::fmt;
 
 /// Deeper values are rejected, so that a damaged file cannot overflow the stack.
-const MAX_DEPTH: usize = 16;
+const MAX_DEPTH: usize = 64;
 
 /// A value. It borrows from its line.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Value<'a> {
     Nil,
     Int(i64),
     Keyword(&'a str),
     /// A string, with its escapes.
     Text(&'a str),
-    /// A vector, or the alternating keys and values of a map.
+    /// A vector or a list.
     List(Vec<Value<'a>>),
+    /// The alternating keys and values of a map or a record.
+    Map(Vec<Value<'a>>),
+    /// What no model uses, such as a symbol, a fraction or a set, as it was written.
+    Other(&'a str),
 }
 
 impl<'a> Value<'a> {
@@ -26,9 +30,14 @@ impl<'a> Value<'a> {
 
     /// Removes the value of a key from a map. It is nil if the key is missing.
     pub(crate) fn take(&mut self, key: &str) -> Self {
-        let Self::List(items) = self else { return Self::Nil };
+        let Self::Map(items) = self else { return Self::Nil };
         let pair = items.as_chunks_mut::<2>().0.iter_mut().find(|[name, _]| name.keyword() == Some(key));
         pair.map_or(Self::Nil, |[_, value]| std::mem::replace(value, Self::Nil))
+    }
+
+    /// True if it can be a key or a stored value.
+    pub(crate) fn is_scalar(&self) -> bool {
+        matches!(self, Self::Nil | Self::Int(_) | Self::Keyword(_) | Self::Text(_))
     }
 
     pub(crate) fn int(&self) -> Option<i64> {
@@ -76,6 +85,8 @@ impl fmt::Display for Value<'_> {
             Self::Int(number) => write!(f, "{number}"),
             Self::Keyword(name) => write!(f, ":{name}"),
             Self::Text(text) => write!(f, "\"{text}\""),
+            Self::Other(text) => f.write_str(text),
+            Self::Map(_) => f.write_str("{…}"),
             Self::List(items) => match &items[..] {
                 [first, .., before, last] if items.len() > 6 => write!(f, "[{first} … {before} {last}]"),
                 _ => f.write_str(&vector(items)),
@@ -100,6 +111,37 @@ pub fn optional(number: Option<i64>) -> String {
     number.map_or_else(|| "nil".to_owned(), |number| number.to_string())
 }
 
+/// Passes each value of a file to `visit`, with its first line. One vector or list may enclose them all.
+pub(crate) fn read<'a>(
+    text: &'a str,
+    mut visit: impl FnMut(usize, Value<'a>) -> Result<(), String>,
+) -> Result<(), String> {
+    let text = text.trim_start_matches('\u{feff}');
+    let mut parser = Parser { line: text, at: 0 };
+    let mut close = parser.peek().filter(|first| b"[(".contains(first)).map(closing);
+    parser.at += usize::from(close.is_some());
+    let (mut line, mut counted) = (1, 0);
+    while let Some(next) = parser.peek() {
+        if close.take_if(|close| *close == next).is_some() {
+            parser.at += 1;
+            continue;
+        }
+        line += text.as_bytes()[counted..parser.at].iter().filter(|byte| **byte == b'\n').count();
+        counted = parser.at;
+        let value = parser.value(0).ok_or_else(|| "this is not EDN, or it is incomplete".to_owned());
+        value.and_then(|value| visit(line, value)).map_err(|why| format!("line {line}: {why}"))?;
+    }
+    close.map_or(Ok(()), |_| Err("the file ends too early".to_owned()))
+}
+
+fn closing(bracket: u8) -> u8 {
+    match bracket {
+        b'[' => b']',
+        b'(' => b')',
+        _ => b'}',
+    }
+}
+
 struct Parser<'a> {
     line: &'a str,
     at: usize,
@@ -110,12 +152,30 @@ impl<'a> Parser<'a> {
         self.line.as_bytes().get(self.at).copied()
     }
 
-    /// The next byte that is not blank.
+    /// The next byte that is neither blank nor in a comment.
     fn peek(&mut self) -> Option<u8> {
-        while matches!(self.byte()?, b' ' | b',' | b'\r' | b'\n') {
+        loop {
+            match self.byte()? {
+                b' ' | b',' | b'\t' | b'\r' | b'\n' => self.at += 1,
+                b';' => self.skip_to(|byte| byte == b'\n' || byte == b'\r'),
+                byte => return Some(byte),
+            }
+        }
+    }
+
+    fn skip_to(&mut self, is_end: impl Fn(u8) -> bool) {
+        while self.byte().is_some_and(|byte| !is_end(byte)) {
             self.at += 1;
         }
-        self.byte()
+    }
+
+    fn items(&mut self, close: u8, depth: usize) -> Option<Vec<Value<'a>>> {
+        let mut items = Vec::new();
+        while self.peek()? != close {
+            items.push(self.value(depth + 1)?);
+        }
+        self.at += 1;
+        Some(items)
     }
 
     fn value(&mut self, depth: usize) -> Option<Value<'a>> {
@@ -123,15 +183,9 @@ impl<'a> Parser<'a> {
         let start = self.at;
         self.at += 1;
         match first {
-            b'[' | b'{' => {
-                let close = if first == b'[' { b']' } else { b'}' };
-                let mut items = Vec::new();
-                while self.peek()? != close {
-                    items.push(self.value(depth + 1)?);
-                }
-                self.at += 1;
-                Some(Value::List(items))
-            }
+            b']' | b')' | b'}' => None,
+            b'[' | b'(' => self.items(closing(first), depth).map(Value::List),
+            b'{' => self.items(b'}', depth).filter(|items| items.len().is_multiple_of(2)).map(Value::Map),
             b'"' => {
                 while self.byte()? != b'"' {
                     self.at += if self.byte()? == b'\\' { 2 } else { 1 };
@@ -140,13 +194,28 @@ impl<'a> Parser<'a> {
                 self.line.get(start + 1..self.at - 1).map(Value::Text)
             }
             _ => {
-                while !matches!(self.byte(), None | Some(b' ' | b',' | b']' | b'}')) {
-                    self.at += 1;
-                }
+                // The character after a backslash can be a bracket.
+                self.at += usize::from(first == b'\\');
+                self.skip_to(|byte| {
+                    matches!(byte, 0..=b' ' | b',' | b';' | b'"' | b'[' | b']' | b'(' | b')' | b'{' | b'}')
+                });
                 match self.line.get(start..self.at)? {
                     "nil" => Some(Value::Nil),
                     word if first == b':' => Some(Value::Keyword(&word[1..])),
-                    word => word.parse().ok().map(Value::Int),
+                    word if word.starts_with("#_") => None,
+                    // A set or a tagged value. `##Inf` and `#'name` stand alone.
+                    tag if first == b'#' && !tag[1..].starts_with(['#', '\'']) => {
+                        if tag == "#" && self.byte() == Some(b'{') {
+                            self.at += 1;
+                            self.items(b'}', depth)?;
+                        } else if let record @ Value::Map(_) = self.value(depth + 1)? {
+                            return Some(record);
+                        }
+                        self.line.get(start..self.at).map(Value::Other)
+                    }
+                    word => Some(
+                        word.strip_suffix('N').unwrap_or(word).parse().map_or(Value::Other(word), Value::Int),
+                    ),
                 }
             }
         }

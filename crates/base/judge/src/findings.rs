@@ -73,7 +73,7 @@ impl Findings {
     pub(crate) fn add(&mut self, rule: &'static str, reason: String, mut witnesses: Vec<Witness>) {
         witnesses[0].is_culprit = true;
         witnesses.sort_by_key(|witness| witness.begun);
-        witnesses.dedup_by_key(|witness| witness.line);
+        witnesses.dedup_by_key(|witness| (witness.line, witness.begun));
         let time = witnesses.iter().map(|one| one.ended.unwrap_or(one.begun)).max().unwrap_or(0);
         let new = Finding { rule, reason, file: self.file.clone(), time, witnesses, count: 1 };
         match self.all.iter_mut().find(|known| known.rule == rule) {

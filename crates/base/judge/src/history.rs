@@ -32,7 +32,24 @@ pub(crate) struct Operation<'a> {
     pub(crate) error: Option<String>,
 }
 
-impl Operation<'_> {
+impl<'a> Operation<'a> {
+    /// An operation before the first line, without a completion.
+    pub(crate) fn invoked(function: &'a str, input: Value<'a>) -> Self {
+        Self {
+            line: 0,
+            process: 0,
+            node: String::new(),
+            function,
+            input,
+            output: Value::Nil,
+            outcome: Outcome::Unknown,
+            begun: 0,
+            ended: 0,
+            revision: None,
+            error: None,
+        }
+    }
+
     pub(crate) fn is_ok(&self) -> bool {
         self.outcome == Outcome::Ok
     }
@@ -45,6 +62,11 @@ impl Operation<'_> {
     /// True if it may have taken effect before `other` ended.
     pub(crate) fn may_affect(&self, other: &Operation<'_>) -> bool {
         self.outcome != Outcome::Failed && self.begun <= other.ended
+    }
+
+    /// The reason for no verdict, if no model has this operation.
+    pub(crate) fn unsupported(&self, why: &str) -> String {
+        format!("line {}: cannot judge \"{self}\": {why}", self.line)
     }
 
     /// True if it goes through the log.
@@ -89,52 +111,47 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Operation<'_>>, usize> {
     let mut operations = Vec::new();
     let mut open = HashMap::new();
     for (line, text) in (1..).zip(lines(text)) {
-        add(&mut operations, &mut open, line, text).ok_or(line)?;
+        let mut map = Value::parse(text).ok_or(line)?;
+        // A history from which lines are missing can look wrong although the server was right.
+        map.take("index").unsigned().filter(|index| index + 1 == line as u64).ok_or(line)?;
+        let (process, time) = map.take("process").int().zip(map.take("time").unsigned()).ok_or(line)?;
+        add(&mut operations, &mut open, line, process, time, map).map_err(|_| line)?;
     }
     Ok(operations)
 }
 
 /// `open` has the index of each process's current operation.
-fn add<'a>(
+pub(crate) fn add<'a>(
     operations: &mut Vec<Operation<'a>>,
     open: &mut HashMap<i64, usize>,
     line: usize,
-    text: &'a str,
-) -> Option<()> {
-    let mut map = Value::parse(text)?;
-    // A history from which lines are missing can look wrong although the server was right.
-    map.take("index").unsigned().filter(|index| index + 1 == line as u64)?;
-    let process = map.take("process").int()?;
-    let time = map.take("time").unsigned()?;
-    let function = map.take("f").keyword()?;
-    let outcome = match map.take("type").keyword()? {
+    process: i64,
+    time: u64,
+    mut map: Value<'a>,
+) -> Result<(), &'static str> {
+    let function = map.take("f").keyword().ok_or(":f is not a keyword")?;
+    let outcome = match map.take("type").keyword().unwrap_or_default() {
         "ok" => Outcome::Ok,
         "fail" => Outcome::Failed,
         "info" => Outcome::Unknown,
         "invoke" => {
-            operations.push(Operation {
-                line,
-                process,
-                node: map.take("node").text().unwrap_or_default(),
-                function,
-                input: map.take("value"),
-                output: Value::Nil,
-                outcome: Outcome::Unknown,
-                begun: time,
-                ended: time,
-                revision: None,
-                error: None,
-            });
-            return open.insert(process, operations.len() - 1).is_none().then_some(());
+            let node = map.take("node").text().unwrap_or_default();
+            let invoked = Operation::invoked(function, map.take("value"));
+            operations.push(Operation { line, process, node, begun: time, ended: time, ..invoked });
+            let earlier = open.insert(process, operations.len() - 1);
+            return earlier.map_or(Ok(()), |_| Err("this process has not completed its last operation"));
         }
-        _ => return None,
+        _ => return Err(":type is not :invoke, :ok, :fail or :info"),
     };
-    let operation = &mut operations[open.remove(&process)?];
+    let invoked = open.remove(&process).map(|at| &mut operations[at]);
+    let operation = invoked
+        .filter(|one| one.function == function && one.begun <= time)
+        .ok_or("this operation was not invoked")?;
     operation.line = line;
     operation.outcome = outcome;
     operation.ended = time;
     operation.output = map.take("value");
     operation.revision = map.take("revision").int();
     operation.error = map.take("error").text();
-    (operation.function == function && operation.begun <= time).then_some(())
+    Ok(())
 }

@@ -6,7 +6,8 @@
 //!
 //! | file | contents | module |
 //! |---|---|---|
-//! | `registers/`, `appends/`, `locks/`, `elections/` | operations for which an order is searched | `models`, `observers` |
+//! | `registers/`, `locks/`, `elections/` | operations for which an order is searched | `models`, `observers` |
+//! | `appends/` | transactions on lists | `lists` |
 //! | `watches/`, `kubernetes/` | writes, reads and watches with revisions | `revisions` |
 //! | `set/` | elements that are added and never removed | `set` |
 //! | `leases/` | keys with leases | `leases` |
@@ -14,13 +15,15 @@
 //! | `run.edn` | the settings, the faults, and servers that exited | `journal` |
 //!
 //! A rule reports only what no correct server can do, however slow it is. What a run lacks for a verdict is a *doubt*
-//! (`verdict`).
+//! (`verdict`). `jepsen` judges a single file from another tool by the same models.
 
 pub mod edn;
 mod findings;
 mod history;
+mod jepsen;
 mod journal;
 mod leases;
+mod lists;
 mod members;
 mod models;
 mod observers;
@@ -33,6 +36,7 @@ mod verdict;
 mod workload;
 
 pub use findings::{Finding, Witness};
+pub use jepsen::judge_history;
 pub use journal::{Exit, Injection, JOURNAL, Journal};
 pub use members::MEMBERS;
 pub use traffic::{Interval, Latencies, NodeTraffic, Traffic};

@@ -1,11 +1,10 @@
-//! Registers, lists, locks and elections, as models for the search. They use no revisions from headers.
+//! Registers, locks and elections, as models for the search. They use no revisions from headers.
 //!
 //! Each operation is a few [`Step`]s on four numbers.
 //!
 //! | workload | operations |
 //! |---|---|
 //! | registers | `:read`, `:write` (nil deletes), `:cas [old new]` |
-//! | appends | `:txn` of `[:r key list]` and `[:append key value]` |
 //! | locks | `:acquire` returns a token, `:write [token value]`, `:release token`, `:read` |
 //! | elections | the same with `:campaign value` and `:resign`, and `:proclaim [token value]`, `:leader` |
 //!
@@ -16,7 +15,7 @@ mod explain;
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use linearizability::search::{Model, Span, search};
+use linearizability::search::{Model, SearchError, Span, search};
 
 use crate::Workload;
 use crate::edn::Value;
@@ -26,20 +25,21 @@ use crate::history::{Operation, Outcome};
 type State = [i64; 4];
 
 const NIL: i64 = i64::MIN;
-/// The places in the state of a register, a lock or an election. Lists have one place each.
+/// The places in the state of a register, a lock or an election.
 const VALUE: usize = 0;
 const TOKEN: usize = 1;
 const RELEASED: usize = 2;
 const PROCLAIMED: usize = 3;
-/// The number of lists in a file.
-const LISTS: i64 = 3;
+
+/// What each call adds to the limit of the search, so that length alone does not exhaust it.
+const STEPS_PER_CALL: usize = 50;
+/// A short proof is sought for so many calls. Each attempt reads the whole history.
+const MAX_SUSPECTS: usize = 2_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Step {
     Expect(usize, i64),
     Set(usize, i64),
-    /// A list is represented by its hash.
-    Append(usize, i64),
     /// Each holder has a larger token than the last, even if it never learned it.
     Acquire(Option<i64>),
     Release(i64),
@@ -48,24 +48,21 @@ enum Step {
 struct Call<'a> {
     operation: &'a Operation<'a>,
     steps: Vec<Step>,
-    /// Its reads of lists.
-    lists: Vec<(usize, Vec<i64>)>,
 }
 
 impl Call<'_> {
     fn written(&self) -> impl Iterator<Item = (usize, i64)> {
         self.steps.iter().filter_map(|step| match *step {
-            Step::Set(place, value) | Step::Append(place, value) => Some((place, value)),
+            Step::Set(place, value) => Some((place, value)),
             _ => None,
         })
     }
 
     fn observed(&self) -> impl Iterator<Item = (usize, i64)> {
-        let elements = self.lists.iter().flat_map(|(place, list)| list.iter().map(|value| (*place, *value)));
-        elements.chain(self.steps.iter().filter_map(|step| match *step {
-            Step::Expect(place, value) if self.lists.is_empty() => Some((place, value)),
+        self.steps.iter().filter_map(|step| match *step {
+            Step::Expect(place, value) => Some((place, value)),
             _ => None,
-        }))
+        })
     }
 }
 
@@ -77,13 +74,21 @@ pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: 
     // A write with an unknown outcome that no operation observed explains nothing, but doubles the search.
     let observed: HashSet<_> = calls.iter().flat_map(Call::observed).collect();
     calls.retain(|call| call.operation.is_ok() || call.written().any(|value| observed.contains(&value)));
-    let Err(error) = search(&Calls(&calls), MAX_STEPS) else { return Some(()) };
+    let Err(error) = search(&Calls(&calls), MAX_STEPS + STEPS_PER_CALL * calls.len()) else {
+        return Some(());
+    };
     let explain = match workload {
         Workload::Registers => explain::stale_value,
-        Workload::Appends => explain::stale_list,
         _ => explain::stale_token,
     };
-    match calls.iter().filter(|call| call.operation.is_ok()).find_map(|call| explain(call, &calls)) {
+    let first = match &error {
+        SearchError::NoOrder { next, .. } => {
+            next.iter().copied().filter(|&at| calls[at].operation.is_ok()).min()
+        }
+        SearchError::OutOfSteps(_) => None,
+    };
+    let suspects = calls[first.unwrap_or(0)..].iter().filter(|call| call.operation.is_ok());
+    match suspects.take(MAX_SUSPECTS).find_map(|call| explain(call, &calls)) {
         Some((rule, reason, witnesses)) => findings.add(rule, reason, witnesses),
         None => findings.add_search(error, &calls.iter().map(|call| call.operation).collect::<Vec<_>>()),
     }
@@ -92,18 +97,17 @@ pub(crate) fn check(workload: Workload, operations: &[Operation<'_>], findings: 
 
 fn compile<'a>(workload: Workload, operation: &'a Operation<'a>) -> Option<Call<'a>> {
     use Step::{Acquire, Expect, Release, Set};
-    let number = |value: &Value<'_>| if *value == Value::Nil { Some(NIL) } else { value.int() };
     let Operation { input, output, .. } = operation;
     let token = output.int().filter(|_| operation.is_ok());
     let steps = match (workload, operation.function) {
-        (Workload::Appends, "txn") => return transaction(operation),
         (_, "read" | "leader") if !operation.is_ok() => vec![],
         (_, "read") => vec![Expect(VALUE, number(output)?)],
         (Workload::Registers, "write") => vec![Set(VALUE, number(input)?)],
         (Workload::Registers, "cas") => {
-            let [old, new] = input.tuple()?;
-            vec![Expect(VALUE, old), Set(VALUE, new)]
+            let [old, new] = input.list()? else { return None };
+            vec![Expect(VALUE, number(old)?), Set(VALUE, number(new)?)]
         }
+        (Workload::Registers, _) => return None,
         (_, "acquire" | "campaign") => vec![Acquire(token), Set(PROCLAIMED, number(input)?)],
         (_, "release" | "resign") => vec![Release(input.int()?)],
         (_, "leader") => vec![Expect(RELEASED, NIL), Expect(PROCLAIMED, number(output)?)],
@@ -114,33 +118,20 @@ fn compile<'a>(workload: Workload, operation: &'a Operation<'a>) -> Option<Call<
         }
         _ => return None,
     };
-    Some(Call { operation, steps, lists: Vec::new() })
+    Some(Call { operation, steps })
 }
 
-fn transaction<'a>(operation: &'a Operation<'a>) -> Option<Call<'a>> {
-    let mut call = Call { operation, steps: Vec::new(), lists: Vec::new() };
-    let parts = if operation.is_ok() { &operation.output } else { &operation.input };
-    for part in parts.list()? {
-        let [function, key, value] = part.list()? else { return None };
-        let place = key.int()?.rem_euclid(LISTS) as usize;
-        match function.keyword()? {
-            "append" => call.steps.push(Step::Append(place, value.int()?)),
-            "r" if operation.is_ok() => {
-                let list = value.ints()?;
-                call.steps.push(Step::Expect(place, list.iter().copied().fold(NIL, appended)));
-                call.lists.push((place, list));
-            }
-            "r" => {}
-            _ => return None,
+/// A value in the state. Strings and keywords are represented by their hashes.
+fn number(value: &Value<'_>) -> Option<i64> {
+    match *value {
+        Value::Nil => Some(NIL),
+        Value::Int(number) if number != NIL => Some(number),
+        _ => {
+            let mut hasher = DefaultHasher::new();
+            value.hash(&mut hasher);
+            value.is_scalar().then(|| hasher.finish().cast_signed())
         }
     }
-    Some(call)
-}
-
-fn appended(list: i64, value: i64) -> i64 {
-    let mut hasher = DefaultHasher::new();
-    (list, value).hash(&mut hasher);
-    hasher.finish().cast_signed()
 }
 
 struct Calls<'a>(&'a [Call<'a>]);
@@ -151,7 +142,7 @@ impl Model for Calls<'_> {
 
     fn spans(&self) -> Vec<Span> {
         let mut effects = HashMap::new();
-        let spans = self.0.iter().enumerate().map(|(id, Call { operation, steps, .. })| Span {
+        let spans = self.0.iter().enumerate().map(|(id, Call { operation, steps })| Span {
             id,
             begun: operation.begun,
             ended: operation.is_ok().then_some(operation.ended),
@@ -173,7 +164,6 @@ impl Model for Calls<'_> {
                 Step::Expect(place, value) if state[place] != value => return vec![],
                 Step::Acquire(Some(token)) if token <= state[TOKEN] => return vec![],
                 Step::Set(place, value) => state[place] = value,
-                Step::Append(place, value) => state[place] = appended(state[place], value),
                 Step::Acquire(token) => {
                     state[TOKEN] = token.unwrap_or(state[TOKEN].saturating_add(1));
                     state[RELEASED] = NIL;

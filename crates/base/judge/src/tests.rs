@@ -4,7 +4,10 @@ use linearizability::search::SearchError;
 
 use crate::edn::{Value, string};
 use crate::findings::Findings;
-use crate::{JOURNAL, MEMBERS, SECOND, Tally, Traffic, Verdict, Workload, history, judge, members, verdict};
+use crate::{
+    JOURNAL, MEMBERS, SECOND, Tally, Traffic, Verdict, Workload, history, judge, judge_history, members,
+    verdict,
+};
 
 /// A history from operations such as `read nil > 1 @7`, which returned 1 with the revision 7. `?` is an unknown outcome,
 /// and `!` a failure. Each begins half a second after the last. One that starts with `~` lasts until the end.
@@ -68,6 +71,14 @@ fn a_register_has_its_last_value() {
 fn transactions_are_strictly_serializable() {
     let cases = "txn [[:r 0 [1]] [:append 0 2] [:r 0 [1 2]] [:r 1 nil]] > ok |
         txn [[:r 0 nil] [:append 0 2]] > ?; txn [[:r 0 [1]]] > ok; txn [[:r 0 [1 2]]] > ok |
+        txn [[:r 3 nil] [:append :x 1] [:append -3 1]] > ok; txn [[:r 0 [1]] [:r :x [1]]] > ok |
+        ~txn [[:append 0 2]] > ok; txn [[:append 0 3]] > ok; txn [[:r 0 [1 3 2]]] > ok |
+        txn [[:append 0 2]] > ok; txn [[:append 0 3]] > ok; txn [[:r 0 [1 3 2]]] > ok | not-linearizable
+        txn [[:append 0 2]] > !; txn [[:r 0 [1 2]]] > ok | phantom
+        txn [[:r 0 [1 1]]] > ok | phantom
+        txn [[:append 0 2] [:r 0 [1]]] > ok | not-linearizable
+        ~txn [[:append 0 2] [:append 0 3]] > ok; txn [[:r 0 [1 2]]] > ok | not-linearizable
+        ~txn [[:append 0 2] [:r 0 [1 2]]] > ok; txn [[:append 0 3] [:r 0 [1 3]]] > ok | not-linearizable
         txn [[:r 0 nil]] > ok | stale-list
         txn [[:append 0 2] [:append 1 3]] > ?; txn [[:r 0 [1 2]] [:r 1 nil]] > ok | not-linearizable
         ~txn [[:r 1 nil] [:append 2 2]] > ok; ~txn [[:r 2 nil] [:append 1 3]] > ok | not-linearizable";
@@ -251,7 +262,61 @@ fn each_member_has_its_latency_and_those_without_reads_are_named() {
 fn strings_survive_and_damaged_lines_are_rejected() {
     let text = "a \"b\" \\n \\\n é\\";
     assert_eq!(Value::parse(&string(text)).unwrap().text().unwrap(), text);
-    for line in ["", "[1", "[1}", "1 2", "é", "\"\\", &"[".repeat(100_000)] {
+    for line in ["", "[1", "[1}", "1 2", "{1}", "#_1", "\\", "\"\\", &"[".repeat(100_000)] {
         assert_eq!(Value::parse(line), None);
     }
+}
+
+/// `valid`, the first broken rule, or the reason for no verdict.
+fn result(text: &str) -> String {
+    judge_history(text)
+        .map_or_else(|why| why, |(.., all)| all.first().map_or("valid", |one| one.rule).to_owned())
+}
+
+#[test]
+fn a_single_history_gets_a_verdict_only_if_it_fits_a_model() {
+    let cases = r#"cas [nil "a"] > ok; write :b > ?; read nil > "a"; read nil > :b | valid
+        write "a" > ok; write "b" > ok; read nil > "a" | stale-read
+        write [1 5] > ok; read [2 nil] > [2 nil]; cas [1 [5 6]] > ok; read [1 nil] > [1 6] | valid
+        write [1 5] > ok; read [2 nil] > [2 5] | phantom
+        write 5 :key 1 > ok; read nil :key 2 > nil | valid
+        txn [[:append 0 1]] > ok; txn [[:r 3 nil]] > ok | valid
+        txn [[:append 3 1]] > ok; txn [[:r 3 nil]] > ok | stale-list
+        read nil > 0 | began as 0
+        write 0 > ok; read nil > 0 | valid
+        write 1 > ! | no operation succeeded
+        read nil > 1; add 1 > ok | line 4: cannot judge
+        acquire nil > ok | cannot judge
+        cas [1 2] > false | cannot judge
+        read nil > #{1} | cannot judge
+        write {:a 1} > ok | cannot judge
+        write [nil 5] > [1 5] | cannot judge
+        write [1 [nil 5]] > ok | cannot judge
+        write 5 :key 1 > ok; read nil > 5 | cannot judge
+        txn [[:w 0 1]] > ok | cannot judge
+        txn [[:append 0 1]] > nil | cannot judge
+        txn [[:append 0 1]] > ok; read nil > 1 | cannot judge
+        txn [[:append 0 1] [:append 0 1]] > ok | twice"#;
+    for (script, expected) in cases.lines().map(|case| case.trim().split_once(" | ").unwrap()) {
+        let result = result(&edn(script));
+        assert!(result.contains(expected), "{script}: {result}");
+    }
+    assert!(result(&edn("write 1 > ok").repeat(2)).starts_with("line 3: :index"));
+}
+
+#[test]
+fn a_single_history_is_read_as_clojure_prints_it() {
+    let text = r#"; A comment ]
+        {:process :nemesis, :type :info, :f :start, :value [:isolated {"n1" #{"n2"}}]}
+        #jepsen.history.Op{:index 3, :time 9, :type :invoke, :process 0, :f :write, :value 1N}
+        {:type :info, :process 0, :f :write, :value :timed-out, :time 2,
+         :exception {:via ({:type java.io.IOException, :at #object[A 0x1f "a;"]}), :data [true 1.5 \] ##Inf #'a/b]}}
+        {:type :invoke :process 1 :f :read}{:type :ok :process 1 :f :read :value 1}"#;
+    let list = format!("({text})");
+    for text in [text, &list, &format!("\u{feff}[{}] ; end", text.replace('\n', "\r\n\t"))] {
+        assert_eq!(result(text), "valid");
+        let (.., findings) = judge_history(&text.replace("1N", "2")).unwrap();
+        assert_eq!(findings[0].witnesses[0].line, 6);
+    }
+    assert!((0..list.len()).all(|end| judge_history(&list[..end]).is_err()));
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::findings::Findings;
 use crate::history::{self, Operation, Outcome};
 use crate::{Finding, JOURNAL, Journal, MEMBERS, NodeTraffic, SECOND, Traffic, Workload};
-use crate::{leases, members, models, observers, revisions, set};
+use crate::{leases, lists, members, models, observers, revisions, set};
 
 /// The result of a run. Its number is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    fn add(&mut self, operation: &Operation<'_>) {
+    pub(crate) fn add(&mut self, operation: &Operation<'_>) {
         match operation.outcome {
             Outcome::Ok if operation.is_write() => self.writes += 1,
             Outcome::Ok => self.reads += 1,
@@ -223,9 +223,8 @@ pub(crate) fn check(
     findings: &mut Findings,
 ) -> Option<()> {
     match workload {
-        Workload::Registers | Workload::Appends | Workload::Locks => {
-            models::check(workload, operations, findings)
-        }
+        Workload::Appends => lists::check(operations, findings).ok(),
+        Workload::Registers | Workload::Locks => models::check(workload, operations, findings),
         Workload::Elections => {
             models::check(workload, operations, findings).and(observers::check(operations, findings))
         }

@@ -125,6 +125,8 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
     let rest = search.next(&start, &mut steps);
     let mut path = vec![Choice { taken: None, rest }];
     let (mut furthest, mut stuck_at) = (Vec::new(), search.candidates());
+    // So many calls of `furthest` are still on the path.
+    let mut shared = 0;
     while let Some(top) = path.last_mut() {
         if search.is_done() {
             return Ok(steps);
@@ -143,12 +145,15 @@ pub fn search(model: &impl Model, max_steps: usize) -> Result<usize, SearchError
             continue;
         }
         if path.len() > furthest.len() + 1 {
-            furthest = path.iter().filter_map(|choice| choice.taken).collect();
+            furthest.truncate(shared);
+            furthest.extend(path[shared + 1..].iter().filter_map(|choice| choice.taken));
+            shared = furthest.len();
             stuck_at = search.candidates();
         }
         if let Some(choice) = path.pop() {
             choice.taken.iter().for_each(|&call| search.remove(call));
         }
+        shared = shared.min(path.len().saturating_sub(1));
     }
     let names = |list: Vec<usize>| list.into_iter().map(|i| calls[i].id).collect();
     Err(SearchError::NoOrder { done: names(furthest), next: names(stuck_at) })

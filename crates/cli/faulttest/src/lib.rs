@@ -39,11 +39,28 @@ pub use session::record;
 /// The exit code of a run without a verdict, and of every error.
 pub const NO_VERDICT: u8 = judge::Verdict::Unknown as u8;
 
-/// Judges a recorded run, writes its report, prints the result, and returns the exit code.
+/// Judges a recorded run or a history of Jepsen, prints the result, and returns the exit code.
 ///
 /// # Errors
-/// The directory has no run.
+/// The directory has no run, or the file cannot be read.
 pub fn conclude(options: &Options) -> anyhow::Result<u8> {
+    let in_store = options.directory.join("history.edn");
+    let file = if in_store.exists() { &in_store } else { &options.directory };
+    let (text, verdict) = if file.is_dir() {
+        conclude_run(options)?
+    } else {
+        let bytes = std::fs::read(file)
+            .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", file.display()))?;
+        anyhow::ensure!(options.workloads.is_none(), "--workloads has no effect with a single history");
+        summary::history(&bytes)
+    };
+    // A closed pipe must not change the exit code.
+    let _ = io::stdout().write_all(text.as_bytes());
+    Ok(verdict as u8)
+}
+
+/// Judges a directory, and writes its report.
+fn conclude_run(options: &Options) -> anyhow::Result<(String, judge::Verdict)> {
     let judgment =
         judge::judge(&options.directory, options.workloads.as_deref()).map_err(anyhow::Error::msg)?;
     // The judgment of some workloads must not replace that of the whole run.
@@ -54,9 +71,7 @@ pub fn conclude(options: &Options) -> anyhow::Result<u8> {
         Ok(()) => text += &format!("Report: {}\n", path.display()),
         Err(error) => progress(&format!("Cannot write {}: {error}", path.display())),
     }
-    // A closed pipe must not change the exit code.
-    let _ = io::stdout().write_all(text.as_bytes());
-    Ok(judgment.verdict as u8)
+    Ok((text, judgment.verdict))
 }
 
 fn progress(line: &str) {

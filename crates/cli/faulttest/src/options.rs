@@ -43,7 +43,7 @@ pub static FLAGS: [Flag; 16] = [
     ),
     flag("prefix", Kind::Text, "history/", "the run's keys are in a new folder below this prefix"),
     text("out", "new directory for histories, logs and the report (default: linearizability-<id>)"),
-    text("history", "judge the run in this directory again"),
+    text("history", "judge the run in this directory again, or Jepsen's history.edn"),
     switch("serializable", "read without asking the leader, which must end in a violation"),
     // `scripts/test/histories` describes these three.
     switch("unguarded", "").hidden(),

@@ -1,6 +1,6 @@
 //! The result in words, for the terminal and the report.
 
-use judge::{Judgment, Latencies, Verdict, seconds};
+use judge::{Judgment, Latencies, Tally, Verdict, Workload, seconds};
 
 use crate::schedule::Fault;
 
@@ -10,16 +10,7 @@ const SHOWN: usize = 5;
 pub(crate) fn text(judgment: &Judgment) -> String {
     let Judgment { journal, findings, doubts, .. } = judgment;
     let mut lines = vec![String::new()];
-    for (workload, verdict, tally) in &judgment.workloads {
-        let succeeded = tally.reads + tally.writes;
-        lines.push(format!(
-            "{:<11} {:<10} {succeeded:>7} succeeded, {} failed, {} unknown",
-            workload.name(),
-            word(*verdict),
-            tally.failed,
-            tally.unknown
-        ));
-    }
+    lines.extend(judgment.workloads.iter().map(|(workload, verdict, tally)| row(*workload, *verdict, tally)));
     lines.push(String::new());
     let rows = latencies(judgment);
     let width = rows.iter().map(|row| row[0].len()).max().unwrap_or(0);
@@ -51,6 +42,36 @@ pub(crate) fn text(judgment: &Judgment) -> String {
     lines
         .extend((doubts.len() > SHOWN).then(|| format!("  and {} more in the report", doubts.len() - SHOWN)));
     lines.join("\n") + "\n"
+}
+
+fn row(workload: Workload, verdict: Verdict, tally: &Tally) -> String {
+    let Tally { reads, writes, failed, unknown, .. } = tally;
+    let (name, word) = (workload.name(), word(verdict));
+    format!("{name:<11} {word:<10} {:>7} succeeded, {failed} failed, {unknown} unknown", reads + writes)
+}
+
+/// The result for a single history. It gets no report, so the contradicting operations are listed here.
+pub(crate) fn history(file: &[u8]) -> (String, Verdict) {
+    let text = str::from_utf8(file).map_err(|_| "expected Jepsen's history.edn, in UTF-8".to_owned());
+    let (workload, tally, findings) = match text.and_then(judge::judge_history) {
+        Ok(judged) => judged,
+        Err(why) => return (format!("No verdict\n  {why}\n"), Verdict::Unknown),
+    };
+    let model = if workload == Workload::Appends { "strict serializability" } else { "linearizability" };
+    let (verdict, headline) = match findings.len() as u64 {
+        0 => {
+            (Verdict::Valid, format!("No violation in {}", counted(tally.reads + tally.writes, "operation")))
+        }
+        count => (Verdict::Violation, format!("Found {} of {model}", counted(count, "violation"))),
+    };
+    let mut text = format!("{}\n{headline}\n", row(workload, verdict, &tally));
+    for finding in findings.iter().take(SHOWN) {
+        text += &format!("  {}: {}\n", finding.rule, finding.reason);
+        for one in &finding.witnesses {
+            text += &format!("    line {}, client {}: {}\n", one.line, one.process, one.label);
+        }
+    }
+    (text, verdict)
 }
 
 /// The headings, and a row for each member.

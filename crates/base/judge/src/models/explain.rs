@@ -1,10 +1,8 @@
 //! Short proofs of the usual reasons why a search fails. Each holds whatever the other operations did.
 
-use std::collections::HashSet;
-
-use super::{Call, NIL, Step, TOKEN, VALUE};
+use super::{Call, NIL, Step, TOKEN, VALUE, number};
 use crate::Witness;
-use crate::edn::optional;
+use crate::history::Operation;
 
 /// The rule, the reason and the witnesses.
 type Proof = (&'static str, String, Vec<Witness>);
@@ -17,6 +15,7 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
     let sources = sources.map(|call| call.operation).filter(|source| source.may_affect(read));
     let source = sources.max_by_key(|source| (!source.is_ok(), source.ended));
     if source.is_none() && found != NIL {
+        let found = spelling(found, read);
         let reason = format!("Client {} found the value {found}, which no client had written.", read.process);
         return Some(("phantom", reason, vec![read.witness()]));
     }
@@ -26,7 +25,7 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
             call.operation.precedes(read) && source.is_none_or(|one| one.precedes(call.operation));
         (is_between && value != found).then_some((call.operation, value))
     })?;
-    let [found, value] = [found, value].map(|value| optional((value != NIL).then_some(value)));
+    let [found, value] = [spelling(found, read), spelling(value, newer)];
     let reason = format!(
         "Client {} found the value {found}, although {value} had replaced it before the request began.",
         read.process
@@ -34,20 +33,10 @@ pub(super) fn stale_value(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> 
     Some(("stale-read", reason, [read, newer].into_iter().chain(source).map(|one| one.witness()).collect()))
 }
 
-/// `read` found a list without an element that it had before.
-pub(super) fn stale_list(read: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof> {
-    read.lists.iter().find_map(|(place, list)| {
-        let list: HashSet<_> = list.iter().collect();
-        calls.iter().filter(|call| call.operation.precedes(read.operation)).find_map(|call| {
-            let newest = call.lists.iter().filter_map(|(at, list)| Some((*at, *list.last()?)));
-            let (_, value) = call.written().chain(newest).find(|(at, value)| at == place && !list.contains(value))?;
-            let reason = format!(
-                "Client {} read a list without {value}, which had been appended before the transaction began.",
-                read.operation.process
-            );
-            Some(("stale-list", reason, vec![read.operation.witness(), call.operation.witness()]))
-        })
-    })
+/// A value of the state, as this operation has it.
+fn spelling(value: i64, Operation { input, output, .. }: &Operation<'_>) -> String {
+    let mut all = [input, output].into_iter().chain(input.list().unwrap_or_default());
+    all.find(|one| number(one) == Some(value)).unwrap_or(output).to_string()
 }
 
 /// `write` succeeded under a token that was no longer valid.

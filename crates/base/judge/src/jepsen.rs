@@ -1,0 +1,127 @@
+//! Judges one history that Jepsen has written, of registers or of list appends.
+//!
+//! As in Jepsen's checkers, the order of the entries is their order in time, and `:time` is ignored. The whole file must fit one model:
+//! an operation that was left out could hide a violation, or cause one.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::edn::{self, Value};
+use crate::findings::Findings;
+use crate::history::{self, Operation, Outcome};
+use crate::{Finding, Tally, Workload, lists, models};
+
+const EXPECTED: &str =
+    "expected :read, :write and :cas of integers, strings or keywords, or :txn of list appends";
+
+/// Returns the kind of a history, its operations and its violations.
+///
+/// # Errors
+/// Why there is no verdict.
+pub fn judge_history(text: &str) -> Result<(Workload, Tally, Vec<Finding>), String> {
+    let (operations, keys) = parse(text)?;
+    let (mut tally, mut findings) = (Tally::default(), Findings::default());
+    operations.iter().for_each(|operation| tally.add(operation));
+    let first = operations.iter().find(|one| one.is_ok()).ok_or("no operation succeeded")?;
+    let workload = if first.function == "txn" { Workload::Appends } else { Workload::Registers };
+    if workload == Workload::Appends {
+        if keys.iter().any(|key| *key != keys[0]) {
+            return Err("transactions cannot have a :key".to_owned());
+        }
+        lists::check(&operations, &mut findings)?;
+    } else {
+        for (key, operations) in registers(operations, keys)? {
+            findings.file =
+                if key == Value::Nil { "the register".to_owned() } else { format!("register {key}") };
+            check_register(operations, &mut findings).ok_or(EXPECTED)?;
+        }
+    }
+    findings.all.sort_by_key(|finding| finding.time);
+    match findings.doubts.into_iter().next() {
+        Some(doubt) if findings.all.is_empty() => Err(doubt),
+        _ => Ok((workload, tally, findings.all)),
+    }
+}
+
+/// The operations of the clients, and the `:key` of each.
+fn parse(text: &str) -> Result<(Vec<Operation<'_>>, Vec<Value<'_>>), String> {
+    let (mut operations, mut keys, mut open) = (Vec::new(), Vec::new(), HashMap::new());
+    let (mut time, mut last_index) = (0, None);
+    edn::read(text, |line, mut map| {
+        let process = match map.take("process") {
+            Value::Int(process) => process,
+            Value::Keyword("nemesis") => return Ok(()),
+            _ => {
+                return Err("expected an entry of Jepsen's history.edn, with a number as :process".to_owned());
+            }
+        };
+        // Jepsen's file for one of several keys has gaps.
+        if let Some(index) = map.take("index").unsigned()
+            && last_index.replace(index) >= Some(index)
+        {
+            return Err(":index does not increase, so this is not one history in its order".to_owned());
+        }
+        let key = map.take("key");
+        time += 1;
+        history::add(&mut operations, &mut open, line, process, time, map)?;
+        keys.resize(operations.len(), key);
+        Ok(())
+    })?;
+    Ok((operations, keys))
+}
+
+/// The operations of each register. `jepsen.independent` writes every value as `[key value]`.
+fn registers<'a>(
+    operations: Vec<Operation<'a>>,
+    keys: Vec<Value<'a>>,
+) -> Result<BTreeMap<Value<'a>, Vec<Operation<'a>>>, String> {
+    let has_keys = keys.iter().any(|key| *key != Value::Nil);
+    let is_pair = |one: &Operation<'_>| matches!(one.input.list(), Some([_, value]) if one.function != "cas" || !value.is_scalar());
+    let has_pairs = !has_keys && operations.iter().all(is_pair);
+    let mut registers = BTreeMap::<_, Vec<_>>::new();
+    for (mut one, mut key) in operations.into_iter().zip(keys) {
+        let (mut input, mut output) = (&one.input, if one.is_ok() { &one.output } else { &one.input });
+        if has_pairs {
+            match (input.list(), output.list()) {
+                (Some([name, asked]), Some([same, done])) if name == same => {
+                    (key, input, output) = (name.clone(), asked, done)
+                }
+                _ => return Err(one.unsupported("expected [key value], with the key of the invocation")),
+            }
+        }
+        let fits = match (one.function, input.list()) {
+            ("read", _) => output.is_scalar() && (*input == Value::Nil || input == output),
+            ("write", _) => input.is_scalar() && input == output,
+            ("cas", Some([old, new])) => old.is_scalar() && new.is_scalar() && input == output,
+            _ => false,
+        };
+        if !fits || !key.is_scalar() || (key != Value::Nil) != (has_keys || has_pairs) {
+            return Err(one.unsupported(EXPECTED));
+        }
+        (one.input, one.output) = (input.clone(), output.clone());
+        registers.entry(key).or_default().push(one);
+    }
+    Ok(registers)
+}
+
+/// A register begins as nil. Many tests set it to 0 without recording that, so a violation must hold for that start too.
+fn check_register(mut operations: Vec<Operation<'_>>, findings: &mut Findings) -> Option<()> {
+    let check = |operations: &[Operation<'_>]| {
+        let mut own = Findings { file: findings.file.clone(), ..Findings::default() };
+        models::check(Workload::Registers, operations, &mut own).map(|()| own)
+    };
+    let mut own = check(&operations)?;
+    if !own.all.is_empty() {
+        let start = Operation { outcome: Outcome::Ok, ..Operation::invoked("write", Value::Int(0)) };
+        operations.insert(0, start);
+        let from_zero = check(&operations)?;
+        if from_zero.all.is_empty() && from_zero.doubts.is_empty() {
+            own.all.clear();
+            own.doubt(
+                "it is not linearizable unless it began as 0; if it did, begin the history with that write",
+            );
+        }
+    }
+    findings.all.append(&mut own.all);
+    findings.doubts.append(&mut own.doubts);
+    Some(())
+}
