@@ -224,6 +224,7 @@ async fn an_export_is_imported_elsewhere_and_undone() -> Result<()> {
             "{plan}"
         );
         assert_eq!(contents(client, "/").await?, before);
+        ensure!(plan.ends_with("\nNothing was written.\n"), "{plan}");
         let done = desk.paste(&plan, "To write it: ")?;
         assert_eq!(contents(client, "/b/").await?, contents(client, "/a/").await?);
         assert_eq!(desk.paste(&plan, "To write it: ")?, "0 created, 0 changed, 18 unchanged.\n");
@@ -297,7 +298,9 @@ async fn a_file_that_cannot_be_imported_changes_nothing() -> Result<()> {
     desk.ok("ctl get /a --keys-only -w json > names")?;
     desk.run("import names --yes")?.fails_with("would lose its value")?;
     assert_eq!(contents(client, "/").await?, [(b"a".to_vec(), b"old".to_vec())]);
-    desk.ok("import names --yes --to-prefix /t")?;
+    desk.run("import names --yes --to-prefix /t")?.fails_with("--keys-only")?;
+    desk.ok(r#"ctl get /a --keys-only -w json | sed 's/"key"/"value":"",&/' > empty"#)?;
+    ensure!(desk.ok("import empty --yes --to-prefix /t")?.contains("1 created"));
     desk.file(&["/a", "/b"], &"v".repeat(20_800))?;
     desk.ok("import f --yes").map(drop)
 }

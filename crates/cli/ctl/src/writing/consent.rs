@@ -88,7 +88,7 @@ pub(crate) async fn obtain(
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-        output::text(&format!("Nothing was written.\nTo write it: {}\n", plan.command()))?;
+        output::text(&format!("To write it: {}\nNothing was written.\n", plan.command()))?;
         return Err(Failure::reported(ERROR));
     }
     // The answer can take any time.

@@ -87,7 +87,7 @@ pub(super) async fn import(mut call: Call) -> Result<(), Failure> {
     import.plan().await?;
     import.warn();
     match consent::obtain(&call, &cluster, is_json, &import).await? {
-        Consent::Withheld => Ok(()),
+        Consent::Withheld => consent::say(is_json, "Nothing was written.\n"),
         Consent::InAdvance | Consent::Answered => import.run(ttl).await,
     }
 }
@@ -149,16 +149,16 @@ impl<'a> Import<'a> {
         let action = match now {
             Some(now) if now.has_same_value => Action::AlreadyDone,
             _ if is_compaction_counter(&entry.key) => Action::Spared,
-            _ if is_lock(&entry.key, entry.lease) || is_lock(&entry.key, lease) => Action::Lock,
+            _ if entry.is_lock || is_lock(&entry.key, lease) => Action::Lock,
             _ if lease != 0 && !flags.is_set("include-leased") => Action::Leased,
             _ if lacks_lease && !flags.is_given("ttl") && !flags.is_set("without-lease") => Action::Expired,
             Some(_) => Action::Change,
             None => Action::PutBack,
         };
-        if action == Action::Change && !self.source.about.has_values {
-            return Err(self
-                .source
-                .refusal(entry, "would lose its value: the file has none, as with --keys-only"));
+        if action.writes() && !self.source.about.has_values {
+            let why = "would lose its value: the file has none, as with --keys-only. \
+                       If all values are meant to be empty, add \"value\": \"\" to an entry";
+            return Err(self.source.refusal(entry, why));
         }
         let (seen, replaced) = now.map_or((0, 0), |now| (now.mod_revision, now.size as u32));
         let decision = Decision { action, seen, lease, replaced };

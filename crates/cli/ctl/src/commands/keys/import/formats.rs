@@ -1,10 +1,12 @@
-//! The three formats of a file. Its outer shape tells which one it is, so base64 is never guessed from a value.
+//! The three formats of a file. Its outer shape, or the fields of its first entry, show which one it is.
 //!
 //! | written by | shape | key | value |
 //! |---|---|---|---|
 //! | `cairn export` | `{"keys": […]}` | text, or `key_base64` | text, or `value_base64` |
-//! | `etcdctl get -w json` | `{"header": …, "kvs": […]}` | base64 | base64; absent if empty |
-//! | `consul kv export` | `[…]`, each with `flags` | text | base64 |
+//! | `etcdctl get -w json` | `{"header": …, "kvs": […]}`, or that list with its revisions | base64 | base64; absent if empty |
+//! | `consul kv export`, `/v1/kv/?recurse` | `[…]`, with field names in either case | text | base64; null if empty |
+//!
+//! Consul does not require `flags`, but a list without them could also have been cut from the other two. See [`Clues`].
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -18,6 +20,11 @@ use super::scanner::{Flaw, Scanner};
 
 const EXPECTED: &str = "expected the JSON of `cairn export`, `etcdctl get -w json` or `consul kv export`";
 
+const AMBIGUOUS: &str = r#"this list does not show what is base64. If only the values are, as for Consul, add "flags": 0 to an entry; if the keys are too, write {"kvs": [...]}; if neither is, {"keys": [...]}"#;
+
+/// The flags by which Consul's clients mark the keys of locks and of semaphores.
+const CONSUL_LOCKS: [i128; 2] = [0x2ddc_cbc0_58a5_0c18, 0xe0f6_9a2b_aa41_4de0];
+
 /// A key in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
@@ -25,6 +32,8 @@ pub(super) struct Entry {
     pub(super) value: Bytes,
     /// The lease that it had, or 0.
     pub(super) lease: i64,
+    /// Whether it belonged to a lock or an election.
+    pub(super) is_lock: bool,
     pub(super) line: u64,
 }
 
@@ -39,7 +48,7 @@ pub(super) struct About {
     pub(super) notes: BTreeSet<&'static str>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Format {
     Cairn,
     Etcdctl,
@@ -48,31 +57,90 @@ enum Format {
 
 type Fields = Map<String, Value>;
 
+/// What shows that a list is Consul's: a field that only Consul has, or else that all values are base64 of text and the keys are not.
+/// Plain values such as `8080` and `true` are valid base64, but not of text.
+#[derive(Default)]
+struct Clues {
+    has_own_field: bool,
+    has_plain_key: bool,
+    /// The first line with each.
+    encoded_key: Option<u64>,
+    binary_value: Option<u64>,
+}
+
+impl Clues {
+    fn add(&mut self, entry: &Entry) {
+        let is_text = |bytes: &[u8]| {
+            str::from_utf8(bytes)
+                .is_ok_and(|text| text.chars().all(|c| !c.is_control() || c.is_ascii_whitespace()))
+        };
+        match STANDARD.decode(&entry.key) {
+            Ok(key) => self.encoded_key = self.encoded_key.or(is_text(&key).then_some(entry.line)),
+            Err(_) => self.has_plain_key = true,
+        }
+        self.binary_value = self.binary_value.or((!is_text(&entry.value)).then_some(entry.line));
+    }
+}
+
+type Visit<'a> = &'a mut dyn FnMut(Entry) -> Result<(), String>;
+
+/// Reads a list of entries. It has no `format` if it is the whole file.
+fn list(
+    scanner: &mut Scanner<'_>,
+    mut format: Option<Format>,
+    about: &mut About,
+    visit: Visit<'_>,
+) -> Result<(), Flaw> {
+    let mut clues = Clues::default();
+    scanner.list(*b"[]", |scanner| {
+        let line = scanner.line;
+        let flaw = |why: String| Flaw { line, why };
+        let Value::Object(mut fields) = scanner.value()? else {
+            return Err(flaw("an entry must be an object with a key and a value".into()));
+        };
+        let has_revision =
+            || ["create_revision", "mod_revision"].iter().any(|name| fields.contains_key(*name));
+        let format =
+            *format.get_or_insert_with(|| if has_revision() { Format::Etcdctl } else { Format::Consul });
+        if format == Format::Consul {
+            for (name, value) in std::mem::take(&mut fields) {
+                if fields.insert(name.to_ascii_lowercase(), value).is_some() {
+                    return Err(flaw("this entry has a field twice".into()));
+                }
+            }
+            clues.has_own_field |= fields.contains_key("flags") || fields.contains_key("modifyindex");
+        }
+        let mut entry = entry(&fields, format, line, about);
+        if format == Format::Consul && !clues.has_own_field {
+            entry = entry.inspect(|entry| clues.add(entry)).map_err(|why| format!("{why}; {AMBIGUOUS}"));
+        }
+        entry.and_then(&mut *visit).map_err(flaw)
+    })?;
+    if format == Some(Format::Consul) && !clues.has_own_field {
+        if let Some(line) = clues.binary_value.or(clues.encoded_key.filter(|_| !clues.has_plain_key)) {
+            return Err(Flaw { line, why: AMBIGUOUS.into() });
+        }
+        about.notes.insert("the list is read as Consul's, so its values are decoded from base64");
+    }
+    Ok(())
+}
+
 /// Passes each key of a file to `visit`.
-pub(super) fn read(
-    input: &mut dyn Read,
-    visit: &mut dyn FnMut(Entry) -> Result<(), String>,
-) -> Result<About, Flaw> {
+pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw> {
     let mut scanner = Scanner::new(input)?;
     let mut about = About::default();
-    let mut entries = |scanner: &mut Scanner<'_>, format: Format| {
-        scanner.list(*b"[]", |scanner| {
-            let line = scanner.line;
-            let entry = entry(scanner.value()?, format, line, &mut about);
-            entry.and_then(&mut *visit).map_err(|why| Flaw { line, why })
-        })
-    };
+    let mut entries = |scanner: &mut Scanner<'_>, format| list(scanner, format, &mut about, visit);
     let mut outer = Fields::new();
     match scanner.peek()? {
-        Some(b'[') => entries(&mut scanner, Format::Consul)?,
+        Some(b'[') => entries(&mut scanner, None)?,
         Some(b'{') => {
             scanner.list(*b"{}", |scanner| {
                 let name = scanner.value()?;
                 scanner.require(b':')?;
                 let name = name.as_str().unwrap_or_default();
                 let value = match name {
-                    "keys" => entries(scanner, Format::Cairn).map(|()| Value::Null),
-                    "kvs" => entries(scanner, Format::Etcdctl).map(|()| Value::Null),
+                    "keys" => entries(scanner, Some(Format::Cairn)).map(|()| Value::Null),
+                    "kvs" => entries(scanner, Some(Format::Etcdctl)).map(|()| Value::Null),
                     "prefix" | "prefix_base64" | "revision" | "header" | "count" | "more" => scanner.value(),
                     _ => Err(scanner.flaw(format!("unknown field {name:?}; {EXPECTED}"))),
                 };
@@ -89,6 +157,9 @@ pub(super) fn read(
     if scanner.peek()?.is_some() {
         return Err(scanner.flaw("there is text after the end of the export"));
     }
+    if !outer.contains_key("kvs") && !outer.contains_key("keys") && integer(outer.get("count")) > Some(0) {
+        return Err(scanner.flaw("the file only counts keys, as with --count-only"));
+    }
     if outer.get("more") == Some(&Value::Bool(true)) {
         about.notes.insert("the file was written with --limit, and lacks the keys beyond it");
     }
@@ -97,45 +168,71 @@ pub(super) fn read(
     Ok(about)
 }
 
-fn entry(item: Value, format: Format, line: u64, about: &mut About) -> Result<Entry, String> {
-    let Value::Object(fields) = item else {
-        return Err("an entry must be an object with a key and a value".into());
-    };
+fn entry(fields: &Fields, format: Format, line: u64, about: &mut About) -> Result<Entry, String> {
     let known: &[&str] = match format {
         Format::Cairn => &["key", "value", "lease", "key_base64", "value_base64"],
         Format::Etcdctl => &["key", "value", "lease", "create_revision", "mod_revision", "version"],
-        Format::Consul => &["key", "value", "flags", "namespace", "partition"],
+        Format::Consul => &[
+            "key",
+            "value",
+            "flags",
+            "namespace",
+            "partition",
+            "session",
+            "lockindex",
+            "createindex",
+            "modifyindex",
+        ],
     };
     if let Some(name) = fields.keys().find(|name| !known.contains(&name.as_str())) {
         return Err(format!("unknown field {name:?}; an entry can have {}", known.join(", ")));
     }
-    about.has_values |= fields.contains_key("value") || fields.contains_key("value_base64");
+    let is_null = fields.get("value").is_some_and(Value::is_null);
     let (key, value) = match format {
-        Format::Cairn => (either(&fields, "key")?, either(&fields, "value")?),
-        Format::Etcdctl => (decoded(&fields, "key")?, decoded(&fields, "value")?.or(Some(Bytes::new()))),
-        Format::Consul => {
-            let flags = fields.get("flags").ok_or(
-                "an entry of `consul kv export` has \"flags\"; for values in plain text, write {\"keys\": [...]}",
-            )?;
-            if flags.as_u64() != Some(0) {
-                about.notes.insert("Consul's flags are not imported");
-            }
-            (text(&fields, "key")?, decoded(&fields, "value")?)
-        }
+        Format::Cairn => (either(fields, "key")?, either(fields, "value")?),
+        Format::Etcdctl if is_null => (decoded(fields, "key")?, None),
+        Format::Etcdctl => (decoded(fields, "key")?, decoded(fields, "value")?),
+        Format::Consul if is_null => (text(fields, "key")?, Some(Bytes::new())),
+        Format::Consul => (text(fields, "key")?, decoded(fields, "value")?),
     };
+    about.has_values |= value.is_some();
+    let key = key.filter(|key| !key.is_empty()).ok_or("this entry has no key")?;
+    let value = value.or((format == Format::Etcdctl).then(Bytes::new)).ok_or("this entry has no value")?;
     let lease = match (fields.get("lease"), format) {
-        (None | Some(Value::Null), _) => Some(0),
         (Some(Value::String(id)), Format::Cairn) => u64::from_str_radix(id, 16).ok().map(u64::cast_signed),
-        // The JSON gateway quotes long numbers, and some tools round them.
-        (Some(Value::String(id)), _) => id.parse().ok(),
-        (Some(id), _) => id.as_i64().or(id.as_f64().map(|rounded| rounded as i64)),
+        (id, _) => integer(id).map(|id| id.clamp(i64::MIN.into(), i64::MAX.into()) as i64),
     };
-    Ok(Entry {
-        key: key.filter(|key| !key.is_empty()).ok_or("this entry has no key")?,
-        value: value.ok_or("this entry has no value")?,
-        lease: lease.ok_or("\"lease\" is not the ID of a lease")?,
-        line,
-    })
+    let lease = lease.ok_or("\"lease\" is not the ID of a lease")?;
+    let flags = integer(fields.get("flags"));
+    let is_lock = names_lease(&key, lease)
+        || fields.get("session").and_then(Value::as_str).is_some_and(|session| !session.is_empty())
+        || flags.is_some_and(|flags| CONSUL_LOCKS.iter().any(|exact| stands_for(flags, *exact)));
+    if flags != Some(0) && !is_lock {
+        about.notes.insert("Consul's flags are not imported");
+    }
+    Ok(Entry { key, value, lease, is_lock, line })
+}
+
+/// A field that is 0 if it is absent. The JSON gateway quotes long numbers, and some tools give them an exponent.
+fn integer(field: Option<&Value>) -> Option<i128> {
+    match field {
+        None | Some(Value::Null) => Some(0),
+        Some(Value::String(number)) => number.parse().ok(),
+        Some(number) => number.as_i64().map(i128::from).or(number.as_f64().map(|rounded| rounded as i128)),
+    }
+}
+
+/// Whether a number of a file is `exact`, or what a tool such as jq leaves of it: a float, printed with 14 digits or more.
+fn stands_for(found: i128, exact: i128) -> bool {
+    let may_be_rounded = found % 10 == 0 || found as f64 as i128 == found;
+    found == exact || may_be_rounded && found.abs_diff(exact) <= exact.unsigned_abs() / 10_u128.pow(13)
+}
+
+/// Whether this is the key of a lock with this lease, which may be rounded.
+fn names_lease(key: &[u8], lease: i64) -> bool {
+    let name = key.rsplit(|byte| *byte == b'/').next().and_then(|name| str::from_utf8(name).ok());
+    let named = name.and_then(|name| i64::from_str_radix(name, 16).ok());
+    named.is_some_and(|named| stands_for(lease.into(), named.into()) && api::undo::is_lock(key, named))
 }
 
 fn text(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
@@ -187,7 +284,7 @@ mod tests {
         for (key, line) in samples.into_iter().zip(2..) {
             let pair = KeyValue { key: key.clone(), value: key, lease: -7, ..KeyValue::default() };
             file += &format!("{},\r\n", export::entry(&pair));
-            expected.push(Entry { key: pair.key, value: pair.value, lease: -7, line });
+            expected.push(Entry { key: pair.key, value: pair.value, lease: -7, is_lock: false, line });
         }
         for mark in ["", "\u{feff}"] {
             let file = format!("{mark}{file}]}}");
@@ -208,14 +305,52 @@ mod tests {
                 10,
             ),
             (r#"[{"key": "abcd", "flags": 0, "value": "dGVzdA=="}]"#, 0),
+            (r#"[{"key": "abcd", "value": "dGVzdA=="}]"#, 0),
+            (
+                r#"[{"LockIndex":0,"Key":"abcd","Flags":0,"Value":"dGVzdA==","CreateIndex":5,"ModifyIndex":5}]"#,
+                0,
+            ),
+            (r#"[{"key": "YWJjZA==", "mod_revision": "2", "value": "dGVzdA==", "lease": "10"}]"#, 10),
         ] {
-            let expected = Entry { key: "abcd".into(), value: "test".into(), lease, line: 1 };
+            let expected = Entry { key: "abcd".into(), value: "test".into(), lease, is_lock: false, line: 1 };
             assert_eq!(entries(file.as_bytes()).unwrap(), [expected]);
             assert!((0..file.len()).all(|end| entries(&file.as_bytes()[..end]).is_err()));
             assert!(entries(file.repeat(2).as_bytes()).is_err());
         }
         assert!(entries(br#"{"header":{"revision":2}}"#).unwrap().is_empty());
-        assert!(entries(br#"[{"key": "abcd", "value": "test"}]"#).is_err());
+        assert!(entries(br#"{"header":{"revision":2},"count":3}"#).is_err());
+    }
+
+    #[test]
+    fn a_list_that_could_mean_something_else_is_refused() {
+        for (key, value) in [("/port", "8080"), ("/mode", "on"), ("L2E=", "b24=")] {
+            let entry = format!(r#"{{"key": "{key}", "value": "{value}"}}"#);
+            assert!(entries(format!("[{entry}]").as_bytes()).unwrap_err().why.ends_with(AMBIGUOUS));
+            let marked = format!(r#"[{entry}, {{"Key": "folder/", "Flags": 0, "Value": null}}]"#);
+            assert_eq!(entries(marked.as_bytes()).is_ok(), value != "on");
+        }
+    }
+
+    #[test]
+    fn locks_are_recognized_also_by_rounded_numbers() {
+        let id = 7_587_869_165_432_101_899_i64;
+        let key = STANDARD.encode(format!("/lock/{id:x}"));
+        for (fields, is_lock) in [
+            (r#""mod_revision": 2, "lease": 7587869165432101899"#, true),
+            (r#""mod_revision": 2, "lease": 7587869165432102000"#, true),
+            (r#""mod_revision": 2, "lease": 7.5878691654321e+18"#, true),
+            (r#""mod_revision": 2, "lease": 7587869165432101897"#, false),
+            (r#""mod_revision": 2, "lease": 7587869165000000000"#, false),
+            (r#""mod_revision": 2"#, false),
+            (r#""flags": 3304740253564472344"#, true),
+            (r#""flags": 3304740253564472300"#, true),
+            (r#""flags": 16210313421097356768"#, true),
+            (r#""Flags": 0, "Session": "adf4238a""#, true),
+            (r#""Flags": 42, "Session": "", "LockIndex": 1"#, false),
+        ] {
+            let file = format!(r#"[{{"key": "{key}", "value": "", {fields}}}]"#);
+            assert_eq!(entries(file.as_bytes()).unwrap()[0].is_lock, is_lock, "{fields}");
+        }
     }
 
     #[test]

@@ -58,11 +58,11 @@ impl Source {
         // Two hashes stand for a key, which can be long.
         let hashers = [RandomState::new(), RandomState::new()];
         let mut seen: Vec<(u64, u64, u64)> = Vec::new();
-        let about = formats::read(&mut *input, &mut |Entry { key, value, lease, line }| {
+        let about = formats::read(&mut *input, &mut |Entry { key, value, lease, is_lock, line }| {
             seen.push((hashers[0].hash_one(&key), hashers[1].hash_one(&key), line));
             meter.show(seen.len(), None);
-            let head =
-                [key.len() as u64, value.len() as u64, lease.cast_unsigned(), line].map(u64::to_le_bytes);
+            let head = [key.len() as u64, value.len() as u64, lease.cast_unsigned(), is_lock.into(), line]
+                .map(u64::to_le_bytes);
             let record = [head.as_flattened(), &key[..], &value[..]].concat();
             copy.write_all(&record).map_err(|error| no_copy(&error))
         });
@@ -119,15 +119,21 @@ impl Source {
         let mut copy = BufReader::new(&mut *copy);
         let mut part = Vec::new();
         while part.len() < most && *offset < end {
-            let mut head = [[0_u8; 8]; 4];
+            let mut head = [[0_u8; 8]; 5];
             copy.read_exact(head.as_flattened_mut())?;
-            let [key_length, value_length, lease, line] = head.map(u64::from_le_bytes);
+            let [key_length, value_length, lease, lock, line] = head.map(u64::from_le_bytes);
             let mut both = vec![0; (key_length + value_length) as usize];
             copy.read_exact(&mut both)?;
             *offset += (size_of_val(&head) + both.len()) as u64;
             let mut value = Bytes::from(both);
             let key = value.split_to(key_length as usize);
-            part.push(self.renamed(Entry { key, value, lease: lease.cast_signed(), line })?);
+            part.push(self.renamed(Entry {
+                key,
+                value,
+                lease: lease.cast_signed(),
+                is_lock: lock != 0,
+                line,
+            })?);
         }
         Ok(part)
     }
