@@ -43,4 +43,5 @@ mod trial;
 mod undo;
 mod undo_kubernetes;
 mod upgrade;
+mod waits;
 mod watches;

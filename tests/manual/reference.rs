@@ -13,7 +13,9 @@ use tests::support::get;
 const GENERATED: &str = "<!-- Generated. To update it: UPDATE_GOLDEN=1 cargo test --workspace --lib --test manual reference_page -->";
 
 const COMMANDS: &str = "These are Cairn's own subcommands; `--help` adds details and examples. Without a subcommand, `cairn` starts the [server](flags.md).
-`cairn ctl` is `etcdctl`, `cairn util` is `etcdutl`, and `cairn gateway` and `cairn grpc-proxy` are [etcd's proxies](proxies.md).
+etcdctl's commands work too, such as `cairn member list` and `cairn snapshot save`, with etcdctl's flags and output. Where the name is
+taken, as for `defrag`, use `cairn ctl`, which is `etcdctl`.
+`cairn util` is `etcdutl`, and `cairn gateway` and `cairn grpc-proxy` are [etcd's proxies](proxies.md).
 The [controls of `cairn dev`](dev.md#controls) have their own page.";
 
 /// The commands that have etcd's help.
@@ -32,7 +34,7 @@ const GUIDES: [(&str, &str); 6] = [
     ("undo", "undo.md"),
 ];
 
-const CONNECTION_FLAGS: &str = "      and those of `cairn ctl options`, such as --endpoints, --user and -w";
+const CONNECTION_FLAGS: &str = "      and those of `cairn options`, such as --endpoints, --user and -w";
 
 const METRICS: &str = "A member serves these Prometheus metrics at `/metrics`, whose `# HELP` lines also describe etcd's. Those keep their names, types and
 labels, with [some exceptions](../differences.md#metrics-and-profiling).
@@ -41,7 +43,8 @@ labels, with [some exceptions](../differences.md#metrics-and-profiling).
 `--auto-repair`, and `cairn_access_log_*` requires `--access-log`. `cairn_disk_written_bytes_total` and
 `grpc_server_handling_seconds` require `--metrics extensive`.";
 
-const CONDITIONAL: &str = "These appear only with several members or replicas, or after their first event.";
+const CONDITIONAL: &str =
+    "These appear only with TLS, several members or replicas, or after their first event.";
 
 fn cairn(args: &[&str]) -> String {
     let output = Command::new(tests::binary()).args(args).env_clear().output().unwrap();
@@ -143,6 +146,10 @@ fn reference_page_of_commands_is_current() {
     commands.retain(|words| !words.iter().any(|word| word == "help"));
     commands.sort();
     assert!(commands.len() > 60, "only {} commands were found", commands.len());
+    let of_etcdctl = subcommands(&cairn(&["ctl", "completion", "bash"]), "etcdctl");
+    let is_own =
+        |name: &str| LIKE_ETCDCTL.contains(&name) || ["completion", "defrag", "version"].contains(&name);
+    commands.retain(|words| is_own(&words[0]) || !of_etcdctl.contains(words));
     commands.retain(|words| !OF_ETCD.contains(&words[0].as_str()));
 
     let mut page = format!("# Commands\n\n{GENERATED}\n\n{COMMANDS}\n");
@@ -158,7 +165,7 @@ fn reference_page_of_commands_is_current() {
         }
         if LIKE_ETCDCTL.contains(&name.as_str()) {
             remove_flags_of(&cairn(&["ctl", &name, "--help"]), &mut help.flags);
-            help.description.push(format!("The flags of `cairn ctl {name}` apply."));
+            help.description.push(format!("The flags of `etcdctl {name}` apply."));
         }
         page.push_str(&section(&name, &help, &mut described));
         if help.global_flags.iter().any(|line| flag_name(line) == "--endpoints") {

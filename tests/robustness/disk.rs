@@ -284,6 +284,43 @@ async fn status_warns_of_a_disk_without_a_free_byte() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_member_without_room_for_its_snapshot_is_reported_and_recovers() -> Result<()> {
+    // A member that compresses finds out only while it writes.
+    for (compression, reason) in
+        [("--compression=none", "it needs more than"), ("--compression=zstd", "No space left")]
+    {
+        let flags = ["--snapshot-count=2", "--snapshot-catchup-entries=1", compression];
+        let disk = Disk::small(300 << 10)?;
+        let mut cluster = Cluster::start(Plan::of(1).small_segments().flags(&flags)).await?;
+        let (mut client, mut rng) = (cluster.client(&[0]).await?, tests::support::Rng(1));
+        for key in 0..24 {
+            let value: Vec<u8> = (0..125_000).flat_map(|_| rng.below(u64::MAX).to_le_bytes()).collect();
+            client.put(key.to_string(), value, None).await?;
+        }
+        // This flushes, so the log is dropped.
+        client.defragment().await?;
+        let learner = cluster.add(System::Cairn, true).await?;
+        cluster.set_data_directory(learner, &disk.path().join("data"));
+        disk.fill(12 << 10)?;
+        cluster.start_member(learner)?;
+        let status = || {
+            let output =
+                Command::new(tests::binary()).args(["status", "--endpoints", &cluster.endpoint(0)]).output();
+            String::from_utf8(output.ok().filter(|output| output.status.success())?.stdout).ok()
+        };
+        let is_report = |line: &str| line.contains("cannot be sent a snapshot") && line.contains(reason);
+        let reported =
+            wait_for("the reason", async || status().filter(|page| page.lines().any(is_report))).await;
+        reported.with_context(|| cluster.log_tails())?;
+        disk.empty()?;
+        wait_for("the report ends", async || status().filter(|page| !page.contains("a snapshot"))).await?;
+        cluster.ready().await?;
+    }
+    Ok(())
+}
+
 /// The disk has space for the first segment of the log, but not for a second one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
@@ -446,4 +483,33 @@ async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
     let found = cluster.client(&[joining]).await?.get("", Some(count)).await?;
     assert_eq!(found.count(), KEYS as i64 + 1, "what was there, and what was written meanwhile");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_repair_waits_for_room_for_the_decompressed_data() -> Result<()> {
+    let disk = Disk::small(400 << 10)?;
+    let mut cluster = Cluster::start(Plan::of(3).flags(&["--auto-repair", "--compression=zstd"])).await?;
+    let mut client = cluster.client(&[2]).await?;
+    for number in 0..16 {
+        client.put(format!("k{number}"), vec![b'v'; 1 << 20], None).await?;
+    }
+    cluster.terminate(2).await?;
+    let data = disk.path().join("data");
+    ensure!(Command::new("mv").arg(cluster.data_directory(2)).arg(&data).status()?.success());
+    std::os::unix::fs::symlink(&data, cluster.data_directory(2))?;
+    cluster.flags_mut().extend(["--compression=none", "--scrub-interval=1s"].map(str::to_owned));
+    cluster.restart(2).await?;
+    // The reserve of 128 MiB, and half of the data.
+    disk.fill(136 << 10)?;
+    std::fs::rename(data.join("member/wal/0000000000000000-0000000000000000.wal"), disk.path().join("lost"))?;
+    let logs = async |text: &str| {
+        wait_for(text, async || cluster.log(2).contains(text).then_some(()))
+            .await
+            .with_context(|| cluster.log_tails())
+    };
+    logs("new data beside the old ones may take").await?;
+    disk.empty()?;
+    logs("the data are decompressed").await?;
+    logs("the member has repaired itself").await
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tls::{Acceptor, CertificateFiles, Client, ConnectionLimit, Listener, Server, Settings};
+use tls::{Acceptor, Client, ConnectionLimit, Listener, Server, Settings};
 use web::Listeners;
 
 use crate::config::Config;
@@ -23,8 +23,8 @@ pub(crate) struct Ports {
     pub(crate) peer_tls: Client,
     /// True if the common name in a client's certificate is its user.
     pub(crate) client_cert_auth: bool,
-    /// The files whose expiry matters, by the kind of port.
-    pub(crate) certificates: Vec<(&'static str, CertificateFiles)>,
+    /// The servers whose certificates matter, by the kind of port.
+    pub(crate) certificates: Vec<(&'static str, Server)>,
 }
 
 impl Ports {
@@ -71,12 +71,10 @@ impl Ports {
             metrics: bind(config, &config.listen_metrics_urls, at_metrics.as_ref(), &limits.clients)?,
             peer: bind(config, &config.listen_peer_urls, at_peers.as_ref(), &limits.peers)?,
         };
-        let serves_clients = at_clients.is_some() || at_http.is_some() || at_metrics.is_some();
         // Members do not verify each other's self-signed certificates.
-        let used =
-            [("client", &client, serves_clients), ("peer", &peer, at_peers.is_some() && !peer.self_signed)];
-        let used = used.into_iter().filter(|(.., is_used)| *is_used);
-        let certificates = used.map(|(kind, settings, _)| (kind, CertificateFiles::of(settings))).collect();
+        let at_peers = at_peers.filter(|_| !peer.self_signed);
+        let used = [("client", at_clients), ("client", at_http), ("client", at_metrics), ("peer", at_peers)];
+        let certificates = used.into_iter().filter_map(|(kind, server)| Some((kind, server?))).collect();
         Ok(Ports { listeners, peer_tls, client_cert_auth: client.client_cert_auth, certificates })
     }
 }

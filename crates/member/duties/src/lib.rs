@@ -19,6 +19,7 @@
 //! | [`scrub`] | Checks the checksums of this member's files | [`ScrubHost`] |
 //! | [`repair`] | Replaces a damaged member | [`RepairHost`] |
 //! | [`backups`] | Confirms the leadership for the writer of backups, and judges its drills | [`LocalMember`] |
+//! | [`waits`] | Reports work that keeps failing, with the next step | [`LocalMember`] |
 //! | [`calls`] | Encodes the HTTP requests that the duties of different members exchange | [`Transport`] |
 //!
 //! [`run`] starts them in order. The writer of backups is in the crate `backup`.
@@ -44,6 +45,7 @@ pub mod snapshots;
 pub mod start;
 pub mod startup;
 pub mod tenants;
+pub mod waits;
 
 pub use calls::{Signing, Transport};
 pub use compaction::CompactionHost;

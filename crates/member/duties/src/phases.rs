@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 
-/// The phases that a member has reached.
+/// The phases that a member has reached, and what holds it up.
 #[derive(Default)]
 pub struct Phases {
     /// No other cluster was found on the same machines, or in place of this one.
@@ -15,6 +15,7 @@ pub struct Phases {
     pub stopping: Latch,
     /// The member was removed from the cluster, and must stop.
     pub removed: Latch,
+    pub(crate) waits: crate::waits::Waits,
 }
 
 /// A flag that is set once and never cleared.

@@ -50,6 +50,7 @@ use crate::calls::repair::{report_suspicion, request_vote};
 use crate::joining::{ALARM_AFTER, Condition, Known, MIN_VOTERS, RepairError};
 use crate::local::set_alarm;
 use crate::membership::is_learner;
+use crate::waits::{self, Work};
 use crate::{CorruptionHost, MembershipHost, ProposalError, corruption};
 
 /// How long the leader waits for the repair of a member with other data before it raises `CORRUPT`.
@@ -182,7 +183,7 @@ pub fn damage_advice(host: &impl RepairHost) -> &'static str {
             "While it still runs, remove it with `etcdctl member remove`; then add it again with an empty data directory."
         }
         _ if host.settings().auto_repair => {
-            "It asks for its repair. If that is blocked, its log has the reason; you can then replace it."
+            "It asks for its repair. If that is blocked, `cairn status` has the reason; you can then replace it."
         }
         _ => "Replace it, or restart all members with --auto-repair, one at a time and this one last.",
     }
@@ -314,6 +315,7 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
                 Err(RepairError::Blocked(reason)) => request.obstacle.clone().unwrap_or(reason),
                 Err(RepairError::NotLeader) => logged.clone(),
             };
+        waits::report(host, Work::Repair, Some(&reason));
         if reason != logged {
             match obstacle {
                 Some(_) => log_refusal(damage, &reason),

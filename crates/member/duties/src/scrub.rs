@@ -13,6 +13,7 @@ use std::time::Duration;
 use backend::ScrubCursor;
 use wal::{LogReader, LogScrub, WalError};
 
+use crate::waits::{self, Work};
 use crate::{Measurement, RepairHost};
 
 /// The least bytes of the store per step: 64 pages, in any order.
@@ -122,11 +123,13 @@ impl Scrubber {
                 self.rest = (pass * REST_FACTOR).min(until_due).max(self.interval);
                 if checked.is_ok() {
                     host.measure(Measurement::ScrubFinished);
+                    waits::report(host, Work::Scrub, None);
                 }
             }
         }
         match checked {
             Err(error) if !error.is_damage() => {
+                waits::report(host, Work::Scrub, Some(&error));
                 tracing::warn!(%error, "the scrub failed, and will be retried")
             }
             Err(error) if error.to_string() != self.logged => {

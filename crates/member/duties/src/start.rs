@@ -82,7 +82,7 @@ pub enum Answer {
     Admitted,
     /// The cluster has moved from these machines to the members at these peer URLs.
     Moved(Vec<String>),
-    /// The repair cannot be granted now. A quorum may need the damaged data.
+    /// The repair cannot be granted: a quorum may need the damaged data, or there are none and the cluster has been replaced.
     RepairBlocked,
 }
 

@@ -50,6 +50,17 @@ pub trait Events: Send + Sync + 'static {
         receipt.refused("this format is not supported");
     }
 
+    /// Checks that a database of this size can be stored, before it is received. etcd and earlier releases announce no size.
+    ///
+    /// # Errors
+    /// The reason, for the sender.
+    fn check_room(&self, _bytes: u64, _is_pairs: bool) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Reports the end of a database's transfer to the member `to`, which may be this one.
+    fn transfer_ended(&self, _to: u64, _result: Result<(), String>) {}
+
     /// Checks a message that was posted, which anybody can send who knows the cluster's id. The sender of a
     /// stream is known by its address.
     ///

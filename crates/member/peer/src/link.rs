@@ -74,6 +74,8 @@ struct Connectivity {
     both_since: Option<Instant>,
     /// How long it took to open the newest one.
     dialed_in: Duration,
+    /// Why the last attempt to connect has failed, with the address.
+    failure: Option<String>,
     disconnects: u64,
     /// True if there was any stream, in either direction.
     was_seen: bool,
@@ -271,6 +273,7 @@ impl Link {
     pub(crate) fn move_to(&self, addresses: Vec<Address>) {
         *self.addresses.lock() = Addresses { all: addresses, current: 0 };
         self.connectivity.lock().refusing.clear();
+        self.connectivity.lock().failure = None;
         self.redial.notify_waiters();
     }
 
@@ -302,6 +305,22 @@ impl Link {
     pub(crate) fn reached_at(&self, address: &Address, process: Option<u64>, took: Duration) {
         let connectivity = &mut *self.connectivity.lock();
         (connectivity.source, connectivity.dialed_in) = (Some((address.clone(), process)), took);
+    }
+
+    /// Notes the result of an attempt to connect.
+    pub(crate) fn dialed(&self, address: &Address, error: Option<&String>) {
+        self.connectivity.lock().failure = error.map(|error| format!("{address}: {error}"));
+    }
+
+    /// True if the peer is connected at an address that it no longer has.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.connected_address().is_some_and(|address| !self.addresses.lock().all.contains(&address))
+    }
+
+    /// Why no stream can be opened at the peer's present addresses.
+    pub(crate) fn dial_failure(&self) -> Option<String> {
+        let failure = self.connectivity.lock().failure.clone();
+        failure.filter(|_| self.active_since().is_none() || self.has_moved())
     }
 
     /// The address and the process of the peer, while a stream from it is open.

@@ -43,7 +43,12 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>) {
         let Some(address) = link.address() else { return };
         let asked = ask(&hub, &address, &mut open);
         let asked = timeout(hub.settings.dial_timeout + read_timeout, asked).await;
-        let Ok(Ok((took, theirs))) = asked else { continue };
+        let asked = asked.unwrap_or_else(|_| Err("timed out".to_owned()));
+        // Streams outlive a change of the peer's URLs, so nothing else tries the new ones.
+        if link.has_moved() {
+            link.dialed(&address, asked.as_ref().err());
+        }
+        let Ok((took, theirs)) = asked else { continue };
         // etcd's smoothing.
         let round_trip = match link.round_trip() {
             Some(before) => before.mul_f64(0.875) + took.mul_f64(0.125),

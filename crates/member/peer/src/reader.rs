@@ -113,6 +113,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
                     "established stream"
                 );
                 last_error.clear();
+                link.dialed(&address, None);
                 link.reached_at(&address, stream.process, began.elapsed());
                 link.opened(true);
                 let since = Instant::now();
@@ -136,6 +137,7 @@ pub(crate) async fn run(hub: Arc<Hub>, link: Arc<Link>, kind: Kind) {
                     link.lacks_secret.store(false, Ordering::Relaxed);
                 }
                 let text = failure.to_string();
+                link.dialed(&address, Some(&text));
                 if last_error != text {
                     tracing::warn!(
                         "stream-reader-type" = kind.name(),

@@ -157,9 +157,9 @@ pub struct Config {
     /// The certificates for connections to other members.
     #[serde(skip)]
     pub peer_tls: tls::Client,
-    /// The certificate files in use, each set with the kind of its port: `client` or `peer`.
+    /// The TLS servers whose certificates matter, each with the kind of its port: `client` or `peer`.
     #[serde(skip)]
-    pub certificates: Vec<(&'static str, tls::CertificateFiles)>,
+    pub certificates: Vec<(&'static str, tls::Server)>,
     /// `--metrics extensive`.
     #[serde(skip)]
     pub extensive_metrics: bool,

@@ -46,6 +46,7 @@ mod authors;
 mod background;
 mod bootstrap;
 mod calls;
+mod certificates;
 mod clock_thread;
 mod compaction;
 mod config;
@@ -72,6 +73,7 @@ mod start;
 mod test_settings;
 #[cfg(test)]
 mod tests;
+mod waits;
 mod watching;
 
 pub use crate::joining::{InitialCluster, JoinConfig, Joined, find_cluster};
@@ -86,6 +88,7 @@ pub use bootstrap::log_id::bind_log;
 pub use calls::authors::find_authors;
 pub use calls::reports::{ReportError, Reports};
 pub use calls::serve_peers;
+pub use certificates::certificates;
 pub use compaction::defragment::{Defragmentations, defragment};
 pub use compaction::free_space::disk_free;
 pub use compaction::kept_history::kept_history;
@@ -120,6 +123,7 @@ pub use slow::{READ_STEPS, slow_range};
 pub use snapshots::backup::{Backup, BackupError, Piece, start_backup, start_backup_in_turn};
 pub use snapshots::scheduled::{BackupHealth, LAST_UPLOAD, ScheduledBackups, back_up_now, backup_health};
 pub use start::{Embedded, Launcher, Role, Waiting, prepare, repair_after};
+pub use waits::waits;
 pub use watching::WatchStream;
 
 /// The version of the cluster that this member would found.

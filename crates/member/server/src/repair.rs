@@ -4,6 +4,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use backend::room::{self, Footprint, Margin};
 use datadir::{DataDir, Kept, Replacement, StateFile};
 use duties::joining::Condition;
 use duties::repair::RepairFiles;
@@ -14,6 +15,7 @@ use tls::Listener;
 
 use crate::bootstrap::or_warn;
 use crate::calls::members;
+use crate::compaction::free_space::{compresses, warn_of_decompression};
 use crate::config::{ClusterState, Config};
 use crate::duty_host::PeerClient;
 use crate::joining::{InitialCluster, by_name};
@@ -41,8 +43,11 @@ impl RepairFiles for Config {
     }
 
     fn check_room(&self) -> Result<(), Obstacle> {
-        let Ok(disk) = rustix::fs::statvfs(&self.data_dir) else { return Ok(()) };
-        record::check_room(size(&self.backend_path()), disk.f_bavail.saturating_mul(disk.f_frsize))
+        let Some(free) = room::free_bytes(&self.data_dir, Margin::ForMember) else { return Ok(()) };
+        let path = self.backend_path();
+        let store =
+            Footprint::read(&path).map_or_else(|| size(&path), |data| data.copy_bytes(compresses(self)));
+        record::check_room(store, free)
     }
 
     fn has_data(&self) -> bool {
@@ -54,6 +59,7 @@ impl RepairFiles for Config {
     }
 
     fn set_aside(&self, repair: &LastRepair) -> io::Result<()> {
+        warn_of_decompression(self, Footprint::read(&self.backend_path()).unwrap_or_default());
         let (dir, why) = (self.dir(), replacement(repair));
         dir.recover()?;
         dir.create()?;
@@ -141,7 +147,7 @@ fn recover_record(config: &Config, peers: &PeerClient<'_>) -> Result<(), Box<dyn
 /// ports: the leader checks which process has the member's address, and liveness probes connect there.
 ///
 /// Returns the flags of a first start. Returns none if the repair is blocked and the data are in place: the member
-/// then starts with them, and repeats its request.
+/// then starts with them, and repeats its request. Also returns none if there are no data and the cluster has been replaced.
 pub async fn rejoin(
     config: &Config,
     listeners: Vec<Listener>,
@@ -151,9 +157,17 @@ pub async fn rejoin(
     for listener in listeners {
         tokio::spawn(peer::answer_all(listener, apply::to_json(&Condition { process, is_damaged: true })));
     }
-    let grant =
-        rejoin::rejoin(config, &PeerClient::new(&config.peer_tls, &config.duties.secret), name, process)
-            .await?;
+    let (dir, peers) = (config.dir(), PeerClient::new(&config.peer_tls, &config.duties.secret));
+    let (record, is_empty) = (config.read_record(), !dir.has_wal() && !dir.database().exists());
+    let grant = tokio::select! {
+        biased;
+        grant = rejoin::rejoin(config, &peers, name, process) => grant?,
+        () = rejoin::wait_until_replaced(&peers, &record, &config.duties, &config.replica_of), if is_empty => {
+            tracing::warn!("the cluster of repair.json has been replaced; starting as a new machine");
+            dir.remove(StateFile::RepairInProgress).map_err(|error| RejoinError::Record(error.into()))?;
+            None
+        }
+    };
     Ok(grant.map(|grant| InitialCluster {
         state: ClusterState::Existing,
         members: by_name(name, &grant.successor.peer_urls, &grant.members),
@@ -183,7 +197,7 @@ pub fn repair_advice(member: &Member) -> Option<String> {
     let kept = member.config().dir().kept(&replacement(&last)).member;
     match last.stage {
         Stage::Leaving => Some(format!(
-            "This member is damaged, and has been waiting for its repair since {since}. Its log has the reason."
+            "This member is damaged, and has been waiting for its repair since {since}."
         )),
         Stage::Joining => Some(format!(
             "This member repairs itself since {since}: its data were damaged, and it gets those of the others."

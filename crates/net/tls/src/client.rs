@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use crate::material;
 use crate::reload::Reloading;
 use crate::verify::{Rules, Servers, Why};
-use crate::{Error, Gate, Settings, Socket, Stream};
+use crate::{CertificateFiles, Error, Expiry, Gate, Settings, Socket, Stream};
 
 /// Makes TLS connections to servers. Clones share their state. The default client has no certificate and trusts the
 /// system's authorities.
@@ -37,7 +37,7 @@ impl fmt::Debug for Client {
 
 impl Default for Client {
     fn default() -> Client {
-        Client::unread(Settings::default(), &[])
+        Client::with(Client::unread(Settings::default(), &[]))
     }
 }
 
@@ -57,11 +57,13 @@ impl Client {
     pub fn speaking(settings: Settings, protocols: &[&str]) -> Result<Client, Error> {
         if !settings.is_empty() {
             settings.check()?;
-            Ready::new(&settings, protocols)?;
-        } else if let Some(file) = &settings.trusted_ca_file {
-            material::authorities(Some(file))?;
+        } else if settings.trusted_ca_file.is_none() {
+            // The system's authorities take long to read, and may never be needed.
+            return Ok(Client::with(Client::unread(settings, protocols)));
+        } else if settings.self_signed {
+            material::authorities(settings.trusted_ca_file.as_deref())?;
         }
-        Ok(Client::unread(settings, protocols))
+        Client::unread(settings, protocols).loaded().map(Client::with)
     }
 
     /// Requires this name in servers' certificates, instead of the host's.
@@ -79,7 +81,7 @@ impl Client {
         Gate::wrap(self.gate.as_ref(), socket)
     }
 
-    fn unread(settings: Settings, protocols: &[&str]) -> Client {
+    fn unread(settings: Settings, protocols: &[&str]) -> Reloading<Ready> {
         let files: Vec<PathBuf> = [
             &settings.cert_file,
             &settings.key_file,
@@ -96,12 +98,21 @@ impl Client {
             let protocols: Vec<&str> = protocols.iter().map(String::as_str).collect();
             Ready::new(&settings, &protocols)
         };
-        Client {
-            number: next_number(),
-            ready: Arc::new(Reloading::new(files, read)),
-            expected: None,
-            gate: None,
-        }
+        Reloading::new(files, read)
+    }
+
+    fn with(ready: Reloading<Ready>) -> Client {
+        Client { number: next_number(), ready: Arc::new(ready), expected: None, gate: None }
+    }
+
+    /// When the certificates in use expire. `now` is in seconds since 1970.
+    pub fn expiries(&self, now: i64) -> Vec<Expiry> {
+        self.ready.now_or_before().map(|ready| ready.files.expiries(now)).unwrap_or_default()
+    }
+
+    /// Why the files cannot be loaded as they are now.
+    pub fn failure(&self) -> Option<String> {
+        self.ready.failure()
     }
 
     /// A number that no other client of this process has.
@@ -135,6 +146,7 @@ fn next_number() -> u64 {
 
 /// The contents of a client's files.
 struct Ready {
+    files: CertificateFiles,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     protocols: Vec<Vec<u8>>,
@@ -152,7 +164,9 @@ impl Ready {
         };
         let pair = shown.map(|(cert, key)| material::pair(cert, key)).transpose()?;
         let rules = (!settings.self_signed).then(|| Rules::new(settings, None)).transpose()?;
+        let own = shown.map(|(cert, _)| cert).zip(pair.as_deref());
         let ready = Ready {
+            files: CertificateFiles::in_use(settings, own, rules.as_ref()),
             provider: settings.provider(),
             versions: settings.versions.list(),
             protocols: protocols.iter().map(|name| name.as_bytes().to_vec()).collect(),

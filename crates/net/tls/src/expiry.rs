@@ -1,12 +1,13 @@
-//! When the certificates in the files of a port expire.
+//! When certificates expire.
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
+
+use rustls::sign::CertifiedKey;
 
 use crate::certificate::Certificate;
-use crate::reload::Reloading;
-use crate::{Error, Settings, material};
+use crate::verify::Rules;
+use crate::{Settings, material};
 
 /// The certificate of a file that expires first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,55 +33,54 @@ impl fmt::Display for Expiry {
     }
 }
 
-/// The certificate files of [`Settings`]. They are read again when they change.
-#[derive(Clone)]
-pub struct CertificateFiles(Arc<Reloading<Files>>);
-
-impl fmt::Debug for CertificateFiles {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CertificateFiles")
-    }
-}
-
-struct Files {
-    /// Each certificate file with its chain.
-    own: Vec<(PathBuf, Vec<Certificate>)>,
+/// The certificates that were read from the files of one side.
+#[derive(Debug)]
+pub struct CertificateFiles {
+    own: Option<(PathBuf, Vec<Certificate>)>,
     trusted: Option<(PathBuf, Vec<Certificate>)>,
 }
 
 impl CertificateFiles {
-    /// The files of these settings. Nothing is read yet.
+    /// Reads the files now. A [`crate::Server`] or a [`crate::Client`] may still use their earlier contents.
     pub fn of(settings: &Settings) -> CertificateFiles {
-        let own: Vec<PathBuf> =
-            [&settings.cert_file, &settings.client_cert_file].into_iter().flatten().cloned().collect();
-        let trusted = settings.trusted_ca_file.clone();
-        let all = own.iter().chain(&trusted).cloned().collect();
-        let read = |file: &PathBuf| -> Result<(PathBuf, Vec<Certificate>), Error> {
-            Ok((file.clone(), material::certificates(file)?.into_iter().flatten().collect()))
+        let read = |file: &Option<PathBuf>| {
+            Some((
+                file.clone()?,
+                material::certificates(file.as_ref()?).ok()?.into_iter().flatten().collect(),
+            ))
         };
-        CertificateFiles(Arc::new(Reloading::new(all, move || {
-            let own = own.iter().map(read).collect::<Result<_, _>>()?;
-            Ok(Files { own, trusted: trusted.as_ref().map(read).transpose()? })
-        })))
+        CertificateFiles { own: read(&settings.cert_file), trusted: read(&settings.trusted_ca_file) }
+    }
+
+    /// The certificates of the pair and the rules that handshakes use.
+    pub(crate) fn in_use(
+        settings: &Settings,
+        pair: Option<(&PathBuf, &CertifiedKey)>,
+        rules: Option<&Rules>,
+    ) -> CertificateFiles {
+        let chain = |pair: &CertifiedKey| pair.cert.iter().flat_map(|der| Certificate::read(der)).collect();
+        let roots =
+            |rules: &Rules| rules.trust.roots.iter().flat_map(|ca| Certificate::read(&ca.der)).collect();
+        CertificateFiles {
+            own: pair.map(|(file, pair)| (file.clone(), chain(pair))),
+            trusted: settings.trusted_ca_file.clone().zip(rules).map(|(file, rules)| (file, roots(rules))),
+        }
     }
 
     /// The first expiry in each file. `now` is in seconds since 1970.
     pub fn expiries(&self, now: i64) -> Vec<Expiry> {
-        let Ok(files) = self.0.now_or_before() else { return Vec::new() };
         let first = |file: &PathBuf, is_ca, certificates: Vec<&Certificate>| {
             let first = certificates.into_iter().min_by_key(|certificate| certificate.not_after)?;
             let (file, common_name) = (file.clone(), first.common_name.clone());
             Some(Expiry { file, is_ca, common_name, time: first.not_after })
         };
-        let own = files.own.iter().map(|(file, chain)| first(file, false, chain.iter().collect()));
-        let trusted = files.trusted.iter().map(|(file, all)| {
-            first(file, true, all.iter().filter(|ca| files.is_needed(ca, all, now)).collect())
+        let own = self.own.iter().map(|(file, chain)| first(file, false, chain.iter().collect()));
+        let trusted = self.trusted.iter().map(|(file, all)| {
+            first(file, true, all.iter().filter(|ca| self.is_needed(ca, all, now)).collect())
         });
         own.chain(trusted).flatten().collect()
     }
-}
 
-impl Files {
     /// False for a CA that was renewed with the same key, and for an expired one that is only left over in a bundle.
     fn is_needed(&self, ca: &Certificate, bundle: &[Certificate], now: i64) -> bool {
         let is_renewed = bundle.iter().any(|other| other.is_same_as(ca) && other.not_after > ca.not_after);
@@ -116,7 +116,7 @@ mod tests {
         let leaf = params("leaf", 900).signed_by(&keys[2], &Issuer::new(params("a", 0), &keys[0])).unwrap();
         std::fs::write(&own, leaf.pem() + &ca("intermediate", 1, 800)).unwrap();
         let (cert_file, trusted_ca_file) = (Some(own), Some(trusted.clone()));
-        let files = CertificateFiles::of(&Settings { cert_file, trusted_ca_file, ..Settings::default() });
+        let settings = Settings { cert_file, trusted_ca_file, ..Settings::default() };
         for (bundle, expected) in [
             (vec![ca("a", 0, 700), ca("b", 1, 600)], 600),
             (vec![ca("a", 0, 600), ca("a", 0, 700)], 700),
@@ -125,9 +125,8 @@ mod tests {
             (vec![ca("a", 0, 400), ca("b", 1, 700)], 400),
             (vec![ca("b", 1, 300)], 300),
         ] {
-            let new = directory.path().join("new");
-            std::fs::write(&new, bundle.concat()).unwrap();
-            std::fs::rename(&new, &trusted).unwrap();
+            std::fs::write(&trusted, bundle.concat()).unwrap();
+            let files = CertificateFiles::of(&settings);
             let found: Vec<_> = files.expiries(500).iter().map(|one| (one.is_ca, one.time)).collect();
             assert_eq!(found, [(false, 800), (true, expected)]);
         }

@@ -23,7 +23,7 @@
 //! | `record_limit` | why TLS 1.2 has no limit on the records of a connection |
 //! | `material` | certificates, keys, authorities and revocation lists in files |
 //! | `reload` | what is read from files, for as long as they stay the same |
-//! | `expiry` | when the certificates in files expire |
+//! | `expiry` | when the certificates in use expire |
 //! | `revocation` | open connections whose certificate is revoked |
 //! | `certificate`, `extensions` | the fields of a certificate |
 //! | `names` | the names in a certificate, and those that an authority may sign |

@@ -40,6 +40,18 @@ impl<T> Reloading<T> {
         Reloading { files, read: Box::new(read), state }
     }
 
+    /// Reads the files at once, so that there is a value even if they are broken before the first access.
+    pub(crate) fn loaded(self) -> Result<Reloading<T>, Error> {
+        let stamps = Some(self.stamps());
+        let good = Some(Arc::new((self.read)()?));
+        Ok(Reloading { state: Mutex::new(State { stamps, good, failure: None }), ..self })
+    }
+
+    /// Why the files cannot be read now.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.refresh().failure.as_ref().map(ToString::to_string)
+    }
+
     /// The current value.
     ///
     /// # Errors
@@ -62,17 +74,23 @@ impl<T> Reloading<T> {
         good.map_or_else(|| self.now(), Ok)
     }
 
+    fn stamps(&self) -> Vec<Option<Stamp>> {
+        self.files.iter().map(|file| file.metadata().ok().map(stamp)).collect()
+    }
+
     fn refresh(&self) -> parking_lot::MutexGuard<'_, State<T>> {
         let mut state = self.state.lock();
         // Taken before reading, so that the next access notices a change during reading.
-        let stamps: Vec<Option<Stamp>> =
-            self.files.iter().map(|file| file.metadata().ok().map(stamp)).collect();
-        if state.stamps.as_ref() == Some(&stamps) {
+        let stamps = self.stamps();
+        let is_same = state.stamps.as_ref() == Some(&stamps);
+        // An error of the system, such as too many open files, can end without a change.
+        if is_same && !matches!(state.failure.as_deref(), Some(Error::File { .. })) {
             return state;
         }
         state.stamps = Some(stamps);
         match (self.read)() {
             Ok(value) => (state.good, state.failure) = (Some(Arc::new(value)), None),
+            Err(error) if is_same => state.failure = Some(Arc::new(error)),
             Err(error) => {
                 let what = if state.good.is_some() {
                     "failed to re-read TLS files"
@@ -99,6 +117,17 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+
+    #[test]
+    fn an_error_of_the_system_is_retried_without_a_change() {
+        let reads = AtomicUsize::new(0);
+        let value = Reloading::new(Vec::new(), move || match reads.fetch_add(1, Ordering::Relaxed) {
+            0 => Err(Error::file("f".as_ref(), std::io::Error::other("too many open files"))),
+            _ => Ok(()),
+        });
+        assert!(value.failure().is_some());
+        assert_eq!(value.failure(), None);
+    }
 
     #[test]
     fn files_are_read_again_when_they_change_and_only_then() {

@@ -22,7 +22,7 @@ use crate::material::{self, Revoked};
 use crate::reload::Reloading;
 use crate::revocation::Revocation;
 use crate::verify::{Clients, Rules, Why};
-use crate::{Error, Settings, Socket, Stream, key_exchange};
+use crate::{CertificateFiles, Error, Expiry, Settings, Socket, Stream, key_exchange};
 
 /// How long a handshake may take (etcd's figure).
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -42,6 +42,8 @@ pub struct Server(Arc<Inner>);
 struct Inner {
     ready: Reloading<Ready>,
     revoked: Option<Arc<Reloading<Revoked>>>,
+    /// A start requires the pair of `--client-cert-file`, although a server does not present it.
+    client_pair: Option<Reloading<()>>,
     check_addresses: bool,
 }
 
@@ -87,16 +89,17 @@ impl Server {
                 "passed over cipher suites that are not safe enough"
             );
         }
-        if let (Some(cert), Some(key)) = (&settings.client_cert_file, &settings.client_key_file) {
-            material::pair(cert, key)?;
-        }
+        let load = |(cert, key): (PathBuf, PathBuf)| {
+            Reloading::new(vec![cert.clone(), key.clone()], move || material::pair(&cert, &key).map(drop))
+                .loaded()
+        };
+        let client_pair =
+            settings.client_cert_file.clone().zip(settings.client_key_file.clone()).map(load).transpose()?;
         let protocols: Vec<Vec<u8>> = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let revoked = settings.crl_file.clone().map(|path| {
             let files = vec![path.clone()];
             Arc::new(Reloading::new(files, move || Revoked::read(&path)))
         });
-        // Reports errors in the files at the start.
-        Ready::new(&settings, &protocols, revoked.clone())?;
         let check_addresses = settings.check_addresses;
         let files: Vec<PathBuf> = [&settings.cert_file, &settings.key_file, &settings.trusted_ca_file]
             .into_iter()
@@ -104,8 +107,26 @@ impl Server {
             .cloned()
             .collect();
         let list = revoked.clone();
-        let ready = Reloading::new(files, move || Ready::new(&settings, &protocols, list.clone()));
-        Ok(Server(Arc::new(Inner { ready, revoked, check_addresses })))
+        let ready =
+            Reloading::new(files, move || Ready::new(&settings, &protocols, list.clone())).loaded()?;
+        Ok(Server(Arc::new(Inner { ready, revoked, client_pair, check_addresses })))
+    }
+
+    /// When the certificates in use expire. `now` is in seconds since 1970.
+    pub fn expiries(&self, now: i64) -> Vec<Expiry> {
+        self.0.ready.now_or_before().map(|ready| ready.files.expiries(now)).unwrap_or_default()
+    }
+
+    /// Why files cannot be loaded as they are now.
+    pub fn failures(&self) -> Vec<String> {
+        let Inner { ready, revoked, client_pair, .. } = &*self.0;
+        let list = revoked.as_deref().and_then(Reloading::failure);
+        ready
+            .failure()
+            .into_iter()
+            .chain(client_pair.as_ref().and_then(Reloading::failure))
+            .chain(list)
+            .collect()
     }
 
     /// Performs the handshake on a connection, and checks the client's certificate.
@@ -180,6 +201,7 @@ pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
 
 /// The contents of a server's files.
 struct Ready {
+    files: CertificateFiles,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     protocols: Vec<Vec<u8>>,
@@ -198,11 +220,13 @@ impl Ready {
             return Err(Error::Settings("there is no certificate".to_owned()));
         };
         let rules = settings.asks_clients().then(|| Rules::new(settings, revoked)).transpose()?;
+        let pair = material::pair(cert, key)?;
         let ready = Ready {
+            files: CertificateFiles::in_use(settings, Some((cert, &*pair)), rules.as_ref()),
             provider: settings.provider(),
             versions: settings.versions.list(),
             protocols: protocols.to_vec(),
-            pair: Arc::new(SingleCertAndKey::from(material::pair(cert, key)?)),
+            pair: Arc::new(SingleCertAndKey::from(pair)),
             rules: rules.map(Arc::new),
         };
         ready.config(&[], Why::default()).map_err(|error| Error::Settings(error.to_string()))?;

@@ -21,7 +21,7 @@ const MOST_SIGNATURES: usize = 100;
 /// The trusted certificates.
 #[derive(Debug)]
 pub(crate) struct Trust {
-    roots: Vec<Certificate>,
+    pub(crate) roots: Vec<Certificate>,
 }
 
 /// Why a certificate is refused. The texts are Go's if it has one.

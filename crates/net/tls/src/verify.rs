@@ -21,7 +21,7 @@ use crate::{Settings, material};
 
 /// The rules for certificates of the other side.
 pub(crate) struct Rules {
-    trust: Trust,
+    pub(crate) trust: Trust,
     /// The names of the authorities, by which clients choose their certificate.
     names: Vec<DistinguishedName>,
     /// A certificate must have one of these common names; any if the list is empty.

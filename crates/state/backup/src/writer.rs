@@ -53,6 +53,9 @@ const MAY_BE_FULL: u64 = 3;
 /// How often a member registers in the folder.
 const REGISTRATIONS: Duration = Duration::from_secs(600);
 
+/// The time that a connected member has to register.
+const REGISTRATION_TIME: Duration = Duration::from_secs(5);
+
 /// The longest backoff after failures.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
@@ -152,6 +155,10 @@ struct Tenure {
     /// When the next round is due, and the size of the log at the last one.
     round_due: (Duration, u64),
     audit_due: Duration,
+    /// The members that were seen in the folder, the connected ones that were missing at the last check, and when the next is due.
+    registered: Vec<u64>,
+    missing: Vec<u64>,
+    members_due: Duration,
     /// When the last full backup was made, or was due while nothing had changed.
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
@@ -196,7 +203,36 @@ impl<S: Source> Writer<'_, S> {
                 self.control.state.lock().full_after = None;
             }
             self.prune_if_due().await;
+            self.check_members().await;
         }
+    }
+
+    /// Reports the connected members that are missing in the folder twice in a row: one that has just started may be about to register.
+    async fn check_members(&mut self) {
+        let Tenure { registered, missing, members_due, knows_folder, .. } = &mut self.tenure;
+        if !*knows_folder || self.source.elapsed() < *members_due {
+            return;
+        }
+        let mut peers = self.source.peers();
+        peers.retain(|peer| !registered.contains(peer));
+        if !peers.is_empty() {
+            *members_due = self.source.elapsed() + if peers == *missing { AUDITS } else { REGISTRATION_TIME };
+            // The rounds report a folder that cannot be read.
+            let Ok(listed) = self.archive.registered().await else { return };
+            registered.extend(peers.extract_if(.., |peer| listed.contains(peer)));
+        }
+        let mut unregistered = std::mem::replace(missing, peers);
+        unregistered.retain(|peer| missing.contains(peer));
+        let status = &mut self.control.state.lock().status;
+        if !unregistered.is_empty() && unregistered != status.unregistered {
+            let members: Vec<String> = unregistered.iter().map(|member| format!("{member:x}")).collect();
+            tracing::warn!(
+                members = members.join(","),
+                hint = "they have another folder or no --backup-url, or run an earlier version",
+                "some members have not registered in this backup folder"
+            );
+        }
+        status.unregistered = unregistered;
     }
 
     async fn wait(&self) {
@@ -364,11 +400,6 @@ impl<S: Source> Writer<'_, S> {
     async fn audit(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
         let began = self.source.elapsed();
         catalog.list_objects(self.archive).await?;
-        let mut unregistered = self.source.peers();
-        if !unregistered.is_empty() {
-            let registered = self.archive.registered().await?;
-            unregistered.retain(|peer| !registered.contains(peer));
-        }
         self.tenure.audit_due = began + AUDITS;
         let own = self.tenure.session.as_ref().map(|session| session.timeline);
         let own = catalog.timelines().into_iter().rfind(|one| Some(one.id) == own);
@@ -378,15 +409,6 @@ impl<S: Source> Writer<'_, S> {
             self.archive.note_damage(&name).await;
         }
         let mut state = self.control.state.lock();
-        if !unregistered.is_empty() && unregistered != state.status.unregistered {
-            let members: Vec<String> = unregistered.iter().map(|member| format!("{member:x}")).collect();
-            tracing::warn!(
-                members = members.join(","),
-                hint = "they have another folder or no --backup-url, or run an earlier version",
-                "some members have not registered in this backup folder"
-            );
-        }
-        state.status.unregistered = unregistered;
         let damaged = state.damaged.take();
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
         let defect = session.manifest.iter().flat_map(Manifest::objects).find_map(|object| {

@@ -18,6 +18,7 @@ use api::etcdserverpb::CompactionRequest;
 use apply::Rejection;
 
 use super::CompactionHost;
+use crate::waits::{self, Work};
 use crate::{AutoCompaction, ProposalError};
 
 /// How often the latest revisions are counted (etcd's figure).
@@ -141,8 +142,10 @@ pub(crate) async fn run(host: &impl CompactionHost) {
                 let took = host.now() - began;
                 tracing::info!(revision, retention = kept, ?took, "completed auto {name} compaction");
                 schedule.done(host.now(), revision);
+                waits::report(host, Work::Compaction, None);
             }
             Err(error) => {
+                waits::report(host, Work::Compaction, Some(&error));
                 tracing::warn!(
                     revision,
                     retention = kept,

@@ -34,6 +34,7 @@ pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
         host.sleep(4 * RETRY).await;
         let error =
             "members have different data, and the leader's may be the damaged ones; see `cairn status`";
+        crate::waits::report(host, crate::waits::Work::Snapshot(to), Some(&error));
         tracing::error!("to" = format!("{to:x}"), error, "failed to take a snapshot");
         false
     };

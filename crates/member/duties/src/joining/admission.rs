@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::MembershipHost;
 use crate::membership::{self, ChangeError, promote_as_leader, uptime};
+use crate::waits::{self, Work};
 
 /// How often the leader checks whether a learner has caught up.
 const LEARNER_INTERVAL: Duration = Duration::from_secs(1);
@@ -275,6 +276,7 @@ pub async fn promote_learners(leader: &impl MembershipHost) {
             // The next leader promotes it.
             Err(AdmissionError::NotLeader) => {}
             Err(AdmissionError::Refused(error)) => {
+                waits::report(leader, Work::Promotion(id), Some(&error));
                 tracing::warn!("learner-member-id" = format!("{id:x}"), error, "cannot promote a learner yet")
             }
         }

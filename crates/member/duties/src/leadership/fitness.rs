@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use crate::MembershipHost;
+use crate::waits::{self, Work};
 
 /// Election timeouts after which a member that waits for a disk counts as stalled. Requests time out at about this point.
 const DISK_STALL: u64 = 5;
@@ -46,6 +47,9 @@ impl Fitness {
             host.engine().inbox().set_unreachable(declines);
         }
         check_stall(host);
+        let stall = host.leadership().stalled.borrow().then_some("it cannot write or apply entries");
+        let stall = disk_hangs.then_some("the disk of the database does not respond").or(stall);
+        waits::report(host, Work::Apply, stall.as_ref().map(|stall| stall as _));
     }
 
     /// True if the database's disk hangs in a sync. Entries are still applied to the write buffer, but a leader would stop

@@ -156,13 +156,19 @@ pub async fn rejoin(
     let last = record.last.clone().ok_or(RejoinError::NoRecord)?;
     let has_data = files.has_data() && !files.has_begun_to_set_aside(&last);
     let (began, mut logged) = (peers.now(), String::new());
+    let way_out = match has_data {
+        true => "",
+        false => {
+            "; if the cluster was restored or founded anew, remove repair.json from the data directory and start again"
+        }
+    };
     let grant = loop {
         let request = record.request(process, files.check_room().err().as_ref());
         match request_of_any_release(peers, &record, &request, name, last.gets_vote).await {
             Ok(grant) => break grant,
-            Err(RepairError::Removed(reason)) => return Err(RejoinError::Removed(reason)),
+            Err(RepairError::Removed(reason)) => return Err(RejoinError::Removed(reason + way_out)),
             Err(RepairError::Blocked(reason)) if reason != logged => {
-                log_waiting(&reason);
+                log_waiting(&format!("{reason}{way_out}"));
                 logged = reason;
             }
             Err(_) => {}
@@ -182,6 +188,44 @@ pub async fn rejoin(
     Ok(Some(grant))
 }
 
+/// Returns once the cluster of the record has been replaced, as after a restore. A machine without data then has nothing to
+/// repair, and starts like any empty one. `sources` are the URLs of `--replica-of`.
+pub async fn wait_until_replaced(
+    peers: &(impl Transport + Clock),
+    record: &RepairRecord,
+    settings: &DutySettings,
+    sources: &[String],
+) {
+    let is_other = |url: &&String| !settings.peer_urls.contains(url) && !record.peer_urls.contains(url);
+    let named = settings.join.iter().chain(sources).chain(settings.initial_cluster.values().flatten());
+    let named: Vec<String> = named.filter(is_other).cloned().collect();
+    let needs_place = settings.join.is_empty() && sources.is_empty();
+    loop {
+        let former = join_all(record.others.iter().map(|url| crate::joining::probe(peers, url))).await;
+        let named = join_all(named.iter().map(|url| crate::joining::probe(peers, url))).await;
+        if is_replaced(record.cluster, &former, &named, needs_place.then_some(&settings.peer_urls[..])) {
+            return;
+        }
+        peers.sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// True if no machine responds for `cluster`, and those that the flags name have gone on without it. Silence proves nothing.
+/// With `--initial-cluster`, the other cluster must list the `place` of this machine, which would otherwise found the old one again.
+fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], place: Option<&[String]>) -> bool {
+    let is_alive =
+        former.iter().chain(named).filter_map(Probe::member).any(|known| known.cluster_id == cluster);
+    let is_successor = |probe: &Probe| match probe {
+        Probe::Member(known) => place.is_none_or(|own| {
+            known.members.iter().flat_map(|one| &one.peer_urls).any(|url| own.contains(url))
+        }),
+        Probe::FormerMember(_) => place.is_none(),
+        Probe::Unreachable | Probe::Misaddressed(_) | Probe::Applicant(_) => false,
+    };
+    let are_all_empty = !named.is_empty() && named.iter().all(|probe| matches!(probe, Probe::Applicant(_)));
+    !is_alive && (are_all_empty || named.iter().any(is_successor))
+}
+
 /// Requests the repair once. `gets_vote` counts if the log has no role for the successor, unless the leader runs an earlier
 /// release, which keeps no record of repairs in the log.
 async fn request_of_any_release(
@@ -199,5 +243,32 @@ async fn request_of_any_release(
             earlier.unwrap_or(Err(RepairError::Blocked(reason)))
         }
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::joining::Known;
+
+    #[test]
+    fn a_repair_is_given_up_only_for_a_cluster_that_the_flags_lead_to() {
+        let of = |cluster_id| {
+            let members = vec![apply::Member { peer_urls: vec!["listed".to_owned()], ..Default::default() }];
+            Probe::Member(Known { cluster_id, members })
+        };
+        for (former, named, place, expected, case) in [
+            (of(2), of(2), None, true, "restored on the same machines"),
+            (Probe::Unreachable, of(2), None, true, "restored on others"),
+            (Probe::Unreachable, Probe::FormerMember(Vec::new()), None, true, "moved"),
+            (of(2), of(2), Some("listed"), true, "added to the restored cluster"),
+            (of(2), of(2), Some("other"), false, "not added"),
+            (Probe::Unreachable, Probe::Unreachable, None, false, "the cluster is down"),
+            (of(2), Probe::Unreachable, None, false, "a stranger has a former address"),
+            (of(1), of(2), None, false, "the cluster still runs"),
+        ] {
+            let place = place.map(|url| vec![url.to_owned()]);
+            assert_eq!(is_replaced(1, &[former], &[named], place.as_deref()), expected, "{case}");
+        }
     }
 }

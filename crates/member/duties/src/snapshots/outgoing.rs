@@ -11,7 +11,7 @@
 //!
 //! Each attempt reads the whole state, which clients notice. So a member that cannot take one, since its disk is full
 //! perhaps, is not sent the next one at once: after two failures in a row, the leader waits for as long as the last
-//! attempt took.
+//! attempt took, and for half of the time since the first failure, up to a minute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,11 +24,17 @@ const MAX_TRANSFERS: usize = 4;
 /// The time that a snapshot is kept for raft, which sends it at once if it still needs it.
 const KEEP_UNSENT: Duration = Duration::from_secs(10);
 
+/// The most that a series of failures delays an attempt.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+
+/// A series of failures is over if raft does not ask again for this long, as for a member that is down.
+const SERIES_GAP: Duration = Duration::from_secs(5);
+
 /// The snapshots for other members. `State` is a view of the store, which costs disk space until it is dropped.
 pub(crate) struct Outgoing<State> {
     attempts: BTreeMap<NodeId, Attempt<State>>,
-    /// The members whose last attempt failed, and when they may have the next one.
-    failed: BTreeMap<NodeId, Duration>,
+    /// The members whose last attempt failed: since when attempts fail, and when they may have the next one.
+    failed: BTreeMap<NodeId, (Duration, Duration)>,
 }
 
 struct Attempt<State> {
@@ -73,7 +79,9 @@ impl<State> Outgoing<State> {
             Some(Stage::Taking | Stage::Sending) => return RequestOutcome::InProgress,
             // Raft has not sent it, or it would not ask again.
             Some(Stage::Taken { .. }) => {}
-            None if self.failed.get(&to).is_some_and(|next| now < *next) => return RequestOutcome::Backoff,
+            None if self.failed.get(&to).is_some_and(|(_, next)| now < *next) => {
+                return RequestOutcome::Backoff;
+            }
             None if self.attempts.len() >= MAX_TRANSFERS => return RequestOutcome::TooMany,
             None => {}
         }
@@ -91,11 +99,14 @@ impl<State> Outgoing<State> {
     /// Ends an attempt.
     pub(crate) fn ended(&mut self, to: NodeId, arrived: bool, now: Duration) {
         let Some(Attempt { began, .. }) = self.attempts.remove(&to) else { return };
-        let failed_before = self.failed.remove(&to).is_some();
+        let failed_before =
+            self.failed.remove(&to).filter(|(_, next)| began <= *next + SERIES_GAP).map(|(since, _)| since);
         if !arrived {
             // After one failure the member may have been started again.
-            let backoff = if failed_before { now.saturating_sub(began) } else { Duration::ZERO };
-            self.failed.insert(to, now + backoff);
+            let backoff = failed_before.map_or(Duration::ZERO, |since| {
+                (now.saturating_sub(since) / 2).min(MAX_BACKOFF).max(now.saturating_sub(began))
+            });
+            self.failed.insert(to, (failed_before.unwrap_or(now), now + backoff));
         }
     }
 
@@ -174,12 +185,28 @@ mod tests {
         );
         assert_eq!(request(&mut outgoing, 120), RequestOutcome::Begin);
         outgoing.ended(A, false, after(121));
-        assert_eq!(request(&mut outgoing, 121), RequestOutcome::Backoff);
-        assert_eq!(request(&mut outgoing, 122), RequestOutcome::Begin);
+        assert_eq!(request(&mut outgoing, 151), RequestOutcome::Backoff);
+        assert_eq!(request(&mut outgoing, 152), RequestOutcome::Begin);
         outgoing.ended(A, true, after(182));
         assert_eq!(request(&mut outgoing, 182), RequestOutcome::Begin, "the last one arrived");
         outgoing.ended(A, false, after(200));
         assert_eq!(request(&mut outgoing, 200), RequestOutcome::Begin, "this was the first failure since");
+    }
+
+    #[test]
+    fn a_member_that_refuses_at_once_is_asked_once_a_minute() {
+        let mut outgoing = Outgoing::<()>::default();
+        let mut attempts = |seconds: std::ops::Range<u64>| {
+            let begun = seconds.map(Duration::from_secs).filter(|now| {
+                let outcome = outgoing.request(A, *now);
+                outgoing.ended(A, false, *now);
+                outcome == RequestOutcome::Begin
+            });
+            begun.count()
+        };
+        assert!(attempts(0..600) < 25);
+        assert_eq!(attempts(600..1200), 10);
+        assert_eq!(attempts(2000..2002), 2, "a later failure begins a new series");
     }
 
     #[test]

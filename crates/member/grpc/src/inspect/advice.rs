@@ -49,8 +49,12 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         format!("This member's data are damaged. {} The damage: {damage}", server::damage_advice(member))
     }));
     advice.extend(server::repair_advice(member));
+    advice.extend(server::waits(member));
     if let Some(silent) = member.disk_silence() {
-        advice.push(format!("The disk of the log has not answered for {} s.", silent.as_secs()));
+        advice.push(format!(
+            "The disk of the log has not answered for {} s. Check it, or stop this member.",
+            silent.as_secs()
+        ));
     }
     advice.extend(overview.peers.iter().filter_map(|peer| about_peer(member, overview, peer)));
     advice.extend(server::standby_advice(member).map(str::to_owned));
@@ -64,6 +68,9 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         advice.push("The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.".to_owned());
     }
     advice.extend(overview.budget.iter().flat_map(super::budget::advice));
+    advice.extend(overview.certificates.iter().flat_map(|certificates| &certificates.failures).map(|error| {
+        format!("A TLS file cannot be reloaded: {error}. Correct it before the next restart. Until then the former certificates stay in use.")
+    }));
     let expiries = overview.certificates.iter().flat_map(|certificates| &certificates.expiries);
     advice.extend(expiries.filter_map(|expiry| about_certificate(expiry, overview.clock / 1_000)));
     let used = member.backend().size_in_use();
@@ -180,7 +187,12 @@ fn about_missing_machines(members: usize, machines: usize) -> Option<String> {
 fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Option<String> {
     let who = name(member, peer.id);
     if !peer.is_connected {
-        return Some(format!("{who} is not connected to this one: it does not run, or cannot be reached."));
+        let error =
+            member.peers().dial_failure(peer.id).map(|error| format!(" ({error})")).unwrap_or_default();
+        let urls = member.cluster().members.get(&peer.id)?.peer_urls.join(",");
+        return Some(format!(
+            "{who} is not connected to this one: it does not run, or cannot be reached{error}. Start it, or make it reachable at its peer URL {urls}."
+        ));
     }
     let behind = overview.committed_index.saturating_sub(peer.matched_index);
     (peer.matched_index > 0 && behind > BEHIND).then(|| format!("{who} is {behind} entries behind."))

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use api::cairnpb::{Backup, CertificateExpiry, Certificates, Fence, OverviewResponse, Peer};
+use api::cairnpb::{Backup, Fence, OverviewResponse, Peer};
 use api::etcdserverpb::AlarmType;
 use raft::NodeId;
 use server::{ETCD_VERSION, Member};
@@ -40,7 +40,7 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
         clock: i64::try_from(now.as_millis()).unwrap_or(i64::MAX),
         log_sync_p99: member.metrics().log_sync_p99(),
         budget: Some(super::budget::of(member)),
-        certificates: Some(certificates(member, signed(now.as_secs()))),
+        certificates: Some(server::certificates(member)),
         is_damaged: member.damage().is_some(),
         is_replica: member.replication.is_replica(),
         replicas: server::replicas(member),
@@ -55,14 +55,6 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
     };
     overview.advice = advice::about(member, &overview);
     overview
-}
-
-fn certificates(member: &Member, now: i64) -> Certificates {
-    let expiries = member.config().certificates.iter().flat_map(|(port, files)| {
-        let expiries = files.expiries(now).into_iter();
-        expiries.map(move |one| CertificateExpiry { description: format!("{port} {one}"), time: one.time })
-    });
-    Certificates { expiries: expiries.collect() }
 }
 
 /// How the scheduled backups go, which only the leader knows. Other members report only that they have a schedule.

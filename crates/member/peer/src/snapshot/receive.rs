@@ -41,6 +41,9 @@ const PIECE: usize = 1 << 20;
 /// The bytes between two syncs. A single sync at the end would delay those of the log for long.
 const SYNC_EVERY: u64 = 32 << 20;
 
+/// How long a refused transfer stays open. Closing it with unread bytes would reset the connection before the sender has the reason.
+const LINGER: Duration = Duration::from_secs(2);
+
 /// The answer to a refused database.
 type Refusal = (StatusCode, String);
 
@@ -63,6 +66,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     // Earlier releases send it before the database.
     let checksum = checksum_in(request.headers()).map_err(|error| bad(&error.to_string()))?;
     let is_pairs = request.uri().path() == paths::SNAPSHOT_PAIRS;
+    let size = identity::text(request.headers(), &identity::DATABASE_SIZE).parse().unwrap_or(0);
     let seal = request.extensions().get::<Signed>().and_then(Signed::seal);
     let mut source = Source::new(request.into_body(), hub.settings.read_timeout);
     source.seal = seal;
@@ -70,43 +74,77 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     let Body::Snapshot(snapshot) = &message.body else { return Err(bad("wrong raft message type")) };
     check_parties(hub, &message)?;
     let (from, index) = (message.from.0, snapshot.meta.index.0);
-    let link = hub.link(from);
     check_sender(hub, &message, index).await.map_err(|why| {
         hub.refused(from, &why);
         bad(&why)
     })?;
+    let result = store(hub, message, Announced { index, size, is_pairs, checksum }, &mut source).await;
+    hub.events.transfer_ended(hub.settings.id, result.clone().map_err(|(_, why)| why));
+    if result.is_err() {
+        tokio::spawn(async move {
+            tokio::time::sleep(LINGER).await;
+            drop(source);
+        });
+    }
+    result
+}
+
+/// What a sender reports about its database beforehand.
+struct Announced {
+    index: u64,
+    /// 0 if it is unknown.
+    size: u64,
+    is_pairs: bool,
+    checksum: Option<u32>,
+}
+
+/// Gives the rest of the body to the member.
+async fn store(
+    hub: &Hub,
+    message: Message,
+    announced: Announced,
+    source: &mut Source<Incoming>,
+) -> Result<(), Refusal> {
+    let Announced { index, size, is_pairs, checksum } = announced;
+    let from = message.from.0;
+    let link = hub.link(from);
     let unknown = Counters::default();
     let counters = link.as_ref().map_or(&unknown, |link| &link.counters);
     let _under_way = UnderWay::new(&counters.snapshots_receiving);
     let start = Instant::now();
     let id = format!("{from:x}");
     tracing::info!("remote-peer-id" = id, "incoming-snapshot-index" = index, "receiving database snapshot");
-    let note_success = |bytes: u64, syncing| {
-        count(&counters.received_bytes, bytes as usize);
-        count(&counters.snapshots_received, 1);
-        let took = start.elapsed();
-        tracing::info!("remote-peer-id" = id, bytes, ?took, "received and saved database snapshot");
-        hub.events.measured(from, Measured::SnapshotReceived { took, syncing });
-    };
     let failed = |error: io::Error| {
         count(&counters.snapshot_receive_failures, 1);
         tracing::warn!("remote-peer-id" = id, %error, "failed to save incoming database snapshot");
         (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
     };
-    let (receipt, answer) = Receipt::new();
-    if is_pairs {
+    hub.events.check_room(size, is_pairs).map_err(io::Error::other).map_err(failed)?;
+    let (receipt, mut answer) = Receipt::new();
+    let (bytes, syncing) = if is_pairs {
         let (delivery, body) = Delivery::begin();
         hub.events.receive_pairs(message, body, receipt);
-        let (bytes, waited) = deliver(&delivery, &mut source).await.map_err(failed)?;
-        note_success(bytes, waited);
+        // A conversion that has given up knows why.
+        let cause = |error| answer.try_recv().ok().and_then(Result::err).map_or(error, io::Error::other);
+        let delivered = deliver(&delivery, source).await.map_err(cause).map_err(failed)?;
         delivery.finish().await;
+        delivered
     } else {
-        let saved = save(&hub.settings.snapshot_dir, index, checksum, &mut source).await.map_err(failed)?;
-        note_success(saved.bytes, saved.syncing);
+        let saved = save(&hub.settings.snapshot_dir, index, checksum, source).await.map_err(failed)?;
         hub.events.receive_snapshot(message, saved.file, receipt);
-    }
+        (saved.bytes, saved.syncing)
+    };
     let answer = answer.await.unwrap_or_else(|_| Err("it was not taken".to_owned()));
-    answer.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, why))
+    count(&counters.received_bytes, bytes as usize);
+    if let Err(why) = answer {
+        count(&counters.snapshot_receive_failures, 1);
+        return Err((StatusCode::INTERNAL_SERVER_ERROR, why));
+    }
+    count(&counters.snapshots_received, 1);
+    let took = start.elapsed();
+    tracing::info!("remote-peer-id" = id, bytes, ?took, "received and saved database snapshot");
+    hub.events.measured(from, Measured::SnapshotReceived { took, syncing });
+    Ok(())
 }
 
 /// Passes on the rest of the body, which has a checksum of its own. Returns its bytes, and how long it has waited

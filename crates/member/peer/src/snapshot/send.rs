@@ -50,6 +50,7 @@ pub(crate) async fn send(hub: Arc<Hub>, message: Message, database: Database) {
         tracing::warn!("remote-peer-id" = format!("{to:x}"), error, "failed to send database snapshot");
         hub.events.unreachable(to);
     }
+    hub.events.transfer_ended(to, sent.clone());
     hub.events.snapshot_sent(to, sent.is_ok());
 }
 
@@ -106,6 +107,7 @@ async fn post(
     let mut headers = hub.introduction(message.to.0);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(TRAILER, HeaderValue::from_name(DATABASE_CRC));
+    headers.insert(identity::DATABASE_SIZE, HeaderValue::from(length));
     let limits = (settings.dial_timeout, settings.write_timeout + super::patience(length));
     let connected = Requests::connect(address, settings.credentials(), limits).await;
     let (mut requests, driver) = connected.map_err(|error| error.to_string())?;

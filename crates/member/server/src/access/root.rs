@@ -5,6 +5,7 @@ use std::fmt;
 use api::Method;
 use api::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use apply::Rejection;
+use duties::waits::{self, Work};
 use service::{Call, Credentials, Error, users};
 
 use super::passwords::LONGEST;
@@ -39,9 +40,11 @@ pub(crate) async fn enable_authentication(member: &Member, password: &RootPasswo
             && !member.auth().is_enabled()
         {
             tracing::warn!(%error, "cannot enable authentication yet, so no client is accepted");
+            waits::report(member, Work::Authentication, Some(&error));
         }
         tokio::time::sleep(member.config().duties.heartbeat).await;
     }
+    waits::report(member, Work::Authentication, None);
 }
 
 async fn propose(member: &Member, RootPassword(password): &RootPassword) -> Result<(), Error> {

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use apply::{Cluster, Member as Other};
 use duties::identity;
+use duties::waits::{self, Work};
 use peer::{Events, Greeting, Measured, Peers, Receipt, Refusal, Settings};
 use raft::{Body, Message, NodeId, Raft};
 use tokio::sync::mpsc;
@@ -58,6 +59,27 @@ impl Events for PeerEvents {
     fn receive_pairs(&self, message: Message, body: peer::Arriving, receipt: Receipt) {
         if let Some(member) = self.member() {
             transfer::receive_pairs(member, message, body, receipt);
+        }
+    }
+
+    /// Refuses only what is certain not to fit. Pairs are not stored as they arrive, and may shrink by any factor.
+    fn check_room(&self, bytes: u64, is_pairs: bool) -> Result<(), String> {
+        let member = self
+            .member()
+            .filter(|member| !is_pairs || member.config().compression == crate::Compression::None);
+        match member.and_then(|member| crate::disk_free(&member)).filter(|free| *free < bytes) {
+            Some(free) => Err(format!(
+                "no space left: it needs more than {}, and the disk has {}",
+                api::binary_size(bytes),
+                api::binary_size(free)
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn transfer_ended(&self, to: u64, result: Result<(), String>) {
+        if let Some(member) = self.member() {
+            waits::report(&*member, Work::Snapshot(to), result.as_ref().err().map(|error| error as _));
         }
     }
 

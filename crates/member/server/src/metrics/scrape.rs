@@ -121,6 +121,7 @@ fn flag(is: bool) -> f64 {
 fn current_values(member: &Member) -> Registry {
     let to = Readings(Registry::new());
     health(member, &to);
+    certificates(member, &to);
     store(member, &to);
     versions(member, &to);
     optional_features(member, &to);
@@ -158,9 +159,30 @@ fn health(member: &Member, to: &Readings) {
         flag(crate::voting_obstacle(member).is_some()),
     );
     to.gauge(
+        "cairn_server_blocked_tasks",
+        "Tasks that keep failing or wait for an operator; `cairn status` explains them.",
+        crate::waits(member).len() as f64,
+    );
+    to.gauge(
         "cairn_server_quota_nearly_reached",
         "Whether the database has reached 80% of its quota.",
         flag(member.quota() > 0 && used >= quota::WARN),
+    );
+}
+
+/// A member without TLS has none of these.
+fn certificates(member: &Member, to: &Readings) {
+    let certificates = crate::certificates(member);
+    let Some(first) = certificates.expiries.iter().map(|one| one.time).min() else { return };
+    to.gauge(
+        "cairn_tls_expiry_timestamp_seconds",
+        "When the first of the certificates and CAs in use expires.",
+        first as f64,
+    );
+    to.gauge(
+        "cairn_tls_reload_failing",
+        "Whether a TLS file cannot be loaded as it is now.",
+        flag(!certificates.failures.is_empty()),
     );
 }
 

@@ -265,6 +265,26 @@ async fn certificates_and_authorities_are_renewed_without_a_restart() {
 }
 
 #[tokio::test]
+async fn a_failed_renewal_is_reported_with_the_pair_that_stays_in_use() {
+    for broken in ["server.key", "server.crt", "ca.crt"] {
+        let certificates = Certificates::new();
+        let settings = Settings { trusted_ca_file: Some(certificates.path("ca.crt")), ..certificates.open() };
+        let (client, server) = (Client::new(settings.clone()).unwrap(), server(settings.clone()));
+        let before = tls::CertificateFiles::of(&settings).expiries(0);
+        // There was no handshake yet.
+        let renewed = certificates.authority.issue(Subject { common_name: "renewed", ..Subject::default() });
+        renewed.write(certificates.dir.path(), "server");
+        let contents = fs::read(certificates.path(broken)).unwrap();
+        replace(&certificates.path(broken), b"");
+        assert_eq!([server.expiries(0), client.expiries(0)], [before.clone(), before]);
+        assert!(server.failures()[0].contains(broken) && client.failure().unwrap().contains(broken));
+        replace(&certificates.path(broken), &contents);
+        assert_eq!((server.failures(), client.failure()), (Vec::new(), None));
+        assert_eq!(server.expiries(0)[0].common_name, "renewed");
+    }
+}
+
+#[tokio::test]
 async fn client_certificates_are_reloaded_too() {
     let certificates = Certificates::new();
     let server =

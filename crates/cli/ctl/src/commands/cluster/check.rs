@@ -391,7 +391,7 @@ fn clocks(members: &[&Member]) -> Finding {
     }
 }
 
-/// Checks the files that each member reports, the certificate that it presents, and the files of this command.
+/// Checks the certificates that each member has loaded, the one that it presents, and the files of this command.
 async fn certificates(call: &Call, members: &[Member]) -> Finding {
     let presented = join_all(members.iter().map(|member| member.client.certificate_end())).await;
     let uses_tls = presented.iter().any(Option::is_some);
@@ -423,10 +423,14 @@ async fn certificates(call: &Call, members: &[Member]) -> Finding {
         }
         Err(_) => format!("{what} ended {}", sheet::time(*time)),
     });
+    let failures = members.iter().flat_map(|Member { name, overview, .. }| {
+        let failures = overview.certificates.iter().flat_map(|all| &all.failures);
+        failures.map(move |error| format!("{name}: a file cannot be reloaded: {error}"))
+    });
     Finding {
         check: "certificates",
         seen,
-        wrong: wrong.collect(),
+        wrong: failures.chain(wrong).collect(),
         advice: "Replace the files in time: members read new ones without a restart.",
     }
 }

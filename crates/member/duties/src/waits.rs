@@ -1,0 +1,147 @@
+//! Why work is retried, for `cairn status` and a metric.
+//!
+//! A loop that retries passes the result of each attempt to [`report`]. Work that has failed repeatedly for some seconds is
+//! [`current`] until it succeeds, its member is removed, or the term changes. So a single failure raises no alarm, and a former
+//! leader has nothing to clean up.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::LocalMember;
+
+/// For how long attempts have to fail before they are reported.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// Work that is retried until it succeeds. Numbers are member IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Work {
+    /// Writing and applying entries.
+    Apply,
+    /// The request for this member's repair.
+    Repair,
+    /// A snapshot for a member, which may be this one.
+    Snapshot(u64),
+    /// The promotion of a learner that has caught up.
+    Promotion(u64),
+    /// Enabling authentication with the root password of the settings.
+    Authentication,
+    /// The automatic compaction.
+    Compaction,
+    /// A pass of the scrub.
+    Scrub,
+}
+
+/// The work whose last attempt has failed.
+#[derive(Default)]
+pub struct Waits(Mutex<BTreeMap<Work, Wait>>);
+
+struct Wait {
+    term: u64,
+    since: Duration,
+    /// The last error, once the grace period is over.
+    reason: Option<String>,
+}
+
+impl Waits {
+    /// Returns the error if its report begins now.
+    fn note(&self, work: Work, error: Option<String>, term: u64, now: Duration) -> Option<String> {
+        let mut waits = self.0.lock();
+        waits.retain(|known, wait| wait.term == term && (*known != work || error.is_some()));
+        let error = error?;
+        let wait = waits.entry(work).or_insert(Wait { term, since: now, reason: None });
+        (now >= wait.since + GRACE && wait.reason.replace(error.clone()).is_none()).then_some(error)
+    }
+
+    fn reasons(&self, term: u64) -> Vec<(Work, String)> {
+        let waits = self.0.lock();
+        let waits = waits.iter().filter(|(_, wait)| wait.term == term);
+        waits.filter_map(|(work, wait)| Some((*work, wait.reason.clone()?))).collect()
+    }
+}
+
+/// Notes the result of an attempt: its error, or none after a success.
+pub fn report(member: &impl LocalMember, work: Work, error: Option<&dyn Display>) {
+    let error = error.map(ToString::to_string);
+    let begun = member.phases().waits.note(work, error, member.raft().term(), member.now());
+    if let Some(reason) = begun.and_then(|error| describe(member, work, &error)) {
+        tracing::warn!(reason, "waiting to retry");
+    }
+}
+
+/// For each work that keeps failing: what it is, why, and the next step.
+pub fn current(member: &impl LocalMember) -> Vec<String> {
+    let reasons = member.phases().waits.reasons(member.raft().term());
+    reasons.iter().filter_map(|(work, reason)| describe(member, *work, reason)).collect()
+}
+
+/// None if the work is no longer needed.
+fn describe(member: &impl LocalMember, work: Work, reason: &str) -> Option<String> {
+    const SNAPSHOT: &str = "If its disk is full, free space there; otherwise read its log and the leader's. The leader retries with backoff.";
+    let cluster = member.cluster();
+    let name =
+        |one: &apply::Member| if one.name.is_empty() { format!("{:x}", one.id) } else { one.name.clone() };
+    let (what, next_step) = match work {
+        Work::Apply => ("This member is stalled".to_owned(), "Check its disk. If that is sound, restart it."),
+        Work::Repair => {
+            ("This member's repair is blocked".to_owned(), "Remove that cause, or replace the member.")
+        }
+        Work::Snapshot(id) if id == member.id() => {
+            ("This member cannot receive a snapshot".to_owned(), SNAPSHOT)
+        }
+        Work::Snapshot(id) => {
+            (format!("Member {} cannot be sent a snapshot", name(cluster.members.get(&id)?)), SNAPSHOT)
+        }
+        Work::Promotion(id) => (
+            format!(
+                "Learner {} cannot be promoted",
+                name(cluster.members.get(&id).filter(|one| one.is_learner)?)
+            ),
+            "Start the members that are down, or remove them.",
+        ),
+        Work::Authentication => (
+            "Authentication cannot be enabled, so no client is accepted".to_owned(),
+            "Check that a quorum runs, and that no alarm is raised.",
+        ),
+        Work::Compaction => (
+            "The automatic compaction fails, so the database grows".to_owned(),
+            "Check that a quorum runs, and that no alarm is raised.",
+        ),
+        Work::Scrub => {
+            ("The scrub cannot check the files".to_owned(), "Check the disk, and the limit of open files.")
+        }
+    };
+    Some(format!("{what}: {}. {next_step}", reason.trim_end_matches('.')))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_is_reported_while_it_keeps_failing_in_one_term() {
+        let waits = Waits::default();
+        for (seconds, term, error, reported, begins) in [
+            (0, 1, Some("a"), None, false),
+            (4, 1, Some("a"), None, false),
+            (5, 1, Some("b"), Some("b"), true),
+            (6, 1, Some("c"), Some("c"), false),
+            (7, 1, None, None, false),
+            (60, 1, Some("a"), None, false),
+            (70, 2, Some("a"), None, false),
+            (80, 2, Some("a"), Some("a"), true),
+        ] {
+            let now = Duration::from_secs(seconds);
+            assert_eq!(waits.note(Work::Scrub, error.map(str::to_owned), term, now).is_some(), begins);
+            waits.note(Work::Apply, None, term, now);
+            assert_eq!(
+                waits.reasons(term).first().map(|(_, reason)| reason.as_str()),
+                reported,
+                "at {seconds}"
+            );
+            assert_eq!(waits.reasons(term + 1), []);
+        }
+    }
+}

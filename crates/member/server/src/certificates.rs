@@ -1,0 +1,25 @@
+//! The certificates that the member's handshakes use, which after a failed renewal are not those in the files.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::cairnpb::{CertificateExpiry, Certificates};
+
+use crate::member::Member;
+
+/// Loads the TLS files that have changed, as a handshake would, and reports the result.
+pub fn certificates(member: &Member) -> Certificates {
+    let (config, now) = (member.config(), backup::unix_time());
+    let (mut times, mut failures) = (BTreeMap::new(), BTreeSet::new());
+    for (port, server) in &config.certificates {
+        let client = (*port == "peer").then_some(&config.peer_tls);
+        failures.extend(server.failures().into_iter().chain(client.and_then(tls::Client::failure)));
+        for one in
+            server.expiries(now).into_iter().chain(client.iter().flat_map(|client| client.expiries(now)))
+        {
+            let time = times.entry(format!("{port} {one}")).or_insert(one.time);
+            *time = one.time.min(*time);
+        }
+    }
+    let expiries = times.into_iter().map(|(description, time)| CertificateExpiry { description, time });
+    Certificates { expiries: expiries.collect(), failures: failures.into_iter().collect() }
+}
