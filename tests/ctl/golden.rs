@@ -31,6 +31,34 @@ fn output_errors_and_exit_codes_are_unchanged() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn commands_with_a_free_name_work_without_ctl() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = tests::Server::start(&directory.path().join("data"), &["--bcrypt-cost=4"])?;
+    for (line, code, expected) in [
+        ("cairn -w table member list", 0, "PEER ADDRS"),
+        ("cairn endpoint health --cluster", 0, "is healthy"),
+        ("cairn snapshot save a.db && cairn snapshot status a.db", 0, "Snapshot saved at a.db"),
+        ("cairn lease grant 60", 0, "granted with TTL(60s)"),
+        ("cairn user add ann:hers", 0, "User ann created"),
+        ("cairn lock door -- sh -c 'echo held; exit 7'", 7, "held"),
+        (r"printf '\nput a b\n\n\n' | cairn txn", 0, "SUCCESS"),
+        ("cairn compact 2", 0, "compacted revision 2"),
+        ("cairn check perf --help", 0, "cairn check perf [options]"),
+        // Flags of Cairn's own commands would be ignored.
+        (r"printf '\nput a b --ttl 5\n\n\n' | cairn txn || exit 9", 9, "put a b --ttl 5"),
+        ("cairn --cluster 1 user delete ann", 1, "unknown flag: --cluster"),
+    ] {
+        let script = format!("cairn() {{ \"$0\" \"$@\"; }}; exec 2>&1; {line}");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script]).arg(tests::binary()).env("ETCDCTL_ENDPOINTS", server.endpoint());
+        let output = shell.current_dir(directory.path()).output()?;
+        let has_text = String::from_utf8_lossy(&output.stdout).contains(expected);
+        assert!(has_text && output.status.code() == Some(code), "{line}: {output:?}");
+    }
+    Ok(())
+}
+
 /// The binary acts as `etcdctl` and `etcdutl`, by its name and by subcommand.
 #[test]
 fn one_binary_is_all_programs() -> Result<()> {

@@ -65,6 +65,20 @@ fn users_pages_name_versions_and_keep_no_diary() {
 }
 
 #[test]
+fn commands_have_one_spelling() {
+    // The steps of an upgrade also run on earlier releases.
+    for page in users_pages().into_iter().filter(|page| !page.ends_with("upgrade.md")) {
+        let text = fs::read_to_string(&page).unwrap().replace("cairn ctl defrag", "");
+        let is_other = |line: &&str| line.contains("etcdctl ") || line.contains("cairn ctl ");
+        let steps = crate::page::blocks(&text).into_iter().flat_map(|block| block.steps);
+        for step in steps {
+            let mut lines = step.command.lines().filter_map(|line| line.split(" # ").next());
+            assert_eq!(lines.find(is_other), None, "{}", page.display());
+        }
+    }
+}
+
+#[test]
 fn ids_checksums_and_numbers_are_no_commits() {
     let text = "5b93d97e (fbcf692) defaced --plan 3df57ba9 --cluster cdf818194e3a8c32 64000000 Ed25519";
     assert_eq!(commits(text), ["5b93d97e", "fbcf692"]);

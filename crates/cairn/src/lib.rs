@@ -82,13 +82,13 @@ pub fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        Verdict::Stop { stdout, stderr, code } => {
-            log_refusal(&notes, None);
-            let _ = io::stderr().write_all(stderr.as_bytes());
-            if let Some(meant) = args.get(1..).filter(|_| code != 0).and_then(tool::meant) {
-                eprintln!("Did you mean {meant}?");
-            }
-            if code == 0 { output::print(&stdout) } else { ExitCode::from(code) }
+        Verdict::Stop { stdout, code: 0, .. } => output::print(&stdout),
+        Verdict::Stop { stderr, code, .. } => {
+            tool::explain_refusal(&args, || {
+                log_refusal(&notes, None);
+                let _ = io::stderr().write_all(stderr.as_bytes());
+            });
+            ExitCode::from(code)
         }
     }
 }

@@ -25,9 +25,8 @@ use ctl::{Call, Failure};
 use crate::flags::help::ETCD_VERSION;
 use crate::{offline, output};
 pub(crate) use commands::paths;
-use commands::{CAIRN, ETCDUTL};
-use line::arranged;
-pub(crate) use line::meant;
+use commands::{CAIRN, ETCDUTL, OWN};
+use line::{arranged, meant, unknown_word};
 
 /// Runs the command in the arguments, which begin with the program's name. None if they are for the server.
 pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
@@ -35,7 +34,8 @@ pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
     let result = match Path::new(program).file_name().and_then(|name| name.to_str()) {
         Some("etcdctl") => etcdctl(line),
         Some("etcdutl") => etcdutl(line),
-        _ => ctl::perform(&CAIRN, &arranged(&CAIRN, line)?),
+        Some("etcd") => ctl::perform(&OWN, &arranged(&OWN, line)?),
+        _ => cairn(&arranged(&CAIRN, line)?),
     };
     Some(match result {
         Ok(text) => output::print(&text),
@@ -44,6 +44,31 @@ pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
             ExitCode::from(failure.code)
         }
     })
+}
+
+/// Explains why the server has refused its arguments. `as_server` prints the server's own reason, which a mistyped command does not need.
+pub(crate) fn explain_refusal(args: &[String], as_server: impl FnOnce()) {
+    let Some((program, line)) = args.split_first() else { return as_server() };
+    let Some(word) = unknown_word(line) else { return as_server() };
+    let is_etcd = Path::new(program).ends_with("etcd");
+    let meant = meant(if is_etcd { &OWN } else { &CAIRN }, word);
+    let is_command = meant.is_some() || word == line[0] && word.starts_with(char::is_alphabetic);
+    if is_command && !is_etcd {
+        Failure::from(format!("unknown command {word:?}; `cairn --help` lists them")).print();
+    } else {
+        as_server();
+    }
+    if let Some(meant) = meant {
+        eprintln!("Did you mean {meant}?");
+    }
+}
+
+fn cairn(line: &[String]) -> Result<String, Failure> {
+    // etcdutl and etcdctl each have a command of this name.
+    let is_online = line[0] == "defrag" && !line.iter().any(|word| word.starts_with("--data"));
+    let hint = if is_online { "\nTo defragment a running member, use `cairn ctl defrag`." } else { "" };
+    ctl::perform(&CAIRN, line)
+        .map_err(|Failure { message, code }| Failure { message: message.map(|why| why + hint), code })
 }
 
 fn etcdctl(line: &[String]) -> Result<String, Failure> {

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead as _, BufReader};
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Output};
 
 fn cairn(args: &[&str]) -> Output {
@@ -69,8 +70,8 @@ fn an_unknown_flag_is_an_error_with_code_2() {
 fn a_near_miss_names_the_right_command() {
     for (line, meant) in [
         ("serve --name a", "cairn without a command, which starts the server"),
-        ("snapshot save a.db --cacert c", "cairn ctl snapshot save"),
-        ("check perf", "cairn ctl check perf"),
+        ("membr list", "cairn member"),
+        ("member lst", "list"),
         ("restore a.db", "cairn snapshot restore a.db"),
         ("restore Cargo.toml", "cairn snapshot restore Cargo.toml"),
         ("snapshot restore file:///a", "cairn restore file:///a"),
@@ -80,9 +81,29 @@ fn a_near_miss_names_the_right_command() {
         let output = cairn(&Vec::from_iter(line.split(' ')));
         let stderr = text(&output.stderr);
         assert!(stderr.contains(&format!("Did you mean {meant}?\n")), "{line}: {stderr}");
+        assert!(stderr.starts_with("Error: ") && !stderr.contains("\"level\""), "{line}: {stderr}");
         assert_eq!(output.status.code(), Some(1), "{line}");
     }
     assert!(!text(&cairn(&["util", "snapshot", "save"]).stderr).contains("Did you mean"));
+}
+
+#[test]
+fn defrag_without_a_directory_names_that_of_etcdctl() {
+    let has_hint = |args: &[&str]| text(&cairn(args).stderr).contains("`cairn ctl defrag`");
+    assert!(has_hint(&["defrag"]) && has_hint(&["--endpoints=x", "defrag", "--cluster"]));
+    assert!(!has_hint(&["defrag", "--data-dir=nosuch"]) && !has_hint(&["util", "defrag"]));
+}
+
+#[test]
+fn under_the_name_etcd_the_commands_of_etcdctl_are_refused() {
+    for (line, reason) in [
+        (["member", "remove"], r#""error":"\"member\" is not a valid flag""#),
+        (["snapshot", "save"], "unknown command \"save\""),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_cairn"));
+        let output = command.arg0("/usr/bin/etcd").args(line).env_clear().output().unwrap();
+        assert!(text(&output.stderr).contains(reason) && output.status.code() == Some(1), "{output:?}");
+    }
 }
 
 #[test]

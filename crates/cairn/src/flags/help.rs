@@ -41,8 +41,8 @@ pub(crate) fn full() -> String {
         let _ = writeln!(text, "\n{group}:");
         for path in paths.iter().filter(|path| path[1].group == group) {
             let mut name = ctl::names(&path[1..]);
-            for line in wrap(path[path.len() - 1].short, WIDTH - 26) {
-                let _ = writeln!(text, "    {:<21} {line}", std::mem::take(&mut name));
+            for line in wrap(path[path.len() - 1].short, WIDTH - 27) {
+                let _ = writeln!(text, "    {:<22} {line}", std::mem::take(&mut name));
             }
         }
     }

@@ -81,7 +81,10 @@ fn run(call: &Call) -> Result<String, Failure> {
         Holder::Client(_) => format!("--cacert {ca} --cert {cert} --key {key}"),
     };
     let files: String = made.iter().map(|file| format!("{}\n", file.display())).collect();
-    Ok(format!("{files}\nFlags for {}:\n{flags}\n", if kind == "client" { "cairn ctl" } else { "cairn" }))
+    Ok(format!(
+        "{files}\nFlags for {}:\n{flags}\n",
+        if kind == "client" { "cairn's commands" } else { "cairn" }
+    ))
 }
 
 /// The hosts in the arguments, and the names by which this machine reaches itself.

@@ -9,8 +9,11 @@ use super::confirm::{DRY_RUN, YES};
 use super::{backup, cert, completion, dev, files, man_page, migration, restore, version};
 use crate::proxies;
 
-/// All commands of `cairn`. The shared flags are those of the commands for files; see [`ctl::inherited`].
-pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| {
+/// All commands of `cairn`.
+pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| ctl::with_etcdctl(&OWN));
+
+/// Those that it also has under the name `etcd`. The shared flags are those of the commands for files; see [`ctl::inherited`].
+pub(super) static OWN: LazyLock<Command> = LazyLock::new(|| {
     static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)];
     let tables = ctl::CLIENTS.into_iter().flatten().chain(&COMMANDS).chain(&PROGRAMS);
     let below = tables.map(|command| Command { ..*command }).chain(proxies::commands());
@@ -37,6 +40,10 @@ pub(super) static ETCDUTL: LazyLock<Command> = LazyLock::new(|| {
 
 /// The path from `cairn` to each command that can run. The commands of `ctl` are left to its own help.
 pub(crate) fn paths() -> Vec<Vec<&'static Command>> {
+    paths_from(&CAIRN)
+}
+
+pub(super) fn paths_from(root: &'static Command) -> Vec<Vec<&'static Command>> {
     fn add(path: &[&'static Command], all: &mut Vec<Vec<&'static Command>>) {
         for command in path[path.len() - 1].below {
             let path = [path, &[command]].concat();
@@ -50,7 +57,7 @@ pub(crate) fn paths() -> Vec<Vec<&'static Command>> {
         }
     }
     let mut all = Vec::new();
-    add(&[&*CAIRN], &mut all);
+    add(&[root], &mut all);
     all
 }
 
@@ -58,7 +65,7 @@ static PROGRAMS: [Command; 2] = [
     Command {
         usage: "ctl",
         group: group::ETCD,
-        short: "Runs an etcdctl command, such as cairn ctl member list",
+        short: "Runs an etcdctl command, such as cairn ctl defrag",
         run: Some(Run::Program(|line| super::etcdctl(&line[1..]))),
         ..ctl::ETCDCTL
     },

@@ -79,10 +79,20 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+    use crate::tool::commands::{OWN, paths_from};
 
     #[test]
     fn the_definition_of_the_command_line_is_consistent() {
         command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_of_etcdctl_is_completed_without_ctl() {
+        let root = command();
+        for path in paths_from(&ctl::ETCDCTL).iter().filter(|path| path[1].name() != "help") {
+            let found = path[1..].iter().try_fold(&root, |above, one| above.find_subcommand(one.name()));
+            assert!(found.is_some(), "{}", ctl::names(path));
+        }
     }
 
     /// Commands that read, that only create what does not exist, or that work on a throwaway cluster. `defrag` and `tenant` keep all data, and
@@ -97,7 +107,7 @@ mod tests {
     #[test]
     fn a_command_that_deletes_or_overwrites_has_a_dry_run_or_needs_force() {
         let root = command();
-        for name in crate::tool::paths().iter().map(|path| ctl::names(&path[1..])) {
+        for name in paths_from(&OWN).iter().map(|path| ctl::names(&path[1..])) {
             // By itself, `migrate` only checks a version.
             if AS_IN_ETCD.contains(&name.as_str()) || name == "migrate" {
                 continue;

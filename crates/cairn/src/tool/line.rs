@@ -3,7 +3,7 @@
 use ctl::{Command, Run};
 use go::command::find;
 
-use super::commands::{CAIRN, paths};
+use super::commands::{CAIRN, paths_from};
 use crate::flags;
 use crate::flags::nearest::nearest;
 
@@ -11,7 +11,10 @@ use crate::flags::nearest::nearest;
 pub(super) fn arranged(root: &'static Command, line: &[String]) -> Option<Vec<String>> {
     let mut rest = line.to_vec();
     let mut at = next_word(root, &rest, 0)?;
-    // Only whole names: `cairn st` may become another command one day.
+    // Only whole names: `cairn st` may become another command one day. etcd's manual abbreviates this one.
+    if rest[at] == "compact" {
+        rest[at] += "ion";
+    }
     let mut command = root.below.iter().find(|command| command.name() == rest[at])?;
     let mut names = vec![rest.remove(at)];
     while !is_program(command)
@@ -53,7 +56,8 @@ fn needs_value(family: &'static Command, word: &str) -> bool {
     let mut known = Vec::from_iter(&ctl::CONNECTION);
     while let Some(command) = commands.pop() {
         known.extend(command.flags.iter().chain(command.shared));
-        commands.extend(command.below.iter().filter(|below| !is_program(below)));
+        // As in etcdctl, the switches of its commands follow their names. Its `--cluster` is one.
+        commands.extend(command.below.iter().filter(|below| !is_program(below) && !ctl::is_borrowed(below)));
     }
     known.retain(|flag| flag.name == name || flag.short.is_some_and(|letter| name.chars().eq([letter])));
     match known.is_empty() {
@@ -73,28 +77,32 @@ const SYNONYMS: [(&[&str], &str); 6] = [
     (&["load"], "cairn import"),
 ];
 
-/// What a line that the server has refused probably meant: a synonym, a command of a family, or one with a similar name.
-pub(crate) fn meant(line: &[String]) -> Option<String> {
+/// The word in the place of a command, in a line that the server has refused.
+pub(super) fn unknown_word(line: &[String]) -> Option<&str> {
     let at = next_word(&CAIRN, line, 0)?;
     // After a flag of the server, the word is rather a stray value.
     let name = |word: &String| word.trim_start_matches('-').split('=').next().and_then(flags::find);
     if line[..at].iter().any(|word| word.starts_with('-') && name(word).is_some()) {
         return None;
     }
-    let word = line[at].as_str();
+    Some(&line[at])
+}
+
+/// What an unknown command probably meant: a synonym, a command of a family, or one with a similar name.
+pub(super) fn meant(root: &'static Command, word: &str) -> Option<String> {
     if let Some((_, meant)) = SYNONYMS.iter().find(|(words, _)| words.contains(&word)) {
         return Some((*meant).to_owned());
     }
     if ctl::ETCDCTL.below.iter().any(|command| command.name() == word) {
         return Some(format!("cairn ctl {word}"));
     }
-    let mut all = paths();
+    let mut all = paths_from(root);
     // The controls of `dev` are of no use for a real cluster.
     all.retain(|path| path[1].name() != "dev" && path[path.len() - 1].name() == word);
     if let Some(path) = all.first() {
         return Some(ctl::names(path));
     }
-    let names = CAIRN.below.iter().map(Command::name).chain(["help"]);
+    let names = root.below.iter().map(Command::name).chain(["help"]);
     nearest(word, names).map(|name| format!("cairn {name}"))
 }
 
@@ -119,6 +127,9 @@ mod tests {
             ("migrate --cacert c cluster", "migrate cluster --cacert c"),
             ("--cluster 1 tenant --prefix list set a", "tenant set --cluster 1 --prefix list a"),
             ("--prefix watch a -- ls -l", "watch --prefix a -- ls -l"),
+            ("-w table endpoint --cluster status", "endpoint status -w table --cluster"),
+            ("--endpoints x snapshot save f", "snapshot save --endpoints x f"),
+            ("compact 5", "compaction 5"),
             ("backup get now", "backup get now"),
         ] {
             assert_eq!(arranged(&CAIRN, &words(line)), Some(words(expected)));
@@ -141,7 +152,8 @@ mod tests {
     #[test]
     fn an_unknown_command_suggests_another() {
         for (line, expected) in [
-            ("member list", Some("cairn ctl member")),
+            ("membr list", Some("cairn member")),
+            ("health", Some("cairn endpoint health")),
             ("--endpoints x rm", Some("cairn del")),
             ("verify", Some("cairn backup verify")),
             ("snapsot", Some("cairn snapshot")),
@@ -149,7 +161,8 @@ mod tests {
             ("--name a verify", None),
             ("nonsense", None),
         ] {
-            assert_eq!(meant(&words(line)).as_deref(), expected, "{line}");
+            let meant = unknown_word(&words(line)).and_then(|word| meant(&CAIRN, word));
+            assert_eq!(meant.as_deref(), expected, "{line}");
         }
     }
 }

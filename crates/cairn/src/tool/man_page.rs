@@ -90,6 +90,7 @@ pub(super) fn page() -> String {
     page += ".SH COMMANDS\n";
     paths().iter().for_each(|path| command(&mut page, path));
     page += ".SS \"flags of all commands that connect to a cluster\"\n";
+    page += "Those that come from etcdctl take no cluster ID.\n";
     arguments(&mut page, &ctl::CONNECTION);
     page += ".SS \"flags of all commands that work on files\"\n";
     arguments(&mut page, CAIRN.shared);
@@ -167,6 +168,7 @@ mod tests {
             "man",
             "gateway start",
             "undo",
+            "member list",
         ] {
             assert!(page.contains(&format!("\n.SS \"cairn {name}")), "{name} is missing");
         }

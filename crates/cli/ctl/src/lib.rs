@@ -24,7 +24,7 @@ mod reading;
 mod tree;
 mod writing;
 
-pub use base::command::{Call, Command, Run, group, inherited, names};
+pub use base::command::{Call, Command, Run, group, inherited, is_borrowed, names};
 pub use base::default_signals;
 pub use base::failure::{Failure, takes_escapes};
 pub use base::flags::CONNECTION;
@@ -35,4 +35,4 @@ pub use commands::data::migrate::{MIGRATE_CLUSTER, MIGRATE_FINISH};
 pub use commands::etcdctl::ETCDCTL;
 pub use commands::etcdctl::completion::{arg, described};
 pub use reading::relatives::{Relative, Relatives};
-pub use tree::{CLIENTS, parse, perform};
+pub use tree::{CLIENTS, parse, perform, with_etcdctl};

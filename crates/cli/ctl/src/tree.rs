@@ -6,7 +6,7 @@
 use go::command::{arguments, find, help, known, nearest_flag, usage};
 use go::flags::Flags;
 
-use crate::base::command::{Call, Command, Run, group, inherited, is_client, names};
+use crate::base::command::{Call, Command, Run, group, inherited, is_borrowed, is_client, names};
 use crate::base::failure::{self, ERROR, Failure};
 use crate::base::flags::{GLOBAL, with_backup_url};
 use crate::base::output;
@@ -16,6 +16,32 @@ use crate::commands::{changes, keys};
 
 /// The commands of `cairn` that connect to a cluster, apart from those in `backup` and `migrate`.
 pub static CLIENTS: [&[Command]; 3] = [cluster::COMMANDS, changes::COMMANDS, keys::COMMANDS];
+
+/// Adds etcdctl's commands to a tree, wherever their names are free.
+pub fn with_etcdctl(root: &Command) -> Command {
+    Command { below: merged(root.below, ETCDCTL.below, group::ETCD), ..*root }
+}
+
+fn merged(own: &[Command], others: &[Command], group: &'static str) -> &'static [Command] {
+    let renamed = |text: &str| -> &'static str { text.replace("etcdctl ", "cairn ").leak() };
+    let mut all: Vec<Command> = own.iter().map(|command| Command { ..*command }).collect();
+    // `cairn help` is the server's.
+    for other in others.iter().filter(|other| other.name() != "help") {
+        match all.iter_mut().find(|command| command.name() == other.name()) {
+            Some(taken) => taken.below = merged(taken.below, other.below, ""),
+            None => all.push(Command {
+                group,
+                short: renamed(other.short).trim_end_matches('.'),
+                long: renamed(other.long),
+                example: renamed(other.example),
+                below: merged(&[], other.below, ""),
+                run: other.run.map(|run| if let Run::Client(run) = run { Run::Etcdctl(run) } else { run }),
+                ..*other
+            }),
+        }
+    }
+    all.leak()
+}
 
 /// Runs a line, which does not have the program's name. Returns what is left to print to standard output.
 ///
@@ -30,7 +56,7 @@ pub fn perform(root: &'static Command, line: &[String]) -> Result<String, Failur
     match call.command().run.filter(|_| !call.flags.is_set("help")) {
         _ if call.name == "help" => print_help_about(&call.args)?,
         Some(Run::Files(run)) => return run(&call),
-        Some(Run::Client(run)) => {
+        Some(Run::Client(run) | Run::Etcdctl(run)) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let result = runtime.block_on(run(call));
             // A thread may still be blocked on standard input.
@@ -84,7 +110,9 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
         }
         (_, Some(word)) => return Err(unknown_command(&path, word, command.like(word).first().copied())),
     }
-    Ok(Call { name: command.name(), flags, args, line: line.to_vec(), root: path[0], path })
+    // The requests in a `txn` are etcdctl's too.
+    let root = if is_borrowed(command) { &ETCDCTL } else { path[0] };
+    Ok(Call { name: command.name(), flags, args, line: line.to_vec(), root, path })
 }
 
 /// Where `cairn` has a command that a family lacks: in etcdctl's family of that name, or at the top.

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use go::flags::Flags;
 
 use super::failure::Failure;
-use super::flags::CONNECTION;
+use super::flags::{CONNECTION, GLOBAL};
 
 /// A command, or a family of commands.
 pub type Command = go::command::Command<Run>;
@@ -17,6 +17,8 @@ type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 pub enum Run {
     /// It connects to a cluster, and prints its results.
     Client(fn(Call) -> Task),
+    /// It is one of etcdctl's in another tree. It keeps etcdctl's flags and results.
+    Etcdctl(fn(Call) -> Task),
     /// It works on files, and returns its standard output.
     Files(fn(&Call) -> Result<String, Failure>),
     /// It is a program of its own, such as `cairn ctl`. It parses the line, which begins with its name, and returns what is left
@@ -36,7 +38,7 @@ pub mod group {
     pub const DATA: &str = "Back up, restore and migrate";
     /// For what only tests need.
     pub const TESTS: &str = "Set up tests";
-    /// For the other programs in the binary.
+    /// For the other programs in the binary, and etcdctl's commands.
     pub const ETCD: &str = "Run etcd's tools";
     /// For commands that describe the binary.
     pub const ABOUT: &str = "Learn about this program";
@@ -90,8 +92,16 @@ pub fn names(path: &[&Command]) -> String {
 /// Whether it connects to a cluster; for a family, whether all its commands do.
 pub(crate) fn is_client(command: &Command) -> bool {
     match command.run {
-        Some(run) => matches!(run, Run::Client(_)),
+        Some(run) => matches!(run, Run::Client(_) | Run::Etcdctl(_)),
         None => command.below.iter().all(is_client),
+    }
+}
+
+/// Whether it is a [`Run::Etcdctl`], or a family of them.
+pub fn is_borrowed(command: &Command) -> bool {
+    match command.run {
+        Some(run) => matches!(run, Run::Etcdctl(_)),
+        None => !command.below.is_empty() && command.below.iter().all(is_borrowed),
     }
 }
 
@@ -99,9 +109,11 @@ pub(crate) fn is_client(command: &Command) -> bool {
 /// commands for files share. The few copies that this needs live as long as the process.
 pub fn inherited(path: &[&'static Command]) -> Vec<&'static Command> {
     let mut path = path.to_vec();
-    if path.last().is_some_and(|last| is_client(last)) {
+    if let Some(last) = path.last().filter(|last| is_client(last)) {
+        // etcdctl's commands do not check the cluster's ID, so they must not accept one.
+        let connection = if is_borrowed(last) { &GLOBAL[..] } else { &CONNECTION[..] };
         for (depth, above) in path.iter_mut().enumerate().filter(|(_, above)| !is_client(above)) {
-            let shared = if depth == 0 { &CONNECTION[..] } else { &[] };
+            let shared = if depth == 0 { connection } else { &[] };
             *above = Box::leak(Box::new(Command { shared, ..**above }));
         }
     }

@@ -34,7 +34,7 @@ seconds. Faster writes wait, and get "too many requests" after two seconds.
 The tenant's user has a compaction of its own. It gets the role tenant-NAME,
 which can read and write the prefix. A missing user is added without a password,
 and can only log in with a client certificate. For a password, add the user
-first, with `cairn ctl user add`.
+first, with `cairn user add`.
 
 Here --user is not the login. Log in with a client certificate, ETCDCTL_USER or
 --login."#;

@@ -53,7 +53,7 @@ pub(super) async fn revoke_previous(
         Err(error) if error.is(api::Error::UserNotFound) || error.is(api::Error::RoleNotGranted) => {}
         Err(error) => {
             let (why, user) = (reason(error), shell::word(previous.as_bytes()));
-            let advice = format!("run `cairn ctl user revoke-role {user} {role}`, and this command again");
+            let advice = format!("run `cairn user revoke-role {user} {role}`, and this command again");
             let message =
                 format!("the tenant is set, but its previous user may keep its role: {why}; {advice}");
             return Err(Failure::new(ERROR, message));
@@ -86,7 +86,7 @@ pub(super) async fn grant(cluster: &Cluster, tenant: &Tenant) -> Result<(), Erro
         eprintln!("User {shown} has role {role}, which reads and writes {}.", sheet::key(&tenant.prefix));
     }
     if !cluster.ask(AuthStatusRequest {}).await?.enabled {
-        eprintln!("Authentication is off, so user {shown} has no effect until `cairn ctl auth enable`.");
+        eprintln!("Authentication is off, so user {shown} has no effect until `cairn auth enable`.");
     }
     Ok(())
 }
