@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use api::etcdserverpb::DefragmentRequest;
 use api::etcdserverpb::maintenance_client::MaintenanceClient;
-use tests::{Cluster, Plan, System};
+use redb::ReadableTable as _;
+use tests::{Cluster, Plan, System, wait_for};
 
 use crate::backup::save;
 
@@ -125,5 +126,42 @@ async fn an_earlier_release_refuses_a_compressed_file_until_it_is_defragmented()
     cluster.set_binary(0, Some(released));
     cluster.restart(0).await?;
     assert_eq!(hash(&cluster, 0).await?, truth);
+    Ok(())
+}
+
+/// Restarts a member with this flag, and with one wrong byte of a value in a page whose checksum is valid.
+async fn damage_a_value(cluster: &mut Cluster, index: usize, flag: &str) -> Result<()> {
+    cluster.terminate(index).await?;
+    let database = redb::Database::open(cluster.data_directory(index).join("member/cairn.redb"))?;
+    let write = database.begin_write()?;
+    let mut values = write.open_table(redb::TableDefinition::<u64, &[u8]>::new("values"))?;
+    let mut block = values.get(0)?.context("a block")?.value().to_vec();
+    block[20] ^= 1;
+    values.insert(0, block.as_slice())?;
+    drop(values);
+    write.commit()?;
+    drop(database);
+    cluster.flags_mut().push(flag.to_owned());
+    cluster.start_member(index)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_value_is_repaired_after_a_scrub_or_a_refused_snapshot() -> Result<()> {
+    for scrubs in [true, false] {
+        let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) }.flags(&[FLAG, "--auto-repair"]);
+        let mut cluster = Cluster::start_with_secret(plan).await?;
+        cluster.client(&[2]).await?.put("pod", PHRASE.repeat(100), None).await?;
+        damage_a_value(&mut cluster, 2, if scrubs { "--scrub-interval=1s" } else { "--scrub-interval=0" })
+            .await?;
+        if !scrubs {
+            let replica = cluster.expect_replica(&[2])?;
+            cluster.start_member(replica)?;
+        }
+        let is_repaired = async || cluster.log(2).contains("the member has repaired itself").then_some(());
+        wait_for("it is repaired", is_repaired).await.with_context(|| cluster.log_tails())?;
+        for index in cluster.indexes() {
+            assert_eq!(crate::replicas::value(&cluster, index, "pod").await?, Some(PHRASE.repeat(100)));
+        }
+    }
     Ok(())
 }

@@ -144,3 +144,35 @@ print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10)' cairn "$@"
         fits migrate export --data-dir=new --wal-dir=wal --in-place
     "#);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn copies_check_their_room_and_warn_before_they_decompress() {
+    run(r#"
+        leave() { rm -f small/filler; fallocate -l $(($(df --output=avail -B1 small | tail -1) - $1 * 1000000)) small/filler; }
+        disk small 400m; data=--data-dir=small/data; zstd=--compression=zstd
+        start $data --backup-url=$backups --backup-compression=zstd
+        # 20 MB that shrink to almost nothing.
+        for key in $(seq 20); do yes $key | head -c 1000000 | cairn put $key; done
+        cairn ctl snapshot save saved.db; cairn backup now; stop
+        leave 5
+        fails "are needed there" cairn defrag $data; cairn defrag $data $zstd
+        leave 5
+        for line in "defrag $data" "snapshot restore small/data/member/cairn.redb --data-dir=small/new"; do
+          fails "are needed there" cairn $line; grep "decompressed from 0.* MB to 20.0 MB" error
+        done
+        fails "are needed there" cairn restore $backups --data-dir=small/new
+        fails "are needed there" cairn snapshot restore saved.db --data-dir=small/new
+        cairn snapshot restore saved.db --data-dir=small/new $zstd; rm -r small/new
+        cairn restore $backups --data-dir=new 2> error; grep "decompressing the full backup to 20 MB" error
+
+        leave 22
+        cairn snapshot restore saved.db --data-dir=small/new; rm -r small/new
+        start $data; fails "free disk space.*decompressed" cairn ctl defrag; stop
+        cairn defrag $data 2> error; grep decompressed error
+        leave 22
+        start $data $zstd; cairn ctl defrag; stop
+        leave 50
+        start $data; cairn ctl defrag; stop; grep "the database will grow" log
+    "#);
+}

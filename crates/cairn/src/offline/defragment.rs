@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use backend::room::Margin;
 use backend::{Backend, Storage};
 
 use super::error::Error;
@@ -11,7 +12,7 @@ use super::stopped;
 /// how many bytes are done, of how many.
 ///
 /// # Errors
-/// The directory has no member of Cairn, or it is running or damaged. The store is unchanged.
+/// The directory has no member of Cairn, it is running or damaged, or the copy has no room. The store is unchanged.
 pub fn defragment(
     data_dir: &Path,
     compresses: bool,
@@ -20,6 +21,7 @@ pub fn defragment(
     let (path, _alone) = stopped::store(data_dir)?;
     let options = backend::Options { compresses, ..backend::Options::sequential() };
     let backend = Backend::open(Storage::File(path), options).map_err(Error::Backend)?;
+    backend.file().check_room(Margin::None)?;
     let before = backend.file().disk_bytes();
     let done = |rows: u64, of: u64| (before as f64 * rows as f64 / of.max(1) as f64) as u64;
     backend

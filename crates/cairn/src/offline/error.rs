@@ -69,6 +69,12 @@ impl From<datadir::Error> for Error {
     }
 }
 
+impl From<backend::room::NoRoom> for Error {
+    fn from(error: backend::room::NoRoom) -> Self {
+        Error::Refused(migrate::Error::NoSpace(error))
+    }
+}
+
 impl From<migrate::Error> for Error {
     fn from(error: migrate::Error) -> Self {
         match error {

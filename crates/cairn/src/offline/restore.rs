@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use api::etcdserverpb::Metadata;
 use apply::{Machine, Options};
+use backend::room::{self, Margin};
 use backend::{Backend, Storage};
 use backup::{Origin, Parent};
 use bolt::digest;
@@ -101,11 +102,8 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     kind::check(&options.snapshot, &file)?;
     migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref())?;
     check_digest(&file, options, &mut progress)?;
-    // The compressed size is not known before. If the disk fills up, the restore fails and leaves nothing.
-    if !options.compresses {
-        migrate::check_free_space(&options.data_dir, &options.snapshot, &mut progress)
-            .map_err(Error::Refused)?;
-    }
+    let store = backend::Options { compresses: options.compresses, ..backend::Options::sequential() };
+    room::check_restore(&options.data_dir, &file, &store, Margin::None)?;
 
     let is_there = options.data_dir.exists();
     let data = Staging::building(&options.data_dir)?;
@@ -124,7 +122,6 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     let file = ProgressReader::new(&file, Phase::Reading, &mut progress)
         .map_err(Error::io("read", &options.snapshot))?;
     let (meta, revision, total) = {
-        let store = backend::Options { compresses: options.compresses, ..backend::Options::sequential() };
         let backend = Backend::open(Storage::File(new.database()), store).map_err(Error::Backend)?;
         let founded = apply::restore(&backend, file, &founders, options.bump).map_err(Error::State)?;
         let total = backend.size();

@@ -232,9 +232,13 @@ async fn save_to(
     file: &Path,
 ) -> Result<RestorePoint, Failure> {
     let mut line = Line::new();
-    let found =
-        backup::save(archive, wanted, scratch, file, &mut |what, done, total| line.draw(what, done, total))
-            .await?;
+    let mut progress = |what: &str, done, total| {
+        if (what, done) == (backup::DECOMPRESSING, 0) {
+            eprintln!("decompressing the full backup to {}", api::human_size(total));
+        }
+        line.draw(what, done, total);
+    };
+    let found = backup::save(archive, wanted, scratch, file, &mut progress).await?;
     drop(line);
     Ok(store.note(archive, found, wanted).await)
 }

@@ -30,6 +30,7 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
     required(call, &["data-dir"])?;
     let dir = call.flags.text("data-dir");
     let compresses = compresses(call)?;
+    warn_of_decompression(&datadir::DataDir::new(Path::new(dir), None).database(), compresses);
     let began = Instant::now();
     let defragment = || {
         let mut line = Line::new();
@@ -41,6 +42,13 @@ pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
     let (before, after) = (human_size(before), human_size(after));
     eprintln!("defragmented {dir} from {before} to {after} in {:.1} s", began.elapsed().as_secs_f64());
     Ok(String::new())
+}
+
+/// Prints a warning if `file` is a compressed store, whose data are about to be written without compression.
+pub(super) fn warn_of_decompression(file: &Path, compresses: bool) {
+    if let Some(warning) = backend::room::Footprint::read(file).and_then(|data| data.warning(compresses)) {
+        eprintln!("warning: {warning}");
+    }
 }
 
 /// Reads `--compression`.

@@ -18,6 +18,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
 
 /// Makes the member.
 pub(super) fn make(options: &Restore) -> Result<String, Failure> {
+    super::files::warn_of_decompression(&options.snapshot, options.compresses);
     // A restore does not depend on the log.
     let format = Some(logging::Format::Console);
     let _ = logging::start(&logging::Options { format, ..logging::Options::default() });

@@ -163,7 +163,7 @@ impl StoreFile<'_> {
 
     /// The live bytes that a copy is expected to store.
     pub fn copy_bytes(&self) -> u64 {
-        if self.0.shared.options.compresses { self.stored_bytes() } else { self.0.size_in_use() }
+        self.footprint().copy_bytes(self.0.shared.options.compresses)
     }
 
     /// Whether the store has the format for compressed values, which earlier releases refuse.
@@ -340,30 +340,21 @@ impl<'a> Copy<'a> {
         Ok(())
     }
 
-    /// Copies the rows up to the one that is the last now. `source` returns the commit for the next chunk.
     fn copy_rows(
         &mut self,
         source: &dyn Fn() -> Arc<Durable>,
         progress: &mut Option<Progress<'_>>,
     ) -> Result<(), Error> {
-        let health = &self.of.shared.health;
-        let options = self.of.shared.options;
-        let all = health.guard(|| source().rows.len().map_err(failed))?;
-        let last = health.guard(|| Ok(source().rows.last().map_err(failed)?.map(|(key, _)| *key.value())))?;
-        let Some(last) = last else { return Ok(()) };
-        let mut from = Bound::Unbounded;
+        let all = self.of.shared.health.guard(|| source().rows.len().map_err(failed))?;
         let mut copied = 0;
-        loop {
-            let range = (from.as_ref(), Bound::Included(&last));
-            let chunk = health.guard(|| read_chunk(&source(), range, options.flush_bytes))?;
-            let Some((end, _)) = chunk.last() else { return Ok(()) };
-            from = Bound::Excluded(*end);
+        for_each_chunk(self.of, source, &mut |chunk| {
             copied += chunk.len() as u64;
             self.commit(|commit, packing| commit.put_rows(chunk.into_iter(), packing))?;
             if let Some(progress) = progress {
                 progress(copied, all);
             }
-        }
+            Ok(())
+        })
     }
 
     fn copy_tables(&mut self, source: &Durable) -> Result<(), Error> {
@@ -461,12 +452,33 @@ impl<'a> Copy<'a> {
     }
 }
 
+type Chunk = Vec<(RowKey, Row)>;
+
+/// Visits the rows up to the one that is the last now. `source` returns the commit for the next chunk.
+pub(crate) fn for_each_chunk(
+    of: &Backend,
+    source: &dyn Fn() -> Arc<Durable>,
+    visit: &mut dyn FnMut(Chunk) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let health = &of.shared.health;
+    let last = health.guard(|| Ok(source().rows.last().map_err(failed)?.map(|(key, _)| *key.value())))?;
+    let Some(last) = last else { return Ok(()) };
+    let mut from = Bound::Unbounded;
+    loop {
+        let range = (from.as_ref(), Bound::Included(&last));
+        let chunk = health.guard(|| read_chunk(&source(), range, of.shared.options.flush_bytes))?;
+        let Some((end, _)) = chunk.last() else { return Ok(()) };
+        from = Bound::Excluded(*end);
+        visit(chunk)?;
+    }
+}
+
 /// Reads the first rows of a range, until they have `room` bytes.
 fn read_chunk(
     source: &Durable,
     range: (Bound<&RowKey>, Bound<&RowKey>),
     room: usize,
-) -> Result<Vec<(RowKey, Row)>, Error> {
+) -> Result<Chunk, Error> {
     let mut chunk = Vec::new();
     let mut bytes = 0;
     for entry in source.rows.range::<&RowKey>(range).map_err(failed)?.take(CHUNK) {

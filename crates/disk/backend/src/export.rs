@@ -16,6 +16,7 @@ use bytes::Bytes;
 use redb::ReadableTable as _;
 use std::io::{self, Seek, Write};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The name of etcd's bucket for rows.
 pub(crate) const ROW_BUCKET: &str = "key";
@@ -47,6 +48,11 @@ impl Backend {
         let mut consistent = self.shared.health.guard(|| open::position(durable.transaction()))?;
         consistent.conf_state = newest.flatten().or(consistent.conf_state);
         Ok(Export { durable, consistent, health: self.shared.health.clone() })
+    }
+
+    /// Notes that a receiver has accepted a snapshot of this store: see [`Export::write_pairs`].
+    pub fn confirm_snapshot(&self) {
+        self.shared.health.has_unconfirmed_snapshot.store(false, Ordering::Relaxed);
     }
 }
 
@@ -125,11 +131,17 @@ impl Export {
 
     /// Writes the state for [`Backend::receive_pairs`], to a sink that should be buffered.
     ///
+    /// Compressed values are left to the receiver to verify. One that refuses them asks again, so after a snapshot
+    /// that was not [confirmed](Backend::confirm_snapshot) they are verified here too, for [`Backend::damage`].
+    ///
     /// # Errors
     /// As those of [`Export::write_to`].
     pub fn write_pairs<F: Write>(&self, sink: F) -> Result<F, Error> {
         let mut writer = pairs::Writer::begin(sink)?;
-        self.fill(&mut writer, None, Records::Whole)?;
+        let unconfirmed = &self.health.has_unconfirmed_snapshot;
+        let verifies = unconfirmed.swap(true, Ordering::Relaxed);
+        self.fill(&mut writer, None, if verifies { Records::Verified } else { Records::Whole })?;
+        unconfirmed.store(!verifies, Ordering::Relaxed);
         writer.end()
     }
 
@@ -190,10 +202,13 @@ impl Export {
         let bucket = ROW_BUCKET.as_bytes();
         writer.bucket(bucket)?;
         let mut rows = Rows { reader: self.durable.reader(), records, stays_compressed, room: Vec::new() };
-        let mut name = Vec::new();
+        let (mut name, mut verifier) = (Vec::new(), self.durable.reader());
         for entry in self.read(|| self.durable.rows.iter().map_err(failed))? {
             let (key, stored) = self.read(|| entry.map_err(failed))?;
             let (mark, value) = self.read(|| rows.read(key.value(), stored.value()))?;
+            if let (Records::Verified, Some(COMPRESSED_MARK)) = (records, mark) {
+                verifier.record(key.value(), stored.value()).map_err(|error| self.health.report(error))?;
+            }
             crate::pace::worked(value.len());
             key.value()[..].clone_into(&mut name);
             name.extend(mark);
@@ -266,6 +281,8 @@ impl<F: Write> Sink for bolt::Writer<F> {
 #[derive(Clone, Copy)]
 enum Records {
     Whole,
+    /// The same, and values that stay compressed are checked as all others are.
+    Verified,
     /// Bytes of the right number, for the layout.
     Lengths,
 }
@@ -289,14 +306,14 @@ impl Rows<'_> {
         if self.stays_compressed && field.dictionary.is_some() {
             field.span.length.to_be_bytes()[..].clone_into(&mut self.room);
             match self.records {
-                Records::Whole => self.reader.read_span(field.span, &mut self.room)?,
+                Records::Whole | Records::Verified => self.reader.read_span(field.span, &mut self.room)?,
                 Records::Lengths => self.room.resize(self.room.len() + field.span.length as usize, 0),
             }
             self.room.extend_from_slice(stored);
             return Ok((Some(COMPRESSED_MARK), &self.room));
         }
         let record = match self.records {
-            Records::Whole => self.reader.record(key, stored)?.1,
+            Records::Whole | Records::Verified => self.reader.record(key, stored)?.1,
             Records::Lengths => {
                 self.room.resize(row.record_len().max(self.room.len()), 0);
                 &self.room[..row.record_len()]

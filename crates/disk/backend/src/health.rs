@@ -19,6 +19,10 @@ pub(crate) struct Health {
     failure: OnceLock<Error>,
     /// The first damage. After it redb fails all calls, so another thread may record its failure first.
     damage: OnceLock<Error>,
+    /// Damage in a value that no client has needed, which leaves the store open.
+    cold_damage: OnceLock<Error>,
+    /// Whether compressed values were sent that neither side is known to have verified.
+    pub(crate) has_unconfirmed_snapshot: AtomicBool,
     /// redb panics at damage that an earlier release has copied into a page with a valid checksum.
     has_panicked: AtomicBool,
     /// Dropped with the last user of the database, which ends the wait of each [`Closing`].
@@ -54,12 +58,24 @@ impl Health {
         }
     }
 
-    /// Records a failure; the first one stays.
-    pub(crate) fn fail(&self, error: Error) -> Error {
-        let error = match &self.path {
+    fn in_file(&self, error: Error) -> Error {
+        match &self.path {
             Some(path) => error.in_file(path),
             None => error,
-        };
+        }
+    }
+
+    /// As [`Health::fail`], but damage is only reported.
+    pub(crate) fn report(&self, error: Error) -> Error {
+        match error {
+            Error::Corrupt(_) => self.cold_damage.get_or_init(|| self.in_file(error)).clone(),
+            _ => self.fail(error),
+        }
+    }
+
+    /// Records a failure; the first one stays.
+    pub(crate) fn fail(&self, error: Error) -> Error {
+        let error = self.in_file(error);
         if let Error::Corrupt(_) = error {
             let _ = self.damage.set(error.clone());
         }
@@ -76,7 +92,7 @@ impl Health {
 
     /// What shows that the store is damaged, if anything has.
     pub(crate) fn damage(&self) -> Option<String> {
-        match self.damage.get() {
+        match self.damage.get().or(self.cold_damage.get()) {
             Some(damage) => Some(damage.to_string()),
             _ if self.has_panicked.load(Ordering::Relaxed) => Some("redb cannot make sense of it".to_owned()),
             _ => None,

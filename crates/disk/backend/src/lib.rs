@@ -61,7 +61,7 @@
 //! Every commit of redb stores a hash tree over all tables (`page.rs`), and every page is checked against it when
 //! it is read from the disk (`checksums.rs`). So a read returns what was committed, all of it, or
 //! [`Error::Corrupt`] with the file's name. A sector that cannot be read is damage too. [`StoreFile::scrub`] checks
-//! the pages that no request reads. Stores of all earlier releases have this tree.
+//! the pages and the values that no request reads. Stores of all earlier releases have this tree.
 //!
 //! # Snapshots for other members
 //!
@@ -97,6 +97,7 @@ pub mod pace;
 mod page;
 mod pairs;
 mod removal;
+pub mod room;
 mod scrub;
 mod sync_step;
 mod tables;

@@ -9,7 +9,7 @@ use crate::flush::{Commit, Live};
 use crate::medium::Medium;
 use crate::pace::Disk;
 use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
-use crate::scrub::read_format;
+use crate::scrub::read_own;
 use crate::tables::{
     COMPRESSED_FORMAT, CONF_STATE, CONSISTENT_INDEX, Consistent, FORMAT, LIVE_BYTES, OWN, SAVED_BYTES,
     TAKEN_OVER, TERM, Table, WHOLE_ROWS_FORMAT,
@@ -222,7 +222,7 @@ fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
     }
     // The file is not locked yet, so what looks like damage may be another process that writes. Opening it
     // finds out which it is.
-    read_format(file).map_or(Ok(()), |format| check_format(format, &place))
+    read_own(file, FORMAT.0).map_or(Ok(()), |format| check_format(format, &place))
 }
 
 /// The error for a file of `size` bytes that does not begin as a redb file. One that consists of whole pages, and

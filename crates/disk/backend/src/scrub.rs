@@ -3,17 +3,28 @@
 //! A scrub takes hours, and a snapshot that old would make the file grow. So each step checks a part of the
 //! newest commit, and the next step continues behind the last key that was checked. Clients may append to a
 //! table faster than that, so the scrub leaves it after as many bytes as the file had when it began there.
+//!
+//! A value may have been damaged before its page was hashed. So the pages of long values are read in the order of
+//! their rows, and each value is compared with the checksum in its row.
 
 use crate::StoreFile;
+use crate::dictionaries::{self, DICTIONARIES, NO_DICTIONARY, decompress};
 use crate::error::{Error, io_failed, read_failed};
 use crate::pace::Disk;
 use crate::page::{Damage, Header, Link, PAGE, Page};
-use crate::tables::{FORMAT, OWN};
+use crate::tables::{Field, OWN, ROWS, RowKey, Stored, decode_row, row_damaged};
+use crate::values::VALUES;
 use redb::TableHandle as _;
+use std::cell::Cell;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs::File;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use zstd::zstd_safe::DDict;
+
+/// The pages of values that a step keeps, since neighbouring rows share them.
+const KEPT_PAGES: usize = 64;
 
 /// Where a scrub continues. The default is the beginning of the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,8 +65,8 @@ impl StoreFile<'_> {
     /// or `None` at the end. Does nothing if the store is on a custom disk.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] for a damaged or unreadable page. The handle stays valid: only a call that needs
-    /// that page fails.
+    /// [`Error::Corrupt`] for a damaged or unreadable page or value. The handle stays valid: only a call that
+    /// needs it fails.
     pub fn scrub(&self, from: &ScrubCursor, bytes: usize) -> Result<Option<ScrubCursor>, Error> {
         let Some(path) = &self.0.shared.path else { return Ok(None) };
         let open = || {
@@ -82,30 +93,45 @@ impl StoreFile<'_> {
         let writer = self.0.shared.writer.lock();
         let _pinned = self.0.shared.durable();
         let hurry = self.0.shared.hurry_for_flushes();
-        let mut reader = Reader { read_at: &open()?, budget: usize::MAX };
+        let read_at = open()?;
+        let reader = Reader::new(&read_at);
         let header = reader.header()?;
         if *from == ScrubCursor::default() {
             for (_, root) in reader.tables(header.system)? {
-                reader.walk(root, None, &mut |_| {})?;
+                reader.walk(root, None, &mut |_| Ok(None))?;
             }
         }
         let length = writer.length.load(Ordering::Relaxed);
         drop((hurry, writer));
         let tables = reader.tables(header.tables)?;
-        reader.budget = bytes;
-        let mut tables = tables.into_iter().filter(|(table, _)| *table >= from.table).peekable();
+        reader.budget.set(bytes);
+        let mut values = Values {
+            blocks: Lookup::new(&reader, root_of(&tables, VALUES.name())),
+            dictionary_root: root_of(&tables, DICTIONARIES.name()),
+            dictionaries: BTreeMap::new(),
+        };
+        let is_left = |table: &Vec<u8>| *table >= from.table && table != VALUES.name().as_bytes();
+        let mut tables = tables.into_iter().filter(|(table, _)| is_left(table)).peekable();
         while let Some((table, root)) = tables.next() {
             let after = from.after.as_deref().filter(|_| table == from.table);
             let mut left = if after.is_some() { from.left } else { length };
-            let mut count = |page: &Page<'_>| {
-                let bytes: usize = page.entries().map(|(key, value)| key.len() + value.len()).sum();
-                left = left.saturating_sub(bytes as u64);
-            };
-            let after = reader.walk(root, after, &mut count)?;
+            let has_rows = table == ROWS.name().as_bytes();
+            let after = reader.walk(root, after, &mut |page| {
+                for (key, value) in page.entries().filter(|(key, _)| !has_rows || Some(*key) > after) {
+                    let row = <&RowKey>::try_from(key).ok().filter(|_| has_rows);
+                    let apart = row.map_or(Ok(0), |row| values.check(row, value))?;
+                    left = left.saturating_sub((key.len() + value.len() + apart) as u64);
+                    // The values of one page may be much longer than a step.
+                    if apart > 0 && reader.is_spent() {
+                        return Ok(Some(key.to_vec()));
+                    }
+                }
+                Ok(None)
+            })?;
             if after.is_some() && left > 0 {
                 return Ok(Some(ScrubCursor { table, after, left }));
             }
-            if let Some((next, _)) = tables.peek().filter(|_| reader.budget == 0) {
+            if let Some((next, _)) = tables.peek().filter(|_| reader.is_spent()) {
                 return Ok(Some(ScrubCursor { table: next.clone(), ..ScrubCursor::default() }));
             }
         }
@@ -120,7 +146,7 @@ fn open_uncached(path: &Path) -> std::io::Result<File> {
     match direct {
         // Some file systems accept the flag and refuse the reads.
         Ok(file)
-            if (Reader { read_at: &|bytes, at| file.read_exact_at(bytes, at), budget: 0 })
+            if Reader::new(&|bytes, at| file.read_exact_at(bytes, at))
                 .read(0, PAGE, &mut Vec::new())
                 .is_ok() =>
         {
@@ -130,30 +156,111 @@ fn open_uncached(path: &Path) -> std::io::Result<File> {
     }
 }
 
-/// The format that a store of Cairn names; `None` for a redb file of another program. Does not change the file.
-pub(crate) fn read_format(file: &File) -> Result<Option<Vec<u8>>, Error> {
-    let mut reader = Reader { read_at: &|bytes, at| file.read_exact_at(bytes, at), budget: usize::MAX };
+/// An entry of Cairn's own table, which a redb file of another program lacks. Does not change the file.
+pub(crate) fn read_own(file: &File, key: &str) -> Result<Option<Vec<u8>>, Error> {
+    let read_at = |bytes: &mut [u8], at| file.read_exact_at(bytes, at);
+    let reader = Reader::new(&read_at);
     let catalog = reader.header()?.tables.ok_or(Damage::Header("its last commit has no tables"))?;
-    let own = reader.tables(Some(catalog))?.into_iter().find(|(name, _)| name == OWN.name().as_bytes());
-    let mut format = None;
-    if let Some((_, root)) = own {
-        reader.walk(root, None, &mut |page| {
-            if let Some((_, value)) = page.entries().find(|(key, _)| *key == FORMAT.0.as_bytes()) {
-                format = Some(value.to_vec());
-            }
-        })?;
+    Lookup::new(&reader, root_of(&reader.tables(Some(catalog))?, OWN.name())).get(key.as_bytes())
+}
+
+fn root_of(tables: &[(Vec<u8>, Link)], name: &str) -> Option<Link> {
+    tables.iter().find(|(table, _)| table == name.as_bytes()).map(|(_, root)| *root)
+}
+
+/// Checks the rows of one commit and their long values.
+struct Values<'a> {
+    blocks: Lookup<'a>,
+    dictionary_root: Option<Link>,
+    dictionaries: BTreeMap<u64, DDict<'static>>,
+}
+
+impl Values<'_> {
+    /// Returns the number of bytes that are stored apart from the row.
+    fn check(&mut self, key: &RowKey, row: &[u8]) -> Result<usize, Error> {
+        let Stored::Apart { field, checksum, .. } = decode_row(key, row)? else { return Ok(0) };
+        let is_intact = self.read(field)?.is_some_and(|value| crc32c::crc32c(&value) == checksum);
+        if is_intact { Ok(field.span.length as usize) } else { Err(row_damaged(key)) }
     }
-    Ok(format)
+
+    /// `None` if the value is incomplete or cannot be decompressed.
+    fn read(&mut self, field: Field) -> Result<Option<Vec<u8>>, Error> {
+        let mut stored = Vec::with_capacity(field.span.length as usize);
+        for (block, bytes) in field.span.pieces() {
+            let block = self.blocks.get(&block.to_le_bytes())?.unwrap_or_default();
+            let Some(bytes) = block.get(bytes) else { return Ok(None) };
+            stored.extend_from_slice(bytes);
+        }
+        let Some(number) = field.dictionary else { return Ok(Some(stored)) };
+        if number != NO_DICTIONARY
+            && let Entry::Vacant(place) = self.dictionaries.entry(number)
+        {
+            // Each step reads it again, which is no progress and so does not count.
+            let uncounted = Reader::new(self.blocks.reader.read_at);
+            let bytes = Lookup::new(&uncounted, self.dictionary_root).get(&number.to_le_bytes())?;
+            let dictionary = bytes.and_then(|bytes| DDict::try_create(&bytes));
+            place.insert(dictionary.ok_or_else(|| dictionaries::damaged(number))?);
+        }
+        let mut value = vec![0; field.length as usize];
+        Ok(decompress(self.dictionaries.get(&number), &stored, &mut value).then_some(value))
+    }
+}
+
+/// Finds keys in one tree, and checks the pages on the way.
+struct Lookup<'a> {
+    reader: &'a Reader<'a>,
+    root: Option<Link>,
+    /// The pages that were read last, by their offsets.
+    pages: BTreeMap<u64, Vec<u8>>,
+}
+
+impl<'a> Lookup<'a> {
+    fn new(reader: &'a Reader<'a>, root: Option<Link>) -> Self {
+        Lookup { reader, root, pages: BTreeMap::new() }
+    }
+
+    fn get(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        if self.pages.len() >= KEPT_PAGES {
+            self.pages.clear();
+        }
+        let mut next = self.root;
+        while let Some(link) = next {
+            let bytes = match self.pages.entry(link.offset) {
+                Entry::Occupied(kept) => kept.into_mut(),
+                Entry::Vacant(place) => {
+                    place.insert(self.reader.read(link.offset, link.len(), &mut Vec::new())?.to_vec())
+                }
+            };
+            let page = Page::check(link, bytes)?;
+            if let Some((_, value)) = page.entries().find(|(found, _)| *found == key) {
+                return Ok(Some(value.to_vec()));
+            }
+            let covers = |bound: &[u8]| link.layout.compare(key, bound).is_le();
+            next = page.children().find(|(_, bound)| bound.is_none_or(covers)).map(|(child, _)| child);
+        }
+        Ok(None)
+    }
 }
 
 /// Reads and checks the trees of a file.
 struct Reader<'a> {
     read_at: &'a dyn Fn(&mut [u8], u64) -> std::io::Result<()>,
     /// The bytes after which a walk stops.
-    budget: usize,
+    budget: Cell<usize>,
 }
 
-impl Reader<'_> {
+/// The key up to which a walk has checked its tree, if it has stopped early.
+type Walked = Result<Option<Vec<u8>>, Error>;
+
+impl<'a> Reader<'a> {
+    fn new(read_at: &'a dyn Fn(&mut [u8], u64) -> std::io::Result<()>) -> Self {
+        Reader { read_at, budget: Cell::new(usize::MAX) }
+    }
+
+    fn is_spent(&self) -> bool {
+        self.budget.get() == 0
+    }
+
     fn header(&self) -> Result<Header, Error> {
         let mut buffer = Vec::new();
         let header =
@@ -162,34 +269,31 @@ impl Reader<'_> {
     }
 
     /// The names and roots of the tables in a catalog, in the order of the names.
-    fn tables(&mut self, catalog: Option<Link>) -> Result<Vec<(Vec<u8>, Link)>, Error> {
+    fn tables(&self, catalog: Option<Link>) -> Result<Vec<(Vec<u8>, Link)>, Error> {
         let mut tables = Vec::new();
         if let Some(catalog) = catalog {
-            let mut add =
-                |page: &Page<'_>| tables.extend(page.tables().map(|(name, root)| (name.to_vec(), root)));
+            let mut add = |page: &Page<'_>| {
+                tables.extend(page.tables().map(|(name, root)| (name.to_vec(), root)));
+                Ok(None)
+            };
             self.walk(catalog, None, &mut add)?;
         }
         Ok(tables)
     }
 
-    /// Checks and visits the pages of a tree that hold keys above `after`. If the budget ends first, returns the
-    /// key up to which that was done.
-    fn walk(
-        &mut self,
-        link: Link,
-        after: Option<&[u8]>,
-        visit: &mut dyn FnMut(&Page<'_>),
-    ) -> Result<Option<Vec<u8>>, Error> {
+    /// Checks and visits the pages of a tree that hold keys above `after`, until the budget ends or `visit` stops.
+    fn walk(&self, link: Link, after: Option<&[u8]>, visit: &mut dyn FnMut(&Page<'_>) -> Walked) -> Walked {
         let mut buffer = Vec::new();
         let page = Page::check(link, self.read(link.offset, link.len(), &mut buffer)?)?;
-        self.budget = self.budget.saturating_sub(link.len());
-        visit(&page);
+        if let Some(key) = visit(&page)? {
+            return Ok(Some(key));
+        }
         for (child, bound) in page.children() {
             if bound.zip(after).is_some_and(|(bound, after)| link.layout.compare(bound, after).is_le()) {
                 continue;
             }
             let stopped = self.walk(child, after, visit)?;
-            if let Some(key) = stopped.or_else(|| bound.filter(|_| self.budget == 0).map(<[u8]>::to_vec)) {
+            if let Some(key) = stopped.or_else(|| bound.filter(|_| self.is_spent()).map(<[u8]>::to_vec)) {
                 return Ok(Some(key));
             }
         }
@@ -198,6 +302,7 @@ impl Reader<'_> {
 
     /// Reads into a part of `buffer` that is aligned as uncached reads require.
     fn read<'b>(&self, offset: u64, length: usize, buffer: &'b mut Vec<u8>) -> Result<&'b [u8], Error> {
+        self.budget.set(self.budget.get().saturating_sub(length));
         buffer.resize(length + PAGE, 0);
         let padding = buffer.as_ptr().addr().wrapping_neg() % PAGE;
         let bytes = &mut buffer[padding..][..length];

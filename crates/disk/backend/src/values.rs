@@ -59,7 +59,7 @@ impl Span {
     }
 
     /// The blocks that contain it, each with the range of its bytes.
-    fn pieces(self) -> impl Iterator<Item = (u64, Range<usize>)> {
+    pub(crate) fn pieces(self) -> impl Iterator<Item = (u64, Range<usize>)> {
         let mut begin = self.begin;
         let end = begin.saturating_add(u64::from(self.length));
         std::iter::from_fn(move || {

@@ -1,8 +1,10 @@
 //! Compressed stores: what must not change, the life of dictionaries, crashes and damage.
 
 use crate::common::{Contents, MemoryDisk, record};
+use crate::damage::scrub;
 use crate::pairs::pairs;
 use crate::upkeep::{keys, repack, with_power_losses};
+use backend::room::Footprint;
 use backend::{
     Backend, Error, LongValues, Options, Repacking, Row, ScrubCursor, Seal, Storage, Target, row_key,
 };
@@ -13,6 +15,7 @@ use std::path::Path;
 use testkit::Random;
 
 const DICTIONARIES: TableDefinition<u64, &[u8]> = TableDefinition::new("dictionaries");
+const VALUES: TableDefinition<u64, &[u8]> = TableDefinition::new("values");
 
 /// The first dictionary is trained after 64 values, and the second after about 256 more.
 fn options(compresses: bool) -> Options {
@@ -268,6 +271,79 @@ fn a_damaged_dictionary_is_found_by_the_scrub_by_reads_and_by_writes() {
     assert!(matches!(store.flush(), Err(Error::Corrupt(_))));
 }
 
+/// Changes an entry of a closed store as bad memory would: its page gets a valid checksum.
+fn change_through_redb(
+    path: &Path,
+    table: TableDefinition<u64, &[u8]>,
+    key: u64,
+    change: impl FnOnce(&mut Vec<u8>),
+) {
+    let database = redb::Database::open(path).unwrap();
+    let write = database.begin_write().unwrap();
+    let mut table = write.open_table(table).unwrap();
+    let mut bytes = table.get(key).unwrap().unwrap().value().to_vec();
+    change(&mut bytes);
+    table.insert(key, bytes.as_slice()).unwrap();
+    drop(table);
+    write.commit().unwrap();
+}
+
+#[test]
+fn a_wrong_byte_in_a_valid_page_is_found_by_the_scrub_and_by_the_sender_of_a_refused_snapshot() {
+    let changes: [fn(&mut Vec<u8>); 2] = [|bytes| bytes[100] ^= 1, |bytes| bytes.truncate(20)];
+    for (compresses, block, change) in
+        [(false, 0, 0), (false, 12, 0), (false, 5, 1), (true, 0, 0), (true, 3, 0)]
+    {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db");
+        put(&open(&path, compresses), 1..200, 1);
+        scrub(&open(&path, compresses), 1).unwrap();
+        change_through_redb(&path, VALUES, block, changes[change]);
+        let store = open(&path, compresses);
+        for step in [1, 30_000, usize::MAX] {
+            assert!(matches!(scrub(&store, step), Err(Error::Corrupt(_))), "block {block}");
+        }
+        if compresses {
+            // A sender whose snapshots are accepted does not decompress them.
+            pairs(&store);
+            store.confirm_snapshot();
+            let received = store.receive_pairs(&mut &pairs(&store)[..], store.consistent(), Target::memory());
+            assert!(matches!(received, Err(Error::Body(_))) && store.damage().is_none());
+        }
+        assert!(matches!(store.export().unwrap().write_pairs(Vec::new()), Err(Error::Corrupt(_))));
+        assert!(store.damage().is_some());
+        assert!(!compresses || store.get(&row_key(20, 0)).is_ok(), "other values are served");
+    }
+}
+
+#[test]
+fn a_scrub_reads_the_file_about_once_in_short_steps() {
+    const STEP: usize = 256 << 10;
+    for (compresses, rows, length) in [(false, 40, 100_000), (false, 4_000, 1_000), (true, 4_000, 1_000)] {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory.path().join("db"), compresses);
+        insert(&store, 1..rows, |main| letters(main, length));
+        store.flush_all().unwrap();
+        let expected = store.file().stored_bytes() as usize / STEP;
+        let steps = scrub(&store, STEP).unwrap();
+        assert!(steps.abs_diff(expected) <= expected / 4 + 1, "{steps} steps instead of {expected}");
+    }
+}
+
+#[test]
+fn the_size_of_a_copy_is_known_without_opening_the_store() {
+    let directory = tempfile::tempdir().unwrap();
+    for compresses in [false, true] {
+        let path = directory.path().join(compresses.to_string());
+        assert_eq!(Footprint::read(&path), None);
+        let store = open(&path, compresses);
+        put(&store, 1..200, 1);
+        let data = Footprint::read(&path).unwrap();
+        assert_eq!(data, store.file().footprint());
+        assert_eq!((data.warning(false).is_some(), data.warning(true)), (compresses, None));
+    }
+}
+
 #[test]
 fn a_wrong_dictionary_in_a_valid_page_gives_no_wrong_value() {
     let directory = tempfile::tempdir().unwrap();
@@ -275,16 +351,9 @@ fn a_wrong_dictionary_in_a_valid_page_gives_no_wrong_value() {
     put(&open(&path, true), 1..70, 1);
     let changes: [fn(&mut Vec<u8>); 2] = [|bytes| bytes[200..].fill(b'x'), |bytes| bytes.truncate(20)];
     for change in changes {
-        let database = redb::Database::open(&path).unwrap();
-        let write = database.begin_write().unwrap();
-        let mut table = write.open_table(DICTIONARIES).unwrap();
-        let mut bytes = table.get(1).unwrap().unwrap().value().to_vec();
-        change(&mut bytes);
-        table.insert(1, bytes.as_slice()).unwrap();
-        drop(table);
-        write.commit().unwrap();
-        drop(database);
+        change_through_redb(&path, DICTIONARIES, 1, change);
         let store = open(&path, true);
+        assert!(matches!(scrub(&store, 1), Err(Error::Corrupt(_))));
         let received = store.receive_pairs(&mut &pairs(&store)[..], store.consistent(), Target::memory());
         assert!(matches!(received, Err(Error::Body(_))), "the damage is not copied");
         assert!(matches!(store.get(&row_key(69, 0)), Err(Error::Corrupt(_))));

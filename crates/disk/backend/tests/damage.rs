@@ -74,7 +74,7 @@ fn assert_names(result: Result<impl std::fmt::Debug, Error>, path: &Path) {
 }
 
 /// Returns the number of steps.
-fn scrub(store: &Backend, bytes: usize) -> Result<usize, Error> {
+pub(crate) fn scrub(store: &Backend, bytes: usize) -> Result<usize, Error> {
     let (mut cursor, mut steps) = (ScrubCursor::default(), 1);
     while let Some(next) = store.file().scrub(&cursor, bytes)? {
         assert_ne!(next, cursor);

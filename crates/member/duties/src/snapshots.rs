@@ -115,6 +115,7 @@ impl Snapshots {
         self.outgoing.lock().ended(to, arrived, host.now());
         report(host, to, arrived);
         if arrived {
+            host.engine().backend().confirm_snapshot();
             append_no_op(host);
         }
         engine::drive(host);

@@ -276,6 +276,7 @@ fn etcd_takes_us_for_one_of_its_own() {
     let head = fs::read(&file).unwrap();
     assert!(head.len() >= 4096 && head[16..20] == [0xed, 0xda, 0x0c, 0xed], "bbolt's magic number");
     assert!(follower.raft.leader() == Some(NodeId(it)));
+    follower.run("it is counted", |_| peers.status()[0].snapshots_received > 0);
     let status = &peers.status()[0];
     assert_eq!((status.snapshots_received, status.received_failures), (1, 0), "{status:?}");
     drop(etcd);

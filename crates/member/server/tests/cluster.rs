@@ -248,6 +248,9 @@ fn a_member_behind_the_log_gets_one_snapshot() {
     let revision = members[0].member().store().current_revision();
     wait_until("it has caught up", || back.member().store().current_revision() == revision);
     assert!(back.member().backend().file().saved_bytes() > 1 << 20);
+    wait_until("it is counted", || {
+        back.member().peers().status().iter().any(|peer| peer.snapshots_received > 0)
+    });
     let received: u64 = back.member().peers().status().iter().map(|peer| peer.snapshots_received).sum();
     let made: u64 =
         members.iter().map(|running| running.member().metrics().backend_snapshot.get_sample_count()).sum();

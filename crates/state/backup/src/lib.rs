@@ -93,7 +93,7 @@ pub use moment::{KEPT, Moment, Moments, Note, time_text, unix_time};
 pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
 pub use prune::{Removed, Surplus, retire};
-pub use replay::{Progress, rehearse, save};
+pub use replay::{DECOMPRESSING, Progress, rehearse, save};
 pub use retention::Retention;
 pub use room::{Room, drill_memory};
 pub use schedule::{Schedule, seconds};

@@ -11,6 +11,7 @@ use std::time::Duration;
 use apply::snapshot::{self, Received};
 use apply::{Machine, Options, Shared};
 use backend::pace::{self, SteppedFile};
+use backend::room::{Margin, check, check_restore};
 use backend::{Backend, Storage};
 use futures_util::TryStreamExt as _;
 use mvcc::{HashKv, ProgressState};
@@ -30,6 +31,9 @@ const COMPACTION_ROWS: usize = 4_096;
 
 /// Reports progress: the step, and how many of how many bytes are done.
 pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
+
+/// The step that reads a compressed full backup. It is first reported before anything is written.
+pub const DECOMPRESSING: &str = "decompressing";
 
 /// Writes the wanted state to `file` as an etcd snapshot. `scratch` is a directory on the same file system with room for the
 /// state twice. The file appears only when it is complete, and only its owner can read it.
@@ -92,6 +96,8 @@ async fn write(
     let size = replay.backend.size();
     progress("writing", 0, size);
     let taken = snapshot::take(&replay.backend).map_err(Error::local)?;
+    let layout = taken.measure(snapshot::Format::Bolt).map_err(Error::local)?;
+    check(scratch, layout.size(), Margin::None).map_err(Error::local)?;
     taken
         .write_to(BufWriter::new(&mut *file))
         .map_err(cannot_write(scratch))?
@@ -110,13 +116,17 @@ async fn download(
     room: Room<'_>,
     progress: Progress<'_>,
 ) -> Result<(), Error> {
+    check(dir, full.size, Margin::None).map_err(Error::local)?;
     let mut to = BufWriter::new(file);
     let mut steps = room.steps();
+    let is_compressed = full.stored.as_ref().is_some_and(|stored| stored.size < full.size);
+    let step = if is_compressed { DECOMPRESSING } else { "reading" };
+    progress(step, 0, full.size);
     let mut done = 0;
     let sink = |bytes: &[u8]| {
         steps.advance(bytes.len())?;
         done += bytes.len() as u64;
-        progress("reading", done, full.size);
+        progress(step, done, full.size);
         to.write_all(bytes).map_err(cannot_write(dir))
     };
     archive.read_full(full, sink).await?;
@@ -157,6 +167,7 @@ impl<'a> Replay<'a> {
         let file = Download(NamedTempFile::new_in(scratch).map_err(cannot_write(scratch))?);
         let writer = SteppedFile::new(file.0.as_file());
         download(archive, full, writer, scratch, room, progress).await?;
+        check_restore(scratch, file.0.as_file(), &room.options(), Margin::None).map_err(Error::local)?;
         let storage = Storage::File(scratch.join("state.redb"));
         Replay::open(full, file.0.as_file(), storage, backend::Target::Beside, room)
     }

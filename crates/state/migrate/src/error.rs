@@ -16,8 +16,8 @@ pub enum Error {
     InUse(PathBuf),
     /// The files cannot be converted: the path, the reason, and what to do.
     Refused(PathBuf, String),
-    /// There is not enough space: the directory, the bytes needed, and the bytes free.
-    NoSpace(PathBuf, u64, u64),
+    /// There is not enough space.
+    NoSpace(backend::room::NoRoom),
     /// The log cannot be read or written.
     Wal(wal::WalError),
     /// The new state cannot be written or opened.
@@ -85,12 +85,7 @@ impl fmt::Display for Error {
                 }
             ),
             Error::Refused(path, why) => write!(f, "{}: {why}", path.display()),
-            Error::NoSpace(path, needed, free) => write!(
-                f,
-                "{}: {needed} bytes are needed there for the new files, and {free} are free; \
-                 nothing has been changed",
-                path.display()
-            ),
+            Error::NoSpace(error) => write!(f, "{error}"),
             Error::Wal(error) => write!(f, "{error}"),
             Error::State(failure) => write!(f, "{failure}"),
         }

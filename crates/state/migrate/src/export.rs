@@ -11,11 +11,11 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use apply::snapshot;
+use backend::room::{self, Margin};
 use backend::{Backend, Storage};
 use datadir::{DataDir, FileSystem as _, Local, Replacement, StateFile};
 use raft::{Entry, Index, NodeId, Snapshot, Term};
 
-use crate::disk_space;
 use crate::error::Error;
 use crate::etcd::{self, EtcdMember};
 use crate::log;
@@ -143,7 +143,7 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     let (member_id, cluster_id) = log::ids(dirs.wal(), &recovered.metadata)?;
     let total = backend.size_in_use();
     let log_bytes: u64 = recovered.entries.iter().map(|entry: &Entry| entry.size() as u64).sum();
-    disk_space::check(new.member(), total + log_bytes)?;
+    room::check(new.member(), total + log_bytes, Margin::ForMember).map_err(Error::NoSpace)?;
 
     progress(Phase::Reading, 0, total);
     let taken = snapshot::take(&backend)?;

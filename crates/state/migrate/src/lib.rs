@@ -25,7 +25,6 @@
 
 mod database_file;
 mod digest;
-mod disk_space;
 mod error;
 mod etcd;
 mod export;
@@ -43,7 +42,6 @@ mod test_member;
 mod v2_keys;
 
 pub use database_file::check_complete;
-pub use disk_space::check_free_space;
 pub use error::Error;
 pub use etcd::is_unused;
 pub use export::{Exported, export, export_in_place};

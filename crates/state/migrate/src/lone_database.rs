@@ -7,6 +7,7 @@ use std::{fs, io, iter, slice};
 
 use api::etcdserverpb::Metadata;
 use apply::{Failure, Machine, Member, Options};
+use backend::room::{self, Margin};
 use backend::{Backend, Storage};
 use backup::Origin;
 use bolt::digest;
@@ -17,7 +18,7 @@ use raft::HardState;
 use crate::error::Error;
 use crate::progress::{Phase, Progress, ProgressReader};
 use crate::takeover::TakenOver;
-use crate::{disk_space, etcd, log};
+use crate::{etcd, log};
 
 /// The only member of a new cluster.
 pub struct Founder {
@@ -45,7 +46,9 @@ pub fn take_over_database(
         let mut file = ProgressReader::open(&database, Phase::Checking, &mut progress)?;
         digest::verify(&mut file).map_err(|error| etcd::damaged(&database, &error))?;
     }
-    disk_space::check_free_space(dirs.root(), &database, &mut progress)?;
+    let body = fs::File::open(&database).map_err(Error::io("open", &database))?;
+    room::check_restore(dirs.root(), body, &backend::Options::sequential(), Margin::ForMember)
+        .map_err(Error::NoSpace)?;
     if let Some(wal) = dirs.separate_wal()? {
         fs::create_dir_all(&wal).map_err(Error::io("create", &wal))?;
     }

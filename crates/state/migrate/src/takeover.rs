@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 
 use apply::{Failure, Machine, Options};
+use backend::room::{self, Margin};
 use backend::{Backend, Storage};
 use backup::Origin;
 use datadir::{DataDir, Replacement};
@@ -14,7 +15,6 @@ use mvcc::HashKv;
 use raft::{Entry, Index, SnapshotMeta, Term};
 
 use crate::digest::Digest;
-use crate::disk_space;
 use crate::error::Error;
 use crate::etcd::{DatabaseInfo, EtcdMember, is_unused};
 use crate::log;
@@ -70,7 +70,7 @@ pub fn take_over(dirs: &DataDir, v2_keys: V2Keys, mut progress: Progress<'_>) ->
 
     let found = Digest::read(&etcd.database, &mut progress)?;
     let log_bytes: u64 = etcd.entries.iter().map(|entry: &Entry| entry.size() as u64).sum();
-    disk_space::check(dirs.root(), found.bytes + log_bytes)?;
+    room::check(dirs.root(), found.bytes + log_bytes, Margin::ForMember).map_err(Error::NoSpace)?;
 
     let staged = dirs.stage(Replacement::ToCairn)?;
     let hash = {

@@ -107,10 +107,9 @@ pub enum Obstacle {
     Unwritable(#[from] io::Error),
 }
 
-/// Checks that a disk with `free` bytes has room to replace a store of this size. A snapshot is received beside the store that
-/// is made of it, and the old data stay.
+/// Checks that a disk with `free` bytes has room for a new store of so many live bytes. The old data stay.
 pub fn check_room(store: u64, free: u64) -> Result<(), Obstacle> {
-    let needed = 2 * store + RESERVE;
+    let needed = backend::room::with_slack(store) + RESERVE;
     if free < needed { Err(Obstacle::NoRoom(free, needed)) } else { Ok(()) }
 }
 
@@ -215,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_member_keeps_its_damaged_data_while_the_disk_has_no_room_for_others() {
-        for (store, free) in [(0, RESERVE), (1 << 30, (2 << 30) + RESERVE)] {
+        for (store, free) in [(0, RESERVE), (1 << 30, (5 << 28) + RESERVE)] {
             assert!(check_room(store, free).is_ok());
             let refusal = check_room(store, free - 1).unwrap_err().to_string();
             assert!(refusal.contains("nothing is removed"), "{refusal}");

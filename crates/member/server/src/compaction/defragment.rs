@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::compaction::free_space::check_room_on_request;
+use crate::compaction::free_space::{check_room_on_request, warn_of_decompression};
 use crate::jobs::Job;
 use crate::member::Member;
 use crate::spawn;
@@ -31,6 +31,7 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
     let _running = Defragmentation::new(&member.defragmentations.0);
     let started = Instant::now();
     finish_compaction(member)?;
+    warn_of_decompression(member.config(), member.backend().file().footprint());
     loop {
         if let Err(error) = check_room_on_request(member) {
             // A rollback, or the erasure of a dictionary, may depend on this copy.

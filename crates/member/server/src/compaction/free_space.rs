@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::Error;
+use backend::room::{self, Footprint, Margin, NoRoom};
 
 use crate::background;
+use crate::config::{Compression, Config};
 use crate::jobs::{DISK_RESERVE, Job, Needs, check_room};
 use crate::member::Member;
 
@@ -17,9 +19,6 @@ const SPARSE_CHECKS: u32 = 1_080;
 
 /// The checks that are left out after a rewrite has failed or the process has ended during one: ten minutes.
 const RETRY_CHECKS: u32 = 60;
-
-/// The disk space that a requested rewrite leaves, on disks that are hardly larger than the store.
-const MIN_RESERVE: u64 = 16 << 20;
 
 /// Rewrites a store of an earlier version, and then the file whenever that is due, until the member stops.
 pub(crate) async fn monitor(member: &Arc<Member>) {
@@ -104,6 +103,7 @@ fn check(member: &Member, schedule: &mut Schedule) {
     if let Err(reason) = check_room(member, needs) {
         return member.jobs().skip(Job::Defragmentation, reason);
     }
+    warn_of_decompression(member.config(), file.footprint());
     match if space.is_of_earlier_format { migrate(member) } else { give_back(member) } {
         Ok(()) => member.jobs().completed(Job::Defragmentation),
         // A client's Defragment is doing the same.
@@ -142,23 +142,38 @@ fn give_back(member: &Member) -> Result<(), Error> {
 
 /// The disk space that a copy of the store may need.
 pub(super) fn copy_bytes(member: &Member) -> u64 {
-    member.backend().file().copy_bytes() / 4 * 5
+    room::with_slack(member.backend().file().copy_bytes())
 }
 
 /// The free bytes on the store's disk; none if the file system does not say.
 pub fn disk_free(member: &Member) -> Option<u64> {
-    let disk = rustix::fs::statvfs(member.config().backend_path().as_path()).ok()?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    room::free_bytes(&member.config().backend_path(), Margin::ForMember)
+}
+
+pub(crate) fn compresses(config: &Config) -> bool {
+    config.compression == Compression::Zstd
+}
+
+/// Logs a warning if the member is about to write these data anew without their compression.
+pub(crate) fn warn_of_decompression(config: &Config, data: Footprint) {
+    if let Some(reason) = data.warning(compresses(config)) {
+        tracing::warn!(reason, "the database will grow");
+    }
 }
 
 /// Refuses a copy that somebody asks for if it would fill the disk.
 pub(crate) fn check_room_on_request(member: &Member) -> Result<(), Error> {
-    let needed = copy_bytes(member) + MIN_RESERVE;
-    // If the file system does not say, try it.
-    let Some(free) = disk_free(member).filter(|free| *free < needed) else { return Ok(()) };
-    Err(Error::Storage(format!(
-        "defragmentation needs {needed} bytes of free disk space, but only {free} are available"
-    )))
+    let file = member.backend().file();
+    file.check_room(Margin::ForMember).map_err(|NoRoom { needed, free, .. }| {
+        let why = file
+            .footprint()
+            .warning(compresses(member.config()))
+            .map(|why| format!("; {why}"))
+            .unwrap_or_default();
+        Error::Storage(format!(
+            "defragmentation needs {needed} bytes of free disk space, but only {free} are available{why}"
+        ))
+    })
 }
 
 #[cfg(test)]
