@@ -546,6 +546,20 @@ test('damaged data is marked, and a truncated Secret is masked', async (t) => {
   await pictures(page, 'corrupt');
 });
 
+test('a console that cannot write names the flag', async (t) => {
+  for (const writes of [false, true]) {
+    const page = await visit(t);
+    const [member] = await cluster(t, 1, [`--enable-console-writes=${writes}`]);
+    await member.put('greeting', 'hello');
+    for (const screen of ['keys', 'key:greeting']) {
+      await page.goto(`${member.url}/console/#${screen}`);
+      await sees(page, screen === 'keys' ? 'Name contains' : 'History');
+      assert.equal(await page.getByText(/^Read-only.*--enable-console-writes/).count(), writes ? 0 : 1);
+      if (!writes) await pictures(page, `read-only-${screen.split(':')[0]}`);
+    }
+  }
+});
+
 test('root edits, deletes and restores a key', async (t) => {
   const [member] = await cluster(t, 1, ['--enable-console-writes']);
   const stored = async (/** @type {string} */ key) => {

@@ -15,7 +15,7 @@ import { address, brief, count, counted, dateTime, duration, id, often, size } f
 export const cluster = {
   title: () => 'Cluster',
   every: () => 2,
-  command: () => ({ words: session.isRoot ? ['cairn', 'status'] : ['etcdctl', 'member', 'list'] }),
+  command: () => ({ words: session.isRoot ? ['cairn', 'status'] : ['cairn', 'member', 'list'] }),
   show: async (_place, signal) => {
     if (!session.isRoot)
       return withoutRoot(await call('cluster/member/list', {}, signal), await call('maintenance/status', {}, signal));

@@ -1,9 +1,11 @@
-// Commands for a terminal. Each names its endpoint, and those of `cairn` also the cluster's ID, so that a pasted command
+// Commands for a terminal. Each names its endpoint, and Cairn's own also the cluster's ID, so that a pasted command
 // cannot act on another cluster.
 
 import { session } from './api.js';
 import { h } from './dom.js';
 import { id, quoted } from './text.js';
+
+const OF_ETCDCTL = ['member', 'lease'];
 
 /**
  * A command line with a button that copies it; nothing if no shell can pass its arguments.
@@ -13,7 +15,7 @@ export function commandLine({ words, operands = [] }) {
   const endpoints = session.proxied ? session.client_urls.join() : location.origin;
   const flags = [
     ...['--endpoints', endpoints],
-    ...(words[0] === 'cairn' && session.clusterId ? ['--cluster', id(session.clusterId)] : []),
+    ...(!OF_ETCDCTL.includes(words[1]) && session.clusterId ? ['--cluster', id(session.clusterId)] : []),
     ...(session.user ? ['--user', session.user] : []),
   ];
   // An operand that looks like a flag must follow the mark that ends the flags.

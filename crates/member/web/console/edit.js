@@ -205,3 +205,7 @@ function confirm(key, current, { verb, operation, texts, isSame = false, note, w
     buttons(back && button('Back', back), submit),
   );
 }
+
+/** What stands in place of the buttons, if the member allows no changes. */
+export const readOnly = () =>
+  h('span', { class: 'faint' }, 'Read-only. To edit, start the member with ', h('code', {}, '--enable-console-writes'));

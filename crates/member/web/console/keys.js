@@ -3,7 +3,7 @@
 import { mayEdit, session, userName } from './api.js';
 import { removeFolder } from './deletion.js';
 import { button, crumbs, empty, h, searchForm } from './dom.js';
-import { create } from './edit.js';
+import { create, readOnly } from './edit.js';
 import { search, values } from './folder.js';
 import { sizes } from './sizes.js';
 import { quotas } from './tenants.js';
@@ -50,6 +50,7 @@ export const keys = {
     const buttons = h(
       'div',
       { class: 'buttons' },
+      !session.writes && readOnly(),
       isFolder && mayEdit(at, prefixEnd(at)) && button('Delete folder', () => removeFolder(at)),
       session.editable.length > 0 && button('New key', () => create(at), 'primary'),
     );
@@ -97,6 +98,6 @@ function nothing(at, view) {
   if (view === 'search') return empty('No key matches', 'Only existing keys are searched, and only their names.');
   if (!session.isRoot) return empty('No keys to show', `Only the keys that ${userName()} may read are listed.`);
   if (at) return empty('No key has this prefix', 'Prefixes are case-sensitive.');
-  const way = session.writes ? h('b', {}, 'New key') : h('code', {}, 'etcdctl put greeting hello');
+  const way = session.writes ? h('b', {}, 'New key') : h('code', {}, 'cairn put greeting hello');
   return empty('There are no keys yet', 'Create one with ', way);
 }

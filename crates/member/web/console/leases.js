@@ -64,7 +64,7 @@ function keyCell(keys) {
 export const leases = {
   title: () => 'Leases',
   every: () => 5,
-  command: () => ({ words: ['etcdctl', 'lease', 'list'] }),
+  command: () => ({ words: ['cairn', 'lease', 'list'] }),
   show: async ({ set }, signal) => {
     /** @type {{ leases?: { ID: string }[] }} */
     const { leases: all = [] } = await call('lease/leases', {}, signal);
@@ -74,7 +74,7 @@ export const leases = {
         empty(
           'There are no leases',
           'The keys of a lease are deleted when it expires. Grant one with ',
-          h('code', {}, 'etcdctl lease grant 60'),
+          h('code', {}, 'cairn lease grant 60'),
         ),
       ];
     const from = Math.min(Number(set.get('from')) || 0, all.length - 1);
@@ -116,7 +116,7 @@ export const leases = {
 export const lease = {
   title: ({ at }) => `Lease ${at}`,
   every: () => 2,
-  command: ({ at }) => ({ words: ['etcdctl', 'lease', 'timetolive', '--keys'], operands: [at] }),
+  command: ({ at }) => ({ words: ['cairn', 'lease', 'timetolive', '--keys'], operands: [at] }),
   show: async ({ at }, signal) => {
     const ID = /^[0-9a-f]{1,16}$/i.test(at) ? BigInt.asIntN(64, BigInt(`0x${at}`)).toString() : '0';
     const { TTL = '0', grantedTTL = '0', keys = [] } = await withKeys(ID, signal);

@@ -14,7 +14,7 @@ export const locks = {
     const { locks = [], more } = await call('inspect/locks', { limit: 100 }, signal);
     const title = h('h1', {}, 'Locks and elections');
     if (!locks.length)
-      return [title, empty('No locks are held', 'Acquire one with ', h('code', {}, 'etcdctl lock maintenance'))];
+      return [title, empty('No locks are held', 'Acquire one with ', h('code', {}, 'cairn lock maintenance'))];
     const rows = locks.flatMap(({ name: lock = '', waiters = [] }) =>
       waiters.map((waiter, place) => [
         place ? '' : h('b', { class: 'key' }, name(atob(lock))),

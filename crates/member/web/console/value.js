@@ -1,9 +1,9 @@
 // The value on a key's screen: its formats, its diff, and the buttons that change it. The member renders Kubernetes objects.
 
-import { call, mayEdit } from './api.js';
+import { call, mayEdit, session } from './api.js';
 import { diffView } from './diff.js';
 import { button, h, refresh } from './dom.js';
-import { edit, remove, restore } from './edit.js';
+import { edit, readOnly, remove, restore } from './edit.js';
 import { hasMixedLineEndings } from './editor.js';
 import { FORMATS, fitting } from './formats.js';
 import { coloured, languageOf, MAX_COLOURED } from './syntax.js';
@@ -127,6 +127,7 @@ function comparable(versions, yamls) {
  */
 function actions(place, { current, shown, previous }, isMasked) {
   const { at } = place;
+  if (!session.writes) return [readOnly()];
   if (!mayEdit(at, `${at}\0`)) return [];
   const source = shown.deleted ? previous : shown;
   // Deleting or restoring such a key could give a lock two holders.
