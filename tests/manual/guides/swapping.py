@@ -12,7 +12,7 @@ from witness import Witness, etcd_program
 LOCAL = "127.0.0.1:2379"
 CAIRN = re.findall("image: (.*)", DOCKER.block("Three members", "services:").text)[0]
 URLS = ["ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379", f"ETCD_ADVERTISE_CLIENT_URLS=http://{LOCAL}"]
-IMAGES = {
+IMAGES: dict[str, dict[str, object]] = {
     "etcd": {"WorkingDir": "/var/lib/etcd", "Env": []},
     "bitnami": {"WorkingDir": "/opt/bitnami/etcd", "Env": [*URLS, "ETCD_DATA_DIR=/bitnami/etcd/data"], "User": 1001},
 }
