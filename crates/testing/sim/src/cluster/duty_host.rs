@@ -103,6 +103,7 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
     let may_lose_two = plan.auto_promote && plan.members == 5;
     let max_learners = if joins { 1 + usize::from(may_lose_two) } else { 3 };
     DutySettings {
+        is_client_host_detected: false,
         name: name.map_or_else(|| format!("m{machine}"), str::to_owned),
         peer_urls: vec![peer_url(machine)],
         client_urls: vec![format!("http://m{machine}:2379")],
