@@ -11,7 +11,7 @@ pub(crate) mod cluster;
 mod discovery;
 pub(crate) mod gates;
 mod idle;
-mod image;
+pub(crate) mod image;
 mod join;
 pub(crate) mod load;
 mod paths;

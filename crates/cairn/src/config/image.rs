@@ -6,6 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Access, access};
 use server::RootPassword;
 
 use super::Source;
@@ -15,6 +16,8 @@ use crate::note::{Level, Note};
 
 /// The Containerfile sets this variable.
 const MARKER: &str = "CAIRN_IMAGE";
+/// The working directory of Cairn's image.
+const OWN_DIR: &str = "/var/lib/cairn";
 /// Those of etcd's image, of its older versions, and of Bitnami's.
 const WORKING_DIRS: [&str; 3] = ["/var/lib/etcd", "/", "/opt/bitnami/etcd"];
 /// Bitnami's script overwrites `ETCD_DATA_DIR` with this.
@@ -25,6 +28,19 @@ const PASSWORD: &str = "ETCD_ROOT_PASSWORD";
 const PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
 /// It requires this variable or a password.
 const NO_PASSWORD: &str = "ALLOW_NONE_AUTHENTICATION";
+
+/// With a volume at the working directory of etcd's image and nothing in Cairn's, all commands work in the former. A restore to a
+/// relative path then writes where the member reads.
+pub(crate) fn enter_working_dir() {
+    let is_unused =
+        |dir: PathBuf| dir == Path::new(OWN_DIR) && dir.read_dir().is_ok_and(|mut all| all.next().is_none());
+    if std::env::var_os(MARKER).is_some()
+        && std::env::current_dir().is_ok_and(is_unused)
+        && access(WORKING_DIRS[0], Access::WRITE_OK).is_ok()
+    {
+        let _ = std::env::set_current_dir(WORKING_DIRS[0]);
+    }
+}
 
 /// A container of Cairn's image.
 pub(super) struct Container<'a> {
@@ -112,7 +128,7 @@ impl<'a> Container<'a> {
         let absolute = std::path::absolute(&own).unwrap_or_else(|_| own.clone());
         // Each with the working directory of its image.
         let mut others = Vec::from(WORKING_DIRS.map(|base| (Path::new(base).join(&own), base)));
-        if source != Source::File && (named.is_empty() || self.variable("ETCD_DATA_DIR").is_some()) {
+        if named.is_empty() || (source != Source::File && self.variable("ETCD_DATA_DIR").is_some()) {
             others.push((BITNAMI_DATA.into(), WORKING_DIRS[2]));
         }
         others.retain(|(dir, _)| *dir != absolute);
@@ -235,6 +251,7 @@ mod tests {
             ("etcd --data-dir=./d +/var/lib/etcd/d/member", "/var/lib/etcd/d"),
             ("etcd --data-dir=/d +/var/lib/etcd/d/member +/bitnami/etcd/data/member", "/d"),
             ("cairn @/bitnami", BITNAMI_DATA),
+            ("cairn --config-file=/file +/bitnami/etcd/data/member", BITNAMI_DATA),
             ("ETCD_START_FROM_SNAPSHOT=yes cairn +/bitnami/etcd/data/member", BITNAMI_DATA),
             ("ETCD_DATA_DIR=/d cairn +/bitnami/etcd/data/member", BITNAMI_DATA),
             ("ETCD_DATA_DIR=/d cairn +/d/member +/bitnami/etcd/data/member", "/d"),
