@@ -3,8 +3,8 @@
 //! **Problem.** Each thread in use costs a wake-up for every event, and megabytes in the allocator. But a connection that is idle when
 //! it is accepted may be busy later, so it cannot be placed once and for all.
 //!
-//! **Idea.** The task with the key `k` runs on thread `k % width`. The width doubles when a thread is busy, and halves while all are
-//! calm. A task that is woken on another thread than its own moves there. There is no timer: threads measure the tasks that they poll.
+//! **Idea.** The task with the key `k` runs on thread `k % width`. The width doubles when a thread is busy, and halves while their
+//! average is low. A task that is woken on another thread than its own moves there. There is no timer: threads measure the tasks that they poll.
 //!
 //! **Left out.** A task's timers stay with the runtime that made them, so no runtime may end while another one still polls tasks.
 
@@ -24,16 +24,17 @@ use tokio::sync::Notify;
 /// The smallest width, so that one long request does not delay all others.
 pub const MIN_WIDTH: usize = 2;
 
-/// A thread is busy if it polls tasks for [`BUSY`] within a window, and calm with less than a quarter of that. Waits for the disk
+/// A thread is busy if it polls tasks for [`BUSY`] within a window. Waits for the disk
 /// count, since more threads would overlap them. Waits for a core do not.
-const WINDOW: Duration = Duration::from_millis(250);
-const BUSY: Duration = Duration::from_millis(75);
+const WINDOW: Duration = Duration::from_millis(500);
+const BUSY: Duration = Duration::from_millis(150);
 
 /// The most that one poll counts, so that a pause of the process is no load.
 const LONGEST_POLL: Duration = Duration::from_millis(50);
 
-/// The width halves for each such time in which all threads are calm.
-const CALM: Duration = Duration::from_secs(10);
+/// After each such time, the width halves until the threads have been a quarter as [`BUSY`] on average. So the short peaks of a
+/// periodic client keep no threads in use.
+const PERIOD: Duration = Duration::from_secs(10);
 
 /// The polls between two moves of a task, after [`Threads::shuffle`].
 const SHUFFLE_POLLS: usize = 16;
@@ -72,7 +73,9 @@ pub struct Threads {
 
 struct History {
     widened: Instant,
-    calm_since: Instant,
+    /// The start of the period, and the load of all threads since.
+    since: Instant,
+    load: Duration,
 }
 
 impl Threads {
@@ -84,7 +87,7 @@ impl Threads {
             entered: AtomicUsize::new(0),
             width: AtomicUsize::new(MIN_WIDTH.min(most)),
             widened: Notify::new(),
-            history: Mutex::new(History { widened: now, calm_since: now }),
+            history: Mutex::new(History { widened: now, since: now, load: Duration::ZERO }),
             is_shuffled: AtomicBool::new(false),
         })
     }
@@ -153,13 +156,14 @@ impl Threads {
         }
         let load = load.saturating_sub(core_wait());
         let mut history = self.history.lock();
-        if load >= BUSY / 4 {
-            history.calm_since = history.calm_since.max(now.min(start + WINDOW));
-        }
-        let mut width = self.width.load(Relaxed);
-        while width > MIN_WIDTH && now - history.calm_since >= CALM {
-            history.calm_since += CALM;
-            width = MIN_WIDTH.max(width / 2);
+        let (mut width, period) = (self.width.load(Relaxed), now - history.since);
+        history.load += load;
+        if period >= PERIOD {
+            let busy = history.load.div_duration_f64(period) / BUSY.div_duration_f64(WINDOW);
+            while width > MIN_WIDTH && 4.0 * busy < width as f64 {
+                width = MIN_WIDTH.max(width / 2);
+            }
+            (history.since, history.load) = (now, Duration::ZERO);
         }
         // An earlier window has measured tasks that have left since.
         let widens = load >= BUSY && start >= history.widened;
@@ -196,11 +200,13 @@ mod tests {
         assert_eq!(width_after(1_000, 2, 10), 2, "a fifth of a core");
         assert_eq!(width_after(2, 0, 5_000), 2);
         assert_eq!(width_after(3, 5_000, 5_000), 2, "pauses");
-        assert_eq!(width_after(300, 1, 1), 4);
-        assert_eq!(width_after(1_000, 1, 1), 12);
-        assert_eq!(width_after(6_000, 1, 10), 12, "neither busy nor calm");
-        assert_eq!(width_after(150, 1, 100), 6);
-        assert_eq!(width_after(3, 1, 60_000), 2);
+        assert_eq!(width_after(2, 0, 60_000), 2);
+        assert_eq!(width_after(600, 1, 1), 4);
+        assert_eq!(width_after(30_000, 1, 1), 12);
+        assert_eq!(width_after(6_000, 1, 4), 3, "a quarter of a core");
+        assert_eq!(width_after(30_000, 1, 1), 12);
+        let polled = (0..6).map(|_| (width_after(100, 1, 1), width_after(49, 0, 100)));
+        assert_eq!(Vec::from_iter(polled)[5], (2, 2), "a long list every five seconds");
     }
 
     #[test]
