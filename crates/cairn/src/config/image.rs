@@ -87,8 +87,14 @@ impl<'a> Container<'a> {
                         --data-dir DIR`"
                 .to_owned());
         }
-        // A variable that has had no effect must not lock out the clients of existing data.
-        let password = if has_data && self.runs_etcd { None } else { self.password()? };
+        // A variable that has had no effect must not lock out the clients of a cluster, also not through a new member.
+        let password = if self.runs_etcd { None } else { self.password()? };
+        if self.runs_etcd && self.env.iter().any(|(name, _)| Self::reads(name)) {
+            notes.push(Note::new(
+                Level::Warn,
+                "ETCD_ROOT_PASSWORD has no effect with the command etcd, as in Bitnami's image",
+            ));
+        }
         if source != Source::File && (password.is_some() || self.is_yes(NO_PASSWORD)) {
             for (name, url) in [
                 ("listen-client-urls", "http://0.0.0.0:2379"),
@@ -292,6 +298,7 @@ mod tests {
                 "10.0.0.1",
             ),
             ("ETCD_ROOT_PASSWORD=hunter2 cairn +/bitnami/etcd/data/member", "hunter2", "0.0.0.0"),
+            ("ETCD_ROOT_PASSWORD=hunter2 etcd", "", "localhost"),
             ("ETCD_ROOT_PASSWORD=hunter2 /bin/etcd +/default.etcd/member", "", "localhost"),
         ] {
             let (config, log) = in_image(words);
