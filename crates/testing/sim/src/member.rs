@@ -86,8 +86,13 @@ impl Member {
         let peer_urls = vec!["http://localhost:2380".into()];
         let founders = vec![apply::Member { id: ID, peer_urls, ..apply::Member::default() }];
         let identity = &Identity { id: ID, cluster_id: 1, founders, name: None };
-        let files =
-            MemberFiles { disk, identity, segment_bytes: plan.segment_bytes, flush_rows: plan.flush_rows };
+        let files = MemberFiles {
+            disk,
+            identity,
+            segment_bytes: plan.segment_bytes,
+            flush_rows: plan.flush_rows,
+            compresses: false,
+        };
         let flags = lone_settings();
         let (backend, stored) = files.recover(&flags, apply::Options::default())?;
         let StoredMember { cluster_id, machine, shared, wal, log, log_start, .. } = stored;

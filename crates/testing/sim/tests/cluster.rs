@@ -15,6 +15,7 @@ fn no_invariant_breaks_under_faults() {
     println!("{summary}");
     assert!(summary.failures.is_empty(), "{summary}");
     assert_eq!(summary.seeds, bounds.seeds);
+    assert!(!are_all() || summary.totals.dictionaries > 0, "{summary}");
     assert!(summary.fewest_kinds >= 6, "a run had too few kinds of faults: {summary}");
 }
 

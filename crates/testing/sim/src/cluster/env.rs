@@ -38,6 +38,8 @@ pub(crate) struct Env {
     pub(crate) network: Network,
     pub(crate) checks: Checks,
     pub(crate) fault_counts: FaultCounts,
+    /// Snapshots that were received with a compression dictionary.
+    pub(crate) dictionaries: u64,
     pub(crate) trace: u64,
     /// By member.
     pub(crate) machines: BTreeMap<u64, usize>,
@@ -85,6 +87,7 @@ impl Env {
             network: Network::new(machines),
             checks,
             fault_counts: FaultCounts::default(),
+            dictionaries: 0,
             trace,
             damaged: BTreeMap::new(),
             starts: vec![0; machines],

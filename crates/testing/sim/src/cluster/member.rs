@@ -215,6 +215,7 @@ pub(crate) struct MemberFiles<'a> {
     pub(crate) segment_bytes: u64,
     /// Rows and changes in one flush of the store.
     pub(crate) flush_rows: usize,
+    pub(crate) compresses: bool,
 }
 
 impl MemberFiles<'_> {
@@ -229,6 +230,9 @@ impl MemberFiles<'_> {
             flush_rows: self.flush_rows,
             // The values of simulated clients are short, and some must be stored apart from their rows.
             apart_bytes: 12,
+            compresses: self.compresses,
+            // For about the smallest dictionary that zstd trains.
+            sample_bytes: 12 << 10,
             ..backend::Options::default()
         };
         let backend = Backend::open(Storage::Custom(Box::new(self.disk.storage(Path::new(STORE)))), options)?;
@@ -264,8 +268,15 @@ impl DataDirectory for MemberFiles<'_> {
         let Some(meta) = snapshot else { return Ok(()) };
         let body = self.disk.read(&body_path(meta.index));
         ensure!(body.is_some(), "the log of member {} refers to a body that is not there", self.identity.id);
-        let body = Cursor::new(body.unwrap_or_default());
-        apply::snapshot::finish(backend, body, meta, target(self.disk, meta.index))?;
+        let (body, target) = (body.unwrap_or_default(), target(self.disk, meta.index));
+        if !body.starts_with(backend::PAIRS_MAGIC) {
+            apply::snapshot::finish(backend, Cursor::new(body), meta, target)?;
+        } else if backend.consistent().index < meta.index.0 {
+            // A server keeps the converted state instead of the body, which needs real files.
+            backend
+                .install(apply::snapshot::receive_pairs(backend, &mut &body[..], meta.into(), target)?)?
+                .publish();
+        }
         Ok(())
     }
 }
@@ -302,7 +313,9 @@ impl Member {
         if plan.tenants {
             flags.keep_history = Duration::from_secs([0, 0, 0, 3, 10][random.below(5) as usize]);
         }
-        let files = MemberFiles { disk: &disk, identity, segment_bytes: plan.segment_bytes, flush_rows };
+        let compresses = plan.compresses(process_id.0, process_id.1);
+        let files =
+            MemberFiles { disk: &disk, identity, segment_bytes: plan.segment_bytes, flush_rows, compresses };
         let is_new = !files.has_wal()?;
         let (backend, stored) = files.recover(&flags, machine_options)?;
         let StoredMember { cluster_id, machine, shared, mut wal, log: recovered, log_start, .. } = stored;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use apply::snapshot::Format;
+
 use crate::Random;
 
 /// A point or span of simulated time, in microseconds.
@@ -166,6 +168,10 @@ pub struct Plan {
     pub corrupt_check: Duration,
     /// `--scrub-interval`.
     pub scrub_interval: Time,
+    /// The format of snapshots. etcd's is still sent to earlier releases.
+    pub snapshot_format: Format,
+    /// Random bits, of which each process takes one as its `--compression`.
+    pub compression: u64,
     /// Authentication is enabled early in the run.
     pub authentication: bool,
     /// Members keep history, and tenants compact and read it. They enable authentication, so `authentication` must be false.
@@ -220,6 +226,8 @@ impl Plan {
             retention: None,
             corrupt_check: Duration::from_secs(20 * random.below(2)),
             scrub_interval: (10 + random.below(50)) * SECOND,
+            snapshot_format: if random.one_in(4) { Format::Bolt } else { Format::Pairs },
+            compression: random.next_u64(),
             authentication: false,
             tenants: false,
             quota: None,
@@ -240,6 +248,11 @@ impl Plan {
             faults: Vec::new(),
             ..Plan::from_seed(seed)
         }
+    }
+
+    /// Members differ, and each may change its flag at every other start.
+    pub(crate) fn compresses(&self, machine: usize, start: u64) -> bool {
+        self.compression.rotate_right(9 * machine as u32 + start as u32 / 2) & 1 == 1
     }
 
     pub(crate) fn allows(&self, fault: Fault) -> bool {

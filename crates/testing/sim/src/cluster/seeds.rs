@@ -40,6 +40,7 @@ impl fmt::Display for Summary {
         writeln!(f, "{} seeds, {:.1} simulated hours", self.seeds, seconds / 3600.0)?;
         writeln!(f, "{:.0} times real time per core", seconds / self.took.max(1e-9))?;
         writeln!(f, "{entries} entries, {responses} watch responses, {compared} hashes compared")?;
+        writeln!(f, "{} snapshots with dictionaries", self.totals.dictionaries)?;
         writeln!(f, "at least {} kinds of fault in each run:", self.fewest_kinds)?;
         for fault in Fault::ALL {
             writeln!(f, "  {:>9} {fault:?}", fault_counts.get(fault))?;

@@ -4,7 +4,6 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use apply::Failure;
-use apply::snapshot::Format;
 use duties::DutyFailure;
 use duties::compaction::compactor::NextStep;
 use duties::snapshots::SnapshotError;
@@ -55,7 +54,8 @@ impl Member {
             MemberEvent::Scrub => return self.scrub(thread),
             MemberEvent::MakeSnapshot(to, false) => self.duties.snapshots.fail(thread, to),
             MemberEvent::MakeSnapshot(to, true) => {
-                self.duties.snapshots.take(thread, to, Format::Bolt, || {
+                let format = thread.env(|env| env.plan.snapshot_format);
+                self.duties.snapshots.take(thread, to, format, || {
                     thread.sleep(MILLISECOND, Pause::Step);
                     true
                 })
@@ -229,12 +229,14 @@ impl Member {
         let prepare = |snapshot: &Snapshot| -> Result<_, SnapshotError> {
             let index = snapshot.meta.index;
             self.disk.write_whole(&body_path(index), body)?;
-            Ok(apply::snapshot::prepare(
-                self.engine.backend(),
-                Cursor::new(body),
-                snapshot,
-                target(&self.disk, index),
-            )?)
+            let (backend, target) = (self.engine.backend(), target(&self.disk, index));
+            if !body.starts_with(backend::PAIRS_MAGIC) {
+                return Ok(apply::snapshot::prepare(backend, Cursor::new(body), snapshot, target)?);
+            }
+            let has_dictionary = body.windows(12).any(|bucket| bucket == b"dictionaries");
+            thread.env(|env| env.dictionaries += u64::from(has_dictionary));
+            let incoming = apply::snapshot::receive_pairs(backend, &mut &*body, snapshot.into(), target)?;
+            Ok(apply::snapshot::load(incoming, snapshot.meta.clone())?)
         };
         match self.duties.snapshots.receive(thread, message, prepare, || ()) {
             Ok(()) => Ok(true),

@@ -18,6 +18,10 @@ const KEYS: u64 = 7;
 const FIRST: &[u8] = b"k";
 const END: &[u8] = b"l";
 
+/// What most values share. It is shorter only with a dictionary, which a member trains after about 64 of them.
+const COMMON: &[u8] = b" apiVersion: v1, kind: Pod, metadata: {namespace: default, labels: {app: web}}, spec: {restartPolicy: Always, \
+    containers: [{image: registry.example/nginx}]}, status: {qosClass: Burstable}";
+
 /// A random request: as the history records it, and as the member gets it.
 pub(crate) fn request(
     random: &mut Random,
@@ -84,6 +88,9 @@ fn key(random: &mut Random) -> Bytes {
 
 fn put(random: &mut Random, number: u64, part: u64) -> PutRequest {
     let mut value = format!("{number}.{part}").into_bytes();
+    if !number.is_multiple_of(4) {
+        value.extend_from_slice(COMMON);
+    }
     if random.one_in(12) {
         value.resize(random.below(1500) as usize + value.len(), b'.');
     }

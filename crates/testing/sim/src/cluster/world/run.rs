@@ -29,6 +29,8 @@ pub struct Report {
     pub responses: u64,
     /// Hashes compared.
     pub compared: u64,
+    /// Snapshots that were received with a compression dictionary.
+    pub dictionaries: u64,
     /// Events of the simulation.
     pub events: u64,
 }
@@ -44,6 +46,7 @@ impl Report {
         self.entries += other.entries;
         self.responses += other.responses;
         self.compared += other.compared;
+        self.dictionaries += other.dictionaries;
         self.events += other.events;
     }
 }
@@ -92,6 +95,7 @@ impl World {
             entries: self.env.checks.last(),
             responses: self.watchers.iter().map(|watcher| watcher.responses).sum(),
             compared: self.env.checks.compared,
+            dictionaries: self.env.dictionaries,
             events: self.env.queue.count(),
         })
     }
