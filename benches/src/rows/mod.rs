@@ -150,7 +150,7 @@ const CAIRN_ALONE: Row =
     Row { cairn_only: true, starts_server: true, sized: true, long: true, targets: &[], ..PLAIN };
 
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 73] = [
+pub(crate) static ROWS: [Row; 74] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
