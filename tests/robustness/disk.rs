@@ -469,7 +469,7 @@ async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
 
     cluster.start_member(joining)?;
     let is_refusal =
-        |line: &str| line.contains("refused a snapshot") && line.contains("No space left on device");
+        |line: &str| line.contains("snapshot") && line.contains("no space left: it needs more than");
     let refused = async || cluster.log(joining).lines().any(is_refusal).then_some(());
     wait_for("it refuses", refused).await.with_context(|| cluster.log_tails())?;
     cluster.client(&[0]).await?.put("meanwhile", "v", None).await?;
