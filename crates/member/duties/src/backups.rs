@@ -13,6 +13,7 @@ use mvcc::{HashKv, Store};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+use crate::calls::keep_history;
 use crate::{LocalMember, MembershipHost};
 
 /// How long the writer waits for a read round.
@@ -31,6 +32,13 @@ pub fn leading_term(engine: &Engine) -> Option<u64> {
 pub fn connected_peers(host: &impl MembershipHost) -> Vec<u64> {
     let is_connected = |id: &u64| *id != host.id() && host.connected_for(*id).is_some();
     host.cluster().members.keys().copied().filter(is_connected).collect()
+}
+
+/// See [`backup::Source::should_register`].
+pub async fn should_register(host: &impl MembershipHost, id: u64) -> bool {
+    let cluster = host.cluster();
+    let Some(voter) = cluster.members.get(&id).filter(|other| !other.is_learner) else { return false };
+    keep_history::request(host, voter).await.is_ok_and(|response| response.log_level >= 2)
 }
 
 /// The writer's request for a read round. It makes one at a time.

@@ -16,8 +16,9 @@ use replica::wire;
 use crate::calls::{addressed, keep_history};
 use crate::{MembershipHost, Signing, membership};
 
-/// Members report this number, which rises with each new [`Capability`]. Release 0.2.0 has 0.
-pub(crate) const LOG_LEVEL: u32 = 1;
+/// Members report this number, which rises with each new [`Capability`]. Release 0.2.0 has 0, and 0.3.0 has 1.
+/// From 2 on, a member registers in its backup folder.
+pub(crate) const LOG_LEVEL: u32 = 2;
 
 /// A group of entries that a member understands or does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -333,11 +333,6 @@ impl Peers {
         self.0.hub.member(id)?.dial_failure()
     }
 
-    /// True if a member runs etcd.
-    pub fn is_etcd(&self, id: u64) -> bool {
-        self.0.hub.member(id).is_some_and(|link| link.is_etcd.load(Ordering::Relaxed))
-    }
-
     /// True if a member runs with another secret or with none, although it should have this one's.
     pub fn lacks_secret(&self, id: u64) -> bool {
         let Some(link) = self.0.hub.member(id) else { return false };

@@ -7,7 +7,7 @@ pub fn waits(member: &Member) -> Vec<String> {
     let mut waits = duties::waits::current(member);
     let (cluster, unregistered) = (member.cluster(), member.scheduled_backups.status().unregistered);
     for other in cluster.members.values().filter(|other| member.peers().active_since(other.id).is_some()) {
-        let apply::Member { id, name, peer_urls, is_learner, .. } = other;
+        let apply::Member { id, name, peer_urls, .. } = other;
         if let Some(error) = member.peers().dial_failure(*id) {
             waits.push(format!(
                 "Member {name} does not respond at its new peer URL {} ({error}), and only old connections to it still work. \
@@ -15,8 +15,7 @@ pub fn waits(member: &Member) -> Vec<String> {
                 peer_urls.join(",")
             ));
         }
-        // Learners and etcd write no backups.
-        if unregistered.contains(id) && !is_learner && !member.peers().is_etcd(*id) {
+        if unregistered.contains(id) {
             waits.push(format!(
                 "Member {name} has not registered in the leader's backup folder, so the backups will be split or stop when it leads. \
                  Give all members the same --backup-url, and make it a shared folder or a bucket."

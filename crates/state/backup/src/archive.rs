@@ -1,6 +1,5 @@
 //! Reads and writes the objects of one cluster, and checks what it reads against the manifest.
 
-use std::collections::BTreeSet;
 use std::pin::pin;
 
 use backend::pace;
@@ -86,17 +85,6 @@ impl Archive {
             return Err(Error::Settings(why.to_owned()));
         }
         Ok(found)
-    }
-
-    /// Records that a member sees this folder.
-    pub(crate) async fn register(&self, member: u64) -> Result<(), Error> {
-        self.objects.put(&format!("{MEMBERS}/{member:016x}"), Vec::new()).await
-    }
-
-    /// The members that have registered.
-    pub(crate) async fn registered(&self) -> Result<BTreeSet<u64>, Error> {
-        let names = self.objects.list(MEMBERS).await?.into_iter().map(|object| object.name);
-        Ok(names.filter_map(|name| u64::from_str_radix(name.rsplit('/').next()?, 16).ok()).collect())
     }
 
     /// Creates the folder, and removes the unfinished uploads of earlier leaders.

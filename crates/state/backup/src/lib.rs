@@ -60,6 +60,7 @@ mod folder;
 mod http;
 mod increment;
 mod manifest;
+mod members;
 mod moment;
 mod objects;
 mod origin;

@@ -19,6 +19,11 @@ pub trait Source: Send + Sync {
     /// The ids of the other members that are connected.
     fn peers(&self) -> Vec<u64>;
 
+    /// Whether another member can lead, responds, and runs a release that registers in the folder.
+    fn should_register(&self, _member: u64) -> impl Future<Output = bool> {
+        async { true }
+    }
+
     /// How this member's data began.
     fn beginning(&self) -> Beginning;
 

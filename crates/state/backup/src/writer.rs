@@ -14,6 +14,7 @@ use crate::control::{Control, State, Status, conflict_text};
 use crate::drill;
 use crate::error::Error;
 use crate::manifest::{Full, Id, Manifest};
+use crate::members;
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::prune::{Removed, Surplus, delete_manifests};
@@ -50,12 +51,6 @@ const PROGRESS: Duration = Duration::from_secs(2);
 /// After so many failed writes in a row the folder may be full, so the retention is applied.
 const MAY_BE_FULL: u64 = 3;
 
-/// How often a member registers in the folder.
-const REGISTRATIONS: Duration = Duration::from_secs(600);
-
-/// The time that a connected member has to register.
-const REGISTRATION_TIME: Duration = Duration::from_secs(5);
-
 /// The longest backoff after failures.
 const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
@@ -85,7 +80,8 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
     tokio::select! {
         biased;
         () = control.finishing() => {}
-        () = register(source, archive) => {}
+        () = members::register(source, archive) => {}
+        () = members::check(source, archive, control) => {}
         () = writer.work() => {}
         () = drill::run(source, archive, plan.drills.as_ref(), control, attempts) => {}
         () = attempts.tidy() => {}
@@ -93,14 +89,6 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
     let (written, _) = tokio::join!(writer.write_last_increment(), attempts.remove_ended());
     if let Err(error) = written {
         tracing::warn!(%error, "cannot write the last increment of the backups");
-    }
-}
-
-/// Lets the leader see that this member has the same folder. The leader reports it if this fails.
-async fn register(source: &impl Source, archive: &Archive) {
-    loop {
-        let is_done = archive.register(source.id()).await.is_ok();
-        source.sleep(if is_done { REGISTRATIONS } else { AUDITS }).await;
     }
 }
 
@@ -155,10 +143,6 @@ struct Tenure {
     /// When the next round is due, and the size of the log at the last one.
     round_due: (Duration, u64),
     audit_due: Duration,
-    /// The members that were seen in the folder, the connected ones that were missing at the last check, and when the next is due.
-    registered: Vec<u64>,
-    missing: Vec<u64>,
-    members_due: Duration,
     /// When the last full backup was made, or was due while nothing had changed.
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
@@ -203,36 +187,7 @@ impl<S: Source> Writer<'_, S> {
                 self.control.state.lock().full_after = None;
             }
             self.prune_if_due().await;
-            self.check_members().await;
         }
-    }
-
-    /// Reports the connected members that are missing in the folder twice in a row: one that has just started may be about to register.
-    async fn check_members(&mut self) {
-        let Tenure { registered, missing, members_due, knows_folder, .. } = &mut self.tenure;
-        if !*knows_folder || self.source.elapsed() < *members_due {
-            return;
-        }
-        let mut peers = self.source.peers();
-        peers.retain(|peer| !registered.contains(peer));
-        if !peers.is_empty() {
-            *members_due = self.source.elapsed() + if peers == *missing { AUDITS } else { REGISTRATION_TIME };
-            // The rounds report a folder that cannot be read.
-            let Ok(listed) = self.archive.registered().await else { return };
-            registered.extend(peers.extract_if(.., |peer| listed.contains(peer)));
-        }
-        let mut unregistered = std::mem::replace(missing, peers);
-        unregistered.retain(|peer| missing.contains(peer));
-        let status = &mut self.control.state.lock().status;
-        if !unregistered.is_empty() && unregistered != status.unregistered {
-            let members: Vec<String> = unregistered.iter().map(|member| format!("{member:x}")).collect();
-            tracing::warn!(
-                members = members.join(","),
-                hint = "they have another folder or no --backup-url, or run an earlier version",
-                "some members have not registered in this backup folder"
-            );
-        }
-        status.unregistered = unregistered;
     }
 
     async fn wait(&self) {

@@ -190,6 +190,10 @@ impl Source for ThisMember {
         backups::connected_peers(&*self.member)
     }
 
+    async fn should_register(&self, member: u64) -> bool {
+        backups::should_register(&*self.member, member).await
+    }
+
     fn beginning(&self) -> Beginning {
         self.beginning
     }

@@ -695,3 +695,24 @@ fn the_first_release_may_prune_and_may_begin_the_next_timeline() {
         assert_eq!(timelines.iter().map(|timeline| timeline.is_latest).collect::<Vec<_>>(), [false, true]);
     });
 }
+
+#[test]
+fn a_member_is_reported_only_while_it_has_another_folder() {
+    simulate(async || {
+        let scene = Scene::after(10, &plan()).await;
+        let unregistered = || scene.process.control.status().unregistered;
+        let [_second, third] = [1, 2].map(|id| scene.cluster.start(id, &scene.archive, &plan()));
+        wait(35).await;
+        for name in scene.bucket.names("member").await {
+            scene.bucket.damage(&name, Damage::Delete).await;
+        }
+        for _ in 0..100 {
+            assert!(unregistered().is_empty());
+            wait(1).await;
+        }
+        drop(third);
+        let _moved = scene.cluster.start(2, &Bucket::new().archive(Keys::default()), &plan());
+        wait(75).await;
+        assert_eq!(unregistered(), [2]);
+    });
+}
