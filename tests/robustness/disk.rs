@@ -287,23 +287,29 @@ async fn status_warns_of_a_disk_without_a_free_byte() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_member_without_room_for_its_snapshot_is_reported_and_recovers() -> Result<()> {
-    // A member that compresses finds out only while it writes.
-    for (compression, reason) in
-        [("--compression=none", "it needs more than"), ("--compression=zstd", "No space left")]
-    {
+    // Only a member that is the first to compress the data finds out while it writes.
+    let (none, zstd) = ("--compression=none", "--compression=zstd");
+    for (compression, of_learner, repeats, reason) in [
+        (none, none, 1, "it needs more than"),
+        (zstd, zstd, 1, "it needs more than"),
+        (zstd, none, 25_000, "would need less"),
+        (none, zstd, 1, "No space left"),
+    ] {
         let flags = ["--snapshot-count=2", "--snapshot-catchup-entries=1", compression];
         let disk = Disk::small(300 << 10)?;
         let mut cluster = Cluster::start(Plan::of(1).small_segments().flags(&flags)).await?;
         let (mut client, mut rng) = (cluster.client(&[0]).await?, tests::support::Rng(1));
         for key in 0..24 {
-            let value: Vec<u8> = (0..125_000).flat_map(|_| rng.below(u64::MAX).to_le_bytes()).collect();
-            client.put(key.to_string(), value, None).await?;
+            let value: Vec<u8> =
+                (0..125_000 / repeats).flat_map(|_| rng.below(u64::MAX).to_le_bytes()).collect();
+            client.put(key.to_string(), value.repeat(repeats), None).await?;
         }
         // This flushes, so the log is dropped.
         client.defragment().await?;
         let learner = cluster.add(System::Cairn, true).await?;
         cluster.set_data_directory(learner, &disk.path().join("data"));
         disk.fill(12 << 10)?;
+        cluster.flags_mut().push(of_learner.to_owned());
         cluster.start_member(learner)?;
         let status = || {
             let output =

@@ -50,11 +50,11 @@ pub trait Events: Send + Sync + 'static {
         receipt.refused("this format is not supported");
     }
 
-    /// Checks that a database of this size can be stored, before it is received. etcd and earlier releases announce no size.
+    /// Checks that a [`Database`](crate::Database) can be stored, before it is received. etcd and earlier releases announce no size.
     ///
     /// # Errors
     /// The reason, for the sender.
-    fn check_room(&self, _bytes: u64, _is_pairs: bool) -> Result<(), String> {
+    fn check_room(&self, _bytes: u64, _saved: Option<u64>, _is_pairs: bool) -> Result<(), String> {
         Ok(())
     }
 

@@ -67,6 +67,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     let checksum = checksum_in(request.headers()).map_err(|error| bad(&error.to_string()))?;
     let is_pairs = request.uri().path() == paths::SNAPSHOT_PAIRS;
     let size = identity::text(request.headers(), &identity::DATABASE_SIZE).parse().unwrap_or(0);
+    let saved = identity::text(request.headers(), &identity::DATABASE_SAVED).parse().ok();
     let seal = request.extensions().get::<Signed>().and_then(Signed::seal);
     let mut source = Source::new(request.into_body(), hub.settings.read_timeout);
     source.seal = seal;
@@ -78,7 +79,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
         hub.refused(from, &why);
         bad(&why)
     })?;
-    let result = store(hub, message, Announced { index, size, is_pairs, checksum }, &mut source).await;
+    let result = store(hub, message, Announced { index, size, saved, is_pairs, checksum }, &mut source).await;
     hub.events.transfer_ended(hub.settings.id, result.clone().map_err(|(_, why)| why));
     if result.is_err() {
         tokio::spawn(async move {
@@ -94,6 +95,7 @@ struct Announced {
     index: u64,
     /// 0 if it is unknown.
     size: u64,
+    saved: Option<u64>,
     is_pairs: bool,
     checksum: Option<u32>,
 }
@@ -105,7 +107,7 @@ async fn store(
     announced: Announced,
     source: &mut Source<Incoming>,
 ) -> Result<(), Refusal> {
-    let Announced { index, size, is_pairs, checksum } = announced;
+    let Announced { index, size, saved, is_pairs, checksum } = announced;
     let from = message.from.0;
     let link = hub.link(from);
     let unknown = Counters::default();
@@ -119,7 +121,7 @@ async fn store(
         tracing::warn!("remote-peer-id" = id, %error, "failed to save incoming database snapshot");
         (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
     };
-    hub.events.check_room(size, is_pairs).map_err(io::Error::other).map_err(failed)?;
+    hub.events.check_room(size, saved, is_pairs).map_err(io::Error::other).map_err(failed)?;
     let (receipt, mut answer) = Receipt::new();
     let (bytes, syncing) = if is_pairs {
         let (delivery, body) = Delivery::begin();
