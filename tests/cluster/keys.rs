@@ -296,11 +296,10 @@ async fn a_file_that_cannot_be_imported_changes_nothing() -> Result<()> {
     desk.file(&Vec::from_iter((0..400).map(|n| format!("/{n}"))), &"v".repeat(20_000))?;
     desk.run("import f --yes")?.fails_with("the quota has room for")?;
     desk.ok("ctl get /a --keys-only -w json > names")?;
-    desk.run("import names --yes")?.fails_with("would lose its value")?;
+    desk.run("import names --yes")?.fails_with("add --empty-values")?;
     assert_eq!(contents(client, "/").await?, [(b"a".to_vec(), b"old".to_vec())]);
     desk.run("import names --yes --to-prefix /t")?.fails_with("--keys-only")?;
-    desk.ok(r#"ctl get /a --keys-only -w json | sed 's/"key"/"value":"",&/' > empty"#)?;
-    ensure!(desk.ok("import empty --yes --to-prefix /t")?.contains("1 created"));
+    ensure!(desk.ok("import names --yes --to-prefix /t --empty-values")?.contains("1 created"));
     desk.file(&["/a", "/b"], &"v".repeat(20_800))?;
     desk.ok("import f --yes").map(drop)
 }

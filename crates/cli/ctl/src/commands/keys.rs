@@ -102,6 +102,7 @@ const EXPORT: Command = Command {
 };
 
 const IMPORT_HELP: &str = r#"Writes the keys from `cairn export`, `etcdctl get -w json` or `consul kv export`.
+It also reads the list that `jq .kvs` leaves, and Consul's /v1/kv/?recurse.
 The file - is standard input. Other keys stay as they are.
 
 On a terminal it shows the plan and asks. Otherwise it needs --yes. The exit code
@@ -120,6 +121,7 @@ const IMPORT: Command = Command {
         text("ttl", "give the keys that had a lease a new one with this TTL"),
         switch("without-lease", "make the keys that had a lease permanent"),
         switch("include-leased", "also change keys that have a live lease, which they keep"),
+        switch("empty-values", "accept a file of etcdctl in which all values are empty"),
         flag("max-txn-ops", Kind::Uint32, "128", "maximum number of operations in a transaction"),
     ],
     run: Some(Run::Client(|call| Box::pin(import::import(call)))),

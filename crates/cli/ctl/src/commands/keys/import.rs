@@ -155,9 +155,9 @@ impl<'a> Import<'a> {
             Some(_) => Action::Change,
             None => Action::PutBack,
         };
-        if action.writes() && !self.source.about.has_values {
-            let why = "would lose its value: the file has none, as with --keys-only. \
-                       If all values are meant to be empty, add \"value\": \"\" to an entry";
+        if action.writes() && !self.source.about.has_values && !flags.is_set("empty-values") {
+            let why = "would be empty: the file has no values, as with --keys-only. \
+                       If all values are meant to be empty, add --empty-values";
             return Err(self.source.refusal(entry, why));
         }
         let (seen, replaced) = now.map_or((0, 0), |now| (now.mod_revision, now.size as u32));

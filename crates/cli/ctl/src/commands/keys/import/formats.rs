@@ -151,6 +151,9 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw
                 return Err(scanner.flaw(EXPECTED));
             }
         }
+        Some(b'n') if scanner.value().is_ok_and(|value| value.is_null()) => {
+            about.notes.insert("the file is `null`, which `jq .kvs` prints if it finds no keys");
+        }
         Some(byte) => return Err(scanner.flaw(format!("it begins with {}; {EXPECTED}", go::quote(&[byte])))),
         None => return Err(scanner.flaw("the file is empty")),
     }
@@ -319,6 +322,8 @@ mod tests {
         }
         assert!(entries(br#"{"header":{"revision":2}}"#).unwrap().is_empty());
         assert!(entries(br#"{"header":{"revision":2},"count":3}"#).is_err());
+        assert!(entries(b"null\n").unwrap().is_empty());
+        assert!(entries(b"name: a\n").is_err());
     }
 
     #[test]
