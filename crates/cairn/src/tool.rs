@@ -26,7 +26,7 @@ use crate::flags::help::ETCD_VERSION;
 use crate::{offline, output};
 pub(crate) use commands::paths;
 use commands::{CAIRN, ETCDUTL, OWN};
-use line::{arranged, meant, unknown_word};
+use line::{arranged, meant, unknown_word, with_help_flag};
 
 /// Runs the command in the arguments, which begin with the program's name. None if they are for the server.
 pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
@@ -35,7 +35,7 @@ pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
         Some("etcdctl") => etcdctl(line),
         Some("etcdutl") => etcdutl(line),
         Some("etcd") => ctl::perform(&OWN, &arranged(&OWN, line)?),
-        _ => cairn(&arranged(&CAIRN, line)?),
+        _ => cairn(&arranged(&CAIRN, &with_help_flag(line))?),
     };
     Some(match result {
         Ok(text) => output::print(&text),

@@ -69,7 +69,9 @@ pub(crate) fn load(args: &[String], env: &[(String, String)], system: &System) -
     env.retain(|(name, _)| container.is_none() || !Container::reads(name));
     let env = &cleaned::environment(&env, system, &mut notes);
     let (given, stray) = match parse::arguments(args.get(1..).unwrap_or_default(), &mut notes) {
-        Ok(parse::Parsed::Help) => return stop(help::full(), String::new(), 0),
+        Ok(parse::Parsed::Help) => {
+            return stop(help::full(args.first().map_or("", String::as_str)), String::new(), 0);
+        }
         Ok(parse::Parsed::Flags { given, stray }) => (given, stray),
         Err(message) => return stop(String::new(), message + "\n", WRONG_FLAG),
     };

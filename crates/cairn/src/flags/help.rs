@@ -34,9 +34,9 @@ const USAGE: &str = "Usage:
 const WIDTH: usize = 80;
 
 /// The output of `--help`.
-pub(crate) fn full() -> String {
+pub(crate) fn full(program: &str) -> String {
     let mut text = USAGE.to_owned();
-    let paths = crate::tool::paths();
+    let paths = crate::tool::paths(program);
     for group in ctl::group::ALL {
         let _ = writeln!(text, "\n{group}:");
         for path in paths.iter().filter(|path| path[1].group == group) {
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn help_names_every_flag_and_fits_the_screen() {
-        let help = full();
+        let help = full("cairn");
         for flag in FLAGS.iter().filter(|flag| !flag.section.is_empty()) {
             let name = format!("  --{}", flag.name);
             let found = help.lines().find(|line| line.split(" '").next() == Some(&name)).unwrap();
@@ -159,17 +159,18 @@ mod tests {
 
     #[test]
     fn help_lists_every_command_and_the_daily_ones_first() {
-        let help = full();
+        let help = full("cairn");
         let position = |name: &str| help.find(&format!("\n    {name} ")).expect(name);
         assert!(
             ["get", "undo", "replica promote", "backup now", "dev", "gateway start"]
                 .map(position)
                 .is_sorted()
         );
-        for path in crate::tool::paths() {
+        for path in crate::tool::paths("cairn") {
             position(&ctl::names(&path[1..]));
         }
         assert!(["--endpoints", "--cacert", "--user"].iter().all(|flag| help.contains(flag)));
+        assert!(help.contains("    member add ") && !full("/bin/etcd").contains("    member add "));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The trees of `cairn` and `etcdutl`, and the table of the commands that both have.
 
+use std::path::Path;
 use std::sync::LazyLock;
 
 use ctl::{Command, Run, group};
@@ -38,9 +39,9 @@ pub(super) static ETCDUTL: LazyLock<Command> = LazyLock::new(|| {
     }
 });
 
-/// The path from `cairn` to each command that can run. The commands of `ctl` are left to its own help.
-pub(crate) fn paths() -> Vec<Vec<&'static Command>> {
-    paths_from(&CAIRN)
+/// The path from `cairn` to each command that can run under a program's name. The commands of `ctl` are left to its own help.
+pub(crate) fn paths(program: &str) -> Vec<Vec<&'static Command>> {
+    paths_from(if Path::new(program).ends_with("etcd") { &OWN } else { &CAIRN })
 }
 
 pub(super) fn paths_from(root: &'static Command) -> Vec<Vec<&'static Command>> {

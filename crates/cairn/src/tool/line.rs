@@ -19,13 +19,29 @@ pub(super) fn arranged(root: &'static Command, line: &[String]) -> Option<Vec<St
     let mut names = vec![rest.remove(at)];
     while !is_program(command)
         && let Some(next) = next_word(command, &rest, at)
-        && let [_, below] = find(command, &rest[next..=next]).0[..]
+        && let Some(below) = subcommand(command, &rest[next])
     {
-        names.push(rest.remove(next));
+        rest.remove(next);
+        names.push(below.name().to_owned());
         command = below;
         at = next;
     }
     Some([names, rest].concat())
+}
+
+/// The command with this name or abbreviation. etcdctl's commands make no abbreviation of Cairn's own ambiguous.
+fn subcommand(family: &'static Command, word: &str) -> Option<&'static Command> {
+    let mut own =
+        family.below.iter().filter(|below| below.name().starts_with(word) && !ctl::is_borrowed(below));
+    let own = own.next().filter(|_| own.next().is_none() && !word.is_empty());
+    find(family, &[word.to_owned()]).0.get(1).copied().or(own)
+}
+
+/// Turns `help member add` into `member add --help`.
+pub(super) fn with_help_flag(line: &[String]) -> Vec<String> {
+    let Some(at) = next_word(&CAIRN, line, 0).filter(|at| line[*at] == "help") else { return line.to_vec() };
+    let names = line[at + 1..].iter().take_while(|word| !word.starts_with('-'));
+    names.cloned().chain(["--help".to_owned()]).collect()
 }
 
 fn is_program(command: &Command) -> bool {
@@ -118,7 +134,7 @@ mod tests {
     fn flags_may_stand_before_and_between_the_names() {
         for (line, expected) in [
             ("--data-dir x snapshot restore f", "snapshot restore --data-dir x f"),
-            ("--skip-hash-check snapshot rest f --name a", "snapshot rest --skip-hash-check f --name a"),
+            ("--skip-hash-check snapshot rest f --name a", "snapshot restore --skip-hash-check f --name a"),
             ("-w json hashkv -- f", "hashkv -w json -- f"),
             ("-wjson --yes --to=5 undo /a --exact", "undo -wjson --yes --to=5 /a --exact"),
             ("--user status -w json ctl get k", "ctl --user status -w json get k"),
@@ -129,10 +145,15 @@ mod tests {
             ("--prefix watch a -- ls -l", "watch --prefix a -- ls -l"),
             ("-w table endpoint --cluster status", "endpoint status -w table --cluster"),
             ("--endpoints x snapshot save f", "snapshot save --endpoints x f"),
+            ("snapshot s f", "snapshot status f"),
+            ("snapshot sa f", "snapshot save f"),
+            ("--endpoints x help member add", "member add --help"),
+            ("help lock a -- ls", "lock a --help"),
+            ("put help me", "put help me"),
             ("compact 5", "compaction 5"),
             ("backup get now", "backup get now"),
         ] {
-            assert_eq!(arranged(&CAIRN, &words(line)), Some(words(expected)));
+            assert_eq!(arranged(&CAIRN, &with_help_flag(&words(line))), Some(words(expected)));
         }
     }
 
