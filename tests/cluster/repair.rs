@@ -379,7 +379,7 @@ async fn a_removed_member_stays_out_until_its_address_is_added() -> Result<()> {
     cluster.remove(2).await?;
     cluster.start_member(2)?;
     ensure!(!cluster.ended(2).await?.success(), "it exits with an error");
-    ensure!(cluster.log(2).contains("`etcdctl member add NAME"), "{}", cluster.log_tails());
+    ensure!(cluster.log(2).contains("`cairn member add NAME"), "{}", cluster.log_tails());
     ensure!(roles(&cluster, 0).await? == (2, 0) && evidence(cluster.data_directory(2))?.is_empty());
 
     let (mut client, learner) =

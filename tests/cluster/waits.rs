@@ -54,6 +54,8 @@ async fn a_peer_url_that_was_changed_too_early_is_reported() -> Result<()> {
     client.member_update(cluster.id(2), [url.replace("http:", "https:")]).await?;
     let status = status_at(&cluster, "cairn_server_blocked_tasks 1").await?;
     ensure!(status.contains("Member m2 does not respond at its new peer URL https:"), "{status}");
+    let check = cairn(&cluster, "check cluster")?;
+    ensure!(check.contains("WRONG  survey") && check.contains("its new peer URL"), "{check}");
     client.member_update(cluster.id(2), [url]).await?;
     ensure!(!status_at(&cluster, "cairn_server_blocked_tasks 0").await?.contains("peer URL"));
     Ok(())
@@ -69,6 +71,8 @@ async fn a_member_with_its_own_backup_folder_is_reported() -> Result<()> {
     cluster.make_leader(0).await?;
     let status = status_at(&cluster, "cairn_server_blocked_tasks 1").await?;
     ensure!(status.contains("m2 has not registered") && !status.contains("m1 has not"), "{status}");
+    let check = cairn(&cluster, "check cluster")?;
+    ensure!(check.contains("WRONG  survey: m0: Member m2 has not registered"), "{check}");
     Ok(())
 }
 

@@ -177,14 +177,12 @@ pub fn damage_advice(host: &impl RepairHost) -> &'static str {
     let is_voter = !is_learner(&cluster, host.id());
     match cluster.voters().len() {
         1 if is_voter => {
-            "Do not stop it: stop the clients that write, run `etcdctl snapshot save`, and restore that snapshot, or a backup if it fails, on a sound disk."
+            "Do not stop it: stop the clients that write, run `cairn snapshot save`, and restore that snapshot, or a backup if it fails, on a sound disk."
         }
         voters if voters < MIN_VOTERS && is_voter => {
-            "While it still runs, remove it with `etcdctl member remove`; then add it again with an empty data directory."
+            "While it still runs, remove it with `cairn member remove`; then add it again with an empty data directory."
         }
-        _ if host.settings().auto_repair => {
-            "It asks for its repair. If that is blocked, `cairn status` has the reason; you can then replace it."
-        }
+        _ if host.settings().auto_repair => "It asks for its repair. If that stays blocked, replace it.",
         _ => "Replace it, or restart all members with --auto-repair, one at a time and this one last.",
     }
 }

@@ -66,7 +66,7 @@ impl Waits {
 pub fn report(member: &impl LocalMember, work: Work, error: Option<&dyn Display>) {
     let error = error.map(ToString::to_string);
     let begun = member.phases().waits.note(work, error, member.raft().term(), member.now());
-    if let Some(reason) = begun.and_then(|error| describe(member, work, &error)) {
+    if let Some(reason) = begun.and_then(|error| describe(&member.cluster(), member.id(), work, &error)) {
         tracing::warn!(reason, "waiting to retry");
     }
 }
@@ -74,13 +74,15 @@ pub fn report(member: &impl LocalMember, work: Work, error: Option<&dyn Display>
 /// For each work that keeps failing: what it is, why, and the next step.
 pub fn current(member: &impl LocalMember) -> Vec<String> {
     let reasons = member.phases().waits.reasons(member.raft().term());
-    reasons.iter().filter_map(|(work, reason)| describe(member, *work, reason)).collect()
+    reasons
+        .iter()
+        .filter_map(|(work, reason)| describe(&member.cluster(), member.id(), *work, reason))
+        .collect()
 }
 
 /// None if the work is no longer needed.
-fn describe(member: &impl LocalMember, work: Work, reason: &str) -> Option<String> {
+fn describe(cluster: &apply::Cluster, own: u64, work: Work, reason: &str) -> Option<String> {
     const SNAPSHOT: &str = "If its disk is full, free space there; otherwise read its log and the leader's. The leader retries with backoff.";
-    let cluster = member.cluster();
     let name =
         |one: &apply::Member| if one.name.is_empty() { format!("{:x}", one.id) } else { one.name.clone() };
     let (what, next_step) = match work {
@@ -88,9 +90,7 @@ fn describe(member: &impl LocalMember, work: Work, reason: &str) -> Option<Strin
         Work::Repair => {
             ("This member's repair is blocked".to_owned(), "Remove that cause, or replace the member.")
         }
-        Work::Snapshot(id) if id == member.id() => {
-            ("This member cannot receive a snapshot".to_owned(), SNAPSHOT)
-        }
+        Work::Snapshot(id) if id == own => ("This member cannot receive a snapshot".to_owned(), SNAPSHOT),
         Work::Snapshot(id) => {
             (format!("Member {} cannot be sent a snapshot", name(cluster.members.get(&id)?)), SNAPSHOT)
         }
@@ -142,6 +142,29 @@ mod tests {
                 "at {seconds}"
             );
             assert_eq!(waits.reasons(term + 1), []);
+        }
+    }
+
+    #[test]
+    fn work_is_described_with_its_cause_while_it_is_needed() {
+        let mut cluster = apply::Cluster::default();
+        for (id, is_learner) in [(2, false), (10, true)] {
+            cluster.members.insert(id, apply::Member { id, is_learner, ..apply::Member::default() });
+        }
+        for (work, part) in [
+            (Work::Apply, "stalled: why. Check its disk"),
+            (Work::Repair, "blocked: why. Remove"),
+            (Work::Snapshot(1), "cannot receive a snapshot: why. If"),
+            (Work::Snapshot(2), "2 cannot be sent a snapshot: why. If"),
+            (Work::Promotion(10), "a cannot be promoted: why. Start"),
+            (Work::Authentication, "no client is accepted: why. Check"),
+            (Work::Compaction, "grows: why. Check"),
+            (Work::Scrub, "files: why. Check"),
+        ] {
+            assert!(describe(&cluster, 1, work, "why.").is_some_and(|text| text.contains(part)), "{work:?}");
+        }
+        for work in [Work::Snapshot(3), Work::Promotion(2), Work::Promotion(3)] {
+            assert_eq!(describe(&cluster, 1, work, "why"), None);
         }
     }
 }

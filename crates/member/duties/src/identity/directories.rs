@@ -42,7 +42,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
                     "a majority of the voters has another cluster history than this data directory: member {:x} was started \
                      with an emptied directory, or this disk is from an earlier cluster with the same IDs. If this is the right \
                      disk and the others were emptied, start this member with --force-new-cluster. Otherwise remove it with \
-                     `etcdctl member remove`, and add it again with an empty data directory",
+                     `cairn member remove`, and add it again with an empty data directory",
                     host.id()
                 );
             }

@@ -61,7 +61,7 @@ impl UnknownPeers {
 pub fn reason(dir: &DataDir) -> String {
     format!(
         "the cluster has members that this data directory does not know: it is an old image, or was emptied. Writes that this \
-         member has accepted since are not in the cluster. Remove it with `etcdctl member remove` at another member, and add it \
+         member has accepted since are not in the cluster. Remove it with `cairn member remove` at another member, and add it \
          again with an empty data directory. To keep this data instead, stop the other members for good and delete {}",
         dir.path(StateFile::Outdated).display()
     )

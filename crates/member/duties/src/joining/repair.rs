@@ -180,7 +180,7 @@ impl<'a> Place<'a> {
             Some(added) => Ok(Place::Ready(added)),
             None => Err(format!(
                 "member {former:x} has been permanently removed from the cluster; to let this machine in again, run \
-                 `etcdctl member add NAME --peer-urls={}` and start it",
+                 `cairn member add NAME --peer-urls={}` and start it",
                 request.peer_urls.join(",")
             )),
         }
@@ -257,7 +257,7 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
     if !is_the_member && !planted::is("copy-is-repaired") {
         let reason = format!(
             "this process does not answer at {}, the peer URL of member {id:x}: it runs on a copy of that member's data, or \
-             the URL needs `etcdctl member update`",
+             the URL needs `cairn member update`",
             urls.join(",")
         );
         // A member with an obstacle may exit as soon as it has reported that.

@@ -75,7 +75,7 @@ impl Fitness {
                 "local-member-id" = format!("{:x}", host.id()),
                 "peer-urls" = urls.unwrap_or_default(),
                 "no other member can connect to this member, so it declines the leadership; if its address has changed, run \
-                 `etcdctl member update`"
+                 `cairn member update`"
             );
         }
         self.unreachable_ticks >= limit

@@ -42,7 +42,7 @@ pub(crate) async fn admit(
         return crate::joining::admit(host, &request).await;
     };
     let why = format!(
-        "{refusal}; or add this machine by `etcdctl member add {} --peer-urls={}`, and it joins",
+        "{refusal}; or add this machine by `cairn member add {} --peer-urls={}`, and it joins",
         request.name,
         request.peer_urls.join(",")
     );

@@ -31,10 +31,10 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         let who = name(member, alarm.member_id);
         advice.push(match alarm.alarm() {
             AlarmType::Nospace => format!(
-                "{who} has reached its quota, and writes are refused. Delete keys and compact, or raise --quota-backend-bytes. If that member is down, run `etcdctl alarm disarm` afterwards."
+                "{who} has reached its quota, and writes are refused. Delete keys and compact, or raise --quota-backend-bytes. If that member is down, run `cairn alarm disarm` afterwards."
             ),
             AlarmType::Corrupt if alarm.member_id == 0 => {
-                "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one. If they agree again and the alarm stays, run `etcdctl alarm disarm`.".to_owned()
+                "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one. If they agree again and the alarm stays, run `cairn alarm disarm`.".to_owned()
             }
             AlarmType::Corrupt => format!(
                 "{who} has other data than the rest, and writes are refused. Start all members with --auto-repair; or remove it from the cluster, which ends the alarm, and add it anew."
@@ -49,7 +49,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         format!("This member's data are damaged. {} The damage: {damage}", server::damage_advice(member))
     }));
     advice.extend(server::repair_advice(member));
-    advice.extend(server::waits(member));
+    advice.extend_from_slice(&overview.blocked_tasks);
     if let Some(silent) = member.disk_silence() {
         advice.push(format!(
             "The disk of the log has not answered for {} s. Check it, or stop this member.",
@@ -85,7 +85,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     }
     if crate::maintenance::is_still_compressed(member) {
         let what = "Its database is still compressed, which 0.2.0 cannot read.";
-        let remedy = "Run `etcdctl defrag --command-timeout 1h`, or set --compression zstd again.";
+        let remedy = "Run `cairn ctl defrag --command-timeout 1h`, or set --compression zstd again.";
         advice.push(format!("{what} {remedy}"));
     }
     let copy = member.backend().file().copy_bytes();

@@ -52,6 +52,7 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
         history: server::kept_history(member),
         tenants: service::tenants::list(member),
         process: member.peers().process(),
+        blocked_tasks: server::waits(member),
     };
     overview.advice = advice::about(member, &overview);
     overview

@@ -13,7 +13,7 @@ use crate::config::Config;
 
 const ADVICE: &str = "If a disk is not mounted, or --data-dir or --wal-dir is wrong, correct that. Otherwise this member cannot run \
                       under its ID again, and emptying its directories can lose acknowledged writes. In a cluster of three or \
-                      more, start all members with --auto-repair; or run `etcdctl member remove` and `etcdctl member add` at \
+                      more, start all members with --auto-repair; or run `cairn member remove` and `cairn member add` at \
                       another member, and only then empty its directories. If it is the only member, restore a backup";
 
 const REPLICA_ADVICE: &str = "If a disk is not mounted, or --data-dir or --wal-dir is wrong, correct that. Otherwise start this \

@@ -16,7 +16,7 @@ pub fn voting_obstacle(member: &Member) -> Option<String> {
     if member.peers().is_copy() {
         return Some(
             "This process was refused as a copy of a running member, and does not vote. Stop it; or, if the member has \
-             moved here, run `etcdctl member update`."
+             moved here, run `cairn member update`."
                 .to_owned(),
         );
     }
@@ -53,7 +53,7 @@ pub(crate) fn changed_scheme(member: &Member) -> Option<String> {
         stored.iter().all(|url| !given.contains(url) && given.iter().any(|new| rest(new) == rest(url)));
     has_changed.then(|| {
         format!(
-            "The other members use the stored peer URL {} for this one. While there is a quorum, run `etcdctl member update \
+            "The other members use the stored peer URL {} for this one. While there is a quorum, run `cairn member update \
              {:x} --peer-urls={}`. If there is none, first start the members with their former settings.",
             stored.join(","),
             member.id(),

@@ -207,7 +207,7 @@ fn alarms(member: &Member, is_planned: bool) -> Finding {
         ),
         (true, false) => (
             Verdict::Warning,
-            "the alarm CORRUPT stays, since this replica may have copied corrupt data. Writes are refused until `etcdctl alarm disarm`",
+            "the alarm CORRUPT stays, since this replica may have copied corrupt data. Writes are refused until `cairn alarm disarm`",
         ),
         _ if alarms.no_space() => (Verdict::Ok, "NOSPACE ends with the promotion"),
         _ => (Verdict::Ok, "none stops writes"),
@@ -303,7 +303,7 @@ fn joining(member: &Member) -> Finding {
     let config = member.config();
     if member.auth().is_enabled() && !config.duties.secret.is_set() {
         let text = "with authentication, --join needs a cluster secret, and this replica has none. Give all machines the same \
-            --cluster-secret-file, or run `etcdctl member add` for each";
+            --cluster-secret-file, or run `cairn member add` for each";
         return (Verdict::Warning, text.to_owned());
     }
     ok("machines with this replica's peer credentials can join")

@@ -155,14 +155,19 @@ fn prefix() -> Result<String, Failure> {
     Ok(format!("cairn-check/{random:016x}/"))
 }
 
-/// The findings of the survey, if there are any. A spare endpoint without a server harms nothing.
+/// The findings of the survey and the members' blocked tasks, if there are any. A spare endpoint without a server harms nothing.
 fn surveyed(survey: &Survey) -> Option<Finding> {
     let all = &survey.census.findings;
     let (spare, wrong): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.kind == Kind::Silent);
-    (!all.is_empty()).then(|| Finding {
+    let mut wrong: Vec<String> = wrong.iter().map(ToString::to_string).collect();
+    for row in &survey.census.members {
+        let tasks = row.said.iter().flat_map(|own| &own.blocked_tasks);
+        wrong.extend(tasks.map(|task| format!("{}: {task}", row.name)));
+    }
+    (!spare.is_empty() || !wrong.is_empty()).then(|| Finding {
         check: "survey",
         seen: Vec::from_iter(spare.iter().map(|one| one.text.as_str())).join("; "),
-        wrong: wrong.iter().map(ToString::to_string).collect(),
+        wrong,
         advice: "`cairn status` with the same endpoints has the details.",
     })
 }

@@ -354,7 +354,7 @@ impl Census {
             {
                 let text = format!(
                     "It runs, but is not reached at its peer URL {} ({}). If that URL has changed, \
-                     it needs `etcdctl member update`.",
+                     it needs `cairn member update`.",
                     row.listed.peer_ur_ls.join(","),
                     report.error
                 );
@@ -409,7 +409,11 @@ fn absent(
         (owners, visit.process().is_some(), !matches!(visit.found, Found::Waiting(_)))
     });
     let lost = report.filter(|report| !report.is_reachable);
+    // A new member learns its role from the cluster's data.
+    let said = report.and_then(|report| report.overview.clone());
+    let said = said.map(|own| OverviewResponse { is_learner: listed.is_learner, ..own });
     let why = match (likeliest, lost) {
+        (None, _) if said.is_some() => "it is new, and still needs the leader's snapshot or log".to_owned(),
         (None, _) => "it has not started yet".to_owned(),
         (Some((visit, why)), Some(report)) if visit.process().is_some() => {
             format!("it does not respond at its peer URL ({}); {why}", report.error)
@@ -420,7 +424,7 @@ fn absent(
         listed: listed.clone(),
         name: name(listed),
         endpoint: likeliest.map(|(visit, _)| visit.address.clone()).unwrap_or_default(),
-        said: report.and_then(|report| report.overview.clone()).ok_or_else(|| why.clone()),
+        said: said.ok_or_else(|| why.clone()),
         absence: Some(why),
     }
 }

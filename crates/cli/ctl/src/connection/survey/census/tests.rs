@@ -170,3 +170,12 @@ fn the_members_with_the_odd_secret_are_named() {
         assert_eq!(String::from_iter(census.findings.into_iter().map(|one| one.name)), expected);
     }
 }
+
+#[test]
+fn a_learner_without_its_snapshot_is_a_learner_that_has_started() {
+    let listed = Member { is_learner: true, ..Member::default() };
+    let report = MemberReport { overview: Some(OverviewResponse::default()), ..MemberReport::default() };
+    let row = absent(&listed, &[], &BTreeMap::new(), Some(&report));
+    assert!(row.said.is_ok_and(|own| own.is_learner));
+    assert!(row.absence.is_some_and(|why| why.contains("snapshot")));
+}
