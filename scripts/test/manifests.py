@@ -4,9 +4,10 @@ They follow kubeadm (github.com/kubernetes/kubernetes, cmd/kubeadm/app/phases/et
 (github.com/etcd-io/etcd-operator, internal/controller/utils.go), both under the Apache License 2.0.
 """
 
+import pathlib
 from collections.abc import Mapping
 
-from pods import Pod
+from pods import Pod, output
 
 DATA = "/var/lib/etcd"
 # Where kubeadm has etcd's certificates, on the node and in the container.
@@ -46,6 +47,28 @@ def kubeadm(node: str, address: str, others: Mapping[str, str], before_etcd_3_6:
         command += ["--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s"]
         paths = ["livez", "readyz"]
     return Pod(command, volumes=[DATA, KEYS], probes=[f"http://127.0.0.1:2381/{path}" for path in paths])
+
+
+def make_keys(folder: pathlib.Path, first: pathlib.Path, node: str, address: str) -> None:
+    """What kubeadm makes for etcd on a node, by the authority of the first one."""
+    folder.mkdir(parents=True)
+    new = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"]
+    authority = [f"{first}/ca.crt", f"{first}/ca.key"]
+    if folder == first:
+        output(*new, "-subj", "/CN=etcd-ca", "-out", authority[0], "-keyout", authority[1])
+    else:
+        for file in authority:
+            (folder / pathlib.Path(file).name).write_bytes(pathlib.Path(file).read_bytes())
+    names = f"subjectAltName=DNS:{node},DNS:localhost,IP:{address},IP:127.0.0.1,IP:::1"
+    signed = ["-CA", authority[0], "-CAkey", authority[1], "-addext", "basicConstraints=critical,CA:FALSE"]
+    for name, subject, extensions in (
+        ("server", node, [names, "extendedKeyUsage=serverAuth,clientAuth"]),
+        ("peer", node, [names, "extendedKeyUsage=serverAuth,clientAuth"]),
+        ("client", "kube-etcd-healthcheck-client", ["extendedKeyUsage=clientAuth"]),
+    ):
+        files = ["-out", f"{folder}/{name}.crt", "-keyout", f"{folder}/{name}.key"]
+        added = [word for extension in extensions for word in ("-addext", extension)]
+        output(*new, "-subj", f"/CN={subject}", *signed, *added, *files)
 
 
 def operator(cluster: str, ordinal: int) -> Pod:
