@@ -167,13 +167,24 @@ fn get(
 
 pub(super) fn pages(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     subject.fill("page/", 0..PAGE_KEYS, VALUE)?;
+    read_pages(subject, settings, READERS, "page/", PAGE_KEYS)
+}
+
+/// Pages that begin at random ones of so many keys.
+pub(super) fn read_pages(
+    subject: &Subject<'_>,
+    settings: &Settings,
+    clients: Clients,
+    prefix: &'static str,
+    keys: u64,
+) -> Result<Sample> {
     subject.probe.reset_peak();
     let load: Load =
-        closed_loop(&subject.plan(settings), &subject.probe, READERS, async |mut caller: Caller| {
+        closed_loop(&subject.plan(settings), &subject.probe, clients, async |mut caller: Caller| {
             let mut client = caller.connection.raw();
             Ok(async move || {
-                let first = caller.random.below(PAGE_KEYS - PAGE);
-                let (key, range_end) = (key("page/", first), prefix_end("page/"));
+                let first = caller.random.below(keys - PAGE);
+                let (key, range_end) = (key(prefix, first), prefix_end(prefix));
                 let request = RangeRequest { key, range_end, limit: PAGE as i64, ..Default::default() };
                 let page = call_raw(&mut client, "/etcdserverpb.KV/Range", request).await?;
                 expect(keys_in_range(&page), PAGE as usize)
@@ -199,25 +210,29 @@ pub(super) fn lists(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sa
     subject.sample(&load)
 }
 
-pub(super) fn compare_and_put(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
+pub(super) fn compare_and_put(
+    subject: &mut Subject<'_>,
+    settings: &Settings,
+    clients: Clients,
+    length: usize,
+) -> Result<Sample> {
     subject.probe.reset_peak();
-    let load =
-        closed_loop(&subject.plan(settings), &subject.probe, settings.many(), async |caller: Caller| {
-            let (mut kv, value) = (caller.connection.kv(), value(VALUE));
-            let key = key("txn/", caller.index as u64);
-            // Each caller has its own key, so the comparison succeeds, except for the first one on a used server. Its
-            // failure branch returns the revision.
-            let mut known = 0;
-            Ok(async move || {
-                let answer = kv.txn(update(&key, &value, known)).await?.into_inner();
-                known = match answer.responses.into_iter().next().and_then(|op| op.response) {
-                    Some(Response::ResponsePut(_)) => answer.header.map_or(0, |header| header.revision),
-                    Some(Response::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),
-                    _ => return Err(Status::data_loss("a txn response matches neither branch")),
-                };
-                Ok(Step::Completed)
-            })
-        })?;
+    let load = closed_loop(&subject.plan(settings), &subject.probe, clients, async |caller: Caller| {
+        let (mut kv, value) = (caller.connection.kv(), value(length));
+        let key = key("txn/", caller.index as u64);
+        // Each caller has its own key, so the comparison succeeds, except for the first one on a used server. Its
+        // failure branch returns the revision.
+        let mut known = 0;
+        Ok(async move || {
+            let answer = kv.txn(update(&key, &value, known)).await?.into_inner();
+            known = match answer.responses.into_iter().next().and_then(|op| op.response) {
+                Some(Response::ResponsePut(_)) => answer.header.map_or(0, |header| header.revision),
+                Some(Response::ResponseRange(range)) => range.kvs.first().map_or(0, |kv| kv.mod_revision),
+                _ => return Err(Status::data_loss("a txn response matches neither branch")),
+            };
+            Ok(Step::Completed)
+        })
+    })?;
     subject.sample(&load)
 }
 

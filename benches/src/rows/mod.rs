@@ -6,6 +6,7 @@ mod crowds;
 pub(crate) mod kv;
 mod lease;
 mod members;
+mod objects;
 mod pause;
 mod replicas;
 mod sizes;
@@ -109,6 +110,9 @@ const PACKED: &[Target] = &[
 const TWICE_AS_FAST: &[Target] =
     &[Target { metric: Metric::Throughput, bound: Bound::TimesAtLeast(2.0) }, per_cpu(2.0), P99];
 
+/// Objects with the size of pods.
+const OBJECTS: Row = Row { members: Members::One, long: true, ..PLAIN };
+
 /// Puts beside work on the whole database.
 const UPKEEP: Row = Row { sized: true, shares_store: true, targets: &[UNDISTURBED], ..PLAIN };
 
@@ -150,7 +154,7 @@ const CAIRN_ALONE: Row =
     Row { cairn_only: true, starts_server: true, sized: true, long: true, targets: &[], ..PLAIN };
 
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 74] = [
+pub(crate) static ROWS: [Row; 80] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
@@ -204,7 +208,7 @@ pub(crate) static ROWS: [Row; 74] = [
         name: "txn-1000",
         title: "compare-and-put, 1,000 clients",
         targets: &[per_cpu(2.0), P99],
-        run: kv::compare_and_put,
+        run: |subject, settings| kv::compare_and_put(subject, settings, settings.many(), subject::VALUE),
         ..PLAIN
     },
     Row {
@@ -352,6 +356,49 @@ pub(crate) static ROWS: [Row; 74] = [
         title: "compare-and-put of 10 kB, 2,000/s offered",
         run: |subject, settings| updates::at_rate(subject, settings, 2_000.0),
         ..PLAIN
+    },
+    Row {
+        name: "txn-10k",
+        title: "compare-and-put of 10 kB, 200 clients",
+        targets: &[per_cpu(2.5), P99],
+        run: |subject, settings| kv::compare_and_put(subject, settings, objects::CLIENTS, updates::POD),
+        ..OBJECTS
+    },
+    Row {
+        name: "get-10k",
+        title: "random gets of 10 kB from 300 MB, 200 clients",
+        targets: &[per_cpu(3.0), P99],
+        run: objects::gets,
+        ..OBJECTS
+    },
+    Row {
+        name: "pages-50mb",
+        title: "pages of 500 values of 10 kB from 50 MB, 10 clients",
+        targets: &[per_cpu(1.5), P99],
+        run: |subject, settings| objects::pages(subject, settings, objects::FEW),
+        ..OBJECTS
+    },
+    Row {
+        name: "pages-300mb",
+        title: "pages of 500 values of 10 kB from 300 MB, 10 clients",
+        targets: &[per_cpu(1.5), P99],
+        run: |subject, settings| objects::pages(subject, settings, objects::MANY),
+        ..OBJECTS
+    },
+    Row {
+        name: "pages-updated",
+        title: "pages of 500 values of 10 kB from 300 MB that were written in random order",
+        targets: &[per_cpu(1.5), P99],
+        run: objects::updated_pages,
+        ..OBJECTS
+    },
+    Row {
+        name: "pages-zstd",
+        title: "pages of 500 values of 10 kB from 300 MB, which Cairn compresses",
+        starts_server: true,
+        targets: &[per_cpu(1.0), P99],
+        run: objects::compressed_pages,
+        ..OBJECTS
     },
     Row {
         name: "put-snapshot",

@@ -67,7 +67,7 @@ pub(super) fn renew(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sa
 
 pub(super) fn txn(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     subject.addresses.rotate_left(FOLLOWER);
-    kv::compare_and_put(subject, &Settings { clients: 1, ..settings.clone() })
+    kv::compare_and_put(subject, settings, kv::ONE, super::subject::VALUE)
 }
 
 /// Each lock has a new name, so it is free.
