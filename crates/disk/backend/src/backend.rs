@@ -16,6 +16,7 @@ use crate::buffer::{Generation, Item, Overlay, Queue};
 use crate::error::{Error, failed};
 use crate::flush::{self, Live, Packing};
 use crate::health::{Closing, Health};
+use crate::medium::Medium;
 use crate::open::{self, Opened};
 use crate::pace::{Clients, Disk, GivingWay, Pace};
 use crate::tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_bytes};
@@ -89,9 +90,8 @@ pub(crate) struct Writer {
     /// The device and the inode of the store's file, if it has one.
     pub(crate) inode: Option<(u64, u64)>,
     pub(crate) database: Arc<Database>,
-    pub(crate) length: Arc<AtomicU64>,
-    /// Bytes written to this database, and how many of them are counted by cause.
-    pub(crate) written: Arc<AtomicU64>,
+    pub(crate) medium: Medium,
+    /// How many of the bytes written to it are counted by cause.
     pub(crate) counted: u64,
     pub(crate) live: Live,
     pub(crate) packing: Packing,
@@ -133,21 +133,20 @@ impl Backend {
             Storage::Custom(disk) => (open::open_custom(disk, options.cache_bytes), None),
         };
         let health = Arc::new(Health::new(path.clone()));
-        let Opened { database, length, written, file, .. } = health.guard(|| opened)?;
+        let Opened { database, medium, file, .. } = health.guard(|| opened)?;
         let (consistent, live) = health.guard(|| open::read_position(&database))?;
         let database = Arc::new(database);
         let young = Arc::new(Generation::new());
         let snapshot = Snapshot {
             generations: vec![young.clone()],
-            durable: Arc::new(health.guard(|| Durable::of(&database, &length))?),
+            durable: Arc::new(health.guard(|| Durable::of(&database, &medium))?),
         };
         let queue = Queue::new(young, consistent.index);
         let writer = Writer {
             inode: path.as_deref().and_then(crate::scrub::inode),
             database,
-            length,
-            counted: written.load(Ordering::Relaxed),
-            written,
+            counted: medium.written.load(Ordering::Relaxed),
+            medium,
             live,
             packing: Packing::new(&options),
             touched: None,
@@ -381,7 +380,7 @@ impl Backend {
         if let Some(touched) = &mut writer.touched {
             touched.add(&generations, &work);
         }
-        let durable = shared.health.guard(|| Durable::of(&writer.database, &writer.length))?;
+        let durable = shared.health.guard(|| Durable::of(&writer.database, &writer.medium))?;
         self.shared.publish(writer, durable, work.through);
         shared.overlay.lock().forget(&work.ops, work.stamp);
         let flushed = {
@@ -514,7 +513,7 @@ impl Backend {
         let allocated = self.shared.path.as_deref().and_then(|path| std::fs::metadata(path).ok());
         let size = match allocated {
             Some(metadata) => metadata.blocks() * 512,
-            None => self.shared.snapshot.read().durable.length.load(Ordering::Relaxed),
+            None => self.shared.snapshot.read().durable.blocks.medium.length(),
         };
         (size + self.file().saved_bytes()).max(self.size_in_use())
     }
@@ -629,12 +628,12 @@ impl Writer {
     pub(crate) fn take_over(
         &mut self,
         database: Arc<Database>,
-        (length, written): (Arc<AtomicU64>, Arc<AtomicU64>),
+        medium: Medium,
         live: Live,
         retired: impl Iterator<Item = Arc<Generation>>,
     ) {
         self.closed.push(std::mem::replace(&mut self.database, database));
-        (self.length, self.written, self.live) = (length, written, live);
+        (self.medium, self.live) = (medium, live);
         self.counted = 0;
         self.retired.extend(retired);
         self.release();
@@ -642,7 +641,7 @@ impl Writer {
 
     /// The number of bytes written to the database since the last call.
     pub(crate) fn take_written(&mut self) -> u64 {
-        let written = self.written.load(Ordering::Relaxed);
+        let written = self.medium.written.load(Ordering::Relaxed);
         written - std::mem::replace(&mut self.counted, written)
     }
 

@@ -26,7 +26,7 @@ pub(crate) type Body<'a> = &'a mut dyn FnMut(&mut dyn Sink) -> Result<(), Error>
 /// Writes the contents of `body`, whose position must be `at` if that is given. The last transaction writes
 /// the position `to`, so an incomplete state has none. Returns the key of the last row too.
 pub(crate) fn fill(
-    Opened { database, is_draft, .. }: &Opened,
+    Opened { database, medium, .. }: &Opened,
     body: Body<'_>,
     at: Option<&Consistent>,
     to: &Consistent,
@@ -59,7 +59,7 @@ pub(crate) fn fill(
         drop(chunks);
         let live = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         read?;
-        is_draft.store(false, Ordering::Relaxed);
+        medium.is_draft.store(false, Ordering::Relaxed);
         let mut commit = Commit::begin(database, live)?;
         held.into_iter().for_each(|number| commit.release_dictionary(number));
         Ok((commit.finish()?, newest))

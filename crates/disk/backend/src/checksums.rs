@@ -21,6 +21,7 @@ struct Known {
     pages: Vec<Expected>,
     /// The layouts of all tables, each once.
     layouts: Vec<Layout>,
+    catalog: Option<Link>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,9 +40,16 @@ enum Expected {
 const _: () = assert!(size_of::<Expected>() == 8);
 
 impl Checksums {
-    /// Records the checksums of whole pages that are written, or of nothing if this is the header.
+    /// The catalog of Cairn's tables in the last commit.
+    pub(crate) fn catalog(&self) -> Option<Link> {
+        self.0.read().catalog
+    }
+
+    /// Records the checksums of whole pages that are written, or the catalog if this is the header.
     pub(crate) fn note_write(&self, offset: u64, bytes: &[u8]) {
         if offset == 0 && bytes.len() <= PAGE {
+            self.0.write().catalog =
+                bytes.first_chunk().and_then(|header| Header::parse(header).ok()?.tables);
             return;
         }
         let is_whole = offset.is_multiple_of(PAGE as u64) && bytes.len().is_multiple_of(PAGE);
@@ -58,6 +66,7 @@ impl Checksums {
             // redb first reads only the magic number.
             let Some(header) = bytes.first_chunk() else { return Ok(()) };
             let Header { tables, system, .. } = Header::parse(header)?;
+            self.0.write().catalog = tables;
             self.note_links(tables.into_iter().chain(system));
             return Ok(());
         }

@@ -15,6 +15,7 @@ use crate::backend::{Touched, Writer};
 use crate::error::{Error, failed, io_failed};
 use crate::flush::{Commit, Live, Packing};
 use crate::hash::hash_of;
+use crate::medium::Medium;
 use crate::open::{self, COPYING, Opened};
 use crate::pace::{self, timed};
 use crate::tables::{Row, RowKey, Table, TableOp};
@@ -27,7 +28,7 @@ use std::ops::Bound;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Maximum number of rows or entries per transaction of a copy.
@@ -214,7 +215,7 @@ impl StoreFile<'_> {
         let original = open::is_taken_over(source.transaction())?.then_some(Arc::new(source));
         let source = || original.clone().unwrap_or_else(|| self.0.shared.durable());
         let mut copy = Copy::create(temporary, self.0)?;
-        let _counted = self.0.shared.disk.count(Cause::Defragment, copy.written.clone());
+        let _counted = self.0.shared.disk.count(Cause::Defragment, copy.medium.written.clone());
         copy.copy_rows(&source, &mut progress)?;
         copy.copy_tables(&source())?;
         copy.compact(temporary)?;
@@ -267,7 +268,7 @@ impl StoreFile<'_> {
     fn start_noting(&self) -> Result<Durable, Error> {
         let mut writer = self.0.shared.writer.lock();
         writer.touched = Some(Touched::default());
-        Durable::of(&writer.database, &writer.length)
+        Durable::of(&writer.database, &writer.medium)
     }
 
     /// Replaces the old file by the finished copy, which is already durable.
@@ -278,10 +279,10 @@ impl StoreFile<'_> {
         path: &Path,
         temporary: &Path,
     ) -> Result<(), Error> {
-        let Copy { database, length, written, live, packing, density, is_draft, .. } = copy;
-        assert!(!is_draft.load(Ordering::Relaxed), "a finished copy is durable");
+        let Copy { database, medium, live, packing, density, .. } = copy;
+        assert!(!medium.is_draft.load(Ordering::Relaxed), "a finished copy is durable");
         assert_eq!(live.bytes, writer.live.bytes, "live bytes of the copy, and as counted by the store");
-        let durable = Durable::of(&database, &length)?;
+        let durable = Durable::of(&database, &medium)?;
         failpoints::hit("defragBeforeRename");
         std::fs::rename(temporary, path).map_err(|error| io_failed("cannot rename", temporary, &error))?;
         // After a crash the path may lead to either file, so the directory must be synced before anything is
@@ -292,9 +293,8 @@ impl StoreFile<'_> {
         writer.live = live;
         writer.packing = packing;
         self.0.shared.publish_live(live);
-        writer.length = length;
-        writer.counted = written.load(Ordering::Relaxed);
-        writer.written = written;
+        writer.counted = medium.written.load(Ordering::Relaxed);
+        writer.medium = medium;
         let old = std::mem::replace(&mut writer.database, database);
         writer.closed.push(old);
         self.0.shared.publish(writer, durable, 0);
@@ -305,9 +305,7 @@ impl StoreFile<'_> {
 struct Copy<'a> {
     of: &'a Backend,
     database: Arc<Database>,
-    length: Arc<AtomicU64>,
-    written: Arc<AtomicU64>,
-    is_draft: Arc<AtomicBool>,
+    medium: Medium,
     live: Live,
     packing: Packing,
     /// File bytes per live byte.
@@ -316,12 +314,11 @@ struct Copy<'a> {
 
 impl<'a> Copy<'a> {
     fn create(path: &Path, of: &'a Backend) -> Result<Copy<'a>, Error> {
-        let Opened { database, length, written, is_draft, .. } =
-            open::create_at(path, of.shared.options.cache_bytes)?;
-        is_draft.store(true, Ordering::Relaxed);
+        let Opened { database, medium, .. } = open::create_at(path, of.shared.options.cache_bytes)?;
+        medium.is_draft.store(true, Ordering::Relaxed);
         let database = Arc::new(database);
         let packing = Packing::new(&of.shared.options);
-        Ok(Copy { of, database, length, written, is_draft, live: Live::default(), packing, density: 1.0 })
+        Ok(Copy { of, database, medium, live: Live::default(), packing, density: 1.0 })
     }
 
     /// Fails if a received snapshot waits to be installed.
@@ -381,7 +378,7 @@ impl<'a> Copy<'a> {
             let database = database.ok_or_else(|| Error::Storage("the copy is being read".into()))?;
             database.compact().map_err(failed)?;
         }
-        self.is_draft.store(false, Ordering::Relaxed);
+        self.medium.is_draft.store(false, Ordering::Relaxed);
         self.commit(|_, _| Ok(()))?;
         if self.live.stored() >= MIN_DENSITY_SAMPLE {
             self.density = allocated(path) as f64 / self.live.stored() as f64;
@@ -392,7 +389,7 @@ impl<'a> Copy<'a> {
     /// Compares the hashes of copy and original.
     fn compare(&self, source: &Durable) -> Result<(), Error> {
         let original = self.of.shared.health.guard(|| hash_of(source))?;
-        let copy = hash_of(&Durable::of(&self.database, &self.length)?)?;
+        let copy = hash_of(&Durable::of(&self.database, &self.medium)?)?;
         if original == copy {
             return Ok(());
         }
@@ -421,7 +418,7 @@ impl<'a> Copy<'a> {
                 let Some(key) = keys.next() else { break };
                 match health.guard(|| source.rows.get(&key).map_err(failed))? {
                     Some(value) => {
-                        let row = health.guard(|| source.reader().into_row(&key, value.value()))?;
+                        let row = health.guard(|| source.reader().row(&key, value.value()))?;
                         bytes += row.record.len();
                         present.push((key, row));
                     }
@@ -480,10 +477,10 @@ fn read_chunk(
     room: usize,
 ) -> Result<Chunk, Error> {
     let mut chunk = Vec::new();
-    let mut bytes = 0;
+    let (mut reader, mut bytes) = (source.reader(), 0);
     for entry in source.rows.range::<&RowKey>(range).map_err(failed)?.take(CHUNK) {
         let (key, value) = entry.map_err(failed)?;
-        let row = source.reader().into_row(key.value(), value.value())?;
+        let row = reader.row(key.value(), value.value())?;
         bytes += row.record.len();
         chunk.push((*key.value(), row));
         if bytes >= room {

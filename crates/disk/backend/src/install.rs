@@ -19,6 +19,7 @@ use crate::body::{Body, fill, read_bolt};
 use crate::buffer::Generation;
 use crate::error::{Error, failed, io_failed};
 use crate::flush::{Commit, Live, Packing};
+use crate::medium::Medium;
 use crate::open::{self, INSTALLING, KEPT, Opened};
 use crate::tables::{Consistent, RowKey, Table, TableOp};
 use crate::view::{Durable, Snapshot, View};
@@ -30,7 +31,7 @@ use redb::{Database, ReadableTable as _, StorageBackend};
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 /// The location of a new state, and how it replaces the old one.
 pub enum Target<'a> {
@@ -88,8 +89,7 @@ pub struct Installed<'a> {
 /// An open state with its metadata.
 struct New {
     database: Arc<Database>,
-    length: Arc<AtomicU64>,
-    written: Arc<AtomicU64>,
+    medium: Medium,
     durable: Arc<Durable>,
     live: Live,
     at: Consistent,
@@ -163,7 +163,7 @@ impl Backend {
                 let number = self.shared.received.fetch_add(1, Ordering::Relaxed);
                 let from = open::sibling(&to, &format!("{INSTALLING}{number}"));
                 let opened = open::create_at(&from, cache)?;
-                opened.is_draft.store(true, Ordering::Relaxed);
+                opened.medium.is_draft.store(true, Ordering::Relaxed);
                 (opened, Switch::Rename { from: from.clone(), to, number }, Temporary(Some(from)))
             }
             Target::Custom { medium, install } => {
@@ -173,12 +173,12 @@ impl Backend {
         // Planted: the new state keeps the old one's index.
         let old = planted::is("old-index-after-install").then(|| self.consistent());
         let (live, newest) = fill(&opened, body, expected, old.as_ref().unwrap_or(&at), self.shared.options)?;
-        let Opened { database, length, written, is_draft, .. } = opened;
-        assert!(!is_draft.load(Ordering::Relaxed), "a received state is durable");
+        let Opened { database, medium, .. } = opened;
+        assert!(!medium.is_draft.load(Ordering::Relaxed), "a received state is durable");
         let database = Arc::new(database);
-        let durable = Arc::new(Durable::of(&database, &length)?);
-        self.shared.disk.add(Cause::Snapshot, written.load(Ordering::Relaxed));
-        let new = New { database, length, written, durable, live, at, newest };
+        let durable = Arc::new(Durable::of(&database, &medium)?);
+        self.shared.disk.add(Cause::Snapshot, medium.written.load(Ordering::Relaxed));
+        let new = New { database, medium, durable, live, at, newest };
         Ok(Incoming { new, switch, temporary })
     }
 
@@ -237,15 +237,15 @@ fn kept_suffix(index: u64) -> String {
 
 impl New {
     fn open(path: &Path, index: u64, cache: usize) -> Result<New, Error> {
-        let Opened { database, length, written, .. } = open::open_file(path, cache)?;
+        let Opened { database, medium, .. } = open::open_file(path, cache)?;
         let (at, live) = open::read_position(&database)?;
         if at.index != index {
             return Err(Error::Corrupt(format!("it holds the state at index {}", at.index)));
         }
         let database = Arc::new(database);
-        let durable = Arc::new(Durable::of(&database, &length)?);
+        let durable = Arc::new(Durable::of(&database, &medium)?);
         let newest = durable.rows.last().map_err(failed)?.map(|(key, _)| *key.value());
-        Ok(New { database, length, written, durable, live, at, newest })
+        Ok(New { database, medium, durable, live, at, newest })
     }
 }
 
@@ -312,7 +312,7 @@ impl Incoming<'_> {
         let mut commit = Commit::begin(&self.new.database, self.new.live)?;
         commit.change_tables(ops)?;
         self.new.live = commit.finish()?;
-        self.new.durable = Arc::new(Durable::of(&self.new.database, &self.new.length)?);
+        self.new.durable = Arc::new(Durable::of(&self.new.database, &self.new.medium)?);
         Ok(())
     }
 
@@ -324,7 +324,7 @@ impl Incoming<'_> {
 impl Installed<'_> {
     /// Shows the new state to all handles on the store, and drops the write buffer of the old one.
     pub fn publish(mut self) {
-        let Some(New { database, length, written, durable, live, at, .. }) = self.new.take() else { return };
+        let Some(New { database, medium, durable, live, at, .. }) = self.new.take() else { return };
         let shared = &*self.backend.shared;
         let young = Arc::new(Generation::new());
         let old = {
@@ -338,7 +338,7 @@ impl Installed<'_> {
             let snapshot = Arc::new(Snapshot { generations: vec![young], durable });
             std::mem::replace(&mut *shared.snapshot.write(), snapshot)
         };
-        self.writer.take_over(database, (length, written), live, old.generations.iter().cloned());
+        self.writer.take_over(database, medium, live, old.generations.iter().cloned());
         self.writer.packing = Packing::new(&shared.options);
         shared.forget_density();
         drop(old);

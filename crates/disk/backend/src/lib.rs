@@ -60,7 +60,8 @@
 //!
 //! Every commit of redb stores a hash tree over all tables (`page.rs`), and every page is checked against it when
 //! it is read from the disk (`checksums.rs`). So a read returns what was committed, all of it, or
-//! [`Error::Corrupt`] with the file's name. A sector that cannot be read is damage too. [`StoreFile::scrub`] checks
+//! [`Error::Corrupt`] with the file's name. A long value is checked against its row instead (`direct.rs`).
+//! A sector that cannot be read is damage too. [`StoreFile::scrub`] checks
 //! the pages and the values that no request reads. Stores of all earlier releases have this tree.
 //!
 //! # Snapshots for other members
@@ -84,6 +85,7 @@ mod compressor;
 mod copy;
 mod crc;
 mod dictionaries;
+mod direct;
 mod error;
 mod export;
 mod flush;
@@ -145,7 +147,7 @@ impl Storage {
 /// Limits of the store.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Size of redb's page cache, in bytes.
+    /// Size of redb's page cache, in bytes. The positions of long values take up to an eighth more.
     pub cache_bytes: usize,
     /// Buffered bytes from which a flush is due, and the bytes per transaction of a copy.
     pub flush_bytes: usize,

@@ -4,27 +4,43 @@
 //! Many answers contain the store's size, so the length is kept in an atomic and needs no system call.
 
 use crate::checksums::Checksums;
+use crate::direct::Branches;
 use crate::error::{Error, read_failed};
 use crate::held_pages::HeldPages;
 use crate::pace;
+use crate::page::Link;
 use crate::sync_step::{MAX_STEP, SyncStep};
 use crate::write_behind::WriteBehind;
 use parking_lot::{Mutex, RwLock};
 use redb::{BackendError, StorageBackend};
 use std::io;
-use std::ops::Bound;
+use std::ops::{Bound, Deref};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// The most bytes that are held back, unless redb's cache is smaller. A flush that gives way writes less.
 const HELD_BYTES: usize = 12 << 20;
 
+/// redb owns one clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Medium(Arc<State>);
+
+impl Deref for Medium {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.0
+    }
+}
+
 #[derive(Debug)]
-pub(crate) struct Medium {
+pub(crate) struct State {
     inner: Arc<dyn StorageBackend>,
     checksums: Checksums,
-    length: Arc<AtomicU64>,
-    written: Arc<AtomicU64>,
+    pub(crate) branches: Branches,
+    length: AtomicU64,
+    /// The number of bytes written so far.
+    pub(crate) written: Arc<AtomicU64>,
     /// What a thread that gives way or builds a draft has written. These pages are not committed, so only the writer
     /// reads them.
     held: RwLock<HeldPages>,
@@ -32,16 +48,18 @@ pub(crate) struct Medium {
     disk: pace::Disk,
     step: Mutex<SyncStep>,
     unsynced: AtomicUsize,
-    /// See [`Medium::is_draft`].
-    is_draft: Arc<AtomicBool>,
+    /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a failure.
+    /// That is only for a file that a crash discards.
+    pub(crate) is_draft: AtomicBool,
     behind: RwLock<WriteBehind>,
 }
 
 impl Medium {
     pub(crate) fn new(inner: Box<dyn StorageBackend>, disk: pace::Disk, cache: usize) -> io::Result<Medium> {
-        let length = Arc::new(AtomicU64::new(inner.len()?));
+        let length = AtomicU64::new(inner.len()?);
         let (checksums, written, held, unsynced, is_draft, behind) = Default::default();
-        Ok(Medium {
+        Ok(Medium(Arc::new(State {
+            branches: Branches::new(cache / 8),
             inner: inner.into(),
             checksums,
             length,
@@ -53,7 +71,7 @@ impl Medium {
             unsynced,
             is_draft,
             behind,
-        })
+        })))
     }
 
     /// Writes the held pages that `next` selects, until it selects none.
@@ -87,20 +105,19 @@ impl Medium {
         if is_writing { self.behind.write().await_writes() } else { Ok(()) }
     }
 
-    /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a failure.
-    /// That is only for a file that a crash discards.
-    pub(crate) fn is_draft(&self) -> Arc<AtomicBool> {
-        self.is_draft.clone()
-    }
-
-    /// The number of bytes written so far.
-    pub(crate) fn written(&self) -> Arc<AtomicU64> {
-        self.written.clone()
-    }
-
     /// The current length in bytes.
-    pub(crate) fn length(&self) -> Arc<AtomicU64> {
-        self.length.clone()
+    pub(crate) fn length(&self) -> u64 {
+        self.length.load(Ordering::Relaxed)
+    }
+
+    /// See [`Checksums::catalog`].
+    pub(crate) fn catalog(&self) -> Option<Link> {
+        self.checksums.catalog()
+    }
+
+    /// Reads any bytes that the file has.
+    pub(crate) fn read_unverified(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.disk.read(out.len(), || self.inner.read(offset, out))
     }
 }
 
@@ -114,8 +131,7 @@ impl StorageBackend for Medium {
         let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         self.write_held(|held| held.overlapping(offset, out.len()))?;
         self.await_writes(offset, out.len())?;
-        let read = self.disk.read(out.len(), || self.inner.read(offset, out));
-        read.map_err(|error| match read_failed(offset, &error) {
+        self.read_unverified(offset, out).map_err(|error| match read_failed(offset, &error) {
             Error::Corrupt(what) => damaged(what),
             _ => error,
         })?;
@@ -236,7 +252,7 @@ mod tests {
         let disk = Disk { bytes: InMemoryBackend::new(), calls: AtomicUsize::new(0), failing };
         let medium = Medium::new(Box::new(disk), pace::Disk::default(), 4 * PAGE).unwrap();
         medium.set_len(9 * PAGE as u64).unwrap();
-        medium.is_draft().store(true, Ordering::Relaxed);
+        medium.is_draft.store(true, Ordering::Relaxed);
         medium
     }
 
@@ -260,7 +276,7 @@ mod tests {
                 }
             }
         }
-        medium.is_draft().store(false, Ordering::Relaxed);
+        medium.is_draft.store(false, Ordering::Relaxed);
         medium.sync_data().unwrap();
         for (offset, byte) in pages {
             medium.inner.read(offset, &mut found).unwrap();
@@ -279,7 +295,7 @@ mod tests {
                 // redb ignores some errors.
                 let _ = medium.write(page * PAGE as u64, &[1; PAGE]).and_then(|()| medium.sync_data());
             }
-            medium.is_draft().store(false, Ordering::Relaxed);
+            medium.is_draft.store(false, Ordering::Relaxed);
             let failure = medium.sync_data().err().map(|error| error.kind());
             assert_eq!(failure, (failing < CALLS).then_some(io::ErrorKind::StorageFull), "call {failing}");
         }

@@ -22,17 +22,11 @@ use std::fs::{self, File, OpenOptions};
 use std::io::Read;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// An open redb database and its medium.
 pub(crate) struct Opened {
     pub(crate) database: Database,
-    pub(crate) length: Arc<AtomicU64>,
-    /// The number of bytes written to it.
-    pub(crate) written: Arc<AtomicU64>,
-    /// See [`Medium::is_draft`].
-    pub(crate) is_draft: Arc<AtomicBool>,
+    pub(crate) medium: Medium,
     /// The open file of an existing store.
     pub(crate) file: Option<File>,
 }
@@ -190,13 +184,11 @@ fn open_file_medium(file: File, cache: usize) -> Result<Opened, Error> {
 
 fn open_medium(inner: Box<dyn StorageBackend>, disk: Disk, cache: usize) -> Result<Opened, Error> {
     let medium = Medium::new(inner, disk, cache).map_err(|error| Error::Storage(error.to_string()))?;
-    let (length, written) = (medium.length(), medium.written());
-    let is_draft = medium.is_draft();
     // redb may panic on a damaged file. Nothing is shared with it yet, so the panic can be caught and
     // reported as damage.
-    let open = || Builder::new().set_cache_size(cache).create_with_backend(medium);
+    let open = || Builder::new().set_cache_size(cache).create_with_backend(medium.clone());
     match std::panic::catch_unwind(std::panic::AssertUnwindSafe(open)) {
-        Ok(opened) => Ok(Opened { database: opened.map_err(failed)?, length, written, is_draft, file: None }),
+        Ok(opened) => Ok(Opened { database: opened.map_err(failed)?, medium, file: None }),
         Err(_) => Err(Error::Corrupt("redb cannot make sense of it".into())),
     }
 }

@@ -173,7 +173,8 @@ impl<'a> Page<'a> {
         page.filter(matches).ok_or(Damage::Page(link.offset))
     }
 
-    fn parse(layout: Layout, bytes: &'a [u8]) -> Option<Page<'a>> {
+    /// For bytes that were checked before.
+    pub(crate) fn parse(layout: Layout, bytes: &'a [u8]) -> Option<Page<'a>> {
         let [kind @ (LEAF | BRANCH), _, low, high] = array(bytes, 0)? else { return None };
         Some(Page { bytes, layout, is_leaf: kind == LEAF, count: u16::from_le_bytes([low, high]).into() })
     }
@@ -227,8 +228,26 @@ impl<'a> Page<'a> {
 
     /// The children of a branch; none for a leaf. All but the last have an upper bound of their keys.
     pub(crate) fn children(&self) -> impl Iterator<Item = (Link, Option<&'a [u8]>)> {
+        self.children_at(0)
+    }
+
+    /// The same, from the child on that holds `key`.
+    pub(crate) fn children_from(
+        &self,
+        key: &[u8],
+    ) -> impl Iterator<Item = (Link, Option<&'a [u8]>)> + use<'a, '_> {
+        let (mut low, mut high) = (0, self.count);
+        while low < high {
+            let middle = low.midpoint(high);
+            let is_below = self.key(middle).is_some_and(|bound| self.layout.compare(bound, key).is_lt());
+            (low, high) = if is_below { (middle + 1, high) } else { (low, middle) };
+        }
+        self.children_at(low)
+    }
+
+    fn children_at(&self, first: usize) -> impl Iterator<Item = (Link, Option<&'a [u8]>)> {
         let children = if self.is_leaf { 0 } else { self.count + 1 };
-        (0..children).filter_map(move |number| {
+        (first..children).filter_map(move |number| {
             let (number_at, checksum_at) = (8 + 16 * children + 8 * number, 8 + 16 * number);
             Some((Link::decode(self.bytes, number_at, checksum_at, self.layout)?, self.key(number)))
         })

@@ -114,7 +114,7 @@ impl Backend {
         writer.live = shared.finish(commit)?;
         shared.publish_live(writer.live);
         shared.disk.add(Cause::Compaction, writer.take_written());
-        let durable = Durable::of(&writer.database, &writer.length)?;
+        let durable = Durable::of(&writer.database, &writer.medium)?;
         shared.publish(&mut writer, durable, 0);
         Ok(())
     }
@@ -170,7 +170,7 @@ impl Repacking {
             let Some(span) = decode_row(&key, value.value())?.span() else { continue };
             let held = span.dead_share(&dead)?;
             if held * LIVE_PER_DEAD > u64::from(span.length) {
-                let row = source.reader().into_row(&key, value.value())?;
+                let row = source.reader().row(&key, value.value())?;
                 bytes += row.record.len();
                 selected.push((key, row));
                 self.surplus = self.surplus.saturating_sub(held);

@@ -20,7 +20,6 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs::File;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use zstd::zstd_safe::DDict;
 
 /// The pages of values that a step keeps, since neighbouring rows share them.
@@ -55,7 +54,7 @@ impl StoreFile<'_> {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => "deleted",
             Err(error) => return Err(io_failed("cannot examine", path, &error)),
             Ok(file) if writer.inode.is_some_and(|inode| inode != (file.dev(), file.ino())) => "replaced",
-            Ok(file) if file.len() < writer.length.load(Ordering::Relaxed) => "truncated",
+            Ok(file) if file.len() < writer.medium.length() => "truncated",
             Ok(_) => return Ok(()),
         };
         Err(Error::Corrupt(format!("the file was {what}")).in_file(path))
@@ -101,7 +100,7 @@ impl StoreFile<'_> {
                 reader.walk(root, None, &mut |_| Ok(None))?;
             }
         }
-        let length = writer.length.load(Ordering::Relaxed);
+        let length = writer.medium.length();
         drop((hurry, writer));
         let tables = reader.tables(header.tables)?;
         reader.budget.set(bytes);
@@ -235,8 +234,7 @@ impl<'a> Lookup<'a> {
             if let Some((_, value)) = page.entries().find(|(found, _)| *found == key) {
                 return Ok(Some(value.to_vec()));
             }
-            let covers = |bound: &[u8]| link.layout.compare(key, bound).is_le();
-            next = page.children().find(|(_, bound)| bound.is_none_or(covers)).map(|(child, _)| child);
+            next = page.children_from(key).next().map(|(child, _)| child);
         }
         Ok(None)
     }

@@ -30,7 +30,8 @@ pub(crate) const VALUES: TableDefinition<'static, u64, &'static [u8]> = TableDef
 pub(crate) const DEAD_VALUES: TableDefinition<'static, u64, u32> = TableDefinition::new("dead_values");
 
 /// The size of a block in bytes. With the 16 bytes that redb adds, it is two pages.
-const BLOCK: usize = 2 * 4096 - 16;
+pub(crate) const BLOCK: usize = BLOCK_PAGE - 16;
+pub(crate) const BLOCK_PAGE: usize = 2 * 4096;
 
 /// The bytes of the blocks that are written together. Inserting a single block rewrites the page above it.
 const BATCH: usize = 32 * BLOCK;

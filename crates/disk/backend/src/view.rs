@@ -6,10 +6,12 @@
 
 use crate::buffer::Generation;
 use crate::dictionaries::Decompressor;
+use crate::direct::{Blocks, DirectReader};
 use crate::error::{Error, failed};
 use crate::hash::{LongValues, append_row, append_stored};
 use crate::health::Health;
-use crate::tables::{ROWS, Row, RowKey, Stored, Table, decode_row, row_damaged};
+use crate::medium::Medium;
+use crate::tables::{Field, ROWS, Row, RowKey, Stored, Table, decode_row, row_damaged};
 use crate::values::{self, VALUES};
 use bytes::Bytes;
 use redb::{
@@ -17,7 +19,6 @@ use redb::{
 };
 use std::ops::{Bound, ControlFlow, Range, RangeInclusive};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 /// The durable part: one redb read transaction with the table of rows open.
 ///
@@ -29,12 +30,13 @@ pub(crate) struct Durable {
     pub(crate) values: ReadOnlyTable<u64, &'static [u8]>,
     transaction: ReadTransaction,
     decompressor: Decompressor,
-    pub(crate) length: Arc<AtomicU64>,
+    pub(crate) blocks: Blocks,
     database: Arc<Database>,
 }
 
 impl Durable {
-    pub(crate) fn of(database: &Arc<Database>, length: &Arc<AtomicU64>) -> Result<Durable, Error> {
+    /// The last commit. No other may run meanwhile.
+    pub(crate) fn of(database: &Arc<Database>, medium: &Medium) -> Result<Durable, Error> {
         let transaction = database.begin_read().map_err(failed)?;
         let rows = transaction.open_table(ROWS).map_err(failed)?;
         let values = transaction.open_table(VALUES).map_err(failed)?;
@@ -43,7 +45,7 @@ impl Durable {
             values,
             transaction,
             decompressor: Decompressor::default(),
-            length: length.clone(),
+            blocks: Blocks::of(medium),
             database: database.clone(),
         })
     }
@@ -56,6 +58,7 @@ impl Durable {
         RowReader {
             durable: self,
             frame: Vec::new(),
+            direct: DirectReader::default(),
             values: values::Reader::new(&self.values),
             room: Vec::new(),
         }
@@ -81,6 +84,7 @@ pub(crate) struct RowReader<'t> {
     durable: &'t Durable,
     /// The last compressed value.
     frame: Vec<u8>,
+    direct: DirectReader,
     values: values::Reader<'t, ReadOnlyTable<u64, &'static [u8]>>,
     /// The last record that had to be assembled.
     room: Vec<u8>,
@@ -101,22 +105,30 @@ impl RowReader<'_> {
         self.room.clear();
         self.room.reserve_exact(row.record_len());
         self.room.extend_from_slice(&rest[..at]);
-        if let Some(dictionary) = field.dictionary {
-            self.frame.clear();
-            self.values.read(field.span, &mut self.frame)?;
-            self.room.resize(at + field.length as usize, 0);
-            let Durable { decompressor, transaction, .. } = self.durable;
-            if !decompressor.decompress(transaction, dictionary, &self.frame, &mut self.room[at..])? {
-                return Err(row_damaged(key));
+        for is_direct in [true, false] {
+            self.room.truncate(at);
+            if self.append_value(field, is_direct)? && crc32c::crc32c(&self.room[at..]) == checksum {
+                self.room.extend_from_slice(&rest[at..]);
+                return Ok((false, &self.room));
             }
-        } else {
-            self.values.read(field.span, &mut self.room)?;
         }
-        if crc32c::crc32c(&self.room[at..]) != checksum {
-            return Err(row_damaged(key));
+        Err(row_damaged(key))
+    }
+
+    /// Appends a value to `room`. False if it is incomplete.
+    fn append_value(&mut self, field: Field, is_direct: bool) -> Result<bool, Error> {
+        let Durable { decompressor, transaction, blocks, .. } = self.durable;
+        self.frame.clear();
+        let stored = if field.dictionary.is_some() { &mut self.frame } else { &mut self.room };
+        if !is_direct {
+            self.values.read(field.span, stored)?;
+        } else if self.direct.read(blocks, field.span, stored).is_none() {
+            return Ok(false);
         }
-        self.room.extend_from_slice(&rest[at..]);
-        Ok((false, &self.room))
+        let Some(dictionary) = field.dictionary else { return Ok(true) };
+        let at = self.room.len();
+        self.room.resize(at + field.length as usize, 0);
+        decompressor.decompress(transaction, dictionary, &self.frame, &mut self.room[at..])
     }
 
     /// Appends a value as it is stored.
@@ -125,11 +137,11 @@ impl RowReader<'_> {
     }
 
     /// As [`RowReader::record`], in an allocation of its own.
-    pub(crate) fn into_row(mut self, key: &RowKey, stored: &[u8]) -> Result<Row, Error> {
+    pub(crate) fn row(&mut self, key: &RowKey, stored: &[u8]) -> Result<Row, Error> {
         let (tombstone, record) = self.record(key, stored)?;
         // Only a record that was assembled in `room` can be as long as its row.
         let copy = (record.len() < stored.len()).then(|| Bytes::copy_from_slice(record));
-        Ok(Row { tombstone, record: copy.unwrap_or_else(|| self.room.into()) })
+        Ok(Row { tombstone, record: copy.unwrap_or_else(|| std::mem::take(&mut self.room).into()) })
     }
 }
 
@@ -146,6 +158,7 @@ impl Snapshot {
     pub(crate) fn read<T>(
         &self,
         key: &RowKey,
+        reader: &mut RowReader<'_>,
         read: impl FnOnce(bool, &[u8]) -> T,
     ) -> Result<Option<T>, Error> {
         if let Some(row) = self.buffered(key) {
@@ -154,10 +167,7 @@ impl Snapshot {
         let Some(stored) = self.durable.rows.get(key).map_err(failed)? else {
             return Ok(None);
         };
-        self.durable
-            .reader()
-            .record(key, stored.value())
-            .map(|(tombstone, record)| Some(read(tombstone, record)))
+        reader.record(key, stored.value()).map(|(tombstone, record)| Some(read(tombstone, record)))
     }
 
     /// The record of one row: shared with the buffer, or a copy of the stored one.
@@ -168,7 +178,7 @@ impl Snapshot {
         let Some(stored) = self.durable.rows.get(key).map_err(failed)? else {
             return Ok(None);
         };
-        Ok(Some(self.durable.reader().into_row(key, stored.value())?.record))
+        Ok(Some(self.durable.reader().row(key, stored.value())?.record))
     }
 
     fn buffered(&self, key: &RowKey) -> Option<Row> {
@@ -336,7 +346,41 @@ impl View {
     /// # Errors
     /// If the disk fails.
     pub fn read<T>(&self, key: &RowKey, read: impl FnOnce(bool, &[u8]) -> T) -> Result<Option<T>, Error> {
-        self.health.guard(|| self.snapshot.read(key, read))
+        self.health.guard(|| self.snapshot.read(key, &mut self.snapshot.durable.reader(), read))
+    }
+
+    /// Visits the records at `keys` in place, each with its position, and returns how many precede the first missing one. They
+    /// are found by one scan until that has passed `others` other rows, and then one by one. For a scan they must ascend.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn read_each(
+        &self,
+        keys: &[RowKey],
+        mut others: usize,
+        mut visit: impl FnMut(usize, &[u8]),
+    ) -> Result<usize, Error> {
+        let (mut reader, mut at) = (self.snapshot.durable.reader(), 0);
+        self.health.guard(|| {
+            if let ([first, .., last], 1..) = (keys, others) {
+                self.snapshot.walk((Bound::Included(*first), Bound::Included(*last)), |key, found| {
+                    let is_wanted = *key == keys[at];
+                    match found {
+                        _ if !is_wanted => others -= 1,
+                        RowLocation::Buffered(row) => visit(at, &row.record),
+                        RowLocation::Stored(stored) => visit(at, reader.record(key, stored)?.1),
+                    }
+                    at += usize::from(is_wanted);
+                    Ok(if others == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+                })?;
+            }
+            while let Some(key) = keys.get(at)
+                && self.snapshot.read(key, &mut reader, |_, record| visit(at, record))?.is_some()
+            {
+                at += 1;
+            }
+            Ok(at)
+        })
     }
 
     /// Visits the rows in `from..to` in order, each once, in place: `(key, tombstone, record)`.

@@ -1,7 +1,5 @@
 //! Reads selected records from the backend, without an allocation for each.
 
-use std::ops::ControlFlow;
-
 use backend::View;
 use bytes::Bytes;
 
@@ -71,39 +69,14 @@ impl<'a> Fetch<'a> {
         mut stored: Vec<(Revision, usize)>,
         mut take: impl FnMut(usize, &[u8]),
     ) -> Result<(), ReadError> {
-        let mut left = &stored[..];
+        let mut others = 0;
         if is_dense(stored.iter().map(|(revision, _)| revision.main)) {
             stored.sort_unstable();
-            left = self.scan(&stored, &mut take)?;
+            others = stored.len() * WORTH_OTHERS;
         }
-        for &(revision, place) in left {
-            let found = self.view.read(&revision.to_row_key(), |_, bytes| take(place, bytes))?;
-            found.ok_or_else(|| missing_row(revision))?;
-        }
-        Ok(())
-    }
-
-    /// Visits the records of ascending revisions with one scan over all rows between them. Stops and returns
-    /// the remaining revisions if too many other rows lie in between.
-    fn scan<'s>(
-        &self,
-        stored: &'s [(Revision, usize)],
-        take: &mut impl FnMut(usize, &[u8]),
-    ) -> Result<&'s [(Revision, usize)], ReadError> {
-        let [(first, _), .., (last, _)] = stored else { return Ok(stored) };
-        let mut left = stored;
-        let mut others = stored.len() * WORTH_OTHERS;
-        self.view.for_each_row(first.to_row_key(), last.next().to_row_key(), |key, _, bytes| {
-            match left.split_first() {
-                Some((&(revision, place), rest)) if revision.to_row_key() == *key => {
-                    take(place, bytes);
-                    left = rest;
-                }
-                _ => others = others.saturating_sub(1),
-            }
-            if left.is_empty() || others == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
-        Ok(left)
+        let keys: Vec<_> = stored.iter().map(|(revision, _)| revision.to_row_key()).collect();
+        let found = self.view.read_each(&keys, others, |at, bytes| take(stored[at].1, bytes))?;
+        stored.get(found).map_or(Ok(()), |(revision, _)| Err(missing_row(*revision)))
     }
 
     /// The record at a revision that the reading transaction itself wrote.
@@ -117,7 +90,7 @@ impl<'a> Fetch<'a> {
 const WORTH_OTHERS: usize = 4;
 
 /// A scan is never better than lookups for so few rows.
-pub(crate) const FEW: usize = 8;
+const FEW: usize = 8;
 
 /// Whether one scan over these main revisions is faster than a lookup for each. This is common for keys that
 /// were written one after the other.

@@ -14,7 +14,7 @@ use backend::{Backend, View};
 use bytes::BytesMut;
 
 use crate::error::{ReadError, missing_row};
-use crate::fetch::{FEW, Fetch, is_dense};
+use crate::fetch::{Fetch, is_dense};
 use crate::hot::{self, HotRecords};
 use crate::key_list::KeyList;
 use crate::overlay::Overlay;
@@ -151,12 +151,12 @@ impl RecordList {
     }
 
     /// Whether one read of all records is much faster than reads in parts of `bytes` bytes: one scan finds all rows, while
-    /// the rows of a part lie far apart.
+    /// the rows of a part lie far apart, and are so short that finding them costs more than copying them.
     pub fn is_faster_at_once(&self, bytes: usize) -> bool {
         let List::Stored(stored, _) = &self.0 else { return false };
         let is_near = |stored: &[Stored]| is_dense(stored.iter().map(|stored| stored.revision().main));
         let part = self.part(0, bytes);
-        part.len() > FEW && is_near(stored) && !is_near(&stored[part])
+        part.len() > bytes / hot::MAX_RECORD && is_near(stored) && !is_near(&stored[part])
     }
 
     /// Reads the records at these positions.

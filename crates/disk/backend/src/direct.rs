@@ -1,0 +1,123 @@
+//! Reads long values directly from the file, without redb and its cache.
+//!
+//! redb reads each block with a call of its own, checks its page, and evicts another page for it. Here the branch pages of the
+//! table `values` tell where the blocks are, and neighbouring blocks are read together. The read transaction of the same commit
+//! keeps all these pages from being reused.
+//!
+//! The bytes are not verified: the caller compares the value with the checksum in its row. If that or anything here fails, it
+//! reads the value through redb, which names the damage.
+
+use crate::medium::Medium;
+use crate::page::{Link, PAGE, Page};
+use crate::values::{BLOCK, BLOCK_PAGE, Span, VALUES};
+use parking_lot::RwLock;
+use redb::TableHandle as _;
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+/// The most bytes that are read beyond a value, and the most blocks of one read.
+const MAX_AHEAD: u64 = 48 << 10;
+const MAX_BLOCKS: u64 = 16;
+
+/// The pages above the blocks of one file. Each describes about a megabyte.
+#[derive(Debug)]
+pub(crate) struct Branches {
+    /// By their offsets, each with its checksum.
+    pages: RwLock<BTreeMap<u64, (u32, Vec<u8>)>>,
+    capacity: usize,
+}
+
+impl Branches {
+    pub(crate) fn new(bytes: usize) -> Branches {
+        Branches { pages: RwLock::default(), capacity: bytes / PAGE }
+    }
+}
+
+/// The blocks of one commit.
+pub(crate) struct Blocks {
+    pub(crate) medium: Medium,
+    catalog: Option<Link>,
+    root: OnceLock<Option<Link>>,
+}
+
+impl Blocks {
+    /// Those of the last commit.
+    pub(crate) fn of(medium: &Medium) -> Blocks {
+        Blocks { medium: medium.clone(), catalog: medium.catalog(), root: OnceLock::new() }
+    }
+
+    fn with_page<T>(&self, link: Link, visit: impl FnOnce(&Page<'_>) -> Option<T>) -> Option<T> {
+        let Branches { pages, capacity } = &self.medium.branches;
+        if let Some((_, bytes)) = pages.read().get(&link.offset).filter(|(sum, _)| *sum == link.checksum) {
+            return visit(&Page::parse(link.layout, bytes)?);
+        }
+        let mut bytes = vec![0; link.len()];
+        self.medium.read_unverified(link.offset, &mut bytes).ok()?;
+        let found = visit(&Page::check(link, &bytes).ok()?);
+        let mut pages = pages.write();
+        if pages.len() >= *capacity {
+            pages.clear();
+        }
+        pages.insert(link.offset, (link.checksum, bytes));
+        found
+    }
+
+    /// The offset of a block's page, and the number of blocks that lie there in a row, up to `most`.
+    fn locate(&self, block: u64, most: u64) -> Option<(u64, u64)> {
+        // The few tables of a store fit into one page.
+        let root_in =
+            |page: &Page<'_>| Some(page.tables().find(|(name, _)| *name == VALUES.name().as_bytes())?.1);
+        let mut link = (*self.root.get_or_init(|| self.with_page(self.catalog?, root_in)))?;
+        let mut count = 1;
+        while link.len() != BLOCK_PAGE {
+            (link, count) = self.with_page(link, |page| {
+                let mut children = page.children_from(&block.to_le_bytes());
+                let (first, _) = children.next()?;
+                let following = (1..most).zip(children).take_while(|(step, (next, bound))| {
+                    (next.offset, next.len()) == (first.offset + step * BLOCK_PAGE as u64, BLOCK_PAGE)
+                        && bound.is_none_or(|bound| bound == (block + step).to_le_bytes())
+                });
+                Some((first, 1 + following.count() as u64))
+            })?;
+        }
+        Some((link.offset, count))
+    }
+}
+
+/// The position of a byte of the stream if the pages of all blocks lay in a row.
+fn paged(position: u64) -> u64 {
+    position + (position / BLOCK as u64 + 1) * (BLOCK_PAGE - BLOCK) as u64
+}
+
+/// Reads spans, and reads ahead while each follows the last one.
+#[derive(Default)]
+pub(crate) struct DirectReader {
+    buffer: Vec<u8>,
+    /// The [`paged`] positions that the buffer has.
+    buffered: std::ops::Range<u64>,
+    /// The part of the stream that was read in order.
+    streak: std::ops::Range<u64>,
+}
+
+impl DirectReader {
+    /// Appends the unverified bytes of a span to `into`.
+    pub(crate) fn read(&mut self, blocks: &Blocks, span: Span, into: &mut Vec<u8>) -> Option<()> {
+        let follows = span.begin.wrapping_sub(self.streak.end) < PAGE as u64;
+        let start = if follows { self.streak.start } else { span.begin };
+        self.streak = start..span.begin + u64::from(span.length);
+        let wanted = paged(self.streak.end + (span.begin - start).min(MAX_AHEAD));
+        for (block, bytes) in span.pieces() {
+            let (page, from) = (block * BLOCK_PAGE as u64, paged(block * BLOCK as u64 + bytes.start as u64));
+            if from < self.buffered.start || from + bytes.len() as u64 > self.buffered.end {
+                let (offset, count) =
+                    blocks.locate(block, (wanted - page).div_ceil(BLOCK_PAGE as u64).min(MAX_BLOCKS))?;
+                self.buffered = from..wanted.min(page + count * BLOCK_PAGE as u64);
+                let length = (self.buffered.end - from) as usize;
+                self.buffer.resize(length.max(self.buffer.len()), 0);
+                blocks.medium.read_unverified(offset + from - page, &mut self.buffer[..length]).ok()?;
+            }
+            into.extend_from_slice(&self.buffer[(from - self.buffered.start) as usize..][..bytes.len()]);
+        }
+        Some(())
+    }
+}
