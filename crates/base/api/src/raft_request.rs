@@ -11,6 +11,7 @@ use prost::{DecodeError, Message};
 
 use crate::cairnpb::state_change::TenancyChange;
 use crate::cairnpb::{ChangeFence, StateChange};
+use crate::etcdserverpb::compare::CompareTarget;
 use crate::etcdserverpb::{
     AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
     AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleRevokePermissionRequest,
@@ -170,27 +171,40 @@ pub fn decode(mut data: impl Buf) -> Result<InternalRaftRequest, DecodeError> {
     Ok(request)
 }
 
-/// Whether this is a put with a key, a value and perhaps a lease, and no option that reads stored data. False if its fields are
-/// not in the order of their numbers.
-pub fn is_plain_put(mut data: &[u8]) -> bool {
-    const LEASE: u32 = 3;
-    let mut read = || -> Result<bool, DecodeError> {
-        if encoding::decode_key(&mut data)? != (PutRequest::FIELD, WireType::LengthDelimited) {
-            return Ok(false);
+/// Whether this is a put without an option that reads stored data, or Kubernetes' update: such a put if one key has a given
+/// revision, and else at most a get. False if its fields are not in the order of their numbers.
+pub fn is_simple_write(data: &[u8]) -> bool {
+    let is_put = |put| fields(put).all(|field| matches!(field, Some((1..=3, _))));
+    let is_get = |get| fields(get).all(|field| matches!(field, Some((1, _))));
+    match fields(data).next().flatten() {
+        Some((PutRequest::FIELD, put)) => is_put(put),
+        // At most one comparison, and one operation in each branch.
+        Some((TxnRequest::FIELD, txn)) => (1..).zip(fields(txn)).all(|part| match part {
+            (1, Some((1, compare))) => fields(compare).all(|field| match field {
+                Some((2, target)) => target == [CompareTarget::Mod as u8],
+                other => matches!(other, Some((3 | 6, _))),
+            }),
+            (2, Some((2, success))) => fields(success).all(|op| matches!(op, Some((2, put)) if is_put(put))),
+            (3, Some((3, failure))) => fields(failure).all(|op| matches!(op, Some((1, get)) if is_get(get))),
+            _ => false,
+        }),
+        _ => false,
+    }
+}
+
+/// The numbers and the contents of a message's fields. The caller stops at `None`, which stands for anything else.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = Option<(u32, &[u8])>> {
+    fn next<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+        let (field, wire) = encoding::decode_key(message).ok()?;
+        let before = *message;
+        let number = encoding::decode_varint(message).ok()?;
+        match wire {
+            WireType::Varint => Some((field, &before[..before.len() - message.len()])),
+            WireType::LengthDelimited => Some((field, message.split_off(..usize::try_from(number).ok()?)?)),
+            _ => None,
         }
-        let length = encoding::decode_varint(&mut data)?;
-        let put = usize::try_from(length).ok().and_then(|length| data.get(..length));
-        let Some(mut put) = put else { return Ok(false) };
-        while !put.is_empty() {
-            let (field, wire) = encoding::decode_key(&mut put)?;
-            if field > LEASE {
-                return Ok(false);
-            }
-            encoding::skip_field(wire, field, &mut put, DecodeContext::default())?;
-        }
-        Ok(true)
-    };
-    read().unwrap_or(false)
+    }
+    std::iter::from_fn(move || (!message.is_empty()).then(|| next(&mut message)))
 }
 
 #[cfg(test)]
@@ -269,12 +283,43 @@ mod tests {
     fn a_put_is_recognised_without_decoding_it() {
         let header = RequestHeader { id: 7, username: "ann".into(), auth_revision: 3 };
         let put = PutRequest { key: "k".into(), value: "v".into(), lease: 5, ..PutRequest::default() };
-        assert!(is_plain_put(&encode_as(&header, &put)));
-        assert!(!is_plain_put(&encode_as(&header, &PutRequest { prev_kv: true, ..put.clone() })));
-        assert!(!is_plain_put(&encode_as(&header, &PutRequest { ignore_value: true, ..put })));
-        assert!(!is_plain_put(&encode_as(&header, &TxnRequest::default())));
-        assert!(!is_plain_put(&encode_as(&header, &AuthEnableRequest::default())));
-        assert!(!is_plain_put(&[]) && !is_plain_put(&[0x22]) && !is_plain_put(&[0x22, 2, 0x0a]));
+        assert!(is_simple_write(&encode_as(&header, &put)));
+        assert!(!is_simple_write(&encode_as(&header, &PutRequest { prev_kv: true, ..put.clone() })));
+        assert!(!is_simple_write(&encode_as(&header, &PutRequest { ignore_value: true, ..put })));
+        assert!(!is_simple_write(&encode_as(&header, &AuthEnableRequest::default())));
+        assert!(!is_simple_write(&[]) && !is_simple_write(&[0x22]) && !is_simple_write(&[0x22, 2, 0x0a]));
+    }
+
+    #[test]
+    fn an_update_is_simple_unless_its_work_depends_on_the_store() {
+        use crate::etcdserverpb::{
+            Compare, RangeRequest, RequestOp, compare::TargetUnion, request_op::Request,
+        };
+        fn branch(request: Request) -> Vec<RequestOp> {
+            vec![RequestOp { request: Some(request) }]
+        }
+        let is_simple = |change: fn(&mut TxnRequest)| {
+            let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(300)));
+            let mut txn = TxnRequest {
+                compare: vec![Compare { key: "k".into(), target, target_union, ..Compare::default() }],
+                success: branch(Request::RequestPut(PutRequest { key: "k".into(), ..Default::default() })),
+                failure: branch(Request::RequestRange(RangeRequest {
+                    key: "k".into(),
+                    ..Default::default()
+                })),
+            };
+            change(&mut txn);
+            is_simple_write(&encode(7, &txn))
+        };
+        assert!(is_simple(|_| {}) && is_simple(|txn| txn.failure.clear()));
+        assert!(!is_simple(|txn| txn.compare[0].range_end = "z".into()));
+        assert!(!is_simple(|txn| txn.compare[0].target = CompareTarget::Value.into()));
+        assert!(!is_simple(|txn| txn.success.extend_from_within(..)));
+        assert!(!is_simple(|txn| txn.success = branch(Request::RequestTxn(TxnRequest::default()))));
+        assert!(!is_simple(|txn| {
+            txn.failure =
+                branch(Request::RequestRange(RangeRequest { range_end: "z".into(), ..Default::default() }));
+        }));
     }
 
     #[test]

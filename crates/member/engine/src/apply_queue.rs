@@ -1,7 +1,7 @@
 //! The entries and snapshots that wait to be applied, and who applies them.
 //!
-//! The replicated state has one writer at a time, behind a lock, as raft has. The thread that finds a few small puts
-//! committed applies them itself, which saves their clients two thread switches. Jobs that may take long or must wait
+//! The replicated state has one writer at a time, behind a lock, as raft has. The thread that finds a few puts or
+//! updates committed applies them itself, which saves their clients two thread switches. Jobs that may take long or must wait
 //! for room are left to the thread "apply".
 
 use std::collections::VecDeque;
@@ -16,7 +16,7 @@ use crate::host::{Host, Pause};
 
 /// The largest job that any thread may apply: entries, and their bytes.
 const FEW: usize = 4;
-const FEW_BYTES: usize = 16 << 10;
+const FEW_BYTES: usize = 64 << 10;
 
 /// The jobs that a thread applies before it returns to its own work.
 const MAX_QUICK_JOBS: usize = 64;
@@ -207,7 +207,7 @@ fn quick(jobs: &VecDeque<ApplyJob>) -> Option<usize> {
 fn is_quick(job: &ApplyJob) -> bool {
     let ApplyJob::Committed(entries) = job else { return false };
     let is_put =
-        |entry: &Entry| entry.kind == EntryKind::Normal && api::raft_request::is_plain_put(&entry.data);
+        |entry: &Entry| entry.kind == EntryKind::Normal && api::raft_request::is_simple_write(&entry.data);
     let bytes = || entries.iter().map(Entry::size).sum::<usize>();
     entries.len() <= FEW && bytes() <= FEW_BYTES && entries.iter().all(is_put)
 }
