@@ -348,9 +348,7 @@ impl Shards {
         let task =
             Shard::serve(Shard::install(Arc::clone(&self.member), number, first_request, self.revision));
         threads.enter(number);
-        if number < spread::MIN_WIDTH {
-            return task.await;
-        }
+        // It has a task of its own, or each request would poll all duties.
         // When the load falls, it follows the connections whose watch streams it has, so that events do not wake this thread.
         let (alive, ended) = oneshot::channel::<()>();
         let task = async move {
