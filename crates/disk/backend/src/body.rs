@@ -141,7 +141,7 @@ impl Sink for Reader {
                 self.chunk.bytes += key.len() + value.len();
             }
         }
-        if self.chunk.is_full(self.options.flush_bytes) { self.send() } else { Ok(()) }
+        if self.chunk.is_full(self.options.draft_bytes()) { self.send() } else { Ok(()) }
     }
 }
 

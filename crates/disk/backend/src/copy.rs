@@ -41,8 +41,8 @@ const ROUNDS: usize = 16;
 /// Minimum free space that justifies a copy.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 
-/// The most live bytes of a copy that is truncated beside clients. redb does that in one step, with memory for
-/// each page, and the unused end of a file occupies no blocks anyway.
+/// The most live bytes of a copy that is compacted. For that redb reads all pages in one step, with memory for
+/// each, and the unused end of a file occupies no blocks anyway.
 const MAX_TRUNCATED: u64 = 64 << 20;
 
 /// Free space that counts as none.
@@ -373,7 +373,7 @@ impl<'a> Copy<'a> {
 
     /// Truncates the copy, whose file was doubled as it grew, makes it durable, and measures its density.
     fn compact(&mut self, path: &Path) -> Result<(), Error> {
-        if self.live.stored() <= MAX_TRUNCATED || !pace::is_background() {
+        if self.live.stored() <= MAX_TRUNCATED {
             let database = Arc::get_mut(&mut self.database);
             let database = database.ok_or_else(|| Error::Storage("the copy is being read".into()))?;
             database.compact().map_err(failed)?;
@@ -463,7 +463,7 @@ pub(crate) fn for_each_chunk(
     let mut from = Bound::Unbounded;
     loop {
         let range = (from.as_ref(), Bound::Included(&last));
-        let chunk = health.guard(|| read_chunk(&source(), range, of.shared.options.flush_bytes))?;
+        let chunk = health.guard(|| read_chunk(&source(), range, of.shared.options.draft_bytes()))?;
         let Some((end, _)) = chunk.last() else { return Ok(()) };
         from = Bound::Excluded(*end);
         visit(chunk)?;

@@ -149,7 +149,7 @@ impl Storage {
 pub struct Options {
     /// Size of redb's page cache, in bytes. The positions of long values take up to an eighth more.
     pub cache_bytes: usize,
-    /// Buffered bytes from which a flush is due, and the bytes per transaction of a copy.
+    /// Buffered bytes from which a flush is due, and the most bytes per transaction of a copy.
     pub flush_bytes: usize,
     /// Buffered bytes above which `wait_for_room` blocks the writer.
     pub buffer_bytes: usize,
@@ -183,6 +183,11 @@ impl Options {
     /// memory limit of a small container with its member.
     pub fn sequential() -> Self {
         Options { cache_bytes: 4 << 20, ..Options::default() }
+    }
+
+    /// The bytes per transaction of a new store. Beyond half of its cache, redb would write pages and read them back.
+    fn draft_bytes(&self) -> usize {
+        self.flush_bytes.min((self.cache_bytes / 3).max(1 << 20))
     }
 }
 
