@@ -34,8 +34,9 @@ pub(crate) fn could_look_torn(batch: &[u8], offset: u64) -> bool {
     };
     let is_one_bit = |frame: &[u8; FRAME]| u64::from_le_bytes(*frame).is_power_of_two();
     let (first, rest) = batch.split_at(batch.len().min((SECTOR - offset % SECTOR) as usize));
-    let mut sectors = std::iter::once(first).chain(rest.chunks(SECTOR as usize));
-    sectors.any(|sector| !has_two_bits(sector) || sector.last_chunk().is_some_and(is_one_bit))
+    let sectors = || std::iter::once(first).chain(rest.chunks(SECTOR as usize));
+    // The end of the batch is no frame.
+    !sectors().all(has_two_bits) || sectors().rev().skip(1).filter_map(<[u8]>::last_chunk).any(is_one_bit)
 }
 
 /// Classifies the bad record at which `reader` stopped, in the last segment, whose number is `seq`. `marked`
