@@ -211,6 +211,7 @@ impl AsyncRead for PeerStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let read = std::task::ready!(Pin::new(&mut self.inner).poll_read(context, buffer));
         let now = Instant::now();
         if now - self.read >= LATE_AGAIN {
             self.asked = now;
@@ -219,7 +220,7 @@ impl AsyncRead for PeerStream {
             self.inner.acknowledge_late();
         }
         self.read = now;
-        Pin::new(&mut self.inner).poll_read(context, buffer)
+        Poll::Ready(read)
     }
 }
 
