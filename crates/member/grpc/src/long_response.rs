@@ -18,15 +18,21 @@ use crate::status;
 /// The bytes that are read at a time if the budget has none to spare. With a short record they fit into the allowance.
 const SMALL_PART: usize = SMALL / 2;
 
-/// A response with more records or more bytes is read on other threads.
+/// A response with more records or more bytes begins on another thread.
 const MANY_RECORDS: usize = 1_001;
 const MANY_BYTES: usize = 1 << 20;
+
+/// After a part that took less, the next one is read on the connection's thread, whose core then has it in its cache. Parts that
+/// wait for the disk take longer.
+const QUICK_PART: Duration = Duration::from_millis(1);
 
 /// The longest response that is read in one go, if that is faster and the budget has room.
 const MAX_AT_ONCE: usize = 64 << 20;
 
 /// Reading so many bytes takes about as long as visiting one key.
 const BYTES_PER_KEY: usize = 100;
+
+const KEYS_PER_MICROSECOND: usize = 20;
 
 /// Reading a record takes about as long as visiting so many keys.
 const KEYS_PER_RECORD: usize = 20;
@@ -46,7 +52,7 @@ pub(crate) async fn encoded(
     Ok(outgoing::whole(framed, permit))
 }
 
-/// Gets the time that reading a response on other threads took, without the time that it waited.
+/// Gets the time that reading such a response took, without the time that it waited.
 pub(crate) type OnRead = Box<dyn FnOnce(Duration) + Send>;
 
 /// A message whose lists have their memory. Each part gets its own before it is read.
@@ -61,6 +67,7 @@ pub(crate) struct LongResponse {
     is_read_here: bool,
     pub(crate) on_read: Option<OnRead>,
     took: Duration,
+    last_part: Duration,
     /// What is left of the last part.
     read: Bytes,
 }
@@ -102,7 +109,18 @@ impl LongResponse {
         }
         let _lists = (lists, flow.connection().open_list());
         let (flow, took, read) = (flow.started(), Duration::ZERO, Bytes::new());
-        Ok(LongResponse { segments, flow, _lists, whole, record, is_read_here, on_read: None, took, read })
+        Ok(LongResponse {
+            segments,
+            flow,
+            _lists,
+            whole,
+            record,
+            is_read_here,
+            on_read: None,
+            took,
+            last_part: Duration::MAX,
+            read,
+        })
     }
 
     /// The body of a call that has this one message.
@@ -160,8 +178,13 @@ impl LongResponse {
             let part = segments.read(bytes);
             (segments, part, began.elapsed())
         };
-        let read = self.flow.read_on(Resource::PartReads, bytes / BYTES_PER_KEY, read);
-        let (segments, part, took) = read.await.map_err(status::of)?;
+        let (segments, part, took) = if self.last_part < QUICK_PART && bytes == PART {
+            self.flow.pace(self.last_part.as_micros() as usize * KEYS_PER_MICROSECOND).await;
+            read()
+        } else {
+            self.flow.read_on(Resource::PartReads, bytes / BYTES_PER_KEY, read).await.map_err(status::of)?
+        };
+        self.last_part = took;
         self.segments = segments;
         self.took += took;
         if let Some(on_read) = self.on_read.take_if(|_| self.segments.length() == 0) {
