@@ -97,6 +97,8 @@ pub(crate) struct DirectReader {
     buffered: std::ops::Range<u64>,
     /// The part of the stream that was read in order.
     streak: std::ops::Range<u64>,
+    /// The number of spans that follow the next one, if that is known.
+    pub(crate) upcoming: Option<usize>,
 }
 
 impl DirectReader {
@@ -105,7 +107,8 @@ impl DirectReader {
         let follows = span.begin.wrapping_sub(self.streak.end) < PAGE as u64;
         let start = if follows { self.streak.start } else { span.begin };
         self.streak = start..span.begin + u64::from(span.length);
-        let wanted = paged(self.streak.end + (span.begin - start).min(MAX_AHEAD));
+        let needed = self.upcoming.map_or(MAX_AHEAD, |spans| spans as u64 * u64::from(span.length));
+        let wanted = paged(self.streak.end + (4 * (span.begin - start)).min(needed).min(MAX_AHEAD));
         for (block, bytes) in span.pieces() {
             let (page, from) = (block * BLOCK_PAGE as u64, paged(block * BLOCK as u64 + bytes.start as u64));
             if from < self.buffered.start || from + bytes.len() as u64 > self.buffered.end {

@@ -364,6 +364,7 @@ impl View {
         self.health.guard(|| {
             if let ([first, .., last], 1..) = (keys, others) {
                 self.snapshot.walk((Bound::Included(*first), Bound::Included(*last)), |key, found| {
+                    reader.direct.upcoming = Some(keys.len() - at - 1);
                     let is_wanted = *key == keys[at];
                     match found {
                         _ if !is_wanted => others -= 1,
