@@ -7,6 +7,7 @@ mod crash;
 mod damage;
 mod golden;
 mod install;
+mod long_values;
 mod model;
 mod opening;
 mod pairs;

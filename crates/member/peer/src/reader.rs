@@ -199,7 +199,7 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
                 if status == StatusCode::CONFLICT && is_copy && hub.standing.refused() {
                     tracing::warn!(
                         reason = "another process with this member ID was running at the member's peer URL",
-                        advice = "stop this process if its data directory is a copy; if the member has moved here, run `etcdctl member update`",
+                        advice = "stop this process if its data directory is a copy; if the member has moved here, run `cairn member update`",
                         "this process takes no part in the cluster until a peer connects to it"
                     );
                 }
