@@ -98,6 +98,24 @@ fn the_index_lists_every_page() {
 }
 
 #[test]
+fn the_page_on_monitoring_names_every_alert_and_its_file() {
+    let page = top().join("docs/monitoring.md");
+    let text = prose(&page);
+    let linked: Vec<PathBuf> = links(&page).iter().map(|link| page.with_file_name(link)).collect();
+    let files = fs::read_dir(top().join("docs/reference")).unwrap().map(|entry| entry.unwrap().path());
+    let mut named = 0;
+    for file in files.filter(|file| file.to_str().unwrap().ends_with("alerts.yml")) {
+        assert!(linked.contains(&file), "the page has no link to {}", file.display());
+        for rule in fs::read_to_string(file).unwrap().split("- alert: ").skip(1) {
+            let alert = rule.lines().next().unwrap();
+            assert!(text.contains(&format!("`{alert}`")), "the page does not name `{alert}`");
+            named += 1;
+        }
+    }
+    assert!(named > 10, "only {named} alerts were found");
+}
+
+#[test]
 fn what_released_versions_name_still_exists() {
     for (page, heading) in RELEASED {
         assert!(has_heading(&top().join(page), heading), "{page} has no heading {heading}");

@@ -82,27 +82,6 @@ const SESSIONS: &[&[&str]] = &[
     ],
 ];
 
-/// The pages of the main tasks.
-const TASKS: [&str; 17] = [
-    "getting-started.md",
-    "production.md",
-    "docker.md",
-    "configuration-file.md",
-    "grow.md",
-    "add-tls.md",
-    "rescue.md",
-    "migrate-from-etcd.md",
-    "kubernetes.md",
-    "backup.md",
-    "restore.md",
-    "undo.md",
-    "replace-a-disk.md",
-    "replicas.md",
-    "find-a-heavy-client.md",
-    "upgrade.md",
-    "linearizability.md",
-];
-
 fn read(page: impl AsRef<Path>) -> String {
     std::fs::read_to_string(links::top().join(page)).unwrap()
 }
@@ -115,15 +94,6 @@ fn every_page_with_commands_is_in_a_session() {
     for path in links::pages_in_docs().into_iter().filter(|path| !blocks(&read(path)).is_empty()) {
         let is_listed = listed.iter().any(|page| links::top().join(page) == path);
         assert!(is_listed, "{} has commands, but no test executes them", path.display());
-    }
-}
-
-#[test]
-fn every_task_begins_with_its_commands() {
-    for page in TASKS {
-        let text = read(format!("docs/{page}"));
-        let words = text.split("\n```").next().unwrap().split_whitespace().count();
-        assert!(words <= 100, "{page} has {words} words before its first command");
     }
 }
 

@@ -9,7 +9,30 @@ use crate::links::{links, pages_in_docs, top};
 const READMES: [&str; 2] = ["README.md", "docs/README.zh.md"];
 
 /// Phrases that name no version, or report on a single run.
-const DIARY: [&str; 5] = ["next version", "a version after", "another run", "busier machine", "in one run"];
+const DIARY: &[&str] = &[
+    "next version",
+    "a version after",
+    "at the time of writing",
+    "another run",
+    "in one run",
+    "in this run",
+    "in that run",
+    "earlier run",
+    "one of the runs",
+    "in one round",
+    "four quarters",
+    "vary widely",
+    "a request timed out",
+    "suite's allowance",
+    "ran separately",
+    "busier machine",
+    "beside other load",
+    "debug build",
+    "measured again",
+    "turned out",
+    "we found",
+    "we measured",
+];
 
 fn users_pages() -> Vec<PathBuf> {
     let mut pages = pages_in_docs();
@@ -52,12 +75,13 @@ fn readmes() -> [String; 2] {
 }
 
 #[test]
-fn users_pages_name_versions_and_keep_no_diary() {
+fn pages_name_versions_and_keep_no_diary() {
     let mut wrong = Vec::new();
-    for page in users_pages() {
-        let text = fs::read_to_string(&page).unwrap().replace('\n', " ");
+    let others = ["README.md", "ARCHITECTURE.md"].map(|page| top().join(page));
+    for page in pages_in_docs().into_iter().chain(others) {
+        let text = fs::read_to_string(&page).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
         let lowercase = text.to_lowercase();
-        let phrases = DIARY.into_iter().filter(|phrase| lowercase.contains(phrase));
+        let phrases = DIARY.iter().copied().filter(|phrase| lowercase.contains(phrase));
         let found = commits(&text).into_iter().chain(phrases);
         wrong.extend(found.map(|words| format!("{}: {words}", page.display())));
     }
@@ -67,7 +91,8 @@ fn users_pages_name_versions_and_keep_no_diary() {
 #[test]
 fn commands_have_one_spelling() {
     // The steps of an upgrade also run on earlier releases.
-    for page in users_pages().into_iter().filter(|page| !page.ends_with("upgrade.md")) {
+    let is_current = |page: &PathBuf| !page.ends_with("upgrade.md") && !page.ends_with("CHANGELOG.md");
+    for page in users_pages().into_iter().filter(is_current) {
         let text = fs::read_to_string(&page).unwrap().replace("cairn ctl defrag", "");
         let is_other = |line: &&str| line.contains("etcdctl ") || line.contains("cairn ctl ");
         let steps = crate::page::blocks(&text).into_iter().flat_map(|block| block.steps);
