@@ -136,7 +136,12 @@ def docker(site: Site) -> None:
         host.execute(DOCKER.block("One member", "docker run"))
         witness.check("127.0.0.1:2379")
         assert "<html" in host.run("curl -fsSL -H 'Accept: text/html' http://127.0.0.1:2379")
+        host.run("docker exec cairn cairn backup now")
         host.execute(DOCKER.block("One member", "docker rm"))
+    host.execute(DOCKER.block("Restore one"))
+    host.run(DOCKER.block("One member", "docker run").text.replace("-v cairn:", "-v cairn-restored:"))
+    witness.check("127.0.0.1:2379")
+    host.execute(DOCKER.block("One member", "docker rm"))
 
     witness = Witness(host)
     published = [f"127.0.0.1:{number}2379" for number in (1, 2, 3)]
@@ -147,6 +152,12 @@ def docker(site: Site) -> None:
     host.run("docker compose down")
     host.run("docker compose up --wait")
     witness.check(*published)
+    host.execute(DOCKER.block("Upgrade"))
+    witness.check(*published)
+    host.run("docker compose exec m1 cairn backup now")
+    host.execute(DOCKER.block("Restore with"))
+    witness.check(*published)
+    assert witness.ask(published[2], "get any")["header"]["revision"] > 10**9, "m3 has its old data"
     host.run("docker compose exec m1 etcdctl --endpoints m1:2379,m2:2379,m3:2379 endpoint health --cluster")
     host.run("docker compose exec m1 etcdctl auth enable --user root:secret")
     host.run("docker compose up --wait")

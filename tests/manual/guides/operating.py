@@ -4,7 +4,7 @@ import os
 
 from deploying import SETTINGS, START, TEST, check_tls, configure, configure_tls, download, install, new_machine
 from machines import Machine, Site, at_once
-from pages import ADD_TLS, GROW, PRODUCTION, RESCUE, UPGRADE
+from pages import ADD_TLS, ERASE, GROW, PRODUCTION, RESCUE, UPGRADE
 from suite import until
 from witness import Witness, endpoints
 
@@ -44,6 +44,49 @@ def grow(site: Site) -> None:
     first.execute(TEST)
     first.run("systemctl stop cairn")
     witness.check(*endpoints(others))
+
+    first.run("systemctl start cairn")
+    second, third = others
+    removal = GROW.block("Shrink", "member remove")
+    first.run(f"echo ETCD_JOIN={first.address} >> {SETTINGS} && echo ETCD_CLUSTER_SIZE=1 >> {SETTINGS}")
+    first.execute(removal)
+    third.execute(GROW.block("Shrink", "disable"))
+    first.run(removal.text.replace(third.name, second.name))
+    second.execute(GROW.block("Shrink", "disable"))
+    first.run("systemctl restart cairn")
+    witness.check_cluster([first])
+
+
+def erase_a_secret(site: Site) -> None:
+    leaked = "hunter2-leaked"
+    machines = [new_machine(site) for _ in range(3)]
+    first = machines[0]
+    for machine in machines:
+        machine.run(f"echo ETCD_KEEP_HISTORY=6h >> {SETTINGS}")
+    first.run(f"echo ETCD_COMPRESSION=zstd >> {SETTINGS}")
+    witness = start_cluster(site)
+    first.run("cairn status | grep ^History  # repeat until history is kept")
+    first.run(f"cairn put /app/password {leaked * 100} && cairn put /app/copy {leaked * 100} && cairn backup now")
+    revision = witness.ask(endpoints(machines)[0], "put /app/password changed")["header"]["revision"]
+    first.run(f"cairn compact {revision} && cairn history /app/password --values | grep {leaked}")
+    first.execute(ERASE.block("1."))
+    assert first.execute(ERASE.block("2.")) == "FOUND\n", "the search misses a copy"
+    first.run("cairn del /app/copy")
+    first.execute(ERASE.block("1."))
+    assert first.execute(ERASE.block("2.")) == "clean\n"
+    for machine in machines:
+        machine.run(f"grep -rq {leaked} /var/lib/cairn/member/wal && grep -rq {leaked} /srv/backups")
+        machine.execute(ERASE.block("3.", "systemctl"))
+        machine.execute(ERASE.block("3.", "BACKUP_URL"))
+    first.execute(ERASE.block("4."))
+    for machine in machines:
+        machine.execute(ERASE.block("5."))
+    witness.check_cluster(machines)
+    first.execute(ERASE.block("6.", "backup now"))
+    for machine in machines:
+        assert machine.execute(ERASE.block("6.", "grep")) == "clean\n"
+        assert machine.attempt(f"grep -rl -e {leaked} -e /app/ /var/lib/cairn /srv/backups") == (1, "")
+        assert leaked not in machine.attempt("cairn history /app/password --values")[1] + machine.journal()
 
 
 def change_urls(site: Site) -> None:

@@ -50,6 +50,7 @@ GUIDES = [
     GROW := Page("docs/grow.md"),
     ADD_TLS := Page("docs/add-tls.md"),
     RESCUE := Page("docs/rescue.md"),
+    ERASE := Page("docs/erase-a-secret.md"),
     MIGRATE := Page("docs/migrate-from-etcd.md"),
     UPGRADE := Page("docs/upgrade.md"),
 ]

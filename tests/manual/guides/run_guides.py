@@ -1,5 +1,5 @@
-"""Executes the blocks of the guides for production, Docker, the configuration file, growing, TLS, rescue, migration and
-upgrade as they are written. A block that is neither executed nor listed with a reason fails the suite.
+"""Executes the blocks of the guides for production, Docker, the configuration file, resizing, TLS, rescue, erasure,
+migration and upgrade as they are written. Each block must be executed, or be listed with a reason.
 
 Machines are namespaces with the guides' addresses, and keep their files in memory. The packages, apt, etcd, etcdctl and
 Compose's parser are real. sudo, systemctl, the Docker engine, and etcd's package and images have stand-ins. The upgrade
@@ -37,6 +37,7 @@ SCENARIOS = {
         operating.add_tls_after_an_outage,
         operating.add_tls,
         operating.grow,
+        operating.erase_a_secret,
         deploying.docker,
         deploying.configuration_file,
         migrating.migrate_a_server,

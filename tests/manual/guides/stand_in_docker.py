@@ -9,6 +9,7 @@ import functools
 import json
 import os
 import pathlib
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -130,9 +131,9 @@ def container_of(name: str, service: dict[str, Any]) -> Container:
     return Container(name, service["image"], volumes, ports, environment, hostname=service.get("hostname", ""))
 
 
-def compose_up(waits: bool) -> None:
-    """Creates all containers anew."""
-    wanted = services()
+def compose_up(names: list[str], waits: bool) -> None:
+    """Creates the named containers anew, or all."""
+    wanted = {name: service for name, service in services().items() if name in names or not names}
     for name, service in wanted.items():
         if (STATE / f"{name}.enter").exists():
             daemons.stop(name)
@@ -150,14 +151,17 @@ def main() -> None:
             load(pathlib.Path(package))
         case ["run", "-d", *words]:
             run(words)
+        case ["run", "--rm", "--entrypoint", program, "-v", first, "-v", second, image, *words]:
+            enter, _ = Container("", image, [first, second], []).prepare()
+            subprocess.run([*enter, program, *words], check=True)
         case ["exec", name, *command] | ["compose", "exec", name, *command]:
             execute(name, command)
         case ["stop", name] | ["compose", "stop", name]:
             daemons.stop(name)
         case ["rm", name]:
             remove(name)
-        case ["compose", "up", "--wait" | "-d" as option]:
-            compose_up(waits=option == "--wait")
+        case ["compose", "up", "--wait" | "-d" as option, *names]:
+            compose_up(names, waits=option == "--wait")
         case ["compose", "run", "--rm", "--entrypoint", program, name, *words]:
             enter, _ = container_of(name, services()[name]).prepare()
             subprocess.run([*enter, program, *words], check=True)
@@ -165,6 +169,10 @@ def main() -> None:
             for name in services():
                 daemons.stop(name)
                 remove(name)
+        case ["compose", "down", "--volumes"] if not any(STATE.glob("*.enter")):
+            for volume in (volume for service in services().values() for volume in service["volumes"]):
+                if volume["type"] == "volume":
+                    shutil.rmtree(STATE / "volumes" / volume["source"])
         case words:
             sys.exit(f"the stand-in for Docker does not know {words}")
 
