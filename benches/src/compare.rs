@@ -241,6 +241,7 @@ mod tests {
         let starting = [
             "first-put",
             "start-2k",
+            "pages-zstd",
             "many-keys",
             "put-backup",
             "put-scrub",
