@@ -1,11 +1,11 @@
 // Takes the screenshots in docs/pictures from real clusters. They show latencies, so use an optimized binary
-// on an idle machine. OLD_ETCD is the binary of `scripts/install/etcd 3.5.1`.
+// on an idle machine.
 //
-//   CAIRN_BIN=… OLD_ETCD=… CAIRN_CHROMIUM=$(command -v chromium) node --test tests/console/pictures.js
+//   CAIRN_BIN=… CAIRN_CHROMIUM=$(command -v chromium) node --test tests/console/pictures.js
 
 import assert from 'node:assert/strict';
 import { spawnSync } from 'node:child_process';
-import { mkdtemp, rm, symlink } from 'node:fs/promises';
+import { mkdtemp, rm } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
 import { test } from 'node:test';
@@ -24,6 +24,10 @@ const order = (number) => `/shop/orders/${100_000 + number}`;
 const picture = (name) => new URL(`../../docs/pictures/${name}.png`, import.meta.url).pathname;
 
 test('the console', async (t) => {
+  // The browser starts first, so that the charts do not end with a pause in the load.
+  const browser = await chromium.launch({ executablePath: process.env.CAIRN_CHROMIUM, args: ALONE });
+  t.after(() => browser.close());
+  const page = await browser.newPage({ viewport: { width: 1200, height: 740 } });
   const backups = await mkdtemp(join(tmpdir(), 'cairn-console-'));
   const flags = [`--backup-url=file://${backups}`, '--backup-drill-schedule=1m', '--election-timeout=3000'];
   const members = await cluster(t, 3, ['--enable-console-writes', ...flags]);
@@ -51,9 +55,6 @@ test('the console', async (t) => {
     await member.put(`/services/checkout/node-${number}`, JSON.stringify(instance), { lease: lease.ID });
   }
 
-  const browser = await chromium.launch({ executablePath: process.env.CAIRN_CHROMIUM, args: ALONE });
-  t.after(() => browser.close());
-  const page = await browser.newPage({ viewport: { width: 1200, height: 740 } });
   for (const [name, place, text] of [
     ['cluster', 'cluster', 'All 3 members are up'],
     ['key', 'key:/registry/pods/default/web?as=diff', 'nginx:1.29'],
@@ -68,22 +69,19 @@ test('the console', async (t) => {
   }
 });
 
-test('the report on an etcd with known bugs', async (t) => {
-  assert.ok(process.env.OLD_ETCD, 'OLD_ETCD is not set');
+test('the report of a passing run', async (t) => {
   const cwd = await mkdtemp(join(tmpdir(), 'cairn-report-'));
   t.after(() => rm(cwd, { recursive: true, force: true }));
-  // The report shows the command line.
-  await symlink(resolve(process.env.OLD_ETCD), join(cwd, 'etcd'));
-  const run = spawnSync(resolve(BINARY), ['check', 'linearizability', '--server', './etcd', '--out', 'run'], { cwd });
-  assert.equal(run.status, 1, `${run.stdout}${run.stderr}`);
+  const run = spawnSync(resolve(BINARY), ['check', 'linearizability', '--out', 'run'], { cwd });
+  assert.equal(run.status, 0, `${run.stdout}${run.stderr}`);
 
   const browser = await chromium.launch({ executablePath: process.env.CAIRN_CHROMIUM, args: ALONE });
   t.after(() => browser.close());
   const width = 1140;
   const page = await browser.newPage({ viewport: { width, height: 740 } });
   await page.goto(`file://${cwd}/run/report.html`);
-  const violation = await page.locator('section[id]').first().boundingBox();
-  assert.ok(violation);
-  const clip = { x: 0, y: 0, width, height: violation.y + violation.height + 8 };
+  const belowChart = await page.locator('h2').first().boundingBox();
+  assert.ok(belowChart);
+  const clip = { x: 0, y: 0, width, height: belowChart.y - 8 };
   await page.screenshot({ path: picture('linearizability'), fullPage: true, clip });
 });
