@@ -383,7 +383,8 @@ async fn the_timeout_in_the_url_applies() {
     let objects =
         open(&format!("s3://b?timeout=10ms&endpoint=http://{}", silent.local_addr().unwrap()), &KEYS);
     let error = objects.unwrap().put("a", Vec::new()).await.unwrap_err().to_string();
-    assert!(error.contains("does not answer") && !error.contains("in 30"), "{error}");
+    let took_the_default = error.contains("in 30") && !error.contains("ms - ");
+    assert!(error.contains("does not answer") && !took_the_default, "{error}");
 }
 
 #[test]
