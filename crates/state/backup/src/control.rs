@@ -1,12 +1,17 @@
 //! What a member shares with its writer: the status, and requests.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::Instant;
 
 use crate::manifest::{Full, Id, Manifest};
 use crate::moment::Moment;
+
+/// A round that takes longer without progress is reported. Calls to a file system have no timeout, so it may never fail.
+const STALLED: Duration = Duration::from_secs(60);
 
 /// The state of the backups, as far as this member has checked it. Empty unless it leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,7 +26,7 @@ pub struct Status {
     pub full: Option<(i64, u64)>,
     /// The failed attempts since the last success.
     pub failures: u64,
-    /// The cause of the last failure.
+    /// The cause of the last failure, or that the writer is stalled.
     pub error: Option<String>,
     /// How often moments were lost because the log was gone before it was backed up.
     pub gaps: u64,
@@ -69,6 +74,8 @@ pub(crate) struct State {
     pub(crate) published: Option<Arc<Manifest>>,
     /// An entry before the state of the full backup that is being written.
     pub(crate) full_after: Option<u64>,
+    /// When the running round began, or last published a manifest.
+    pub(crate) progressed_at: Option<Instant>,
     /// An object in which a drill has found damage.
     pub(crate) damaged: Option<String>,
     /// Why the writer has ended, if not by request.
@@ -90,7 +97,15 @@ pub struct Control {
 impl Control {
     /// The state of the backups.
     pub fn status(&self) -> Status {
-        self.state.lock().status.clone()
+        let state = self.state.lock();
+        let mut status = state.status.clone();
+        if let Some(waited) = state.progressed_at.map(|at| at.elapsed()).filter(|waited| *waited > STALLED) {
+            status.error.get_or_insert(format!(
+                "no write to --backup-url has completed for {} s. Check its mount or network on the leader",
+                waited.as_secs()
+            ));
+        }
+        status
     }
 
     /// The entry after which the writer needs the log. While a large backup is uploaded, clients may write more

@@ -7,6 +7,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::archive::Archive;
 use crate::attempts::{Attempts, Job, Urgency};
 use crate::catalog::{Cache, Catalog, damage_note};
@@ -241,7 +243,9 @@ impl<S: Source> Writer<'_, S> {
     async fn round(&mut self) -> Result<(), Error> {
         let (began, logged) = (self.source.elapsed(), self.source.logged());
         let waiting = self.control.state.lock().flushes.len();
+        self.control.state.lock().progressed_at = Some(Instant::now());
         let result = self.try_round().await;
+        self.control.state.lock().progressed_at = None;
         self.tenure.round_due = (if result.is_ok() { began + self.plan.increments } else { began }, logged);
         if self.source.leading_term() == self.tenure.term {
             self.tenure.rounds.record(&result, self.source.elapsed());
@@ -325,6 +329,7 @@ impl<S: Source> Writer<'_, S> {
             if source.elapsed() >= publish_at {
                 let is_stopping = session.is_closed;
                 self.publish().await?;
+                self.control.state.lock().progressed_at = Some(Instant::now());
                 self.report();
                 if source.leading_term() != self.tenure.term && !is_stopping {
                     return Err(Error::local("this member is no longer the leader"));

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use api::key_range::KeyRange;
+use futures_util::FutureExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, Process};
@@ -217,6 +218,27 @@ fn a_requested_backup_that_fails_is_reported_only_while_the_cause_lasts() {
         assert!(process.control.status().failures > 0);
         scene.cluster.fails_fulls.store(false, Relaxed);
         scene.run_for(40).await;
+        assert_eq!(process.control.status().problem(), None);
+    });
+}
+
+#[test]
+fn a_folder_that_hangs_is_reported_and_a_long_interval_is_not() {
+    simulate(async || {
+        let mut scene = Scene::new();
+        scene.plan.increments = Duration::from_secs(100);
+        let mount = Arc::new(tokio::sync::Mutex::new(()));
+        let shared = Arc::clone(&mount);
+        let client = scene.bucket.store.client(move || Arc::clone(&shared).lock_owned().map(|_| false));
+        scene.archive = Archive::of(&Objects::of(Arc::new(client)), CLUSTER, Keys::default());
+        let process = scene.lead(0);
+        scene.run_for(90).await;
+        assert_eq!(process.control.status().problem(), None);
+        let frozen = mount.lock().await;
+        scene.run_for(90).await;
+        assert!(process.control.status().problem().unwrap().contains("Check its mount"));
+        drop(frozen);
+        scene.run_for(10).await;
         assert_eq!(process.control.status().problem(), None);
     });
 }
