@@ -179,7 +179,7 @@ fn about_missing_machines(members: usize, machines: usize) -> Option<String> {
     };
     (machines > members).then(|| {
         format!(
-            "{state}, but --join names {machines} machines. Start the others, or read in their logs why they have not joined."
+            "{state}, but --join names {machines} machines. Start the others, or read in their logs why they have not joined. If you have removed them, take them out of --join."
         )
     })
 }
