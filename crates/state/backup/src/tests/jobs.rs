@@ -232,10 +232,13 @@ fn a_folder_that_hangs_is_reported_and_a_long_interval_is_not() {
         let client = scene.bucket.store.client(move || Arc::clone(&shared).lock_owned().map(|_| false));
         scene.archive = Archive::of(&Objects::of(Arc::new(client)), CLUSTER, Keys::default());
         let process = scene.lead(0);
-        scene.run_for(90).await;
-        assert_eq!(process.control.status().problem(), None);
+        for _ in 0..20 {
+            scene.run_for(10).await;
+            assert_eq!(process.control.status().problem(), None);
+        }
         let frozen = mount.lock().await;
-        scene.run_for(90).await;
+        // The next increment may be a whole interval away.
+        scene.run_for(100 + 70).await;
         assert!(process.control.status().problem().unwrap().contains("Check its mount"));
         drop(frozen);
         scene.run_for(10).await;
