@@ -30,21 +30,23 @@ pub(crate) async fn register(source: &impl Source, archive: &Archive) {
     }
 }
 
-/// Reports the members that are missing twice in a row: one may be about to register. Never returns.
+/// Reports the members that are missing twice in a row, since one may be about to register. It reports them at once if no other
+/// member has an object: in a shared folder, at least that of the former leader stays. Never returns.
 pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Control) {
     let mut missing = Vec::new();
     loop {
         // A folder that fails for the leader says nothing about the others.
         let status = control.status();
         let is_writing = status.timeline.is_some() && status.failures == 0;
-        let found = if is_writing { collect(source, archive).await } else { None };
+        let (found, is_alone) = if is_writing { collect(source, archive).await } else { None }.unzip();
         let pause = match &found {
             None => TICK,
             Some(found) if *found == missing => AUDITS,
             Some(_) => 2 * REGISTRATIONS,
         };
-        let mut unregistered = std::mem::replace(&mut missing, found.unwrap_or_default());
-        unregistered.retain(|peer| missing.contains(peer));
+        let before = std::mem::replace(&mut missing, found.unwrap_or_default());
+        let mut unregistered = missing.clone();
+        unregistered.retain(|peer| is_alone == Some(true) || before.contains(peer));
         if !unregistered.is_empty() && unregistered != status.unregistered {
             let members: Vec<String> = unregistered.iter().map(|member| format!("{member:x}")).collect();
             tracing::warn!(
@@ -58,8 +60,9 @@ pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Con
     }
 }
 
-/// Deletes the objects of the connected members, and returns the members that lack one. None if it cannot check any.
-async fn collect(source: &impl Source, archive: &Archive) -> Option<Vec<u64>> {
+/// Deletes the objects of the connected members. Returns the members that lack one, and whether only this member has one.
+/// None if it cannot check any.
+async fn collect(source: &impl Source, archive: &Archive) -> Option<(Vec<u64>, bool)> {
     let peers = Some(source.peers()).filter(|peers| !peers.is_empty())?;
     let listed = archive.objects.list(MEMBERS).await.ok()?;
     let mut missing = Vec::new();
@@ -71,5 +74,5 @@ async fn collect(source: &impl Source, archive: &Archive) -> Option<Vec<u64>> {
             missing.push(peer);
         }
     }
-    Some(missing)
+    Some((missing, matches!(&listed[..], [only] if only.name == name(source.id()))))
 }

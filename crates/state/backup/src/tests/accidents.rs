@@ -697,6 +697,24 @@ fn the_first_release_may_prune_and_may_begin_the_next_timeline() {
 }
 
 #[test]
+fn a_new_leader_reports_a_folder_of_its_own_at_once_and_a_shared_one_never() {
+    for is_shared in [true, false] {
+        simulate(async || {
+            let scene = Scene::after(10, &plan()).await;
+            let own = Bucket::new().archive(Keys::default());
+            let next = scene.cluster.start(1, if is_shared { &scene.archive } else { &own }, &plan());
+            let _third = scene.cluster.start(2, &scene.archive, &plan());
+            wait(1).await;
+            // As the former leader may have done just now.
+            scene.bucket.damage("member/0000000000000002", Damage::Delete).await;
+            scene.cluster.elect(1);
+            wait(4).await;
+            assert_eq!(next.control.status().unregistered, if is_shared { vec![] } else { vec![0, 2] });
+        });
+    }
+}
+
+#[test]
 fn a_member_is_reported_only_while_it_has_another_folder() {
     simulate(async || {
         let scene = Scene::after(10, &plan()).await;
