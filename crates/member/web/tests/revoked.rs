@@ -94,9 +94,10 @@ fn watches_end_with_the_right_to_read_their_keys_and_others_do_not_notice() {
             admin.revoke("two", "k", "l").await;
             let root = admin.log_in("root").await;
             put(&channel, &root, "k").await;
-            put(&channel, &root, "a").await;
             of_ann.ends(0).await;
             of_ann.ends(2).await;
+            // Only now, because the responses of different watchers have no order.
+            put(&channel, &root, "a").await;
             of_ann.sees(1, "a").await;
             of_bob.sees(0, "a").await;
 
