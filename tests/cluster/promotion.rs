@@ -338,7 +338,8 @@ async fn of_two_replicas_and_a_copy_that_are_promoted_at_once_one_wins() -> Resu
         .arg("-a")
         .args([cluster.data_directory(one), cluster.data_directory(copy)])
         .status()?;
-    cluster.start_member(one)?;
+    // All must be ready: a promotion that begins after another has ended is a second handover, and succeeds.
+    cluster.restart(one).await?;
     cluster.restart(copy).await?;
 
     let promoted = tests::support::with_each(vec![one, other, copy], 3, |at| {
