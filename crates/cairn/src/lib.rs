@@ -52,7 +52,7 @@ use note::{Level, Note};
 /// Runs the binary: a member, a client, a proxy or a subcommand.
 pub fn main() -> ExitCode {
     let _log_is_written = logging::Finish;
-    config::image::enter_working_dir();
+    config::image::places::enter_working_dir();
     offline::temporary::choose();
     let given = arguments();
     // Keys and values need not be UTF-8.

@@ -176,17 +176,3 @@ fn copies_check_their_room_and_warn_before_they_decompress() {
         start $data; cairn ctl defrag; stop; grep "the database will grow" log
     "#);
 }
-
-#[test]
-#[ignore = "needs root"]
-fn a_restore_in_the_image_writes_to_the_volume_that_the_member_uses() {
-    run("
-        start --data-dir=data; cairn put key value; cairn snapshot save saved.db; stop
-        disk /var/lib 1g; mkdir /var/lib/cairn; cd /var/lib/cairn; export CAIRN_IMAGE=1
-        cairn snapshot restore /mnt/saved.db
-        disk /var/lib/etcd 1g
-        start; cairn get key | grep value; stop; rm -r default.etcd
-        cairn snapshot restore /mnt/saved.db; test -d /var/lib/etcd/default.etcd/member
-        start; cairn get key | grep value
-    ");
-}

@@ -4,9 +4,11 @@
 //! start script that supplies the data directory, the client URLs and root's password. Cairn supplies the same, or refuses to
 //! start. Nothing here applies outside of the image.
 
+pub(crate) mod places;
+
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, access};
+use places::Mounts;
 use server::RootPassword;
 
 use super::Source;
@@ -16,31 +18,12 @@ use crate::note::{Level, Note};
 
 /// The Containerfile sets this variable.
 const MARKER: &str = "CAIRN_IMAGE";
-/// The working directory of Cairn's image.
-const OWN_DIR: &str = "/var/lib/cairn";
-/// Those of etcd's image, of its older versions, and of Bitnami's.
-const WORKING_DIRS: [&str; 3] = ["/var/lib/etcd", "/", "/opt/bitnami/etcd"];
-/// Bitnami's script overwrites `ETCD_DATA_DIR` with this.
-const BITNAMI_DATA: &str = "/bitnami/etcd/data";
-/// It passes this file to etcd, after it has added the variables `ETCD_CFG_*`.
+/// Bitnami's script passes this file to etcd, after it has added the variables `ETCD_CFG_*`.
 const BITNAMI_FILE: &str = "/opt/bitnami/etcd/conf/etcd.yaml";
 const PASSWORD: &str = "ETCD_ROOT_PASSWORD";
 const PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
 /// It requires this variable or a password.
 const NO_PASSWORD: &str = "ALLOW_NONE_AUTHENTICATION";
-
-/// With a volume at the working directory of etcd's image and nothing in Cairn's, all commands work in the former. A restore to a
-/// relative path then writes where the member reads.
-pub(crate) fn enter_working_dir() {
-    let is_unused =
-        |dir: PathBuf| dir == Path::new(OWN_DIR) && dir.read_dir().is_ok_and(|mut all| all.next().is_none());
-    if std::env::var_os(MARKER).is_some()
-        && std::env::current_dir().is_ok_and(is_unused)
-        && access(WORKING_DIRS[0], Access::WRITE_OK).is_ok()
-    {
-        let _ = std::env::set_current_dir(WORKING_DIRS[0]);
-    }
-}
 
 /// A container of Cairn's image.
 pub(super) struct Container<'a> {
@@ -81,7 +64,8 @@ impl<'a> Container<'a> {
                  pass it with --config-file"
             ));
         }
-        let has_data = self.has_member(&self.choose_data_dir(given, source, notes)?);
+        let data_dir = self.choose_data_dir(given, source, notes)?;
+        let has_data = (self.system.exists)(&data_dir.join("member"));
         if !has_data && self.is_yes("ETCD_START_FROM_SNAPSHOT") {
             return Err("ETCD_START_FROM_SNAPSHOT is set, and there is no data; first run `cairn snapshot restore FILE \
                         --data-dir DIR`"
@@ -114,8 +98,7 @@ impl<'a> Container<'a> {
         Ok(password)
     }
 
-    /// Of the directories that the settings mean in any of the images, chooses the one that has a member. Without one, it is the
-    /// first that exists, or else that is on a volume for another image.
+    /// Makes the directories of the data and the WAL absolute.
     fn choose_data_dir(
         &self,
         given: &mut Given,
@@ -123,57 +106,28 @@ impl<'a> Container<'a> {
         notes: &mut Vec<Note>,
     ) -> Result<PathBuf, String> {
         let named = if given.has("data-dir") { given.text("data-dir") } else { String::new() };
-        let own = PathBuf::from(if named.is_empty() {
-            format!("{}.etcd", given.text("name"))
-        } else {
-            named.clone()
-        });
-        if own.is_absolute() && self.has_member(&own) {
-            return Ok(own);
-        }
-        let absolute = std::path::absolute(&own).unwrap_or_else(|_| own.clone());
-        // Each with the working directory of its image.
-        let mut others = Vec::from(WORKING_DIRS.map(|base| (Path::new(base).join(&own), base)));
-        if named.is_empty() || (source != Source::File && self.variable("ETCD_DATA_DIR").is_some()) {
-            others.push((BITNAMI_DATA.into(), WORKING_DIRS[2]));
-        }
-        others.retain(|(dir, _)| *dir != absolute);
-        let all = || std::iter::once(&own).chain(others.iter().map(|(dir, _)| dir));
-        let chosen = match all().filter(|dir| self.has_member(dir)).collect::<Vec<_>>()[..] {
-            [] => all()
-                .find(|dir| (self.system.exists)(dir))
-                .or_else(|| all().find(|dir| self.is_on_volume(dir))),
-            [only] => Some(only),
-            [first, second, ..] => {
-                return Err(format!(
-                    "there is data in both {} and {}; choose one with --data-dir and its absolute path",
-                    if *first == own { &absolute } else { first }.display(),
-                    second.display()
-                ));
-            }
-        };
-        let Some((dir, base)) = others.iter().find(|(dir, _)| Some(dir) == chosen) else { return Ok(own) };
-        let (text, wal_dir) = (|path: &Path| path.display().to_string(), given.text("wal-dir"));
-        given.put("data-dir", Value::Text(text(dir)));
+        let with_bitnami =
+            named.is_empty() || (source != Source::File && self.variable("ETCD_DATA_DIR").is_some());
+        let dir = if named.is_empty() { format!("{}.etcd", given.text("name")) } else { named };
+        let place = places::choose(&dir, with_bitnami, &Mounts::read(self.system.read), self.system.exists)?;
+        let (data_dir, wal_dir) = (place.data_dir.display().to_string(), given.text("wal-dir"));
+        notes.push(Note::new(Level::Info, "using the data directory").text("data-dir", &data_dir));
+        given.put("data-dir", Value::Text(data_dir));
         if !wal_dir.is_empty() {
-            given.put("wal-dir", Value::Text(text(&Path::new(base).join(wal_dir))));
+            given.put("wal-dir", Value::Text(place.base.join(wal_dir).display().to_string()));
         }
-        let message = "using the data directory of the replaced image";
-        notes.push(Note::new(Level::Info, message).text("data-dir", &text(dir)));
-        Ok(dir.clone())
+        Ok(place.data_dir)
     }
 
-    fn has_member(&self, dir: &Path) -> bool {
-        (self.system.exists)(&dir.join("member"))
-    }
-
-    /// True for an absolute path on a writable mount other than the root.
-    fn is_on_volume(&self, dir: &Path) -> bool {
-        let mounts = (self.system.read)(Path::new("/proc/self/mounts")).unwrap_or_default();
-        String::from_utf8_lossy(&mounts).lines().any(|line| match line.split(' ').collect::<Vec<_>>()[..] {
-            [_, place, _, options, ..] => place != "/" && dir.starts_with(place) && options.starts_with("rw"),
-            _ => false,
-        })
+    /// The warning for a member that has its data or its WAL on no volume.
+    pub(super) fn volume_warning(&self, member: &server::Config) -> Option<String> {
+        let mounts = Mounts::read(self.system.read);
+        let mut dirs = std::iter::once(&member.data_dir).chain(&member.wal_dir);
+        let dir = dirs.find(|dir| mounts.is_on_volume(dir) == Some(false))?.display();
+        Some(format!(
+            "The directory {dir} is on no volume, so its data is lost with the container. Stop the container, save the \
+             directory with `docker cp`, and mount the copy at that path in a new container."
+        ))
     }
 
     fn password(&self) -> Result<Option<RootPassword>, String> {
@@ -205,7 +159,9 @@ impl<'a> Container<'a> {
 #[cfg(test)]
 mod tests {
     use std::io::ErrorKind;
+    use std::path::absolute;
 
+    use super::places::BITNAMI_DATA;
     use super::*;
     use crate::config::Config;
     use crate::config::load::{Loaded, Verdict, load};
@@ -224,14 +180,15 @@ mod tests {
         let system = System {
             read: &|path| match path.to_str() {
                 Some("/proc/self/mounts") => {
-                    let places = marked('@').chain(["/", "/var/lib/cairn"]);
+                    let places = marked('@').chain(["/"]).map(|place| absolute(place).unwrap());
+                    let places = places.map(|place| place.display().to_string().replace(' ', "\\040"));
                     Ok(places.flat_map(|place| format!("sda {place} ext4 rw 0 0\n").into_bytes()).collect())
                 }
                 Some("/password") => Ok(b"hunter2\n".into()),
                 Some("/file") => Ok(b"name: a".into()),
                 _ => Err(ErrorKind::NotFound.into()),
             },
-            exists: &|path| marked('+').any(|existing| Path::new(existing).starts_with(path)),
+            exists: &|path| marked('+').any(|existing| absolute(existing).unwrap().starts_with(path)),
             default_host: &|_| None,
             is_own_host: &|_| false,
         };
@@ -251,22 +208,43 @@ mod tests {
             ("cairn", "default.etcd"),
             ("cairn +default.etcd/member @/var/lib/etcd", "default.etcd"),
             ("cairn +/var/lib/etcd/default.etcd/member +default.etcd", "/var/lib/etcd/default.etcd"),
-            ("cairn @/var/lib/etcd", "/var/lib/etcd/default.etcd"),
+            ("cairn @. +/var/lib/etcd/default.etcd", "default.etcd"),
+            ("cairn @. @/var/lib/etcd/certs", "default.etcd"),
+            ("cairn @. +default.etcd @/var/lib/etcd", "default.etcd"),
+            ("cairn --data-dir=d @. @/d", "/d"),
+            ("ETCD_DATA_DIR=/d cairn @/d @/bitnami", "/d"),
+            ("cairn @. @/var/lib/etcd", "/var/lib/etcd/default.etcd"),
             ("etcd --name=a +/a.etcd/member @/var/lib/etcd", "/a.etcd"),
             ("etcd --config-file=/file +/var/lib/etcd/a.etcd/member", "/var/lib/etcd/a.etcd"),
             ("etcd --data-dir=./d +/var/lib/etcd/d/member", "/var/lib/etcd/d"),
             ("etcd --data-dir=/d +/var/lib/etcd/d/member +/bitnami/etcd/data/member", "/d"),
-            ("cairn @/bitnami", BITNAMI_DATA),
+            ("cairn @. @/bitnami", BITNAMI_DATA),
             ("cairn --config-file=/file +/bitnami/etcd/data/member", BITNAMI_DATA),
             ("ETCD_START_FROM_SNAPSHOT=yes cairn +/bitnami/etcd/data/member", BITNAMI_DATA),
             ("ETCD_DATA_DIR=/d cairn +/bitnami/etcd/data/member", BITNAMI_DATA),
             ("ETCD_DATA_DIR=/d cairn +/d/member +/bitnami/etcd/data/member", "/d"),
             ("cairn --config-file=/file +/opt/bitnami/etcd/conf/etcd.yaml", "a.etcd"),
         ] {
-            assert_eq!(in_image(words).0.member.data_dir, Path::new(expected), "{words}");
+            assert_eq!(in_image(words).0.member.data_dir, absolute(expected).unwrap(), "{words}");
         }
         let (config, _) = in_image("etcd --wal-dir=w @/var/lib/etcd");
         assert_eq!(config.member.wal_dir, Some("/var/lib/etcd/w".into()));
+    }
+
+    #[test]
+    fn a_directory_on_no_volume_gets_a_warning() {
+        for (words, expected) in [
+            ("cairn @.", None),
+            ("cairn --data-dir=/d/sub --wal-dir=w @/d @.", None),
+            ("cairn --data-dir=/dd @/d", Some("/dd")),
+            ("cairn --wal-dir=/w @.", Some("/w")),
+            ("cairn @. +/var/lib/etcd/default.etcd/member", Some("/var/lib/etcd/default.etcd")),
+        ] {
+            let (config, log) = in_image(words);
+            let warning = config.member.volume_warning.unwrap_or_default();
+            assert_eq!(warning.split(' ').nth(2), expected, "{words}");
+            assert!(log.contains(&warning) && !start(words).1.contains("no volume"), "{words}");
+        }
     }
 
     #[test]

@@ -167,7 +167,7 @@ fn from_sources(
         Source::File
     };
     paths::resolve(&mut given, env, system, notes).map_err(Refusal::Flags)?;
-    let root_password = match container {
+    let root_password = match &container {
         Some(container) => container.complete(&mut given, source, notes).map_err(Refusal::Flags)?,
         None => None,
     };
@@ -178,6 +178,8 @@ fn from_sources(
         })
     })?;
     config.member.root_password = root_password;
+    config.member.volume_warning = container.and_then(|container| container.volume_warning(&config.member));
+    notes.extend(config.member.volume_warning.iter().map(|warning| Note::new(Level::Warn, warning)));
     config.member.duties.secret = secret::read(&given, env, system, notes).map_err(Refusal::Flags)?;
     secret::review(&config, system, notes).map_err(Refusal::Flags)?;
     notes.extend(secret::warnings(&config));

@@ -7,6 +7,7 @@ use ctl::{Call, Failure};
 use super::progress::show_progress;
 use super::single_file;
 use crate::config::cluster;
+use crate::config::image::places::{self, Place};
 use crate::config::url::{self, Url};
 use crate::logging;
 use crate::note::{Level, Note};
@@ -75,10 +76,10 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
         dir if dir.is_empty() => format!("{name}.etcd"),
         dir => dir,
     };
-    let data_dir = PathBuf::from(data_dir);
+    let Place { data_dir, base } = places::of_restore(&data_dir, text("data-dir").is_empty())?;
     let wal_dir = match text("wal-dir") {
         dir if dir.is_empty() => data_dir.join("member").join("wal"),
-        dir => PathBuf::from(dir),
+        dir => base.join(dir),
     };
     Ok(Restore {
         snapshot: PathBuf::new(),

@@ -151,6 +151,9 @@ pub struct Config {
     /// If set, the member enables authentication before it accepts clients.
     #[serde(skip)]
     pub root_password: Option<crate::RootPassword>,
+    /// The advice of `status` for a container that has its data on no volume.
+    #[serde(skip)]
+    pub volume_warning: Option<String>,
     /// `--client-cert-auth`: clients need a certificate, whose common name is a user's.
     #[serde(skip)]
     pub client_cert_auth: bool,

@@ -49,6 +49,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
         format!("This member's data are damaged. {} The damage: {damage}", server::damage_advice(member))
     }));
     advice.extend(server::repair_advice(member));
+    advice.extend(member.config().volume_warning.clone());
     advice.extend_from_slice(&overview.blocked_tasks);
     if let Some(silent) = member.disk_silence() {
         advice.push(format!(
