@@ -191,14 +191,15 @@ fn the_image_sets_roots_password_once_before_it_serves() {
             .status
             .success()
     };
-    for (variables, is_open) in [
-        (["CAIRN_IMAGE=", "ETCD_ROOT_PASSWORD=unused"], true),
-        (["CAIRN_IMAGE=1", "ETCD_ROOT_PASSWORD=first"], false),
-        (["CAIRN_IMAGE=1", "ETCD_ROOT_PASSWORD=second"], false),
+    for (data, variables, is_open) in [
+        ("used", ["CAIRN_IMAGE=", "ETCD_ROOT_PASSWORD=unused"], true),
+        ("used", ["CAIRN_IMAGE=1", "ETCD_ROOT_PASSWORD=unused"], true),
+        ("new", ["CAIRN_IMAGE=1", "ETCD_ROOT_PASSWORD=first"], false),
+        ("new", ["CAIRN_IMAGE=1", "ETCD_ROOT_PASSWORD=second"], false),
     ] {
         let mut member = member(directory.path(), &variables);
         member.args(["--listen-client-urls=unix://client:1", "--bcrypt-cost=4", "--data-dir"]);
-        let _running = serving(member.arg(directory.path().join("data")));
+        let _running = serving(member.arg(directory.path().join(data)));
         assert_eq!((can_put(""), can_put("root:first")), (is_open, true), "{variables:?}");
     }
 }

@@ -72,7 +72,7 @@ impl<'a> Container<'a> {
                 .to_owned());
         }
         // A variable that has had no effect must not lock out the clients of a cluster, also not through a new member.
-        let password = if self.runs_etcd { None } else { self.password()? };
+        let password = if self.runs_etcd { None } else { self.password(&data_dir)? };
         if self.runs_etcd && self.env.iter().any(|(name, _)| Self::reads(name)) {
             notes.push(Note::new(
                 Level::Warn,
@@ -130,7 +130,7 @@ impl<'a> Container<'a> {
         ))
     }
 
-    fn password(&self) -> Result<Option<RootPassword>, String> {
+    fn password(&self, data_dir: &Path) -> Result<Option<RootPassword>, String> {
         let password = match self.variable(PASSWORD_FILE) {
             Some(path) => {
                 let bytes = (self.system.read)(Path::new(path))
@@ -141,7 +141,12 @@ impl<'a> Container<'a> {
         };
         let line = password.as_deref().map(|text| text.trim_end_matches(['\r', '\n']));
         let wanted = line.filter(|line| !line.is_empty() || !self.is_yes(NO_PASSWORD));
-        wanted.map(RootPassword::new).transpose().map_err(|why| format!("{PASSWORD}: {why}"))
+        // Any other directory may be that of etcd's image, which ignores the variable.
+        let is_known = [places::CAIRN, places::BITNAMI_DATA].iter().any(|dir| data_dir.starts_with(dir));
+        wanted
+            .map(|text| RootPassword::new(text, !is_known))
+            .transpose()
+            .map_err(|why| format!("{PASSWORD}: {why}"))
     }
 
     fn variable(&self, wanted: &str) -> Option<&str> {
@@ -276,11 +281,16 @@ mod tests {
                 "10.0.0.1",
             ),
             ("ETCD_ROOT_PASSWORD=hunter2 cairn +/bitnami/etcd/data/member", "hunter2", "0.0.0.0"),
+            ("ETCD_ROOT_PASSWORD=hunter2 cairn --data-dir=/var/lib/cairn/data", "hunter2", "0.0.0.0"),
             ("ETCD_ROOT_PASSWORD=hunter2 etcd", "", "localhost"),
             ("ETCD_ROOT_PASSWORD=hunter2 /bin/etcd +/default.etcd/member", "", "localhost"),
         ] {
             let (config, log) = in_image(words);
-            assert_eq!(config.member.root_password, RootPassword::new(password).ok(), "{words}");
+            assert_eq!(
+                config.member.root_password,
+                RootPassword::new(password, !words.contains("/data")).ok(),
+                "{words}"
+            );
             assert_eq!(config.listen_client_urls[0].host, host, "{words}");
             assert_eq!(log.contains("add --listen-client-urls"), host == "localhost", "{words}");
             assert!(!log.contains("hunter2") && !log.contains("unrecognized"), "{log}");

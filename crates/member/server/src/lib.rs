@@ -77,7 +77,7 @@ mod waits;
 mod watching;
 
 pub use crate::joining::{InitialCluster, JoinConfig, Joined, find_cluster};
-pub use access::root::RootPassword;
+pub use access::root::{RootPassword, password_advice};
 pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};
 pub use authors::{Authors, LeaseEnd, Writer};
 pub use backend::Closing;

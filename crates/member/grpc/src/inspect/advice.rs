@@ -50,6 +50,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     }));
     advice.extend(server::repair_advice(member));
     advice.extend(member.config().volume_warning.clone());
+    advice.extend(server::password_advice(member).map(str::to_owned));
     advice.extend_from_slice(&overview.blocked_tasks);
     if let Some(silent) = member.disk_silence() {
         advice.push(format!(

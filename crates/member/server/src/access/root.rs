@@ -13,14 +13,18 @@ use crate::Member;
 
 /// The password that the user `root` gets if it does not exist yet.
 #[derive(Clone, PartialEq, Eq)]
-pub struct RootPassword(String);
+pub struct RootPassword {
+    text: String,
+    /// It has no effect on a cluster that has been written to, whose clients may have no password.
+    is_for_new_cluster: bool,
+}
 
 impl RootPassword {
     /// # Errors
     /// It is empty, or too long for bcrypt.
-    pub fn new(password: &str) -> Result<Self, String> {
+    pub fn new(password: &str, is_for_new_cluster: bool) -> Result<Self, String> {
         match password.len() {
-            1..=LONGEST => Ok(Self(password.to_owned())),
+            1..=LONGEST => Ok(Self { text: password.to_owned(), is_for_new_cluster }),
             _ => Err(format!("a password needs 1 to {LONGEST} bytes")),
         }
     }
@@ -32,8 +36,25 @@ impl fmt::Debug for RootPassword {
     }
 }
 
-/// Returns once authentication is enabled. Each step can be repeated, so all members may do this at once.
+/// The advice for a member whose password has no effect. A new cluster stays at revision 1 until authentication is enabled, even
+/// across restarts, since it accepts no client before.
+pub fn password_advice(member: &Member) -> Option<&'static str> {
+    let password = member.config().root_password.as_ref()?;
+    (password.is_for_new_cluster && member.store().current_revision() > 1 && !member.auth().is_enabled()).then_some(
+        "ETCD_ROOT_PASSWORD has no effect, because the cluster already has data, so clients need no password. Run \
+         `cairn auth enable`, or remove the variable.",
+    )
+}
+
+/// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all members may do this at once.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
+    if password.is_for_new_cluster && !member.auth().is_enabled() && password_advice(member).is_none() {
+        // Until then, a new member may lack the cluster's data.
+        member.published().await;
+    }
+    if let Some(advice) = password_advice(member) {
+        return tracing::warn!("{advice}");
+    }
     while !member.auth().is_enabled() {
         if member.raft().leader() != 0
             && let Err(error) = propose(member, password).await
@@ -47,9 +68,9 @@ pub(crate) async fn enable_authentication(member: &Member, password: &RootPasswo
     waits::report(member, Work::Authentication, None);
 }
 
-async fn propose(member: &Member, RootPassword(password): &RootPassword) -> Result<(), Error> {
+async fn propose(member: &Member, password: &RootPassword) -> Result<(), Error> {
     let (call, root) = (Call::new(Method::AuthEnable, Credentials::default()), || "root".to_owned());
-    let user = AuthUserAddRequest { name: root(), password: password.clone(), ..Default::default() };
+    let user = AuthUserAddRequest { name: root(), password: password.text.clone(), ..Default::default() };
     match users::user_add(member, &call, user).await {
         Ok(_) | Err(Error::Rejected(Rejection::Auth(auth::Error::UserAlreadyExist))) => {}
         Err(error) => return Err(error),
