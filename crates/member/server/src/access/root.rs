@@ -1,6 +1,7 @@
 //! Enables authentication before the first client is accepted.
 
 use std::fmt;
+use std::sync::Once;
 
 use api::Method;
 use api::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
@@ -53,7 +54,9 @@ pub(crate) async fn enable_authentication(member: &Member, password: &RootPasswo
         member.published().await;
     }
     if let Some(advice) = password_advice(member) {
-        return tracing::warn!("{advice}");
+        // Each listener waits here.
+        static WARNING: Once = Once::new();
+        return WARNING.call_once(|| tracing::warn!("{advice}"));
     }
     while !member.auth().is_enabled() {
         if member.raft().leader() != 0
