@@ -103,7 +103,7 @@ TOOLS = {
     "spin": Tool(["scripts/install/debian", "spin"]),
     "actionlint": Tool(["scripts/install/actionlint"]),
     "arm64": Tool(["scripts/install/arm64"], "CAIRN_ARM64_BIN", TARGET / "arm64/cairn"),
-    "compose": Tool(["scripts/install/compose"]),
+    "docker": Tool(["scripts/install/docker"]),
     "guest": Tool(["scripts/install/guest"]),
     "helm": Tool(["scripts/install/helm"]),
     "kubernetes": Tool(["scripts/install/kubernetes"]),
@@ -227,7 +227,10 @@ SUITES = {
         Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness"),
     ]),
     "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 8)]),
-    "guides": Suite(["etcd", "etcd-3.5.1", "compose"], [Step(f"scripts/test/guides {BINARY}", 2)], [
+    "guides": Suite(["etcd", "etcd-3.5.1", "docker"], [
+        Step(f"scripts/test/guides {BINARY} --part docker", 1.2, LIGHT, "docker", ci=True),
+        Step(f"scripts/test/guides {BINARY} --part rest", 2, 1, "rest"),
+    ], [
         Step(f"scripts/test/guides {BINARY}", 3, tools=["release"]),
     ], paths="docs/ tests/manual/guides/ crates/cairn/src/ scripts/package scripts/debian/ scripts/systemd/ scripts/container/"),
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [

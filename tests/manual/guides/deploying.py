@@ -3,7 +3,7 @@
 import secrets
 
 from machines import Machine, Site, at_once
-from pages import CONFIGURATION, DOCKER, PRODUCTION, REPLACE_A_DISK
+from pages import CONFIGURATION, PRODUCTION, REPLACE_A_DISK
 from witness import Witness
 
 SETTINGS = "/etc/cairn/cairn.env"
@@ -119,45 +119,3 @@ def wal_elsewhere(site: Site) -> None:
     assert machine.attempt(START.text)[0] != 0 and "ReadWritePaths=" in machine.journal()
     machine.run("SYSTEMD_EDITOR='sed -i /^ReadWritePaths/aReadWritePaths=/srv/wal' systemctl edit --full cairn")
     machine.execute(START)
-
-
-def docker_host(site: Site) -> Machine:
-    host = site.add()
-    host.run(f"mkdir target && ln -s {site.packages}/current target/packages")
-    host.execute(DOCKER.block("Run in", "docker load"))
-    return host
-
-
-def docker(site: Site) -> None:
-    host = docker_host(site)
-    witness = Witness(host)
-    # The second container finds the data of the first.
-    for _ in range(2):
-        host.execute(DOCKER.block("One member", "docker run"))
-        witness.check("127.0.0.1:2379")
-        assert "<html" in host.run("curl -fsSL -H 'Accept: text/html' http://127.0.0.1:2379")
-        host.run("docker exec cairn cairn backup now")
-        host.execute(DOCKER.block("One member", "docker rm"))
-    host.execute(DOCKER.block("Restore one"))
-    host.run(DOCKER.block("One member", "docker run").text.replace("-v cairn:", "-v cairn-restored:"))
-    witness.check("127.0.0.1:2379")
-    host.execute(DOCKER.block("One member", "docker rm"))
-
-    witness = Witness(host)
-    published = [f"127.0.0.1:{number}2379" for number in (1, 2, 3)]
-    host.append("compose.yaml", DOCKER.block("Three members", "services:"))
-    host.execute(DOCKER.block("Three members", "compose up"))
-    witness.check(*published)
-    # The new containers have other addresses.
-    host.run("docker compose down")
-    host.run("docker compose up --wait")
-    witness.check(*published)
-    host.execute(DOCKER.block("Upgrade"))
-    witness.check(*published)
-    host.run("docker compose exec m1 cairn backup now")
-    host.execute(DOCKER.block("Restore with"))
-    witness.check(*published)
-    assert witness.ask(published[2], "get any")["header"]["revision"] > 10**9, "m3 has its old data"
-    host.run("docker compose exec m1 etcdctl --endpoints m1:2379,m2:2379,m3:2379 endpoint health --cluster")
-    host.run("docker compose exec m1 etcdctl auth enable --user root:secret")
-    host.run("docker compose up --wait")

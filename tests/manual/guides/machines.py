@@ -1,7 +1,7 @@
 """Machines on one network, each with a shell, a host name, processes and system directories of its own."""
 
 import concurrent.futures
-import os
+import contextlib
 import pathlib
 import re
 import select
@@ -25,7 +25,7 @@ for place in etc usr var; do
   mount -t overlay -o "lowerdir=/$place,upperdir=$PWD/$place,workdir=$PWD/$place.work" overlay /$place
 done
 for place in /run /srv /var/lib /etc/apt /etc/dpkg; do mount -t tmpfs -o mode=755 tmpfs $place; done
-rm -rf /etc/cairn /etc/systemd/system /etc/resolv.conf /usr/sbin/policy-rc.d /usr/{,local/}bin/{cairn,etcd*,docker}
+rm -rf /etc/{cairn,docker} /etc/systemd/system /etc/resolv.conf /usr/sbin/policy-rc.d /usr/{,local/}bin/{cairn,etcd*}
 sed -Ei '/^(cairn|etcd):|:379:/d' /etc/{passwd,group,shadow,gshadow}
 # Unlike machines have different free IDs.
 echo "SYS_UID_MAX $((700 + $(ls .. | wc -l)))" >> /etc/login.defs
@@ -48,6 +48,7 @@ class Machine:
         self.name = folder.name
         self.address = address
         self.home = folder / "home"
+        self.last_command = "true"
         self.home.mkdir(parents=True)
         spaces = ["--net", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
         self.shell = subprocess.Popen(
@@ -134,12 +135,10 @@ class Site:
         self.operator.run(f"ip address add {self.operator.address}/24 dev switch")
 
     def write_stand_ins(self) -> None:
-        variables = [f"PYTHONPATH={ROOT}/scripts/test", f"CAIRN_COMPOSE={os.environ['CAIRN_COMPOSE']}"]
-        python = ["env", *variables, sys.executable, "-BS"]
+        python = ["env", f"PYTHONPATH={ROOT}/scripts/test", sys.executable, "-BS"]
         programs = {
             "sudo": [],
             "systemctl": [*python, str(HERE / "stand_in_systemctl.py")],
-            "docker": [*python, str(HERE / "stand_in_docker.py")],
         }
         (self.folder / "bin").mkdir()
         for name, command in programs.items():
@@ -159,6 +158,8 @@ class Site:
 
     def close(self) -> None:
         for machine in [*self.machines, self.operator]:
+            with contextlib.suppress(EOFError, OSError):
+                machine.attempt(machine.last_command)
             machine.shell.kill()
             machine.shell.communicate()
 

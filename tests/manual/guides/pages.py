@@ -65,7 +65,9 @@ CANNOT_RUN = {
 }
 
 
-def unaccounted() -> list[Block]:
+def unaccounted(part: str | None) -> list[Block]:
     """The blocks that have not been executed, and are not listed with a reason."""
     blocks = [REPLACE_A_DISK, *(block for page in GUIDES for block in page.blocks)]
+    if part:
+        blocks = [block for block in blocks if (block in DOCKER.blocks) == (part == "docker")]
     return [block for block in blocks if not block.is_executed and block.place not in CANNOT_RUN]

@@ -1,8 +1,8 @@
 """Executes the blocks of the guides for production, Docker, the configuration file, resizing, TLS, rescue, erasure,
 migration and upgrade as they are written. Each block must be executed, or be listed with a reason.
 
-Machines are namespaces with the guides' addresses, and keep their files in memory. The packages, apt, etcd, etcdctl and
-Compose's parser are real. sudo, systemctl, the Docker engine, and etcd's package and images have stand-ins. The upgrade
+Machines are namespaces with the guides' addresses, and keep their files in memory. The packages, apt, etcd, etcdctl,
+Docker and Compose are real. sudo, systemctl, and etcd's package and images have stand-ins. The upgrade
 starts from the binary in CAIRN_RELEASED_BIN. Without it, one machine starts from the tested binary, with a lower version.
 """
 
@@ -20,6 +20,7 @@ import traceback
 from collections.abc import Iterator
 
 import deploying
+import in_docker
 import migrating
 import operating
 import pages
@@ -31,6 +32,7 @@ from suite import finish
 SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
     for scenario in (
+        in_docker.docker_compose,
         migrating.migrate_a_cluster,
         deploying.production,
         operating.upgrade,
@@ -38,7 +40,9 @@ SCENARIOS = {
         operating.add_tls,
         operating.grow,
         operating.erase_a_secret,
-        deploying.docker,
+        in_docker.docker_volumes,
+        in_docker.docker_run,
+        in_docker.docker_upgrade,
         deploying.configuration_file,
         migrating.migrate_a_server,
         swapping.swap_images,
@@ -59,18 +63,27 @@ def folder_in_memory() -> Iterator[pathlib.Path]:
             subprocess.run(["umount", "--lazy", folder], check=True)
 
 
-def make_packages(binary: pathlib.Path, folder: pathlib.Path) -> None:
-    """Writes all packages to `current`, the files of the Debian one to `unpacked`, and its predecessor to `earlier`."""
-    options = [f"--binary={binary}", f"--output={folder}/current", "--compression=0"]
-    subprocess.check_output([pages.ROOT / "scripts/package", "debian", "archive", "image", *options])
+def package(binary: str | pathlib.Path, folder: pathlib.Path, *kinds: str) -> None:
+    options = [f"--binary={binary}", f"--output={folder}", "--compression=0"]
+    subprocess.check_output([pages.ROOT / "scripts/package", *kinds, *options])
+
+
+def make_packages(binary: pathlib.Path, folder: pathlib.Path, only_images: bool) -> None:
+    """Writes the packages to `current`, the files of the Debian one to `unpacked`, and the predecessors to `earlier`."""
+    package(binary, folder / "current", "image")
+    if released := os.environ.get("CAIRN_RELEASED_BIN"):
+        package(released, folder / "earlier", "image")
+    if only_images:
+        return
+    package(binary, folder / "current", "debian", "archive")
     subprocess.run(["dpkg-deb", "--raw-extract", *folder.glob("current/cairn_*.deb"), folder / "unpacked"], check=True)
     files = shutil.copytree(folder / "unpacked", folder / "changed", symlinks=True)
-    earlier = shutil.copy(os.environ.get("CAIRN_RELEASED_BIN") or binary, files / "usr/bin/cairn")
+    earlier = shutil.copy(released or binary, files / "usr/bin/cairn")
     (version,) = re.findall("Cairn Version: (.*)", subprocess.check_output([earlier, "--version"], text=True))
     control = files / "DEBIAN/control"
     # A tilde sorts before the end of a version.
     control.write_text(re.sub("\nVersion: .*", f"\nVersion: {version}~", control.read_text()))
-    (folder / "earlier").mkdir()
+    (folder / "earlier").mkdir(exist_ok=True)
     subprocess.check_output(["dpkg-deb", "-Znone", "--build", files, folder / "earlier"])
     shutil.rmtree(files)
     print(f"the upgrade starts from {version}", flush=True)
@@ -78,9 +91,11 @@ def make_packages(binary: pathlib.Path, folder: pathlib.Path) -> None:
 
 def passes(name: str, packages: pathlib.Path) -> bool:
     began = time.monotonic()
-    with folder_in_memory() as folder, contextlib.closing(Site(folder, packages)) as site:
+    with folder_in_memory() as folder:
+        site = Site(folder, packages)
         try:
-            SCENARIOS[name](site)
+            with contextlib.closing(site):
+                SCENARIOS[name](site)
         except (AssertionError, EOFError, LookupError, OSError, RuntimeError, ValueError):
             report = [f"FAILED: {name}", traceback.format_exc()]
             for machine in site.machines:
@@ -97,18 +112,21 @@ def main() -> None:
     )
     parser.add_argument("--binary", type=pathlib.Path, help="[default: CAIRN_BIN, or target/release/cairn]")
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, metavar="NAME", help=", ".join(SCENARIOS))
+    parser.add_argument("--part", choices=["docker", "rest"], help="only the Docker guide, or only the others")
     parser.add_argument("--list", action="store_true", help="only print the blocks that cannot run, and why")
     options = parser.parse_args()
     for place, reason in pages.CANNOT_RUN.items():
         print(f"not executed: {place}: {reason}", flush=True)
     if options.list:
         return
+    parts = {name: "docker" if name.startswith("docker-") else "rest" for name in options.only or SCENARIOS}
+    names = [name for name, part in parts.items() if options.part in (None, part)]
     os.umask(0o022)
     # A scenario mostly waits.
     with folder_in_memory() as packages, concurrent.futures.ThreadPoolExecutor(3) as pool:
-        make_packages(options.binary, packages)
-        results = list(pool.map(lambda name: passes(name, packages), options.only or SCENARIOS))
-    missed = pages.unaccounted() if all(results) and not options.only else []
+        make_packages(options.binary, packages, only_images=options.part == "docker")
+        results = list(pool.map(lambda name: passes(name, packages), names))
+    missed = pages.unaccounted(options.part) if all(results) and not options.only else []
     for block in missed:
         print(f"FAILED: the block at {block.place} is neither executed nor in CANNOT_RUN")
     finish(failed=not all(results) or bool(missed))

@@ -2,19 +2,20 @@
 
 import dataclasses
 import json
-import re
+import shlex
 
-from deploying import docker_host, link_package
+from deploying import link_package
+from engine import IMAGE as CAIRN
+from engine import docker_host, wait_until_ready
 from machines import Machine, Site
-from pages import DOCKER, MIGRATE
+from pages import MIGRATE, ROOT
 from witness import Witness, etcd_program
 
 LOCAL = "127.0.0.1:2379"
-CAIRN = re.findall("image: (.*)", DOCKER.block("Three members", "services:").text)[0]
 URLS = ["ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379", f"ETCD_ADVERTISE_CLIENT_URLS=http://{LOCAL}"]
-IMAGES: dict[str, dict[str, object]] = {
-    "etcd": {"WorkingDir": "/var/lib/etcd", "Env": []},
-    "bitnami": {"WorkingDir": "/opt/bitnami/etcd", "Env": [*URLS, "ETCD_DATA_DIR=/bitnami/etcd/data"], "User": 1001},
+IMAGES = {
+    "etcd": ["WORKDIR /var/lib/etcd"],
+    "bitnami": ["WORKDIR /opt/bitnami/etcd", f"ENV {' '.join(URLS)} ETCD_DATA_DIR=/bitnami/etcd/data", "USER 1001"],
 }
 BACK = MIGRATE.block("Roll back", "compose")
 
@@ -23,17 +24,15 @@ def up(host: Machine, image: str, volume: str, environment: list[str]) -> None:
     service = {"image": image, "volumes": [volume], "environment": environment, "ports": [f"{LOCAL}:2379"]}
     (host.home / "compose.yaml").write_text(json.dumps({"services": {"etcd": service}}))
     host.run("docker compose up -d")
-    host.run(f"curl -fsS -m 5 {LOCAL}/readyz  # repeat until it serves")
+    wait_until_ready(host)
 
 
 def swap_images(site: Site) -> None:
     host = docker_host(site)
-    for name, config in IMAGES.items():
-        root = f"/var/lib/docker/{name}"
-        # Cairn's image has the C library, in case this etcd needs it.
-        host.run(f"cp -al /var/lib/docker/{CAIRN} {root} && mkdir -p {root}{config['WorkingDir']}")
-        host.run(f"cp {etcd_program('etcd')} {root}/etcd")
-        host.path(f"{root}.json").write_text(json.dumps({**config, "Entrypoint": ["/etcd"]}))
+    host.run(f"{shlex.quote(str(ROOT))}/scripts/container/collect {etcd_program('etcd')} root")
+    for name, settings in IMAGES.items():
+        changes = shlex.join(f"--change={line}" for line in [*settings, 'CMD ["/usr/local/bin/etcd"]'])
+        host.run(f"tar -cC root . | docker import {changes} - {name}")
     with_etcd(host)
     with_bitnami(host)
     link_package(site, host)
@@ -46,8 +45,12 @@ def with_etcd(host: Machine) -> None:
     for image in (CAIRN, "etcd", CAIRN):
         if image != CAIRN:
             host.execute(BACK)
-        up(host, image, "/srv/etcd:/var/lib/etcd", URLS)
+        # etcd ignores this variable, so its clients have no password.
+        leftover = ["ETCD_ROOT_PASSWORD=unused"] if witness.written else []
+        up(host, image, "/srv/etcd:/var/lib/etcd", [*URLS, *leftover])
         witness.check(LOCAL)
+    for command in ("logs", "exec etcd cairn status"):
+        assert "ETCD_ROOT_PASSWORD has no effect" in host.run(f"docker compose {command}")
 
 
 def with_bitnami(host: Machine) -> None:
@@ -69,7 +72,7 @@ def with_kubeadm(host: Machine) -> None:
     witness, manifest = Witness(host), host.path("/etc/kubernetes/manifests/etcd.yaml")
 
     def reconcile() -> None:
-        host.run("docker stop etcd")
+        host.run("docker compose down")
         if manifest.exists():
             up(host, manifest.read_text(), "/var/lib/etcd:/var/lib/etcd", [*URLS, "ETCD_DATA_DIR=/var/lib/etcd"])
             witness.check(LOCAL)
