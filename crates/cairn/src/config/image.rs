@@ -125,7 +125,7 @@ impl<'a> Container<'a> {
         let mut dirs = std::iter::once(&member.data_dir).chain(&member.wal_dir);
         let dir = dirs.find(|dir| mounts.is_on_volume(dir) == Some(false))?.display();
         Some(format!(
-            "The directory {dir} is on no volume, so its data is lost with the container. Stop the container, save the \
+            "The directory {dir} is on no volume, so its data is lost with the container. Pause the container, save the \
              directory with `docker cp`, and mount the copy at that path in a new container."
         ))
     }
@@ -185,7 +185,7 @@ mod tests {
         let system = System {
             read: &|path| match path.to_str() {
                 Some("/proc/self/mounts") => {
-                    let places = marked('@').chain(["/"]).map(|place| absolute(place).unwrap());
+                    let places = marked('@').chain(["/"]).map(|place| absolute(place).expect(place));
                     let places = places.map(|place| place.display().to_string().replace(' ', "\\040"));
                     Ok(places.flat_map(|place| format!("sda {place} ext4 rw 0 0\n").into_bytes()).collect())
                 }
@@ -193,7 +193,7 @@ mod tests {
                 Some("/file") => Ok(b"name: a".into()),
                 _ => Err(ErrorKind::NotFound.into()),
             },
-            exists: &|path| marked('+').any(|existing| absolute(existing).unwrap().starts_with(path)),
+            exists: &|path| marked('+').any(|existing| absolute(existing).expect(existing).starts_with(path)),
             default_host: &|_| None,
             is_own_host: &|_| false,
         };
@@ -230,7 +230,7 @@ mod tests {
             ("ETCD_DATA_DIR=/d cairn +/d/member +/bitnami/etcd/data/member", "/d"),
             ("cairn --config-file=/file +/opt/bitnami/etcd/conf/etcd.yaml", "a.etcd"),
         ] {
-            assert_eq!(in_image(words).0.member.data_dir, absolute(expected).unwrap(), "{words}");
+            assert_eq!(in_image(words).0.member.data_dir, absolute(expected).expect(expected), "{words}");
         }
         let (config, _) = in_image("etcd --wal-dir=w @/var/lib/etcd");
         assert_eq!(config.member.wal_dir, Some("/var/lib/etcd/w".into()));
