@@ -17,7 +17,7 @@ use crate::{IdentityHost, LocalMember};
 
 pub(super) const STANDBYS: &str = "/replicas/standbys";
 
-const INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
 struct Report {

@@ -18,9 +18,15 @@ use super::{Evidence, IdentityHost, Verdict, machines, outdated};
 use crate::calls::members::ask;
 use crate::{Latch, Signing};
 
-/// How often a member notes that it has a leader, and how often it writes that to its disk.
+/// How often a member notes that it has a leader.
 const INTERVAL: Duration = Duration::from_secs(1);
-const STORE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often it writes that to its disk while a standby is silent, and while all of them report.
+const STORE_MILLIS: u64 = 5_000;
+const IDLE_STORE_MILLIS: u64 = 600_000;
+
+/// A standby is silent once its report is a second late.
+const SILENT_MILLIS: u64 = crate::calls::standbys::INTERVAL.as_millis() as u64 + 1_000;
 
 /// A standby that has been silent for a week beside a working cluster is gone.
 const FORGET_MILLIS: u64 = 7 * 24 * 3_600_000;
@@ -76,6 +82,17 @@ impl Standbys {
         }
     }
 
+    /// Whether the file, which has `stored`, is to be replaced. After a crash, the outage counts from the stored time. That it
+    /// begins too early matters only if a standby was promoted meanwhile, and one that still reports was not.
+    fn is_due(&self, stored: &Standbys) -> bool {
+        let now = self.had_leader_at;
+        let has_news = self.outages != stored.outages
+            || self.reported.keys().ne(stored.reported.keys())
+            || self.reported.values().any(|at| now.abs_diff(*at) > SILENT_MILLIS);
+        let age = now.abs_diff(stored.had_leader_at);
+        if has_news { age >= STORE_MILLIS } else { age >= IDLE_STORE_MILLIS && !self.reported.is_empty() }
+    }
+
     /// The standbys that may have been promoted during an outage.
     fn suspects(&self) -> Vec<String> {
         let suspects = self.reported.iter().filter(|(_, at)| is_suspect(**at, &self.outages));
@@ -92,8 +109,8 @@ fn is_suspect(reported: u64, outages: &[Outage]) -> bool {
 pub(super) struct SharedStandbys {
     state: Mutex<Standbys>,
     any: Latch,
-    /// Held while the file is written.
-    writing: tokio::sync::Mutex<()>,
+    /// What this process has last written to the file. Locked during a write.
+    stored: tokio::sync::Mutex<Standbys>,
 }
 
 impl SharedStandbys {
@@ -127,9 +144,13 @@ impl SharedStandbys {
     }
 
     /// After a failure, the next outage counts as longer than it was.
-    async fn store(&self, host: &impl IdentityHost) -> bool {
-        let _writing = self.writing.lock().await;
-        store(host, StateFile::Standbys, self.with(host, |state| state.clone())).await.is_ok()
+    async fn store_if(&self, host: &impl IdentityHost, is_due: fn(&Standbys, &Standbys) -> bool) {
+        let mut stored = self.stored.lock().await;
+        if let Some(state) = self.with(host, |state| is_due(state, &stored).then(|| state.clone()))
+            && store(host, StateFile::Standbys, state.clone()).await.is_ok()
+        {
+            *stored = state;
+        }
     }
 }
 
@@ -146,7 +167,7 @@ pub async fn note_standby(host: &impl IdentityHost, urls: Vec<String>) -> bool {
     });
     standbys.any.set();
     if is_new {
-        standbys.store(host).await;
+        standbys.store_if(host, |_, _| true).await;
     }
     true
 }
@@ -163,14 +184,10 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
     };
     // Apart from the samples, so that a slow disk is no outage.
     let write = async {
-        let mut is_stored_empty = false;
         loop {
             host.leadership().wait_for_leader().await;
-            let is_empty = standbys.state.lock().reported.is_empty();
-            if !(is_empty && is_stored_empty) {
-                is_stored_empty = standbys.store(host).await && is_empty;
-            }
-            crate::sleep_until_aligned_tick(host, STORE_INTERVAL).await;
+            standbys.store_if(host, Standbys::is_due).await;
+            crate::sleep_until_aligned_tick(host, INTERVAL).await;
         }
     };
     clock::race(sample, write).await
@@ -274,5 +291,37 @@ mod tests {
         assert_eq!(state.suspects(), ["a"]);
         state.advance(end + FORGET_MILLIS, true, 10);
         assert!(state.reported.is_empty());
+    }
+
+    #[test]
+    fn the_file_is_written_often_only_while_a_standby_is_silent() {
+        let (mut state, mut stored) = (with_a_standby(), with_a_standby());
+        let mut writes = |seconds: std::ops::RangeInclusive<u64>, reports: bool| -> Vec<u64> {
+            let is_written = |second: &u64| {
+                let now = 100 + 1_000 * second;
+                state.advance(now, true, 4_000);
+                let is_due = state.is_due(&stored);
+                if is_due {
+                    stored = state.clone();
+                }
+                if reports && second.is_multiple_of(5) {
+                    state.note("a".to_owned(), now);
+                }
+                is_due
+            };
+            seconds.filter(is_written).collect()
+        };
+        assert_eq!(writes(1..=1_500, true), [600, 1_200]);
+        assert_eq!(writes(1_501..=1_520, false), [1_507, 1_512, 1_517], "it may have been promoted");
+        let forgotten = 1_500 + FORGET_MILLIS / 1_000;
+        assert_eq!(writes(1_521..=forgotten + 3_600, false).last(), Some(&(forgotten + 2)));
+        assert!(stored.reported.is_empty());
+    }
+
+    #[test]
+    fn the_standbys_that_reported_last_are_kept() {
+        let mut state = Standbys::default();
+        (0..MAX_STANDBYS as u64 + 10).for_each(|at| state.note(at.to_string(), at));
+        assert_eq!((state.reported.len(), state.reported.values().min()), (MAX_STANDBYS, Some(&10)));
     }
 }

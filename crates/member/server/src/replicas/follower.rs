@@ -30,6 +30,9 @@ use crate::spawn;
 /// The interval at which a replica updates its files, and checks for damage.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
+/// The interval at which a current replica notes that on disk. After a restart, its age may be too high by as much.
+const NOTE_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The state of a replica.
 pub(crate) struct Follower {
     pub(super) upstream: Upstream,
@@ -89,15 +92,12 @@ impl Follower {
         Ok(rival.write(member.config())?)
     }
 
-    /// Notes on disk that the replica was current at this time. A rival that the cluster has outlived was only a copy.
-    fn note_current(&self, member: &Member, at: Duration) -> io::Result<()> {
+    /// Forgets a rival from before the replica was last current. The cluster has outlived it, so it was only a copy.
+    fn forget_rival_before(&self, member: &Member, at: Duration) {
         let rival_noted_at = self.rival_noted_at.lock();
         if *rival_noted_at < at {
             Rival::forget(member.config());
         }
-        drop(rival_noted_at);
-        let time = backup::unix_time().saturating_sub_unsigned(member.now().saturating_sub(at).as_secs());
-        Ok(record::write_current_at(member.config(), time)?)
     }
 
     /// Takes the inputs that a member would give to Raft.
@@ -223,12 +223,22 @@ async fn monitor(member: &Member, upstream: &Upstream) -> String {
         if now != learned && change_record(member, |record| record.learned = stored).await.is_ok() {
             learned = now;
         }
-        let at = upstream.current_at().filter(|at| noted.replace(*at) != Some(*at));
-        if let Some((at, member)) = at.zip(member.this()) {
-            // Without the note, the age is reported as older or as unknown.
-            let _ = spawn::blocking(move || of(&member).note_current(&member, at)).await;
-        }
+        let Some((at, member)) = upstream.current_at().zip(member.this()) else { continue };
+        let is_due = take_due_note(&mut noted, at, upstream.is_current(member.now()));
+        let update = move || {
+            of(&member).forget_rival_before(&member, at);
+            let time = backup::unix_time().saturating_sub_unsigned(member.now().saturating_sub(at).as_secs());
+            is_due.then(|| record::write_current_at(member.config(), time))
+        };
+        // Without the note, the age is reported as older or as unknown.
+        let _ = spawn::blocking(update).await;
     }
+}
+
+/// Whether `at` replaces the time that is `noted` on disk: rarely while the replica is current, and at once when that ends.
+fn take_due_note(noted: &mut Option<Duration>, at: Duration, is_current: bool) -> bool {
+    let is_recent = is_current && noted.is_some_and(|noted| at < noted + NOTE_INTERVAL);
+    !is_recent && noted.replace(at) != Some(at)
 }
 
 impl ReplicaHost for Member {
@@ -312,5 +322,19 @@ impl ReplicaHost for Member {
         let (name, client_urls) =
             (self.config().duties.name.clone(), self.config().duties.client_urls.clone());
         Replica { name, client_urls, watchers: self.metrics().watchers.get(), ..Replica::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_notes_once_a_minute_that_it_is_current_and_then_when_it_last_was() {
+        let mut noted = None;
+        // The source is lost after 150 seconds.
+        let is_due = |now: &u64| take_due_note(&mut noted, Duration::from_secs(150.min(*now)), *now < 155);
+        assert_eq!(Vec::from_iter((1..1_000).filter(is_due)), [1, 61, 121, 155]);
+        assert_eq!(noted, Some(Duration::from_secs(150)));
     }
 }
