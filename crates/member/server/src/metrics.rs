@@ -355,6 +355,14 @@ impl Metrics {
         histogram.with_label_values(&[format!("{id:x}").as_str()]).observe(took.as_secs_f64());
     }
 
+    /// Drops the measurements of a removed member.
+    pub(crate) fn forget(&self, id: u64) {
+        for histogram in [&self.round_trip, &self.snapshot_sent, &self.snapshot_received] {
+            // It fails if there are none.
+            let _ = histogram.remove_label_values(&[format!("{id:x}").as_str()]);
+        }
+    }
+
     /// The counters of scrapes.
     pub(crate) fn scrapes(&self) -> &Scrapes {
         &self.scrapes

@@ -371,6 +371,33 @@ fn a_member_joins_is_promoted_and_removed() {
     stop_all(members);
 }
 
+#[test]
+fn a_removed_member_leaves_one_line_of_metrics() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_cluster_with_elections(directory.path(), &["a", "b", "c"], |config| Config {
+        // The interval of the probes follows it.
+        raft_read_timeout: Duration::from_secs(1),
+        ..without_strict_check(config)
+    });
+    let (gone, own) = (members.pop().unwrap(), &members[0]);
+    let lines = |id: u64, name: &str| {
+        let text = String::from_utf8(server::scrape(own.member())).unwrap();
+        text.lines().filter(|line| line.contains(&format!("\"{id:x}\"")) && line.contains(name)).count()
+    };
+    let (id, other) = (gone.id(), members[1].id());
+    wait_until("both are probed", || lines(id, "round_trip") > 0 && lines(other, "round_trip") > 0);
+    wait_until("it is removed", || {
+        // An election may interrupt it.
+        let _ = own.run(move |member| async move { membership::remove(&*member, id).await });
+        own.member().cluster().removed.contains(&id)
+    });
+    gone.stop();
+    wait_until("its measurements are dropped", || lines(id, "") == 1);
+    assert_eq!(lines(id, "etcd_network_known_peers"), 1);
+    assert!(lines(other, "round_trip") > 0);
+    stop_all(members);
+}
+
 /// The leader accepts one change of members at a time. Changes that other clients request through a follower at the
 /// same time are answered as soon as it is their turn.
 #[test]

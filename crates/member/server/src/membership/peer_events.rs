@@ -252,6 +252,7 @@ pub(crate) fn disconnect_removed(member: &Member) {
     let timeout = member.config().duties.election_timeout;
     for (id, _) in member.leaving.lock().extract_if(.., |(_, since)| since.elapsed() > timeout) {
         member.peers().remove(id);
+        member.metrics().forget(id);
     }
 }
 
