@@ -166,7 +166,9 @@ fn was_not_processed(status: &Status) -> bool {
         let is_refused = error.downcast_ref::<h2::Error>().is_some_and(|error| {
             error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
         });
-        if is_canceled || is_refused || error.is::<ConnectError>() {
+        // The call that gets the last stream ID of a connection fails before its body is sent. h2 tells that only in words.
+        let is_last = error.is::<h2::Error>() && error.to_string().ends_with("stream ID overflowed");
+        if is_canceled || is_refused || is_last || error.is::<ConnectError>() {
             return true;
         }
         source = error.source();
@@ -180,6 +182,7 @@ mod tests {
 
     use std::io;
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::mpsc;
     use std::time::Duration;
 
     use h2::Reason;
@@ -189,7 +192,9 @@ mod tests {
     use super::*;
     use crate::Settings;
 
+    const DATA: u8 = 0;
     const HEADERS: u8 = 1;
+    const PRIORITY: u8 = 2;
     const RESET: u8 = 3;
     const SETTINGS: u8 = 4;
     const GOAWAY: u8 = 7;
@@ -242,5 +247,47 @@ mod tests {
             let error = client.forward(Method::Put, &MetadataMap::new(), Bytes::new()).await.unwrap_err();
             assert_eq!(requests.load(Ordering::Relaxed), attempts, "{first:?}: {error}");
         }
+    }
+
+    /// Responds to each message with the status `NotFound`, and reports its stream. Leaves the client three stream IDs.
+    async fn serve_last_streams(mut socket: TcpStream, streams: mpsc::Sender<u32>) -> io::Result<()> {
+        let (mut preface, mut head) = ([0; 24], [0; 9]);
+        socket.read_exact(&mut preface).await?;
+        if !preface.starts_with(b"PRI") {
+            return Ok(());
+        }
+        // h2 resets a stream that depends on itself, and continues with the IDs after it.
+        let used = (i32::MAX - 6).to_be_bytes();
+        let skip = [&[0, 0, 5, PRIORITY, 0][..], &used, &used, &[0]].concat();
+        socket.write_all(&[frame(SETTINGS, 0, &[]), skip].concat()).await?;
+        loop {
+            socket.read_exact(&mut head).await?;
+            socket.read_exact(&mut vec![0; u16::from_be_bytes([head[1], head[2]]).into()]).await?;
+            if head[3] == DATA && head[2] > 0 {
+                streams.send(u32::from_be_bytes(head[5..].try_into().unwrap())).unwrap();
+                let status = b"\x88\x00\x0bgrpc-status\x015";
+                socket.write_all(&[&[0, 0, 16, HEADERS, 5], &head[5..], status].concat()).await?;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn each_write_arrives_once_when_a_connection_runs_out_of_stream_ids() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoints = vec![listener.local_addr().unwrap().to_string()];
+        let (sender, streams) = mpsc::channel();
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                tokio::spawn(serve_last_streams(socket, sender.clone()));
+            }
+        });
+        let settings = Settings { endpoints, dial_timeout: Duration::from_secs(300), ..Settings::default() };
+        let client = Client::connect(&settings).await.unwrap();
+        for _ in 0..6 {
+            let status = client.forward(Method::Put, &MetadataMap::new(), Bytes::new()).await.unwrap_err();
+            assert_eq!(status.code(), Code::NotFound, "{status}");
+        }
+        let streams = Vec::from_iter(streams.try_iter());
+        assert!(streams.len() == 6 && streams[..5].contains(&(i32::MAX as u32 - 2)), "{streams:?}");
     }
 }
