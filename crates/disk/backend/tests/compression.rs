@@ -186,6 +186,23 @@ fn new_kinds_of_values_get_a_dictionary_that_goes_with_their_last_row() {
 }
 
 #[test]
+fn a_store_with_the_most_dictionaries_is_sent_whole_and_trains_again_once_one_is_unused() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("db");
+    let add = |kind: i64| put(&open(&path, true), 70 * kind..70 * (kind + 1), kind as u64);
+    (1..=34).for_each(add);
+    assert_eq!(dictionaries(&path), Vec::from_iter(1..=32));
+    let (sender, store) = (open(&path, true), open(&directory.path().join("receiver"), true));
+    let incoming = store.receive_pairs(&mut &pairs(&sender)[..], sender.consistent(), Target::Beside);
+    store.install(incoming.unwrap()).unwrap().publish();
+    assert!(visible(&store) == visible(&sender));
+    remove(&sender, 70..210);
+    drop(sender);
+    add(35);
+    assert_eq!(dictionaries(&path), Vec::from_iter(2..=33));
+}
+
+#[test]
 fn moved_values_change_their_dictionary() {
     for compresses in [false, true] {
         let disk = MemoryDisk::default();

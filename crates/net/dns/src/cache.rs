@@ -158,4 +158,13 @@ mod tests {
         assert_eq!(cache.lookup("a").await.unwrap_err().to_string(), "no such host");
         assert!(cache.hosts.lock().is_empty());
     }
+
+    #[tokio::test]
+    async fn a_full_cache_makes_room_for_another_host() {
+        let cache = Cache::new(Box::new(|_| Ok(at(1))));
+        let host = |number: usize| (number.to_string(), Host { last_good: Some(at(2)), running: None });
+        cache.hosts.lock().extend((0..MAX_HOSTS).map(host));
+        assert_eq!(cache.lookup("a").await.unwrap(), at(1));
+        assert_eq!(cache.hosts.lock().len(), 1);
+    }
 }

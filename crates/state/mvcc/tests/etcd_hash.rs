@@ -38,6 +38,44 @@ fn hashes_are_those_of_etcd() {
     }
 }
 
+#[test]
+fn the_hashes_of_the_last_ten_compactions_are_kept() {
+    let mut ours = Ours::new();
+    for revision in 2..=20 {
+        ours.run("put a 1");
+        ours.compact(revision);
+    }
+    let kept = Vec::from_iter(ours.store.compacted_hashes().iter().map(|hash| hash.revision));
+    assert_eq!(kept, Vec::from_iter(11..=20));
+}
+
+#[test]
+fn revisions_pass_32_and_53_bits() {
+    for limit in [1_i64 << 31, 1 << 32, 1 << 53] {
+        let mut ours = Ours::new();
+        ours.run("put a 1");
+        let compacted = backend::row_key(limit - 3, 0).to_vec();
+        ours.seal(vec![backend::TableOp::put(
+            backend::Table::Meta,
+            b"finishedCompactRev".to_vec(),
+            compacted,
+        )]);
+        let restart = |ours: &mut Ours| {
+            ours.backend.flush_all().unwrap();
+            (ours.store, ours.writer, _) = Store::open(ours.backend.clone()).unwrap();
+        };
+        restart(&mut ours);
+        (0..5).for_each(|_| drop(ours.run("put a 2")));
+        ours.compact(limit - 1);
+        restart(&mut ours);
+        for (revision, version) in (limit - 1..=limit + 2).zip(3..) {
+            let query = mvcc::RangeQuery { revision, ..mvcc::RangeQuery::new(KeyRange::all()) };
+            let found = ours.store.range(&query).unwrap().records[0].decode();
+            assert_eq!((found.create_revision, found.mod_revision, found.version), (2, revision, version));
+        }
+    }
+}
+
 struct Ours {
     backend: backend::Backend,
     store: Store,

@@ -250,3 +250,16 @@ fn a_failover_stops_a_cluster_only_if_a_majority_was_out() {
     assert_eq!(verdict(5, &[false]), Verdict::Admit, "a drill");
     assert_eq!(verdict(6, &[true, true]), Verdict::Admit, "the standby of another cluster");
 }
+
+#[test]
+fn former_peers_leave_room_for_the_directory_of_a_new_member() {
+    let (mut own, cluster) = (founder(), cluster(4, true));
+    let view = View { has_leader: true, ..view(&cluster) };
+    for id in (100..200).chain([4]) {
+        assert!(own.admit(view, greeting(id, Some(1), 2 * id + 1, 0)).is_ok());
+    }
+    assert_eq!(own.presented.len(), MAX_PRESENTED + 1);
+    assert!(own.remember(view, |id| (id == 4).then_some(true)));
+    assert_eq!(own.directories().peers, [(2, 21), (3, 30), (4, 9)].into());
+    assert!(!own.has_new_peers());
+}

@@ -285,3 +285,20 @@ async fn only_the_latest_reset_streams_are_remembered() {
     // Data of a remembered stream would be ignored.
     assert_eq!(stream_reset_after(&[0, 0, 1, 0, 1, 0, 0, 0, 1, 7]).await, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_highest_stream_id_is_served() {
+    const HEADERS: u8 = 1;
+    let (mut near, far) = tokio::io::duplex(64 << 10);
+    start(far, &budget(), Http2::default());
+    near.write_all(&[crate::frames::PREFACE, &SETTINGS[..]].concat()).await.unwrap();
+    for stream in [1, i32::MAX - 2, i32::MAX].map(i32::to_be_bytes) {
+        near.write_all(&[&[0, 0, 3, HEADERS, 5][..], &stream, &[0x82, 0x86, 0x84]].concat()).await.unwrap();
+        let mut head = [0; 9];
+        while head[3] != HEADERS {
+            near.read_exact(&mut head).await.unwrap();
+            near.read_exact(&mut vec![0; head[2].into()]).await.unwrap();
+        }
+        assert_eq!(head[5..], stream);
+    }
+}
