@@ -2,7 +2,7 @@
 //!
 //! A write succeeds only if the object then holds exactly the given bytes. A status that is open to interpretation, such as
 //! 409, never counts as success. Optional features of a bucket (conditional writes, bulk deletes) are used until the bucket
-//! rejects them.
+//! rejects them. Uploads get a checksum header once the bucket asks for one.
 
 mod aws_profile;
 mod blobs;
@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use backend::pace::{Disk, Pace};
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use object_store::aws::AmazonS3;
 use object_store::local::LocalFileSystem;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
@@ -65,6 +66,8 @@ pub struct Objects {
     parts: Option<Arc<dyn MultipartStore>>,
     /// The same bucket without bulk deletes, if `store` uses them.
     single_deletes: Option<Arc<SingleDeletes>>,
+    /// The same bucket with a checksum header on each upload.
+    checksummed: Option<Arc<AmazonS3>>,
     rejected: Arc<Rejected>,
     /// The folder in a file system.
     dir: Option<PathBuf>,
@@ -77,6 +80,7 @@ pub struct Objects {
 struct Rejected {
     conditional_writes: AtomicBool,
     bulk_deletes: AtomicBool,
+    uploads_without_checksum: AtomicBool,
 }
 
 impl std::fmt::Debug for Objects {
@@ -153,9 +157,9 @@ impl Objects {
             return Err(format!("there is no bucket, as in {scheme}://bucket/path"));
         }
         let prefix = Path::parse(path.trim_matches('/')).map_err(|error| error.to_string())?;
-        let Bucket { store, parts, single_deletes } =
+        let Bucket { store, parts, single_deletes, checksummed } =
             Bucket::open(service, name, query, environment, tls, warnings)?;
-        Ok(Objects { parts: Some(parts), single_deletes, prefix, ..Objects::of(store) })
+        Ok(Objects { parts: Some(parts), single_deletes, checksummed, prefix, ..Objects::of(store) })
     }
 
     /// The settings that do not do what they say, for the caller to print or log. They contain no secret.
@@ -166,7 +170,16 @@ impl Objects {
     /// The objects of a store of any kind, such as one that fails for a test.
     pub fn of(store: Arc<dyn ObjectStore>) -> Objects {
         let (rejected, prefix, warnings) = Default::default();
-        Objects { warnings, store, parts: None, single_deletes: None, rejected, dir: None, prefix }
+        Objects {
+            warnings,
+            store,
+            parts: None,
+            single_deletes: None,
+            checksummed: None,
+            rejected,
+            dir: None,
+            prefix,
+        }
     }
 
     /// The folder below this one.
@@ -190,20 +203,32 @@ impl Objects {
         if let Some(dir) = &self.dir {
             return put_file(dir.join(name), bytes.len() as u64, [Ok(bytes.into())]).await;
         }
-        self.put_object(&self.path(name), bytes.into()).await.map_err(Error::store("write", name))
+        let (path, bytes) = (self.path(name), Bytes::from(bytes));
+        let mut written = self.put_object(&path, bytes.clone()).await;
+        if written.as_ref().is_err_and(|error| error.to_string().to_ascii_lowercase().contains("content-md5"))
+        {
+            self.rejected.uploads_without_checksum.store(true, Ordering::Relaxed);
+            written = self.put_object(&path, bytes).await;
+        }
+        written.map_err(Error::store("write", name))
+    }
+
+    /// The client for uploads, if they need a checksum. A leader learns that from the small objects that precede any large one.
+    fn checksummed(&self) -> Option<&AmazonS3> {
+        self.checksummed.as_deref().filter(|_| self.rejected.uploads_without_checksum.load(Ordering::Relaxed))
     }
 
     /// Tries a conditional write first: some buckets require the condition, and some roles may not overwrite.
     async fn put_object(&self, path: &Path, bytes: Bytes) -> Result<(), StoreError> {
-        let overwrite = async || self.store.put(path, bytes.clone().into()).await.map(drop);
+        let store = self.checksummed().map_or(&*self.store, |store| store);
+        let overwrite = async || store.put(path, bytes.clone().into()).await.map(drop);
         if self.rejected.conditional_writes.load(Ordering::Relaxed) {
             return overwrite().await;
         }
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let conflict = match self.store.put_opts(path, bytes.clone().into(), PutMode::Create.into()).await
-            {
+            let conflict = match store.put_opts(path, bytes.clone().into(), PutMode::Create.into()).await {
                 Ok(_) => return Ok(()),
                 Err(error @ (StoreError::AlreadyExists { .. } | StoreError::Precondition { .. })) => error,
                 Err(error) if is_unsupported(&error) => {
@@ -237,7 +262,8 @@ impl Objects {
         let mut content = Content { name, size, pieces, rest: Bytes::new(), received: 0, is_closed: false };
         match &self.parts {
             Some(parts) if size > LARGEST_WHOLE => {
-                self.put_parts(&**parts, usize::try_from(part).map_err(Error::local)?, content).await
+                let parts = self.checksummed().map_or(&**parts, |store| store);
+                self.put_parts(parts, usize::try_from(part).map_err(Error::local)?, content).await
             }
             _ => {
                 // Asking for one more byte waits for the producer to finish or fail.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as S3Key, Checksum};
 use object_store::azure::{AzureConfigKey as AzureKey, MicrosoftAzureBuilder};
 use object_store::client::HttpConnector as _;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey as GoogleKey};
@@ -115,6 +115,8 @@ pub(super) struct Bucket {
     pub(super) parts: Arc<dyn MultipartStore>,
     /// For servers that reject bulk deletes.
     pub(super) single_deletes: Option<Arc<SingleDeletes>>,
+    /// For buckets with Object Lock, which reject uploads without a checksum. Some other servers reject those with one.
+    pub(super) checksummed: Option<Arc<AmazonS3>>,
 }
 
 /// A client that deletes one object per request.
@@ -163,7 +165,7 @@ impl Bucket {
 
     fn of(store: impl ObjectStore + MultipartStore) -> Bucket {
         let store = Arc::new(store);
-        Bucket { parts: store.clone(), store, single_deletes: None }
+        Bucket { parts: store.clone(), store, single_deletes: None, checksummed: None }
     }
 }
 
@@ -261,9 +263,11 @@ fn s3(
         .with_http_connector(connector)
         .with_allow_http(true);
     let store = builder.clone().build().map_err(|error| error.to_string())?;
-    let single = builder.with_credentials(Arc::clone(store.credentials())).with_disable_bulk_delete(true);
-    let single = single.build().map_err(|error| error.to_string())?;
-    Ok(Bucket { single_deletes: Some(Arc::new(SingleDeletes::Store(Arc::new(single)))), ..Bucket::of(store) })
+    let builder = builder.with_credentials(Arc::clone(store.credentials()));
+    let build = |builder: AmazonS3Builder| builder.build().map(Arc::new).map_err(|error| error.to_string());
+    let single = SingleDeletes::Store(build(builder.clone().with_disable_bulk_delete(true))?);
+    let checksummed = Some(build(builder.with_checksum_algorithm(Checksum::SHA256))?);
+    Ok(Bucket { single_deletes: Some(Arc::new(single)), checksummed, ..Bucket::of(store) })
 }
 
 fn google(

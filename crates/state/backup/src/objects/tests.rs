@@ -17,6 +17,9 @@ use super::*;
 
 const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "environment"), ("AWS_SECRET_ACCESS_KEY", "secret")];
 
+/// Stands for the status 400 with which a bucket with Object Lock asks for a checksum.
+const LOCKED: u16 = 0;
+
 /// A request that the server has received.
 #[derive(Clone)]
 struct Seen {
@@ -100,6 +103,9 @@ async fn respond(
     let seen = Seen { method: head.method, uri: head.uri.to_string(), headers: head.headers };
     let mut state = state.lock();
     let (status, body) = match ((state.refusal)(&seen, state.seen.len()), &seen.method) {
+        (Some(LOCKED), _) => {
+            (400, "<Error><Message>Object Lock requires Content-MD5</Message></Error>".into())
+        }
         (Some(status), _) => (status, Bytes::new()),
         (None, &Method::PUT) if seen.is_conditional() && state.objects.contains_key(&path) => {
             (412, Bytes::new())
@@ -184,6 +190,23 @@ async fn rejected_features_are_tried_once() {
         objects.folder("").delete("c").await.unwrap();
         assert!(server.state.lock().objects.is_empty());
         assert_eq!(server.seen().iter().filter(|seen| is_optional(seen)).count(), 2, "{status}");
+    }
+}
+
+#[tokio::test]
+async fn uploads_have_a_checksum_only_where_the_bucket_requires_one() {
+    let has_checksum = |seen: &Seen| !seen.header("x-amz-checksum-sha256").is_empty();
+    for (is_locked, requests) in [(true, 4), (false, 2)] {
+        let server = Server::start(move |seen, _| (is_locked && !has_checksum(seen)).then_some(LOCKED)).await;
+        let objects = server.open();
+        for name in ["a", "b"] {
+            objects.put(name, name.into()).await.unwrap();
+            assert!(has_checksum(&server.last()) == is_locked && server.last().is_conditional());
+        }
+        assert_eq!(server.seen().len(), requests);
+        // This server has no multipart uploads, but sees how one begins.
+        objects.put_pieces("c", LARGEST_WHOLE + 1, pieces(&[""])).await.unwrap_err();
+        assert_eq!(server.last().header("x-amz-checksum-algorithm") == "SHA256", is_locked);
     }
 }
 
