@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::source::Source;
-use crate::writer::{AUDITS, TICK};
+use crate::writer::LONGEST_BACKOFF;
 
 /// The folder of the records.
 const JOBS: &str = "job";
@@ -27,6 +27,9 @@ const ENDED: &str = ".ended";
 
 /// The time that a former leader has to remove its record before the wait is reported.
 const HANDOVER: Duration = Duration::from_secs(4);
+
+/// How often a waiting job lists the records, and a failed removal is repeated.
+const POLL: Duration = Duration::from_secs(30);
 
 /// The long-running work of a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -151,7 +154,7 @@ impl<'a, S: Source> Attempts<'a, S> {
         }
         let (open, cancelled) = self.list(job).await?;
         let since = if open.is_subset(&known.open) { known.since } else { now };
-        let expires = now + (now - since).min(AUDITS);
+        let expires = now + (now - since).min(POLL);
         let records = Records { open, cancelled, since, expires };
         self.listed.lock().insert(job, records.clone());
         let left = records.time_left(urgency, now);
@@ -194,8 +197,11 @@ impl<'a, S: Source> Attempts<'a, S> {
     /// Removes the records of cancelled jobs, and those that a failing bucket has kept. Never returns.
     pub(crate) async fn tidy(&self) {
         loop {
-            let is_done = self.remove_ended().await;
-            self.source.sleep(if is_done { TICK } else { AUDITS }).await;
+            if self.remove_ended().await {
+                self.source.watch(LONGEST_BACKOFF).await;
+            } else {
+                self.source.sleep(POLL).await;
+            }
         }
     }
 

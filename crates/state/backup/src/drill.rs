@@ -13,7 +13,6 @@ use crate::error::Error;
 use crate::schedule::Schedule;
 use crate::source::Source;
 use crate::timeline::Route;
-use crate::writer::TICK;
 
 /// The longest wait for the first drill of a timeline, and for another one after one has failed or was skipped.
 const SOON: Duration = Duration::from_secs(600);
@@ -30,7 +29,7 @@ pub(crate) async fn run(
     let mut waiting_since = None;
     let mut was_skipped = false;
     loop {
-        source.sleep(TICK).await;
+        source.watch(SOON).await;
         let (manifest, drilled, failures) = {
             let state = control.state.lock();
             (state.published.clone(), state.status.drilled, state.status.drill_failures)

@@ -10,6 +10,7 @@ use crate::error::Error;
 use crate::manifest::{Manifest, Parent, digest};
 use crate::moment::Moments;
 use crate::timeline::Route;
+use crate::writer::TICK;
 
 /// One member of the cluster.
 pub trait Source: Send + Sync {
@@ -41,6 +42,12 @@ pub trait Source: Send + Sync {
 
     /// Waits.
     fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send;
+
+    /// Waits for at most `limit`. It returns earlier if the term, the leadership or the peers may have changed, or the log may have
+    /// grown by an increment. A source that cannot tell returns after a second.
+    fn watch(&self, limit: Duration) -> impl Future<Output = ()> + Send {
+        self.sleep(limit.min(TICK))
+    }
 
     /// A random number.
     fn random(&self) -> u64;

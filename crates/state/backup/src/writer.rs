@@ -54,7 +54,7 @@ const PROGRESS: Duration = Duration::from_secs(2);
 const MAY_BE_FULL: u64 = 3;
 
 /// The longest backoff after failures.
-const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
+pub(crate) const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
 /// When pruning is repeated after a refusal. It reads a full backup, and a bucket may lock its objects for weeks.
 const PRUNE_RETRY: Duration = Duration::from_secs(3_600);
@@ -193,10 +193,16 @@ impl<S: Source> Writer<'_, S> {
     }
 
     async fn wait(&self) {
+        let due = self.tenure.round_due.0.max(self.tenure.rounds.retry_at);
+        let limit = match self.source.leading_term() {
+            term if term != self.tenure.term => TICK,
+            Some(_) => due.saturating_sub(self.source.elapsed()).max(TICK),
+            None => LONGEST_BACKOFF,
+        };
         tokio::select! {
             biased;
             () = self.control.wake.notified() => {}
-            () = self.source.sleep(TICK) => {}
+            () = self.source.watch(limit) => {}
         }
     }
 
