@@ -1,7 +1,7 @@
 //! Finds the members that do not share the leader's folder.
 //!
-//! Each member keeps an empty object there. The leader deletes these, and reports those that do not come back. This compares no
-//! clocks and overwrites nothing. In a bucket that refuses deletions, it finds only the members that have never registered.
+//! Each member keeps an empty object there while it runs, and the leader reports those that have none. A member gets another folder
+//! by a restart, so both sides check soon after the term or the connections have changed, and less often the longer these last.
 
 use std::time::Duration;
 
@@ -9,10 +9,34 @@ use crate::archive::Archive;
 use crate::control::Control;
 use crate::manifest::MEMBERS;
 use crate::source::Source;
-use crate::writer::{AUDITS, TICK};
+use crate::writer::TICK;
 
-/// How often a member looks for its object.
-const REGISTRATIONS: Duration = Duration::from_secs(5);
+/// The first and the longest pause of a member. The leader's are twice as long, so a member checks between any two of its checks.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1_800));
+
+/// Pauses that double while the cluster stays the same.
+#[derive(Default)]
+struct Pauses {
+    last: Duration,
+    cluster: (u64, Vec<u64>),
+}
+
+impl Pauses {
+    /// Waits for `factor` times the next pause. Returns false if a change has ended it.
+    async fn wait(&mut self, source: &impl Source, factor: u32) -> bool {
+        self.last = (2 * self.last).clamp(PAUSES.0, PAUSES.1);
+        let end = source.elapsed() + factor * self.last;
+        while source.elapsed() < end {
+            source.watch(end.saturating_sub(source.elapsed())).await;
+            let cluster = (source.term(), source.peers());
+            if cluster != self.cluster {
+                *self = Pauses { last: Duration::ZERO, cluster };
+                return false;
+            }
+        }
+        true
+    }
+}
 
 fn name(member: u64) -> String {
     format!("{MEMBERS}/{member:016x}")
@@ -21,32 +45,46 @@ fn name(member: u64) -> String {
 /// Writes this member's object whenever it is missing. Never returns.
 pub(crate) async fn register(source: &impl Source, archive: &Archive) {
     let name = name(source.id());
+    let mut pauses = Pauses::default();
     loop {
         if archive.objects.get(&name).await.is_err() {
             // The leader reports a failure.
             let _ = archive.objects.put(&name, Vec::new()).await;
+            // A leader of release 0.4 or earlier deletes the object every 30 seconds, and expects it back.
+            pauses.last = Duration::ZERO;
         }
-        source.sleep(REGISTRATIONS).await;
+        pauses.wait(source, 1).await;
     }
 }
 
-/// Reports the members that are missing twice in a row, since one may be about to register. It reports them at once if no other
-/// member has an object: in a shared folder, at least that of the former leader stays. Never returns.
+/// Deletes the object of a member that stops, since it may return with another folder. A failing bucket must not delay the stop.
+pub(crate) async fn unregister(source: &impl Source, archive: &Archive) {
+    let name = name(source.id());
+    tokio::select! {
+        biased;
+        _ = archive.objects.delete(&name) => {}
+        () = source.sleep(TICK) => {}
+    }
+}
+
+/// Reports the members that are missing before and after a pause, since one may be about to register. A new leader reports them
+/// at once if no other member has an object. Never returns.
 pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Control) {
-    let mut missing = Vec::new();
+    let (mut pauses, mut suspects, mut checked_term) = (Pauses::default(), Vec::new(), None);
     loop {
         // A folder that fails for the leader says nothing about the others.
-        let status = control.status();
+        let (status, term) = (control.status(), source.leading_term());
         let is_writing = status.timeline.is_some() && status.failures == 0;
-        let (found, is_alone) = if is_writing { collect(source, archive).await } else { None }.unzip();
-        let pause = match &found {
-            None => TICK,
-            Some(found) if *found == missing => AUDITS,
-            Some(_) => 2 * REGISTRATIONS,
+        let Some((missing, is_alone)) = (if is_writing { collect(source, archive).await } else { None })
+        else {
+            suspects.clear();
+            control.state.lock().status.unregistered.clear();
+            source.watch(PAUSES.1).await;
+            continue;
         };
-        let before = std::mem::replace(&mut missing, found.unwrap_or_default());
+        let is_certain = std::mem::replace(&mut checked_term, term) != term && is_alone;
         let mut unregistered = missing.clone();
-        unregistered.retain(|peer| is_alone == Some(true) || before.contains(peer));
+        unregistered.retain(|peer| is_certain || suspects.contains(peer));
         if !unregistered.is_empty() && unregistered != status.unregistered {
             let members: Vec<String> = unregistered.iter().map(|member| format!("{member:x}")).collect();
             tracing::warn!(
@@ -55,12 +93,16 @@ pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Con
                 "some members have not registered in this backup folder"
             );
         }
-        control.state.lock().status.unregistered = unregistered;
-        source.sleep(pause).await;
+        if !unregistered.is_empty() {
+            // The report must end soon after its cause.
+            pauses.last = pauses.last.min(2 * PAUSES.0);
+        }
+        control.state.lock().status.unregistered.clone_from(&unregistered);
+        suspects = if pauses.wait(source, 2).await { missing } else { unregistered };
     }
 }
 
-/// Deletes the objects of the connected members. Returns the members that lack one, and whether only this member has one.
+/// Returns the connected members that lack an object, and whether only this member has one.
 /// None if it cannot check any.
 async fn collect(source: &impl Source, archive: &Archive) -> Option<(Vec<u64>, bool)> {
     let peers = Some(source.peers()).filter(|peers| !peers.is_empty())?;
@@ -68,9 +110,7 @@ async fn collect(source: &impl Source, archive: &Archive) -> Option<(Vec<u64>, b
     let mut missing = Vec::new();
     for peer in peers {
         let name = name(peer);
-        if listed.iter().any(|object| object.name == name) {
-            let _ = archive.objects.delete(&name).await;
-        } else if source.should_register(peer).await {
+        if listed.iter().all(|object| object.name != name) && source.should_register(peer).await {
             missing.push(peer);
         }
     }

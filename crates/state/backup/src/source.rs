@@ -28,6 +28,11 @@ pub trait Source: Send + Sync {
     /// How this member's data began.
     fn beginning(&self) -> Beginning;
 
+    /// The current term, whichever member leads.
+    fn term(&self) -> u64 {
+        self.leading_term().unwrap_or(0)
+    }
+
     /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
     fn leading_term(&self) -> Option<u64>;
 

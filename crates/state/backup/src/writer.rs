@@ -88,7 +88,11 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
         () = drill::run(source, archive, plan.drills.as_ref(), control, attempts) => {}
         () = attempts.tidy() => {}
     }
-    let (written, _) = tokio::join!(writer.write_last_increment(), attempts.remove_ended());
+    let (written, ..) = tokio::join!(
+        writer.write_last_increment(),
+        attempts.remove_ended(),
+        members::unregister(source, archive)
+    );
     if let Err(error) = written {
         tracing::warn!(%error, "cannot write the last increment of the backups");
     }

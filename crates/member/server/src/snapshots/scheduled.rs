@@ -198,6 +198,10 @@ impl Source for ThisMember {
         self.beginning
     }
 
+    fn term(&self) -> u64 {
+        self.member.raft().term()
+    }
+
     fn leading_term(&self) -> Option<u64> {
         backups::leading_term(self.member.engine())
     }

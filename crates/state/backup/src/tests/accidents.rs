@@ -705,7 +705,7 @@ fn a_new_leader_reports_a_folder_of_its_own_at_once_and_a_shared_one_never() {
             let next = scene.cluster.start(1, if is_shared { &scene.archive } else { &own }, &plan());
             let _third = scene.cluster.start(2, &scene.archive, &plan());
             wait(1).await;
-            // As the former leader may have done just now.
+            // As a leader of an earlier release may have done just now.
             scene.bucket.damage("member/0000000000000002", Damage::Delete).await;
             scene.cluster.elect(1);
             wait(4).await;
@@ -724,13 +724,16 @@ fn a_member_is_reported_only_while_it_has_another_folder() {
         for name in scene.bucket.names("member").await {
             scene.bucket.damage(&name, Damage::Delete).await;
         }
-        for _ in 0..100 {
+        for _ in 0..8_000 {
             assert!(unregistered().is_empty());
             wait(1).await;
         }
-        drop(third);
+        third.control.finish();
+        scene.cluster.pause(2, true);
+        wait(2).await;
+        scene.cluster.pause(2, false);
         let _moved = scene.cluster.start(2, &Bucket::new().archive(Keys::default()), &plan());
-        wait(75).await;
+        wait(15).await;
         assert_eq!(unregistered(), [2]);
     });
 }

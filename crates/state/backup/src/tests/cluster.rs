@@ -365,7 +365,13 @@ impl Source for Member {
     }
 
     fn peers(&self) -> Vec<u64> {
-        (0..3).filter(|id| *id != self.id()).collect()
+        (0..3)
+            .filter(|id| *id != self.id() && !self.cluster.views[*id as usize].is_paused.load(Relaxed))
+            .collect()
+    }
+
+    fn term(&self) -> u64 {
+        self.cluster.inner.lock().term
     }
 
     fn beginning(&self) -> Beginning {
