@@ -218,6 +218,9 @@ pub struct Manifest {
     /// If its writer has taken over from one that may still run: when that one had last written, by the bucket's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) displaced_at: Option<i64>,
+    /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent up to release 0.4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) uptime: Option<i64>,
 }
 
 /// An object that a manifest lists: its name, and how it is stored.
@@ -241,6 +244,7 @@ impl Manifest {
             drilled: None,
             closed: false,
             displaced_at: None,
+            uptime: None,
         }
     }
 

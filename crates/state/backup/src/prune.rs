@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED};
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
-use crate::retention::Retention;
+use crate::retention::{Dated, Retention};
 use crate::search::{HEARTBEAT, Until, Wanted, choose};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
@@ -249,7 +249,7 @@ fn lost_without(
 fn usable<'a>(timeline: &'a Timeline, defects: &Defects) -> Vec<(&'a Manifest, i64)> {
     let (uptime, mut found) = (Uptime::of(timeline), Vec::new());
     for manifest in timeline.manifests() {
-        let age = uptime.after(manifest.end().index);
+        let age = uptime.since(manifest);
         if !defects.contains_key(&manifest.full.name) {
             found.push((manifest, age));
         } else if let Some((_, before)) = found.last_mut() {
@@ -266,12 +266,12 @@ fn surplus_of(
     retention: Retention,
     defects: &Defects,
 ) -> BTreeSet<String> {
-    let since = later.map_or(0, |later| Uptime::of(later).after(0));
+    let since = later.map_or(0, |later| Uptime::of(later).total());
     let (own, ages): (Vec<_>, Vec<_>) = usable(timeline, defects).into_iter().unzip();
-    let earlier = own.iter().zip(ages).map(|(one, age)| (one.full.time, age + since));
-    let later =
-        later.into_iter().flat_map(|later| usable(later, defects)).map(|(one, age)| (one.full.time, age));
-    let backups: Vec<(i64, i64)> = earlier.chain(later).collect();
+    let dated = |one: &Manifest, age| Dated { time: one.full.time, age, is_counted: one.uptime.is_some() };
+    let earlier = own.iter().zip(ages).map(|(one, age)| dated(one, age + since));
+    let later = later.into_iter().flat_map(|later| usable(later, defects)).map(|(one, age)| dated(one, age));
+    let backups: Vec<Dated> = earlier.chain(later).collect();
     let surplus = retention.surplus(&backups).into_iter().filter(|at| at + 1 < own.len());
     let mut surplus: BTreeSet<String> = surplus.map(|at| own[at].full.name.clone()).collect();
     let oldest = own.iter().find(|one| !surplus.contains(&one.full.name)).map(|one| one.full.index);

@@ -63,11 +63,22 @@ impl fmt::Display for Retention {
     }
 }
 
+/// A backup, as a retention sees it.
+#[derive(Clone, Copy)]
+pub(crate) struct Dated {
+    /// The time of its full backup, in seconds since 1970.
+    pub(crate) time: i64,
+    /// The seconds for which the cluster has run since its last moment.
+    pub(crate) age: i64,
+    /// False if the age lacks the periods whose backups were pruned.
+    pub(crate) is_counted: bool,
+}
+
 impl Retention {
-    /// The positions of the backups that are not kept. `backups` has, the oldest first, the time of each full backup in seconds
-    /// since 1970, and for how many seconds the cluster has run since its last moment. So a jump of the clock ages nothing.
-    pub(crate) fn surplus(&self, backups: &[(i64, i64)]) -> Vec<usize> {
-        let times: Vec<i64> = backups.iter().map(|(time, _)| *time).collect();
+    /// The positions of the backups that are not kept, of which the oldest comes first. A clock that jumps adds days and weeks, but
+    /// no age, so the backup of a day or a week expires only if its age agrees.
+    pub(crate) fn surplus(&self, backups: &[Dated]) -> Vec<usize> {
+        let times: Vec<i64> = backups.iter().map(|backup| backup.time).collect();
         // The last of each day is kept, and so the last of each week.
         let is_last = |at: usize, length: i64| {
             let of = |at: usize| times.get(at).map(|time| time.div_euclid(length));
@@ -75,11 +86,16 @@ impl Retention {
         };
         let newer =
             |at: usize, length: i64| (at + 1..times.len()).filter(|newer| is_last(*newer, length)).count();
+        let is_one_of = |at: usize, count: usize, length: i64| {
+            let Dated { age, is_counted, .. } = backups[at];
+            let is_young = is_counted && ((age / length) as usize) < count.saturating_sub(1);
+            is_last(at, length) && (is_young || newer(at, length) < count)
+        };
         let is_kept = |at: usize| {
             at + self.newest >= times.len()
-                || self.all > 0 && backups[at].1 <= self.all
-                || is_last(at, DAY) && newer(at, DAY) < self.days
-                || is_last(at, 7 * DAY) && newer(at, 7 * DAY) < self.weeks
+                || self.all > 0 && backups[at].age <= self.all
+                || is_one_of(at, self.days, DAY)
+                || is_one_of(at, self.weeks, 7 * DAY)
         };
         (0..times.len()).filter(|at| !is_kept(*at)).collect()
     }
@@ -91,10 +107,27 @@ mod tests {
 
     use super::*;
 
+    fn dated(time: i64, age: i64) -> Dated {
+        Dated { time, age, is_counted: true }
+    }
+
+    #[test]
+    fn days_and_weeks_that_only_the_clock_shows_push_out_no_backup() {
+        for (rule, length) in [("daily=4", DAY), ("weekly=4", 7 * DAY)] {
+            let real = (0..5).map(|at| dated(at * length, (3 - at).max(0) * length));
+            let jumps = (1..9).map(|year| dated(year * 365 * DAY, 0));
+            assert_eq!(
+                rule.parse::<Retention>().unwrap().surplus(&real.chain(jumps).collect::<Vec<_>>()),
+                [0]
+            );
+        }
+    }
+
     #[test]
     fn each_rule_keeps_its_own() {
         let now = 24 * 30 * 3_600;
-        let hourly: Vec<_> = (0..24 * 30).map(|hour| (hour * 3_600, now - hour * 3_600 - 3_599)).collect();
+        let hourly: Vec<_> =
+            (0..24 * 30).map(|hour| dated(hour * 3_600, now - hour * 3_600 - 3_599)).collect();
         let left = |rules: &str| {
             let rules: Retention = rules.parse().unwrap();
             hourly.len() - rules.surplus(&hourly).len()
@@ -105,8 +138,12 @@ mod tests {
         assert_eq!(left("daily=7,weekly=4"), 7 + 2, "two of the weeks end within these days");
         assert_eq!(left("newest=3,all=10h"), 10);
         assert!(Retention::default().surplus(&hourly).len() < hourly.len() - 48);
-        assert_eq!(Retention::default().surplus(&[(7, i64::MAX)]), [0; 0], "the newest stays, however old");
-        let weekly = |age| [(0, age), (7 * DAY, 0)];
+        assert_eq!(
+            Retention::default().surplus(&[dated(7, i64::MAX)]),
+            [0; 0],
+            "the newest stays, however old"
+        );
+        let weekly = |age| [dated(0, age), dated(7 * DAY, 0)];
         let two_days: Retention = "all=2d".parse().unwrap();
         assert_eq!(two_days.surplus(&weekly(DAY)), [0; 0], "the day before yesterday needs the older one");
         assert_eq!(two_days.surplus(&weekly(3 * DAY)), [0]);

@@ -18,6 +18,8 @@ use crate::moment::Moment;
 use crate::search::HEARTBEAT;
 use crate::source::{Source, continues, fingerprint, read_log};
 use crate::timeline::{Defects, Timeline};
+use crate::times::Uptime;
+use crate::writer::LONGEST_BACKOFF;
 
 /// The bytes of entries that are read from the log at a time.
 pub(crate) const READ: usize = 512 << 10;
@@ -38,6 +40,9 @@ pub(crate) struct Session {
     after: BTreeMap<Id, u64>,
     sequence: u64,
     displaced_at: Option<i64>,
+    /// See [`Manifest::uptime`], and when it was last counted.
+    uptime: Duration,
+    counted_at: Duration,
     /// The manifest that increments are added to; none until there is a usable full backup.
     pub(crate) manifest: Option<Manifest>,
     /// An uploaded full backup that has no manifest yet.
@@ -93,6 +98,8 @@ impl Session {
             parent: own.map(branch).or(source.beginning().parent),
             after: BTreeMap::new(),
             sequence: 0,
+            uptime: Duration::ZERO,
+            counted_at: source.elapsed(),
             displaced_at: timelines
                 .iter()
                 .filter(may_still_run)
@@ -109,6 +116,7 @@ impl Session {
             (session.timeline, session.history, session.parent) =
                 (name.timeline, name.history, manifest.parent);
             session.manifest = Some(Manifest::clone(manifest));
+            session.uptime = Duration::from_secs(Uptime::of(own).total().unsigned_abs());
             session.follow(catalog, own);
             return Ok(session);
         }
@@ -128,6 +136,11 @@ impl Session {
         let replaced = timelines.last().map(|timeline| timeline.id.to_string());
         tracing::info!(life = %session.timeline, replaced, "backups begin a new timeline of the cluster");
         Ok(session)
+    }
+
+    /// Counts the time since the last round. More than a backoff and a slow round means that the process was paused.
+    pub(crate) fn count_uptime(&mut self, now: Duration) {
+        self.uptime += (now - std::mem::replace(&mut self.counted_at, now)).min(2 * LONGEST_BACKOFF);
     }
 
     fn follow_name(&mut self, name: &Name) {
@@ -267,6 +280,7 @@ impl Session {
         manifest.member = format!("{:x}", source.id());
         env!("CARGO_PKG_VERSION").clone_into(&mut manifest.version);
         (manifest.history, manifest.parent, manifest.drilled) = (self.history, self.parent, drilled);
+        manifest.uptime = Some(self.uptime.as_secs() as i64);
         manifest.after.clone_from(&self.after);
         (manifest.closed, manifest.displaced_at) = (self.is_closed, self.displaced_at);
         // Raised first, since a write that reports a failure may have happened.

@@ -3,6 +3,8 @@
 //! Each span stands for itself: one member saw one state during these seconds. So a missing increment makes times unknown,
 //! but cannot shift other times. `clock` decides which times a wrong clock has made unreliable.
 
+use std::cell::OnceCell;
+
 use crate::archive::Archive;
 use crate::clock::{ClockHistory, Period};
 use crate::error::Error;
@@ -87,14 +89,46 @@ impl Timeline {
     }
 }
 
-/// When a cluster is known to have run. A jump of the clock looks like downtime, and neither is part of it.
-pub(crate) struct Uptime(Vec<(u64, i64, i64)>);
+/// For how long the cluster of a timeline is known to have run. Neither downtime nor a jump of the clock is part of it.
+pub(crate) struct Uptime<'a> {
+    timeline: &'a Timeline,
+    /// The highest count of any leader.
+    counted: Option<i64>,
+    observed: OnceCell<Observed>,
+}
 
-impl Uptime {
+impl Uptime<'_> {
+    pub(crate) fn of(timeline: &Timeline) -> Uptime<'_> {
+        let counted = timeline.entries.iter().filter_map(|entry| entry.manifest.uptime).max();
+        Uptime { timeline, counted, observed: OnceCell::new() }
+    }
+
+    /// The seconds since the timeline began.
+    pub(crate) fn total(&self) -> i64 {
+        self.counted.unwrap_or_else(|| self.observed_after(0))
+    }
+
+    /// The seconds since the last moment of a manifest.
+    pub(crate) fn since(&self, manifest: &Manifest) -> i64 {
+        match self.counted.zip(manifest.uptime) {
+            Some((now, then)) => now - then,
+            None => self.observed_after(manifest.end().index),
+        }
+    }
+
+    fn observed_after(&self, index: u64) -> i64 {
+        self.observed.get_or_init(|| Observed::of(self.timeline)).after(index)
+    }
+}
+
+/// The periods that the kept increments show, for the manifests of releases that did not count.
+struct Observed(Vec<(u64, i64, i64)>);
+
+impl Observed {
     /// Increments that are at most so many seconds apart show that the cluster ran in between, even if no member noted that.
     const STEP: i64 = 60;
 
-    pub(crate) fn of(timeline: &Timeline) -> Uptime {
+    fn of(timeline: &Timeline) -> Observed {
         let mut known: Vec<_> = periods(timeline).into_iter().filter_map(Period::observed).collect();
         for manifest in timeline.manifests() {
             let mut before = manifest.full.moment();
@@ -107,11 +141,11 @@ impl Uptime {
             }
         }
         known.sort_unstable_by_key(|(_, from, _)| *from);
-        Uptime(known)
+        Observed(known)
     }
 
     /// The seconds since the first entry after `index`.
-    pub(crate) fn after(&self, index: u64) -> i64 {
+    fn after(&self, index: u64) -> i64 {
         let (mut seconds, mut reached) = (0, i64::MIN);
         for &(_, from, until) in self.0.iter().filter(|(first, ..)| *first > index) {
             seconds += (until - from.max(reached)).max(0);

@@ -59,6 +59,9 @@ pub(crate) const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 /// When pruning is repeated after a refusal. It reads a full backup, and a bucket may lock its objects for weeks.
 const PRUNE_RETRY: Duration = Duration::from_secs(3_600);
 
+/// When pruning is repeated without a new full backup, since backups also expire while nothing is written.
+const PRUNE_IDLE: Duration = Duration::from_secs(6 * 3_600);
+
 /// How long after losing its leadership a stopping member still writes the last increment of its term.
 const LATE_INCREMENT: Duration = Duration::from_secs(30);
 
@@ -153,7 +156,7 @@ struct Tenure {
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
     has_new_full: bool,
-    /// When pruning is due: after a new full backup or repeated failures to write, and some time after it has failed.
+    /// When pruning is due: after a new full backup or repeated failures to write, and some time after the last run.
     prune_due: Option<Duration>,
     /// Whether the last round has read the folder, confirmed the leadership and checked for other writers.
     knows_folder: bool,
@@ -254,6 +257,7 @@ impl<S: Source> Writer<'_, S> {
         let (began, logged) = (self.source.elapsed(), self.source.logged());
         let waiting = self.control.state.lock().flushes.len();
         self.control.state.lock().progressed_at = Some(Instant::now());
+        self.tenure.session.iter_mut().for_each(|session| session.count_uptime(began));
         let result = self.try_round().await;
         self.control.state.lock().progressed_at = None;
         self.tenure.round_due = (if result.is_ok() { began + self.plan.increments } else { began }, logged);
@@ -291,6 +295,7 @@ impl<S: Source> Writer<'_, S> {
             self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
             self.control.state.lock().status.drilled = session.manifest.as_ref().and_then(|one| one.drilled);
             self.tenure.session = Some(session);
+            self.tenure.prune_due = Some(source.elapsed() + PRUNE_IDLE);
         }
         let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
         let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
@@ -507,8 +512,11 @@ impl<S: Source> Writer<'_, S> {
 
     /// Makes pruning due if writes keep failing. In a conflict, the backups may be the other cluster's.
     fn make_room_after(&mut self, failures: u64) {
-        if failures >= MAY_BE_FULL && self.tenure.knows_folder && self.control.status().conflicts.is_empty() {
-            self.tenure.prune_due.get_or_insert(Duration::ZERO);
+        if failures >= MAY_BE_FULL && self.tenure.knows_folder {
+            let Status { conflicts, retention_error, .. } = self.control.status();
+            if conflicts.is_empty() && retention_error.is_none() {
+                self.tenure.prune_due = Some(Duration::ZERO);
+            }
         }
     }
 
@@ -538,7 +546,8 @@ impl<S: Source> Writer<'_, S> {
         let retry = if pruned.is_ok() { PRUNE_RETRY } else { LONGEST_BACKOFF };
         let refused = pruned.map_or_else(Some, |removed| removed.refused);
         self.tenure.keeps_objects = refused.is_some();
-        self.tenure.prune_due = refused.as_ref().map(|_| self.source.elapsed() + retry);
+        self.tenure.prune_due =
+            Some(self.source.elapsed() + if refused.is_some() { retry } else { PRUNE_IDLE });
         self.control.state.lock().status.retention_error = refused.as_ref().map(Error::to_string);
         match refused {
             None => source.completed(Job::Pruning),
