@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use raft::{Entry, SnapshotMeta};
 
-use crate::catalog::damage_note;
+use crate::catalog::{RECHECK, damage_note};
 use crate::clock::periods;
 use crate::codec::{Decoder, Encoder, Sink};
 use crate::error::Error;
@@ -253,6 +253,12 @@ impl Archive {
     /// Leaves a note that an object is damaged, since a listing cannot show that. The caller may have no permission to write.
     pub(crate) async fn note_damage(&self, name: &str) {
         let _ = self.objects.put(&format!("{PUBLISHED}/{}", damage_note(name)), Vec::new()).await;
+        self.request_recheck(&damage_note(name)).await;
+    }
+
+    /// Makes a running leader read the folder now. If this fails, its next audit does that.
+    pub(crate) async fn request_recheck(&self, cause: &str) {
+        let _ = self.objects.put(&format!("{PUBLISHED}/{RECHECK}{cause}"), Vec::new()).await;
     }
 
     async fn read(

@@ -22,6 +22,9 @@ use crate::timeline::Timeline;
 /// How often a reader lists again because manifests were replaced while it read them.
 const LISTINGS: usize = 10;
 
+/// Makes [`Catalog::list_objects`] list only full backups.
+pub(crate) const NO_INCREMENTS: u64 = u64::MAX;
+
 /// How many manifests of a group are tried if the newest ones are damaged.
 const FALLBACKS: usize = 3;
 
@@ -38,6 +41,9 @@ pub(crate) const DAMAGED: &str = ".damaged";
 pub(crate) fn damage_note(object: &str) -> String {
     format!("{}{DAMAGED}", object.rsplit('/').next().unwrap_or(object))
 }
+
+/// The prefix of a note in `published` that makes a running leader read the folder. It sorts after all markers.
+pub(crate) const RECHECK: &str = "recheck-";
 
 /// The suffix of a note in `published` that a timeline has begun. Its first full backup may take long, or never be finished.
 const BEGUN: &str = ".begun";
@@ -61,6 +67,15 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    /// Whether this manifest is a later one than `other`, and lists all its entries.
+    pub(crate) fn includes(&self, other: &Name) -> bool {
+        let own = &self.name;
+        own.timeline == other.timeline
+            && own.full == other.full
+            && own.last >= other.last
+            && self.follows(other)
+    }
+
     /// Whether `other` precedes this manifest.
     pub(crate) fn follows(&self, other: &Name) -> bool {
         if self.name.writer == other.writer {
@@ -82,7 +97,7 @@ pub(crate) type Cache = BTreeMap<String, Arc<Manifest>>;
 pub struct Catalog {
     /// All manifests, including replaced and missing ones, each writer's in order.
     pub(crate) names: Vec<Name>,
-    /// The newest readable manifest of each group.
+    /// The newest readable manifest of each group, in the order of the groups.
     pub(crate) entries: Vec<Entry>,
     /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
     pub(crate) broken: Vec<(Name, String)>,
@@ -94,6 +109,8 @@ pub struct Catalog {
     pub(crate) written: BTreeMap<String, i64>,
     /// Full backups and increments by name, once they are listed.
     pub(crate) objects: BTreeMap<String, Object>,
+    /// Increments that begin before this entry were not listed.
+    pub(crate) listed_from: u64,
 }
 
 impl Catalog {
@@ -103,7 +120,7 @@ impl Catalog {
     /// The bucket failed, or a later version of Cairn wrote a manifest.
     pub async fn load(archive: &Archive) -> Result<Catalog, Error> {
         let mut catalog = Catalog::of_manifests(archive, &mut Cache::new()).await?;
-        catalog.list_objects(archive).await?;
+        catalog.list_objects(archive, 0).await?;
         Ok(catalog)
     }
 
@@ -115,7 +132,8 @@ impl Catalog {
             let mut catalog = Catalog::of_names(archive).await?;
             let gone = catalog.read_manifests(archive, cache).await?;
             if gone.is_subset(&gone_before) || is_planted(Fault::SkipsReplacedManifest) {
-                cache.retain(|file, _| catalog.entries.iter().any(|entry| entry.name.file == *file));
+                *cache =
+                    catalog.entries.iter().filter_map(|entry| cache.remove_entry(&entry.name.file)).collect();
                 return Ok(catalog);
             }
             gone_before.extend(gone);
@@ -123,10 +141,15 @@ impl Catalog {
         Err(Error::local("the manifests are replaced faster than they can be read"))
     }
 
-    /// Lists the objects. Called after the manifests were read, since objects are written before their manifest.
-    pub(crate) async fn list_objects(&mut self, archive: &Archive) -> Result<(), Error> {
-        for folder in [FULLS, LOGS] {
-            let found = archive.objects.list(folder).await?;
+    /// Lists the full backups, and the increments from an entry on. Called after the manifests were read, since objects are written
+    /// before their manifest.
+    pub(crate) async fn list_objects(&mut self, archive: &Archive, from: u64) -> Result<(), Error> {
+        self.listed_from = from;
+        let first = if from == 0 { String::new() } else { format!("{from:020}") };
+        for (folder, after) in
+            [(FULLS, "")].into_iter().chain((from < NO_INCREMENTS).then_some((LOGS, &*first)))
+        {
+            let found = archive.objects.list_after(folder, after).await?;
             self.objects.extend(found.into_iter().map(|object| (object.name.clone(), object)));
         }
         Ok(())
@@ -191,13 +214,7 @@ impl Catalog {
             }
         }
         // A later writer's copy replaces a broken manifest.
-        let is_copy = |entry: &Entry, name: &Name| {
-            let own = &entry.name;
-            (own.timeline, own.full) == (name.timeline, name.full)
-                && own.last >= name.last
-                && entry.follows(name)
-        };
-        self.broken.retain(|(name, _)| !self.entries.iter().any(|entry| is_copy(entry, name)));
+        self.broken.retain(|(name, _)| !self.entries.iter().any(|entry| entry.includes(name)));
         let is_pruned = |name: &Name| {
             let is_later = |own: &Name| own.is_legacy && (own.history, own.full) > (name.history, name.full);
             gone.contains(&name.file) && self.entries.iter().any(|entry| is_later(&entry.name))
@@ -213,15 +230,20 @@ impl Catalog {
         Ok(gone)
     }
 
+    /// The newest readable manifest of a group.
+    pub(crate) fn entry(&self, group: (Id, u64)) -> Option<&Entry> {
+        self.entries.get(self.entries.binary_search_by_key(&group, |entry| entry.name.group()).ok()?)
+    }
+
     /// The timelines, the oldest first. A timeline that has forked, because a member's disk was cloned, appears once for each branch.
     pub fn timelines(&self) -> Vec<Timeline> {
+        let of_writers = self.entries.chunk_by(|one, other| one.name.writer == other.name.writer);
+        let lasts: Vec<&Entry> =
+            of_writers.filter_map(|own| own.iter().max_by_key(|entry| entry.name.rank())).collect();
         let is_last_of_timeline = |last: &&Entry| {
-            !self
-                .entries
-                .iter()
-                .any(|other| other.name.timeline == last.name.timeline && other.follows(&last.name))
+            !lasts.iter().any(|other| other.name.timeline == last.name.timeline && other.follows(&last.name))
         };
-        let ends: Vec<&Entry> = self.entries.iter().filter(is_last_of_timeline).collect();
+        let ends: Vec<&Entry> = lasts.iter().copied().filter(is_last_of_timeline).collect();
         let timeline = |&end: &&Entry| {
             let is_forked = ends.iter().filter(|other| other.name.timeline == end.name.timeline).count() > 1;
             let id = if is_forked { end.name.writer } else { end.name.timeline };
@@ -328,15 +350,22 @@ impl Catalog {
 
     /// The objects of a timeline that are missing or have the wrong size, with the cause.
     pub fn defects(&self, timeline: &Timeline) -> BTreeMap<String, String> {
-        let objects = timeline.manifests().flat_map(Manifest::objects);
-        objects.filter_map(|object| Some((object.0.to_owned(), self.defect(object)?))).collect()
+        self.listed(timeline)
+            .filter_map(|object| self.defect(object).map(|why| (object.0.to_owned(), why)))
+            .collect()
     }
 
     /// As [`Catalog::defects`], with the objects in which a drill, a verification or pruning has found damage since they were
     /// written. A restore does not rely on that, and reads the objects itself.
     pub fn known_defects(&self, timeline: &Timeline) -> BTreeMap<String, String> {
-        let objects = timeline.manifests().flat_map(Manifest::objects);
-        objects.filter_map(|object| Some((object.0.to_owned(), self.known_defect(object)?))).collect()
+        self.listed(timeline)
+            .filter_map(|object| self.known_defect(object).map(|why| (object.0.to_owned(), why)))
+            .collect()
+    }
+
+    /// The objects of a timeline that the listing must show.
+    fn listed<'a>(&self, timeline: &'a Timeline) -> impl Iterator<Item = Listed<'a>> {
+        timeline.manifests().flat_map(|manifest| manifest.objects_from(self.listed_from))
     }
 
     /// Why an object cannot be used, as far as the listing and the notes of damage show.

@@ -32,6 +32,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `writer`, `session`, `drill` | when a leader writes, which timeline it writes, and how it proves its backups |
+//! | `survey`, `members` | how much of the folder a leader reads, and whether all members share it |
 //! | `attempts` | why a job waits after a process has died during it |
 //! | `source`, `control` | what the writer needs from its member, and what it offers |
 //! | `catalog`, `timeline` | what a folder contains, and in which order |
@@ -76,6 +77,7 @@ mod seal;
 mod search;
 mod session;
 mod source;
+mod survey;
 mod timeline;
 mod times;
 mod verify;

@@ -10,7 +10,8 @@
 //! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss of the newest
 //! manifest would look like an older state. If a manifest is deleted before its marker has arrived, a tombstone with the suffix
 //! `.deleted` cancels the marker. A note `published/OBJECT.damaged` records that a full backup or an increment was found damaged,
-//! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest.
+//! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest. A note
+//! `published/recheck-CAUSE` makes a running leader read the folder.
 //!
 //! The first release wrote no timeline, writer and sequence number. It numbered *histories* instead, and it still reads manifests
 //! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.
@@ -264,7 +265,13 @@ impl Manifest {
     }
 
     pub(crate) fn objects(&self) -> impl Iterator<Item = Listed<'_>> {
-        let parts = self.log.iter().map(|part| (part.name.as_str(), part.stored.as_ref()));
+        self.objects_from(0)
+    }
+
+    /// The full backup, and the increments that begin with this entry or later.
+    pub(crate) fn objects_from(&self, index: u64) -> impl Iterator<Item = Listed<'_>> {
+        let parts = &self.log[self.log.partition_point(|part| part.first < index)..];
+        let parts = parts.iter().map(|part| (part.name.as_str(), part.stored.as_ref()));
         std::iter::once((self.full.name.as_str(), self.full.stored.as_ref())).chain(parts)
     }
 
@@ -378,5 +385,9 @@ pub(crate) fn digest(bytes: &[u8]) -> String {
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    bytes
+        .iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect()
 }

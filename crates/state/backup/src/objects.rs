@@ -382,8 +382,17 @@ impl Objects {
 
     /// The objects in a folder and below it, in the order of their names.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<Object>, Error> {
-        let path = self.path(folder);
-        let found: Vec<_> = match self.store.list(Some(&path)).try_collect().await {
+        self.list_after(folder, "").await
+    }
+
+    /// Those of them whose names within the folder sort after `after`.
+    pub(crate) async fn list_after(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error> {
+        let (path, offset) = (self.path(folder), self.path(&format!("{folder}/{after}")));
+        let listing = match after {
+            "" => self.store.list(Some(&path)),
+            _ => self.store.list_with_offset(Some(&path), &offset),
+        };
+        let found: Vec<_> = match listing.try_collect().await {
             Err(StoreError::NotFound { .. }) => Vec::new(),
             found => found.map_err(Error::store("list", folder))?,
         };
@@ -393,7 +402,9 @@ impl Objects {
                 meta.location.parts().skip(skip).map(|part| part.as_ref().to_owned()).collect();
             Object { name: name.join("/"), size: meta.size, written: meta.last_modified.timestamp() }
         };
-        let mut found: Vec<Object> = found.into_iter().map(object).collect();
+        // Some servers ignore the offset.
+        let mut found: Vec<Object> =
+            found.into_iter().filter(|meta| meta.location >= offset).map(object).collect();
         found.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(found)
     }

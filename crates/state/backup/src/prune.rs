@@ -10,7 +10,9 @@
 use std::collections::BTreeSet;
 
 use crate::archive::Archive;
-use crate::catalog::{Cache, Catalog, DAMAGED, DELETED, Entry, RETIRED, damage_note, parse_beginning};
+use crate::catalog::{
+    Cache, Catalog, DAMAGED, DELETED, Entry, RECHECK, RETIRED, damage_note, parse_beginning,
+};
 use crate::error::Error;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED};
 use crate::moment::Moment;
@@ -162,10 +164,13 @@ impl Surplus {
         let (names, refused) = archive.objects.delete_all(&unneeded).await;
         removed.names.extend(names);
         removed.refused = removed.refused.or(refused);
-        let notes: BTreeSet<String> = needed.iter().map(|name| damage_note(name)).collect();
         let is_expired = |(file, written): &(&String, &i64)| match file.strip_suffix(DELETED) {
             Some(marker) => !now.markers.contains_key(marker) && **written < orphaned_before,
-            None if file.ends_with(DAMAGED) => !notes.contains(*file),
+            None if file.ends_with(DAMAGED) => {
+                let mut needed = now.entries.iter().flat_map(|entry| entry.manifest.objects());
+                !needed.any(|(name, _)| file.ends_with(&damage_note(name)))
+            }
+            None if file.starts_with(RECHECK) => **written < orphaned_before,
             None => parse_beginning(file).is_some_and(|(revision, after)| {
                 let is_passed = now.entries.iter().any(|entry| entry.manifest.end().revision >= revision);
                 is_passed && !now.written.contains_key(after)

@@ -295,15 +295,12 @@ impl Session {
     /// The manifests in `catalog` that a later one of this writer replaces. The catalog is from before the last update, so
     /// each manifest stays for one interval, and readers that have listed it can still read it.
     pub(crate) fn replaced<'a>(&self, catalog: &'a Catalog) -> Vec<&'a Name> {
-        let own: Vec<&Entry> =
-            catalog.entries.iter().filter(|entry| entry.name.writer == self.writer).collect();
         let is_replaced = |name: &&Name| {
-            let full = catalog.entries.iter().find(|entry| entry.name.group() == name.group());
-            own.iter().any(|later| {
-                (later.name.timeline, later.name.full) == (name.timeline, name.full)
-                    && later.name.last >= name.last
-                    && later.follows(name)
-                    && full.is_none_or(|entry| entry.manifest.full.name == later.manifest.full.name)
+            catalog.entry((self.writer, name.full)).is_some_and(|later| {
+                later.includes(name)
+                    && catalog
+                        .entry(name.group())
+                        .is_none_or(|entry| entry.manifest.full.name == later.manifest.full.name)
             })
         };
         catalog.names.iter().filter(is_replaced).chain(&catalog.pruned).collect()

@@ -3,7 +3,7 @@
 //! Increments of different leaders may overlap. They have the same entries at the same indexes, so any sequence without a gap
 //! leads to the same state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::catalog::Entry;
 use crate::manifest::{Full, Id, Manifest, Part};
@@ -109,11 +109,10 @@ impl Timeline {
 
     /// The usable increments, each once, by their first entry.
     pub(crate) fn parts(&self, defects: &Defects) -> Vec<&Part> {
-        let mut seen = BTreeSet::new();
         let all = self.entries.iter().flat_map(|entry| &entry.manifest.log);
-        let mut parts: Vec<&Part> =
-            all.filter(|part| !defects.contains_key(&part.name) && seen.insert(&part.name)).collect();
-        parts.sort_by_key(|part| (part.first, part.last));
+        let mut parts: Vec<&Part> = all.filter(|part| !defects.contains_key(&part.name)).collect();
+        parts.sort_by_key(|&part| (part.first, part.last, &part.name));
+        parts.dedup_by_key(|&mut part| (part.first, &part.name));
         parts
     }
 

@@ -1,6 +1,6 @@
 //! Decides when a leader writes what. Every member runs this, and it only waits while another member leads.
 //!
-//! The leader works in *rounds*. A round lists the folder, confirms the leadership, uploads the new entries, and publishes a
+//! The leader works in *rounds*. A round checks the folder (`survey`), confirms the leadership, uploads the new entries, and publishes a
 //! manifest. It does that even if nothing has changed: the manifest then proves that the last state is still current, and that
 //! the timeline is still alive. Full backups are uploaded between and beside rounds, so a slow or failing one delays no increment.
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::archive::Archive;
 use crate::attempts::{Attempts, Job, Urgency};
-use crate::catalog::{Cache, Catalog, damage_note};
+use crate::catalog::{Cache, Catalog, NO_INCREMENTS, damage_note};
 use crate::control::{Control, State, Status, conflict_text};
 use crate::drill;
 use crate::error::Error;
@@ -25,6 +25,7 @@ use crate::schedule::Schedule;
 use crate::seal::Key;
 use crate::session::Session;
 use crate::source::{Source, fingerprint, read_log};
+use crate::survey::Surveys;
 
 /// When backups are written, and which are kept.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,9 +44,6 @@ pub struct Plan {
 
 /// How often the writer checks what is due.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
-
-/// How often it checks that the objects of its manifest still exist.
-pub(crate) const AUDITS: Duration = Duration::from_secs(30);
 
 /// How often the manifest is published while a backlog is written.
 const PROGRESS: Duration = Duration::from_secs(2);
@@ -151,7 +149,7 @@ struct Tenure {
     fulls: Backoff,
     /// When the next round is due, and the size of the log at the last one.
     round_due: (Duration, u64),
-    audit_due: Duration,
+    surveys: Surveys,
     /// When the last full backup was made, or was due while nothing had changed.
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
@@ -279,40 +277,15 @@ impl<S: Source> Writer<'_, S> {
     async fn try_round(&mut self) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
         self.tenure.knows_folder = false;
-        let is_audit_due = source.elapsed() >= self.tenure.audit_due;
-        if let Some(own) = self.tenure.session.as_ref().and_then(|session| session.published.as_ref())
-            && is_audit_due
-        {
-            self.tenure.cache.remove(own);
+        let mut catalog = None;
+        if self.needs_survey().await? {
+            catalog = Some(Catalog::of_manifests(archive, &mut self.tenure.cache).await?);
         }
-        let mut catalog = Catalog::of_manifests(archive, &mut self.tenure.cache).await?;
         if !source.confirm(self.tenure.term.unwrap_or_default()).await {
             return Err(Error::local("no quorum has confirmed that this member leads"));
         }
-        if self.tenure.session.is_none() {
-            archive.prepare().await?;
-            let session = Session::begin(source, archive, &catalog, self.is_forced).await?;
-            self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
-            self.control.state.lock().status.drilled = session.manifest.as_ref().and_then(|one| one.drilled);
-            self.tenure.session = Some(session);
-            self.tenure.prune_due = Some(source.elapsed() + PRUNE_IDLE);
-        }
-        let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
-        let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
-        let is_noted = self.manifest().is_some_and(|manifest| {
-            manifest.objects().any(|(name, _)| catalog.markers.contains_key(&damage_note(name)))
-        });
-        if is_audit_due || is_own_gone || is_noted || self.control.state.lock().damaged.is_some() {
-            self.audit(&mut catalog).await?;
-        }
-        let Some(session) = &mut self.tenure.session else { return Ok(()) };
-        let conflicts = session.meet_others(source, &catalog).await?;
-        let known = std::mem::replace(&mut self.control.state.lock().status.conflicts, conflicts.clone());
-        for other in conflicts.into_iter().filter(|other| !known.contains(other)) {
-            tracing::error!(
-                error = conflict_text(other),
-                "another cluster writes backups to the same folder"
-            );
+        if let Some(catalog) = &mut catalog {
+            self.survey(catalog).await?;
         }
         self.tenure.knows_folder = true;
         self.write_increments().await?;
@@ -324,9 +297,66 @@ impl<S: Source> Writer<'_, S> {
             source.completed(Job::Full);
             self.tenure.prune_due = Some(Duration::ZERO);
         }
-        if let Some(session) = self.tenure.session.as_ref().filter(|_| !self.tenure.keeps_objects) {
-            let removed = delete_manifests(archive, &catalog, &session.replaced(&catalog)).await;
-            self.tenure.keeps_objects = removed.refused.is_some();
+        if let Some((session, catalog)) = self.tenure.session.as_ref().zip(catalog) {
+            if !self.tenure.keeps_objects {
+                let removed = delete_manifests(archive, &catalog, &session.replaced(&catalog)).await;
+                self.tenure.keeps_objects = removed.refused.is_some();
+            }
+            self.tenure.surveys.record(catalog, session.published.clone(), source.elapsed());
+        }
+        Ok(())
+    }
+
+    /// Whether this round reads all manifests. It may poll the folder to decide that.
+    async fn needs_survey(&mut self) -> Result<bool, Error> {
+        let Tenure { session: Some(session), surveys, round_due: (due, _), rounds, .. } = &mut self.tenure
+        else {
+            return Ok(true);
+        };
+        let Some(own) = &session.published else { return Ok(true) };
+        let is_requested = {
+            let state = self.control.state.lock();
+            state.damaged.is_some() || !state.status.conflicts.is_empty()
+        };
+        let now = self.source.elapsed();
+        let is_routine =
+            now >= *due && rounds.failures == 0 && session.is_behind(self.source.moments().newest(0));
+        if !is_requested && !surveys.is_due(now) && (!is_routine || surveys.is_poll_due(now)) {
+            surveys.poll(self.archive, session.writer, own, now).await?;
+        }
+        Ok(is_requested || surveys.is_due(now))
+    }
+
+    /// Acts on what the folder contains: begins the session, checks its objects, and reports other writers.
+    async fn survey(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
+        let Writer { source, archive, .. } = *self;
+        let is_audit_due = source.elapsed() >= self.tenure.surveys.audit_due;
+        if self.tenure.session.is_none() {
+            archive.prepare().await?;
+            let session = Session::begin(source, archive, catalog, self.is_forced).await?;
+            self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
+            self.control.state.lock().status.drilled = session.manifest.as_ref().and_then(|one| one.drilled);
+            self.tenure.session = Some(session);
+            self.tenure.prune_due = Some(source.elapsed() + PRUNE_IDLE);
+        }
+        let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
+        let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
+        let is_noted = self.manifest().is_some_and(|manifest| {
+            manifest.objects().any(|(name, _)| catalog.markers.contains_key(&damage_note(name)))
+        });
+        if is_audit_due || is_own_gone || is_noted || self.control.state.lock().damaged.is_some() {
+            self.audit(catalog).await?;
+        }
+        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        let conflicts = session.meet_others(source, catalog).await?;
+        let known = std::mem::replace(&mut self.control.state.lock().status.conflicts, conflicts.clone());
+        for other in conflicts.into_iter().filter(|other| !known.contains(other)) {
+            tracing::error!(
+                error = conflict_text(other),
+                "another cluster writes backups to the same folder"
+            );
+            // The polls of the other cluster miss markers that sort before its own.
+            archive.request_recheck(&session.writer.to_string()).await;
         }
         Ok(())
     }
@@ -373,12 +403,17 @@ impl<S: Source> Writer<'_, S> {
 
     /// Gives up the manifest if one of its objects is lost or known to be damaged, so that a full backup is written at once.
     async fn audit(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
-        let began = self.source.elapsed();
-        catalog.list_objects(self.archive).await?;
-        self.tenure.audit_due = began + AUDITS;
         let own = self.tenure.session.as_ref().map(|session| session.timeline);
         let own = catalog.timelines().into_iter().rfind(|one| Some(one.id) == own);
-        self.tenure.ranges = own.map(|own| own.ranges(&catalog.known_defects(&own))).unwrap_or_default();
+        let first = self
+            .manifest()
+            .and_then(|manifest| manifest.log.first())
+            .map_or(NO_INCREMENTS, |part| part.first);
+        self.tenure
+            .surveys
+            .audit(self.archive, catalog, (own.as_ref(), first), self.source.elapsed())
+            .await?;
+        self.tenure.ranges = own.map(|own| own.ranges(&self.tenure.surveys.defects)).unwrap_or_default();
         let damaged = self.control.state.lock().damaged.clone();
         if let Some(name) = damaged.filter(|name| catalog.objects.contains_key(name)) {
             self.archive.note_damage(&name).await;
@@ -536,7 +571,7 @@ impl<S: Source> Writer<'_, S> {
         let Some(pruned) = self.beside_rounds(pruning).await.transpose() else { return };
         if !pruned.as_ref().is_ok_and(|removed| removed.names.is_empty()) {
             // The status must not promise what is deleted.
-            self.tenure.audit_due = Duration::ZERO;
+            self.tenure.surveys.audit_due = Duration::ZERO;
             self.tenure.round_due.0 = Duration::ZERO;
         }
         if pruned.as_ref().is_ok_and(|removed| !removed.names.is_empty()) {
