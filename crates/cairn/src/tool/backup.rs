@@ -306,7 +306,7 @@ async fn remove(call: &Call, archive: &Archive, surplus: Surplus) -> Result<Stri
         return Ok(each("would remove", &surplus.fulls));
     }
     confirm(call, &surplus.fulls)?;
-    let Removed { names, refused } = surplus.delete(archive).await?;
+    let Removed { names, refused, .. } = surplus.delete(archive).await?;
     let Some(error) = refused else { return Ok(each("removed", &names)) };
     if !names.is_empty() {
         crate::output::print(&each("removed", &names));

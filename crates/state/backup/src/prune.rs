@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use crate::archive::Archive;
 use crate::catalog::{
-    Cache, Catalog, DAMAGED, DELETED, Entry, RECHECK, RETIRED, damage_note, parse_beginning,
+    Cache, Catalog, DAMAGED, DELETED, Entry, NO_INCREMENTS, RECHECK, RETIRED, damage_note, parse_beginning,
 };
 use crate::error::Error;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED};
@@ -32,12 +32,34 @@ pub struct Removed {
     pub names: Vec<String>,
     /// Why the bucket has kept others.
     pub refused: Option<Error>,
+    /// One of these.
+    pub(crate) kept: Option<String>,
+}
+
+impl Removed {
+    /// Deletes further objects. Returns false if the bucket has kept any of them.
+    async fn delete(&mut self, archive: &Archive, wanted: Vec<String>) -> bool {
+        if wanted.is_empty() {
+            return true;
+        }
+        let (names, refused) = archive.objects.delete_all(&wanted).await;
+        let is_done = refused.is_none();
+        if !is_done && self.refused.is_none() {
+            let same = wanted.iter().zip(&names).take_while(|(one, other)| one == other).count();
+            (self.refused, self.kept) = (refused, wanted.get(same).cloned());
+        }
+        self.names.extend(names);
+        is_done
+    }
 }
 
 /// The backups that a retention does not keep.
 #[derive(Debug)]
 pub struct Surplus {
     catalog: Catalog,
+    cache: Cache,
+    /// Whether the deletion lists all increments, to find those without a manifest.
+    sweeps: bool,
     /// The names of their full backups.
     pub fulls: Vec<String>,
     /// The groups of their manifests.
@@ -55,7 +77,35 @@ impl Surplus {
     /// # Errors
     /// The bucket failed, or it is not clear which timeline is meant.
     pub async fn of(archive: &Archive, timeline: Option<Id>, retention: Retention) -> Result<Surplus, Error> {
-        let catalog = Catalog::load(archive).await?;
+        Surplus::read(archive, timeline, retention, Cache::new(), 0).await
+    }
+
+    /// As [`Surplus::of`], for a leader, which knows most manifests. No increment is listed, so `lost` may name too much.
+    pub(crate) async fn of_leader(
+        archive: &Archive,
+        writer: Id,
+        retention: Retention,
+        cache: Cache,
+        sweeps: bool,
+    ) -> Result<Surplus, Error> {
+        let read = |cache| Surplus::read(archive, Some(writer), retention, cache, NO_INCREMENTS);
+        let surplus = match read(cache).await {
+            Err(error) if error.object().is_some() => read(Cache::new()).await?,
+            surplus => surplus?,
+        };
+        Ok(Surplus { sweeps, ..surplus })
+    }
+
+    async fn read(
+        archive: &Archive,
+        timeline: Option<Id>,
+        retention: Retention,
+        mut cache: Cache,
+        from: u64,
+    ) -> Result<Surplus, Error> {
+        let is_cached = !cache.is_empty();
+        let mut catalog = Catalog::of_manifests(archive, &mut cache).await?;
+        catalog.list_objects(archive, from).await?;
         let timelines = catalog.timelines();
         let own = choose(&catalog, &timelines, Wanted { timeline, until: Until::Newest })?;
         let (mut fulls, mut groups, mut lost) = (Vec::new(), BTreeSet::new(), Vec::new());
@@ -79,6 +129,13 @@ impl Surplus {
                 let surplus = surplus_of(timeline, later, retention, &checks.defects);
                 let mut is_intact = true;
                 for full in successors(timeline, &surplus, &checks.defects) {
+                    // The manifest may have been damaged since it was cached.
+                    if is_cached
+                        && let Some(entry) =
+                            timeline.entries.iter().rfind(|entry| entry.manifest.full == *full)
+                    {
+                        archive.read_manifest(&entry.name.path()).await?;
+                    }
                     is_intact &= checks.is_intact(archive, full).await?;
                 }
                 if is_intact {
@@ -105,7 +162,7 @@ impl Surplus {
             groups.extend(catalog.broken.iter().map(|(name, _)| name).filter(is_old).map(Name::group));
         }
         fulls.dedup();
-        Ok(Surplus { catalog, fulls, groups, damage: checks.damage, lost })
+        Ok(Surplus { catalog, cache, sweeps: true, fulls, groups, damage: checks.damage, lost })
     }
 
     /// Selects one full backup by its name, with or without the folder. It reads that backup and the next one: if either is
@@ -138,7 +195,15 @@ impl Surplus {
                 catalog.defects(&timeline).into_iter().chain(checks.defects.clone()).collect();
             lost.extend(lost_without(&timeline, &groups, &defects));
         }
-        Ok(Surplus { catalog, fulls: vec![name.to_owned()], groups, damage: checks.damage, lost })
+        Ok(Surplus {
+            catalog,
+            cache: Cache::new(),
+            sweeps: true,
+            fulls: vec![name.to_owned()],
+            groups,
+            damage: checks.damage,
+            lost,
+        })
     }
 
     /// Deletes the backups with all that only they need, and old objects that belong to no backup.
@@ -146,29 +211,39 @@ impl Surplus {
     /// # Errors
     /// The bucket cannot be read.
     pub async fn delete(self, archive: &Archive) -> Result<Removed, Error> {
-        let Surplus { catalog, groups, .. } = self;
+        let Surplus { catalog, mut cache, sweeps, groups, .. } = self;
         let names: Vec<&Name> = catalog.names.iter().filter(|name| groups.contains(&name.group())).collect();
         let mut removed = delete_manifests(archive, &catalog, &names).await;
-        let released =
-            objects_of(catalog.entries.iter().filter(|entry| groups.contains(&entry.name.group())));
-        let now = Catalog::load(archive).await?;
-        let needed = objects_of(now.entries.iter());
+        let released: Vec<&Entry> =
+            catalog.entries.iter().filter(|entry| groups.contains(&entry.name.group())).collect();
+        let mut unneeded: BTreeSet<&str> = objects_of(released.iter().copied()).collect();
+        let mut now = Catalog::of_manifests(archive, &mut cache).await?;
+        if sweeps {
+            now.list_objects(archive, 0).await?;
+            unneeded.retain(|name| now.objects.contains_key(*name));
+        }
         // What a broken manifest lists is not known.
         let orphaned_before = if now.broken.is_empty() { now.bucket_time() - GRACE } else { i64::MIN };
-        let unneeded = now.objects.values().filter(|object| {
-            let name = object.name.as_str();
-            let is_orphan = object.written < orphaned_before || is_planted(Fault::PrunesPendingObjects);
-            !needed.contains(name) && (released.contains(name) || is_orphan)
-        });
-        let unneeded: Vec<String> = unneeded.map(|object| object.name.clone()).collect();
-        let (names, refused) = archive.objects.delete_all(&unneeded).await;
-        removed.names.extend(names);
-        removed.refused = removed.refused.or(refused);
+        let old = now
+            .objects
+            .values()
+            .filter(|object| object.written < orphaned_before || is_planted(Fault::PrunesPendingObjects));
+        unneeded.extend(old.map(|object| object.name.as_str()));
+        // Manifests that share an object overlap.
+        let may_share = |kept: &&Entry| {
+            let overlaps = |one: &Entry| {
+                one.manifest.full.index <= kept.name.last && kept.manifest.full.index <= one.name.last
+            };
+            sweeps || released.iter().copied().any(overlaps)
+        };
+        for needed in objects_of(now.entries.iter().filter(may_share)) {
+            unneeded.remove(needed);
+        }
+        removed.delete(archive, unneeded.into_iter().map(str::to_owned).collect()).await;
         let is_expired = |(file, written): &(&String, &i64)| match file.strip_suffix(DELETED) {
             Some(marker) => !now.markers.contains_key(marker) && **written < orphaned_before,
             None if file.ends_with(DAMAGED) => {
-                let mut needed = now.entries.iter().flat_map(|entry| entry.manifest.objects());
-                !needed.any(|(name, _)| file.ends_with(&damage_note(name)))
+                !objects_of(now.entries.iter()).any(|name| file.ends_with(&damage_note(name)))
             }
             None if file.starts_with(RECHECK) => **written < orphaned_before,
             None => parse_beginning(file).is_some_and(|(revision, after)| {
@@ -293,8 +368,8 @@ fn surplus_of(
     surplus
 }
 
-fn objects_of<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeSet<&'a str> {
-    entries.flat_map(|entry| entry.manifest.objects()).map(|(name, _)| name).collect()
+fn objects_of<'a>(entries: impl Iterator<Item = &'a Entry>) -> impl Iterator<Item = &'a str> {
+    entries.flat_map(|entry| entry.manifest.objects()).map(|(name, _)| name)
 }
 
 /// Deletes manifests after their markers.
@@ -315,9 +390,6 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wante
         }
         names.push(name);
     }
-    if names.is_empty() {
-        return Removed { names: Vec::new(), refused: unwritten };
-    }
     let markers = |suffix: &str| -> Vec<String> {
         let files = names.iter().map(|name| format!("{}{suffix}", name.file));
         files
@@ -325,18 +397,15 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wante
             .map(|file| format!("{PUBLISHED}/{file}"))
             .collect()
     };
-    let (_, refused) = archive.objects.delete_all(&markers("")).await;
-    if refused.is_some() {
-        return Removed { names: Vec::new(), refused };
+    let (mut unmarked, mut removed) = (Removed::default(), Removed::default());
+    if !unmarked.delete(archive, markers("")).await {
+        return Removed { names: Vec::new(), ..unmarked };
     }
-    let (names, refused) =
-        archive.objects.delete_all(&names.iter().map(|name| name.path()).collect::<Vec<_>>()).await;
-    let retired = markers(RETIRED);
-    if refused.is_none() && !retired.is_empty() {
+    if removed.delete(archive, names.iter().map(|name| name.path()).collect()).await {
         // Such a marker has no effect without its manifest.
-        let _ = archive.objects.delete_all(&retired).await;
+        unmarked.delete(archive, markers(RETIRED)).await;
     }
-    Removed { names, refused: refused.or(unwritten) }
+    Removed { refused: removed.refused.or(unwritten), ..removed }
 }
 
 /// Marks a timeline as ended, so that it no longer competes with the latest one. Nothing is deleted, and the mark has no effect once

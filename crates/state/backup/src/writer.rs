@@ -15,11 +15,11 @@ use crate::catalog::{Cache, Catalog, NO_INCREMENTS, damage_note};
 use crate::control::{Control, State, Status, conflict_text};
 use crate::drill;
 use crate::error::Error;
-use crate::manifest::{Full, Id, Manifest};
+use crate::manifest::{Full, Manifest};
 use crate::members;
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
-use crate::prune::{Removed, Surplus, delete_manifests};
+use crate::prune::{Surplus, delete_manifests};
 use crate::retention::Retention;
 use crate::schedule::Schedule;
 use crate::seal::Key;
@@ -99,15 +99,6 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
     }
 }
 
-/// Deletes the backups that the retention does not keep, in the timeline that `writer` has written last.
-async fn prune(archive: &Archive, writer: Id, retention: Retention) -> Result<Removed, Error> {
-    let surplus = Surplus::of(archive, Some(writer), retention).await?;
-    for error in &surplus.damage {
-        tracing::error!(error, "a full backup cannot be restored; keeping an older one instead");
-    }
-    surplus.delete(archive).await
-}
-
 /// The failures of one kind of work since its last success.
 #[derive(Default)]
 struct Backoff {
@@ -160,6 +151,8 @@ struct Tenure {
     knows_folder: bool,
     /// Whether the bucket has refused a deletion since the last full backup.
     keeps_objects: bool,
+    /// An object that pruning could not delete. While that stays so, it is no use to read the growing folder again.
+    undeleted: Option<String>,
 }
 
 struct Writer<'a, S> {
@@ -565,7 +558,23 @@ impl<S: Source> Writer<'_, S> {
             return;
         }
         let Writer { source, archive, plan, attempts, .. } = *self;
-        let pruning = prune(archive, writer, plan.retention);
+        // One object that is on hold must not keep all others for ever, so each sweep tries them.
+        if let Some(name) = &self.tenure.undeleted
+            && !self.tenure.surveys.is_sweep_due
+            && archive.objects.delete(name).await.is_err()
+        {
+            self.tenure.prune_due = Some(source.elapsed() + PRUNE_RETRY);
+            return;
+        }
+        self.tenure.surveys.is_sweep_due |= self.tenure.undeleted.take().is_some();
+        let (cache, sweeps) = (self.tenure.cache.clone(), self.tenure.surveys.is_sweep_due);
+        let pruning = async move {
+            let surplus = Surplus::of_leader(archive, writer, plan.retention, cache, sweeps).await?;
+            for error in &surplus.damage {
+                tracing::error!(error, "a full backup cannot be restored; keeping an older one instead");
+            }
+            surplus.delete(archive).await
+        };
         let urgency = if self.tenure.rounds.failures > 0 { Urgency::Needed } else { Urgency::Scheduled };
         let pruning = attempts.run(Job::Pruning, urgency, pruning);
         let Some(pruned) = self.beside_rounds(pruning).await.transpose() else { return };
@@ -577,6 +586,10 @@ impl<S: Source> Writer<'_, S> {
         if pruned.as_ref().is_ok_and(|removed| !removed.names.is_empty()) {
             self.tenure.rounds.retry_at = Duration::ZERO;
             self.tenure.fulls.retry_at = Duration::ZERO;
+        }
+        if let Ok(removed) = &pruned {
+            self.tenure.undeleted.clone_from(&removed.kept);
+            self.tenure.surveys.is_sweep_due = false;
         }
         let retry = if pruned.is_ok() { PRUNE_RETRY } else { LONGEST_BACKOFF };
         let refused = pruned.map_or_else(Some, |removed| removed.refused);
