@@ -17,6 +17,7 @@ use crate::error::Error;
 use crate::manifest::{FULLS, Id, LOGS, Listed, MANIFESTS, Manifest, Name, PUBLISHED, position_of_increment};
 use crate::objects::Object;
 use crate::planted::{Fault, is_planted};
+use crate::segments;
 use crate::timeline::Timeline;
 
 /// How often a reader lists again because manifests were replaced while it read them.
@@ -70,10 +71,14 @@ impl Entry {
     /// Whether this manifest is a later one than `other`, and lists all its entries.
     pub(crate) fn includes(&self, other: &Name) -> bool {
         let own = &self.name;
-        own.timeline == other.timeline
-            && own.full == other.full
-            && own.last >= other.last
-            && self.follows(other)
+        let has_beginning = match own.full.checked_sub(self.manifest.full.index) {
+            // Sealed and whole.
+            Some(1) => other.full >= self.manifest.full.index,
+            // Only the writer of a segment knows that it overlaps the same increment.
+            Some(2..) => other.group() == own.group(),
+            _ => other.full == own.full,
+        };
+        own.timeline == other.timeline && has_beginning && own.last >= other.last && self.follows(other)
     }
 
     /// Whether `other` precedes this manifest.
@@ -99,6 +104,8 @@ pub struct Catalog {
     pub(crate) names: Vec<Name>,
     /// The newest readable manifest of each group, in the order of the groups.
     pub(crate) entries: Vec<Entry>,
+    /// The groups of segments that were not read, each with that of the whole manifest which has replaced it.
+    absorbed: BTreeMap<(Id, u64), (Id, u64)>,
     /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
     pub(crate) broken: Vec<(Name, String)>,
     /// Manifests that were deleted on purpose, but have a marker: it arrived late, or a leader of the first release left it.
@@ -134,6 +141,7 @@ impl Catalog {
             if gone.is_subset(&gone_before) || is_planted(Fault::SkipsReplacedManifest) {
                 *cache =
                     catalog.entries.iter().filter_map(|entry| cache.remove_entry(&entry.name.file)).collect();
+                segments::join(&mut catalog.entries);
                 return Ok(catalog);
             }
             gone_before.extend(gone);
@@ -189,7 +197,14 @@ impl Catalog {
             groups.entry(name.group()).or_default().push(name);
         }
         let mut gone = BTreeSet::new();
-        for group in groups.values() {
+        for (id, group) in &groups {
+            if let Some((whole, newest)) = self.entries.last().zip(group.last())
+                && whole.name.writer == newest.writer
+                && whole.includes(newest)
+            {
+                self.absorbed.insert(*id, whole.name.group());
+                continue;
+            }
             for &name in group.iter().rev().take(FALLBACKS) {
                 let read = match cache.get(&name.file).filter(|_| self.written.contains_key(&name.file)) {
                     Some(manifest) => Ok(Arc::clone(manifest)),
@@ -228,6 +243,11 @@ impl Catalog {
         self.pruned.extend(self.names.iter().filter(is_in_group).cloned());
         self.broken = broken;
         Ok(gone)
+    }
+
+    /// The group whose newest manifest stands for this one.
+    pub(crate) fn group_of(&self, name: &Name) -> (Id, u64) {
+        self.absorbed.get(&name.group()).copied().unwrap_or(name.group())
     }
 
     /// The newest readable manifest of a group.

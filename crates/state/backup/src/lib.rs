@@ -43,7 +43,7 @@
 //! | `moment`, `clock` | the map from time to revision, and where a wrong clock has made it unreliable |
 //! | `revisions` | the map from entry to revision, by which an increment can end anywhere |
 //! | `origin` | what a restored member knows about its state |
-//! | `archive`, `manifest`, `increment`, `codec`, `seal` | the objects and their formats |
+//! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal` | the objects and their formats |
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
 
 mod archive;
@@ -75,6 +75,7 @@ mod room;
 mod schedule;
 mod seal;
 mod search;
+mod segments;
 mod session;
 mod source;
 mod survey;

@@ -286,7 +286,7 @@ impl Manifest {
         self.format = if is_compressed { 2 } else { 1 };
         let bytes = serde_json::to_vec(self).map_err(Error::local)?;
         let (history, full, last, (term, _)) =
-            (self.history, self.full.index, self.end().index, self.end_entry());
+            (self.history, self.base(), self.end().index, self.end_entry());
         let position = format!("{history:04}-{full:020}-{last:020}-{term:010}");
         Ok((format!("{position}-{timeline}-{writer}-{sequence:010}-{}.json", &digest(&bytes)[..16]), bytes))
     }
@@ -317,7 +317,7 @@ pub(crate) struct Name {
     /// The name without a folder.
     pub(crate) file: String,
     pub(crate) history: u32,
-    /// The index of the full backup.
+    /// The index of the full backup, or a later one: see `segments`.
     pub(crate) full: u64,
     /// The last index.
     pub(crate) last: u64,

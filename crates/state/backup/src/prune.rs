@@ -212,7 +212,8 @@ impl Surplus {
     /// The bucket cannot be read.
     pub async fn delete(self, archive: &Archive) -> Result<Removed, Error> {
         let Surplus { catalog, mut cache, sweeps, groups, .. } = self;
-        let names: Vec<&Name> = catalog.names.iter().filter(|name| groups.contains(&name.group())).collect();
+        let names: Vec<&Name> =
+            catalog.names.iter().filter(|name| groups.contains(&catalog.group_of(name))).collect();
         let mut removed = delete_manifests(archive, &catalog, &names).await;
         let released: Vec<&Entry> =
             catalog.entries.iter().filter(|entry| groups.contains(&entry.name.group())).collect();

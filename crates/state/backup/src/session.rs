@@ -3,8 +3,7 @@
 //! A leader continues a timeline only if its own log has that timeline's last entry. Otherwise it begins a new timeline, which costs a full
 //! backup and never mixes two logs. Every method can be interrupted at any point and called again.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
@@ -45,6 +44,10 @@ pub(crate) struct Session {
     counted_at: Duration,
     /// The manifest that increments are added to; none until there is a usable full backup.
     pub(crate) manifest: Option<Manifest>,
+    /// How many of its increments the next publication omits: see `segments`.
+    pub(crate) omitted: usize,
+    /// The keys of the objects that it had when this writer took it over; none for one of the first release.
+    pub(crate) earlier_keys: BTreeSet<Option<Option<String>>>,
     /// An uploaded full backup that has no manifest yet.
     pub(crate) uploaded: Option<Full>,
     /// The file name of the last manifest that was published.
@@ -106,6 +109,8 @@ impl Session {
                 .map(|timeline| catalog.written_at(timeline))
                 .max(),
             manifest: None,
+            omitted: 0,
+            earlier_keys: BTreeSet::new(),
             uploaded: None,
             published: None,
             gaps: 0,
@@ -115,7 +120,7 @@ impl Session {
             let Entry { name, manifest } = &own.end;
             (session.timeline, session.history, session.parent) =
                 (name.timeline, name.history, manifest.parent);
-            session.manifest = Some(Manifest::clone(manifest));
+            session.adopt(Manifest::clone(manifest));
             session.uptime = Duration::from_secs(Uptime::of(own).total().unsigned_abs());
             session.follow(catalog, own);
             return Ok(session);
@@ -262,16 +267,22 @@ impl Session {
         let Some(full) = self.uploaded.take() else { return };
         let log = self.manifest.take().into_iter().flat_map(|before| before.log);
         let log = log.filter(|part| part.last > full.index).collect();
-        self.manifest = Some(Manifest { log, ..Manifest::new(cluster, full) });
+        self.adopt(Manifest { log, ..Manifest::new(cluster, full) });
     }
 
-    /// Writes the manifest, if there is one.
+    fn adopt(&mut self, manifest: Manifest) {
+        self.earlier_keys =
+            manifest.objects().map(|(_, stored)| stored.map(|stored| stored.key.clone())).collect();
+        (self.manifest, self.omitted) = (Some(manifest), 0);
+    }
+
+    /// Writes the manifest or its last segment, if there is one.
     pub(crate) async fn publish(
         &mut self,
         source: &impl Source,
         archive: &Archive,
         drilled: Option<i64>,
-    ) -> Result<Option<Arc<Manifest>>, Error> {
+    ) -> Result<Option<Manifest>, Error> {
         let Some(manifest) = &mut self.manifest else { return Ok(None) };
         let end = manifest.end().index;
         let spans = source.moments().spans(end, end);
@@ -285,22 +296,26 @@ impl Session {
         (manifest.closed, manifest.displaced_at) = (self.is_closed, self.displaced_at);
         // Raised first, since a write that reports a failure may have happened.
         self.sequence += 1;
-        let (file, bytes) = manifest.encode(self.timeline, self.writer, self.sequence)?;
+        let mut segment = manifest.segment(self.omitted);
+        let (file, bytes) = segment.encode(self.timeline, self.writer, self.sequence)?;
         archive.write_manifest(&file, bytes).await?;
         self.published = Some(file);
         self.last_writer = Some(self.writer);
-        Ok(Some(Arc::new(manifest.clone())))
+        if segment.is_sealed() {
+            self.omitted = manifest.log.len() - 1;
+        }
+        Ok(Some(segment))
     }
 
     /// The manifests in `catalog` that a later one of this writer replaces. The catalog is from before the last update, so
     /// each manifest stays for one interval, and readers that have listed it can still read it.
     pub(crate) fn replaced<'a>(&self, catalog: &'a Catalog) -> Vec<&'a Name> {
         let is_replaced = |name: &&Name| {
-            catalog.entry((self.writer, name.full)).is_some_and(|later| {
-                later.includes(name)
-                    && catalog
-                        .entry(name.group())
-                        .is_none_or(|entry| entry.manifest.full.name == later.manifest.full.name)
+            let full = catalog.entry(catalog.group_of(name)).map(|entry| &entry.manifest.full);
+            let bases = [name.full, full.map_or(name.full, |full| full.index) + 1];
+            let mut own = bases.into_iter().filter_map(|base| catalog.entry((self.writer, base)));
+            own.any(|later| {
+                later.includes(name) && full.is_none_or(|full| full.name == later.manifest.full.name)
             })
         };
         catalog.names.iter().filter(is_replaced).chain(&catalog.pruned).collect()

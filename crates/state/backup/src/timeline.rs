@@ -78,8 +78,8 @@ impl Route {
 impl Timeline {
     pub(crate) fn new(id: Id, end: Entry, mut entries: Vec<Entry>, is_latest: bool) -> Timeline {
         entries.sort_by_key(|entry| {
-            let Manifest { full, .. } = &*entry.manifest;
-            (full.index, full.name.clone(), entry.name.last, entry.name == end.name)
+            let Manifest { full, log, .. } = &*entry.manifest;
+            (full.index, full.name.clone(), entry.name.last, entry.name == end.name, log.len())
         });
         Timeline { id, is_latest, is_retired: false, has_rival: false, end, entries }
     }

@@ -57,6 +57,13 @@ pub async fn verify(
         let from = if all { 0 } else { manifests.len().saturating_sub(2) };
         let mut expected = None;
         for (at, manifest) in manifests.iter().enumerate().skip(from) {
+            if !manifest.is_whole() {
+                if !was_pruned(archive, manifest).await? {
+                    verified.problems.push(manifest.loss());
+                }
+                expected = None;
+                continue;
+            }
             let next = manifests.get(at + 1).copied();
             match check(archive, (manifest, next), expected.take(), scratch, &mut verified.lines, progress)
                 .await

@@ -5,6 +5,7 @@
 //! the timeline is still alive. Full backups are uploaded between and beside rounds, so a slow or failing one delays no increment.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -281,7 +282,17 @@ impl<S: Source> Writer<'_, S> {
             self.survey(catalog).await?;
         }
         self.tenure.knows_folder = true;
+        let is_flush = !self.control.state.lock().flushes.is_empty();
+        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        let is_first = session.published.is_none();
+        if catalog.is_some() || is_flush || session.uploaded.is_some() {
+            session.omitted = 0;
+        }
         self.write_increments().await?;
+        if is_first && !is_flush && self.manifest().is_some_and(Manifest::is_sealed) {
+            // If this cluster is a copy, the polls of the original miss the name of a whole manifest.
+            self.publish().await?;
+        }
         if let Some(session) = self.tenure.session.as_mut().filter(|session| session.uploaded.is_some()) {
             session.switch(archive.cluster);
             self.write_increments().await?;
@@ -381,15 +392,30 @@ impl<S: Source> Writer<'_, S> {
     async fn publish(&mut self) -> Result<(), Error> {
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
         let drilled = self.control.status().drilled;
+        let before = session.published.clone();
         if let Some(published) = session.publish(self.source, self.archive, drilled).await? {
+            if let Some(before) = before
+                && self.tenure.cache.get(&before).is_some_and(|before| before.base() == published.base())
+            {
+                self.tenure.cache.remove(&before);
+            }
             self.is_forced = false;
             let (ranges, full) = (&mut self.tenure.ranges, published.full.moment());
             match ranges.iter_mut().find(|(from, to)| (from.index..=to.index).contains(&full.index)) {
                 Some((_, to)) => *to = published.end(),
                 None => ranges.push((full, published.end())),
             }
-            let is_readable = self.can_read(&published) || is_planted(Fault::KeepsChainAfterKeyChange);
-            self.control.state.lock().published = is_readable.then_some(published);
+            let is_usable = |key: &Option<String>| key.as_ref().is_none_or(|id| self.archive.keys.has(id));
+            let is_readable = session.earlier_keys.iter().all(|key| key.as_ref().is_some_and(is_usable))
+                || is_planted(Fault::KeepsChainAfterKeyChange);
+            let reported = &mut self.control.state.lock().published;
+            if !reported.as_mut().is_some_and(|reported| Arc::make_mut(reported).continue_with(&published)) {
+                *reported = session.manifest.as_ref().filter(|_| is_readable).cloned().map(Arc::new);
+            }
+            // The next survey need not download it. Without deletions, that survey may be weeks away.
+            if !self.tenure.keeps_objects {
+                self.tenure.cache.extend(session.published.clone().zip(Some(Arc::new(published))));
+            }
         }
         Ok(())
     }
@@ -418,7 +444,8 @@ impl<S: Source> Writer<'_, S> {
             let found = damaged.as_ref().filter(|damaged| *damaged == object.0);
             found.map(|name| format!("{name} is damaged")).or_else(|| catalog.known_defect(object))
         });
-        if let Some(defect) = defect {
+        let loss = session.manifest.as_ref().filter(|manifest| !manifest.is_whole()).map(Manifest::loss);
+        if let Some(defect) = defect.or(loss) {
             tracing::error!(
                 error = defect,
                 "the newest backup cannot be restored; writing a new full backup"
@@ -426,12 +453,6 @@ impl<S: Source> Writer<'_, S> {
             (session.manifest, state.published) = (None, None);
         }
         Ok(())
-    }
-
-    /// Whether this member's keys are known to decrypt all objects of a manifest.
-    fn can_read(&self, manifest: &Manifest) -> bool {
-        let has_key = |key: &Option<String>| key.as_ref().is_none_or(|id| self.archive.keys.has(id));
-        manifest.objects().all(|(_, stored)| stored.is_some_and(|stored| has_key(&stored.key)))
     }
 
     /// Why a full backup is due, if it is.
@@ -449,7 +470,7 @@ impl<S: Source> Writer<'_, S> {
         // After a key change, the new key alone must be enough to restore.
         let key = self.archive.keys.first().map(Key::id);
         let has_one_key =
-            manifest.objects().all(|(_, stored)| stored.is_some_and(|stored| stored.key == key));
+            self.tenure.session.as_ref()?.earlier_keys.iter().all(|earlier| earlier.as_ref() == Some(&key));
         if !has_one_key && !is_planted(Fault::KeepsChainAfterKeyChange) {
             return Some(Urgency::Needed);
         }
@@ -633,7 +654,10 @@ impl<S: Source> Writer<'_, S> {
         if last.and_then(|(_, entries)| entries.last().map(|entry| entry.term.0)) == self.tenure.term
             && !self.is_saved_by_successor(applied).await
         {
-            self.tenure.session.iter_mut().for_each(|session| session.is_closed = true);
+            self.tenure
+                .session
+                .iter_mut()
+                .for_each(|session| (session.is_closed, session.omitted) = (true, 0));
             self.write_increments().await?;
         }
         Ok(())

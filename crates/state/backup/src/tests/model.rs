@@ -391,6 +391,8 @@ fn owner(id: Id) -> u8 {
 
 /// Returns how many requests were served, and how many were refused.
 fn run(seed: u64) -> Result<(u32, u32), String> {
+    // A backup has about five increments here.
+    crate::segments::TEST_LENGTH.set([3, 2, 24][(seed % 3) as usize]);
     simulate(async || {
         let bucket = Bucket::new();
         let world = World {

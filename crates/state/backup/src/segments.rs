@@ -1,0 +1,112 @@
+//! Keeps a round from rewriting the list of all increments since the full backup.
+//!
+//! A manifest with [`length`] increments is *sealed*. The next ones are *segments*: they begin with its last increment, and omit
+//! the earlier ones. Increments have unique names, so a reader can join a segment to any manifest that lists its first one.
+//!
+//! ```text
+//!   name has FULL = 101      full 100   a b c            sealed
+//!   name has FULL = c.last   full 100       c d e        a segment, sealed
+//!   name has FULL = e.last   full 100           e f      a segment, which the next round replaces
+//! ```
+//!
+//! A leader publishes a whole manifest again after a survey, before the next full backup, and when it stops. That one replaces the
+//! segments, so only the running backup has any.
+//!
+//! Release 0.4 takes segments for ordinary manifests: it restores through all of them, and keeps their objects. As a leader it
+//! deletes those whose name has the index of the full backup. That is why a sealed manifest never has this name.
+
+use std::sync::Arc;
+
+use crate::catalog::Entry;
+use crate::manifest::{Manifest, Part};
+
+const LENGTH: usize = 24;
+
+#[cfg(test)]
+thread_local! {
+    pub(crate) static TEST_LENGTH: std::cell::Cell<usize> = const { std::cell::Cell::new(LENGTH) };
+}
+
+/// The number of increments that seals a manifest.
+fn length() -> usize {
+    #[cfg(test)]
+    return TEST_LENGTH.get();
+    #[cfg(not(test))]
+    LENGTH
+}
+
+impl Manifest {
+    /// Whether its increments begin at its full backup.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.log.first().is_none_or(|part| part.first <= self.full.index + 1)
+    }
+
+    /// Describes a segment that could not be joined.
+    pub(crate) fn loss(&self) -> String {
+        format!("a manifest with increments of {} is lost", self.full.name)
+    }
+
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.log.len() >= length()
+    }
+
+    /// The index by which its name assigns it to a group.
+    pub(crate) fn base(&self) -> u64 {
+        match self.log.first() {
+            Some(first) if !self.is_whole() => first.last,
+            _ => self.full.index + u64::from(self.is_sealed()),
+        }
+    }
+
+    /// A copy without the first so many increments.
+    pub(crate) fn segment(&mut self, omitted: usize) -> Manifest {
+        let log = std::mem::take(&mut self.log);
+        let segment = Manifest { log: log[omitted..].to_vec(), ..self.clone() };
+        self.log = log;
+        segment
+    }
+
+    /// Continues this manifest with a later segment. False if they do not overlap.
+    pub(crate) fn continue_with(&mut self, segment: &Manifest) -> bool {
+        let Some(at) = segment.log.first().and_then(|first| self.position(segment, first)) else {
+            return false;
+        };
+        let mut log = std::mem::replace(self, segment.clone()).log;
+        log.truncate(at);
+        log.append(&mut self.log);
+        self.log = log;
+        true
+    }
+
+    /// Where it lists an increment of a segment.
+    fn position(&self, segment: &Manifest, part: &Part) -> Option<usize> {
+        let at = self.log.binary_search_by_key(&part.first, |own| own.first).ok()?;
+        (self.log[at].name == part.name && self.full.name == segment.full.name).then_some(at)
+    }
+}
+
+/// Prepends the omitted increments to each writer's last segment of a backup. It stays a segment if an earlier one is lost.
+pub(crate) fn join(entries: &mut [Entry]) {
+    for at in 0..entries.len() {
+        let last = &entries[at];
+        let is_later = |other: &Entry| {
+            other.name.writer == last.name.writer
+                && other.follows(&last.name)
+                && other.manifest.full.name == last.manifest.full.name
+        };
+        if last.manifest.is_whole() || entries.iter().any(is_later) {
+            continue;
+        }
+        let before = |parts: &&[Part]| {
+            entries.iter().find_map(|Entry { manifest, .. }| {
+                let shared =
+                    manifest.position(&last.manifest, parts.first()?).filter(|shared| *shared > 0)?;
+                Some(&manifest.log[..shared])
+            })
+        };
+        let mut pieces: Vec<&[Part]> = std::iter::successors(Some(&last.manifest.log[..]), before).collect();
+        pieces.reverse();
+        let joined = Manifest { log: pieces.concat(), ..Manifest::clone(&last.manifest) };
+        entries[at].manifest = Arc::new(joined);
+    }
+}
