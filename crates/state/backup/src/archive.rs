@@ -31,6 +31,7 @@ const INCREMENTS_IN_FLIGHT: usize = 8;
 pub struct Archive {
     /// The cluster's id.
     pub cluster: u64,
+    root: Objects,
     pub(crate) objects: Objects,
     pub(crate) keys: Keys,
     zstd: bool,
@@ -51,7 +52,13 @@ pub struct Taken {
 impl Archive {
     /// The backups of a cluster below a folder, whether there are any or not.
     pub fn of(root: &Objects, cluster: u64, keys: Keys) -> Archive {
-        Archive { cluster, objects: root.folder(&cluster_folder(cluster)), keys, zstd: false }
+        Archive {
+            cluster,
+            root: root.clone(),
+            objects: root.folder(&cluster_folder(cluster)),
+            keys,
+            zstd: false,
+        }
     }
 
     /// Sets whether new objects are compressed with zstd.
@@ -85,6 +92,12 @@ impl Archive {
             return Err(Error::Settings(why.to_owned()));
         }
         Ok(found)
+    }
+
+    /// The other clusters at the same URL, if this process may list them.
+    pub(crate) async fn neighbours(&self) -> Vec<Archive> {
+        let all = Archive::all(&self.root, &self.keys).await.unwrap_or_default();
+        all.into_iter().filter(|other| other.cluster != self.cluster).collect()
     }
 
     /// Creates the folder, and removes the unfinished uploads of earlier leaders.

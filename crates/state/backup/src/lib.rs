@@ -103,6 +103,7 @@ pub use room::{Room, drill_memory};
 pub use schedule::{Schedule, seconds};
 pub use seal::Keys;
 pub use search::{RestorePoint, Until, Wanted, find, settle};
+pub use session::IDLE_HEARTBEAT;
 pub use source::{Beginning, Source};
 pub use timeline::{Route, Target, Timeline};
 pub use verify::{Verified, verify};

@@ -216,7 +216,7 @@ pub struct Manifest {
     /// True if its writer has stopped after it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) closed: bool,
-    /// If its writer has taken over from one that may still run: when that one had last written, by the bucket's clock.
+    /// If its writer has taken over from one that may still run: from when on that one is expected to write again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) displaced_at: Option<i64>,
     /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent up to release 0.4.

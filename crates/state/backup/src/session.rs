@@ -26,6 +26,9 @@ pub(crate) const READ: usize = 512 << 10;
 /// An increment ends after so many bytes, so that a bucket gets it in one request and a replay needs little memory.
 const INCREMENT: usize = 6 << 20;
 
+/// An idle leader publishes its manifest after so many seconds. The alert rules allow twice as many.
+pub const IDLE_HEARTBEAT: i64 = 300;
+
 /// What one leader writes in one term.
 pub(crate) struct Session {
     pub(crate) timeline: Id,
@@ -52,6 +55,8 @@ pub(crate) struct Session {
     pub(crate) uploaded: Option<Full>,
     /// The file name of the last manifest that was published.
     pub(crate) published: Option<String>,
+    /// Until when nothing is published unless it changes; zero while the manifest has changes.
+    rests_until: Duration,
     /// How often moments were lost since this was last reset.
     pub(crate) gaps: u64,
     /// Whether the member is stopping.
@@ -113,6 +118,7 @@ impl Session {
             earlier_keys: BTreeSet::new(),
             uploaded: None,
             published: None,
+            rests_until: Duration::ZERO,
             gaps: 0,
             is_closed: false,
         };
@@ -137,6 +143,12 @@ impl Session {
         for after in latest.chain(timelines.is_empty().then_some("")) {
             let note = beginning_note(source.moments().newest(0).revision, after);
             archive.objects.put(&format!("{PUBLISHED}/{note}"), Vec::new()).await?;
+        }
+        // The original of a restored cluster may have another id. If it runs, it must show that by a manifest.
+        if session.parent.is_some() {
+            for other in archive.neighbours().await {
+                other.request_recheck(&session.timeline.to_string()).await;
+            }
         }
         let replaced = timelines.last().map(|timeline| timeline.id.to_string());
         tracing::info!(life = %session.timeline, replaced, "backups begin a new timeline of the cluster");
@@ -240,6 +252,13 @@ impl Session {
         self.manifest.as_ref().is_some_and(|manifest| manifest.end().index < upto.index)
     }
 
+    /// Whether the published manifest is recent, and lacks nothing but the time since.
+    pub(crate) fn is_idle(&self, source: &impl Source, drilled: Option<i64>) -> bool {
+        source.elapsed() < self.rests_until
+            && !self.is_behind(source.moments().newest(0))
+            && self.manifest.as_ref().is_some_and(|manifest| manifest.drilled == drilled)
+    }
+
     /// Uploads one increment of about `bytes`, if the manifest ends before `upto`.
     pub(crate) async fn append(
         &mut self,
@@ -259,6 +278,7 @@ impl Session {
         let entries = entries(source, from.index, outline.end.index);
         manifest.log.push(archive.write_increment(outline, entries, source.random()).await?);
         manifest.spans.clear();
+        self.rests_until = Duration::ZERO;
         Ok(())
     }
 
@@ -284,6 +304,11 @@ impl Session {
         drilled: Option<i64>,
     ) -> Result<Option<Manifest>, Error> {
         let Some(manifest) = &mut self.manifest else { return Ok(None) };
+        self.rests_until = Duration::ZERO;
+        if self.published.is_none() {
+            // An idle original writes again only once it has seen this manifest.
+            self.displaced_at = self.displaced_at.map(|at| source.time().clamp(at, at + IDLE_HEARTBEAT));
+        }
         let end = manifest.end().index;
         let spans = source.moments().spans(end, end);
         manifest.spans.retain(|known| spans.iter().all(|span| span.from != known.from));
@@ -300,6 +325,7 @@ impl Session {
         let (file, bytes) = segment.encode(self.timeline, self.writer, self.sequence)?;
         archive.write_manifest(&file, bytes).await?;
         self.published = Some(file);
+        self.rests_until = source.elapsed() + Duration::from_secs((IDLE_HEARTBEAT - 10).unsigned_abs());
         self.last_writer = Some(self.writer);
         if segment.is_sealed() {
             self.omitted = manifest.log.len() - 1;

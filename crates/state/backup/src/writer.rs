@@ -1,8 +1,9 @@
 //! Decides when a leader writes what. Every member runs this, and it only waits while another member leads.
 //!
 //! The leader works in *rounds*. A round checks the folder (`survey`), confirms the leadership, uploads the new entries, and publishes a
-//! manifest. It does that even if nothing has changed: the manifest then proves that the last state is still current, and that
-//! the timeline is still alive. Full backups are uploaded between and beside rounds, so a slow or failing one delays no increment.
+//! manifest. If nothing has changed, it publishes only every five minutes, or when another writer appears: the manifest then proves
+//! that the last state is still current, and that the timeline is still alive. Full backups are uploaded between and beside rounds,
+//! so a slow or failing one delays no increment.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -287,6 +288,8 @@ impl<S: Source> Writer<'_, S> {
         let is_first = session.published.is_none();
         if catalog.is_some() || is_flush || session.uploaded.is_some() {
             session.omitted = 0;
+        } else if session.is_idle(source, self.control.status().drilled) {
+            return Ok(());
         }
         self.write_increments().await?;
         if is_first && !is_flush && self.manifest().is_some_and(Manifest::is_sealed) {

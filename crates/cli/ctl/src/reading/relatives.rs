@@ -65,7 +65,10 @@ impl Relatives {
         let all = Relatives::load(root, keys).await;
         let Some(successor) = all.successor(cluster) else { return all };
         let earlier = all.related(cluster).filter(|one| one.cluster != successor);
-        let written = earlier.map(|one| one.written).max().unwrap_or(0);
+        // An idle original writes again when the copy begins its backups.
+        let began = all.related(cluster).map(|one| one.begin.time).max().unwrap_or(0);
+        let expected = |one: &Relative| began.clamp(one.written, one.written + backup::IDLE_HEARTBEAT);
+        let written = earlier.map(expected).max().unwrap_or(0);
         let left @ 1.. = (written + HEARTBEAT - unix_time()).min(HEARTBEAT) else { return all };
         eprintln!(
             "cluster {successor:x} was just restored; waiting {left} s to see whether the original is running"

@@ -429,12 +429,12 @@ fn a_damaged_manifest_of_an_earlier_timeline_does_not_affect_the_latest_one() {
 fn an_idle_cluster_keeps_its_full_backup_and_its_times_stay_restorable() {
     simulate(async || {
         let scene = Scene::after(100, &plan()).await;
-        wait(200).await;
+        wait(1_000).await;
         let before = scene.bucket.names("").await.len();
-        wait(2_000).await;
+        wait(1_800).await;
         assert_eq!(scene.bucket.names("").await.len(), before);
         let (_, state) =
-            restore(&scene.archive, Until::Time(scene.cluster.time() - 30).into()).await.unwrap();
+            restore(&scene.archive, Until::Time(scene.cluster.time() - 305).into()).await.unwrap();
         assert_eq!(state, scene.cluster.last());
         let full = scene.process.control.back_up().await.unwrap();
         assert_eq!(crate::find(&scene.archive, Until::Newest.into()).await.unwrap().route.full, full);
