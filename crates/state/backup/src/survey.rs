@@ -22,7 +22,7 @@ use crate::timeline::{Defects, Timeline};
 const POLLS: Duration = Duration::from_secs(55);
 
 /// For how long each round is a survey. In that time a former leader finishes its uploads, and a rival responds.
-const WATCHFUL: Duration = Duration::from_secs(55);
+pub(crate) const WATCHFUL: Duration = Duration::from_secs(55);
 
 /// The shortest pause between audits.
 const AUDITS: Duration = Duration::from_secs(900);

@@ -27,7 +27,7 @@ use crate::schedule::Schedule;
 use crate::seal::Key;
 use crate::session::Session;
 use crate::source::{Source, fingerprint, read_log};
-use crate::survey::Surveys;
+use crate::survey::{Surveys, WATCHFUL};
 
 /// When backups are written, and which are kept.
 #[derive(Clone, Debug, PartialEq)]
@@ -143,6 +143,8 @@ struct Tenure {
     /// When the next round is due, and the size of the log at the last one.
     round_due: (Duration, u64),
     surveys: Surveys,
+    /// When it last asked for a confirmation that a quorum then gave.
+    confirmed_at: Duration,
     /// When the last full backup was made, or was due while nothing had changed.
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
@@ -276,9 +278,11 @@ impl<S: Source> Writer<'_, S> {
         if self.needs_survey().await? {
             catalog = Some(Catalog::of_manifests(archive, &mut self.tenure.cache).await?);
         }
+        let asked_at = source.elapsed();
         if !source.confirm(self.tenure.term.unwrap_or_default()).await {
             return Err(Error::local("no quorum has confirmed that this member leads"));
         }
+        self.tenure.confirmed_at = asked_at;
         if let Some(catalog) = &mut catalog {
             self.survey(catalog).await?;
         }
@@ -396,7 +400,14 @@ impl<S: Source> Writer<'_, S> {
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
         let drilled = self.control.status().drilled;
         let before = session.published.clone();
-        if let Some(published) = session.publish(self.source, self.archive, drilled).await? {
+        let published = session.publish(self.source, self.archive, drilled).await;
+        if self.source.elapsed() > self.tenure.confirmed_at + WATCHFUL / 2 {
+            // A successor may no longer expect this manifest, which looks like a rival's until it has read it.
+            self.archive
+                .request_recheck(&format!("{}-{}", session.writer, self.tenure.confirmed_at.as_secs()))
+                .await;
+        }
+        if let Some(published) = published? {
             if let Some(before) = before
                 && self.tenure.cache.get(&before).is_some_and(|before| before.base() == published.base())
             {

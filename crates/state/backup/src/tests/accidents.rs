@@ -390,6 +390,29 @@ fn a_paused_leader_that_stops_after_its_successor_is_no_second_cluster() {
 }
 
 #[test]
+fn a_manifest_that_arrives_minutes_after_a_leader_change_is_no_second_cluster() {
+    simulate(async || {
+        let mut scene = Scene::after(30, &plan()).await;
+        let slow = scene.bucket.store.client(|| async {
+            wait(100).await;
+            false
+        });
+        let plan = Plan { schedule: Schedule::Every(86_400), ..plan() };
+        let slow = Archive::of(&Objects::of(Arc::new(slow)), CLUSTER, Keys::default());
+        scene.process = scene.cluster.start(0, &slow, &plan);
+        scene.cluster.write();
+        let before = scene.bucket.names("log").await;
+        while scene.bucket.names("log").await == before {
+            wait(10).await;
+        }
+        scene.cluster.elect(1);
+        let _next = scene.cluster.start(1, &scene.archive, &plan);
+        wait(700).await;
+        scene.assert_newest_is_restored().await;
+    });
+}
+
+#[test]
 fn a_stopping_leader_does_not_take_a_copy_for_its_successor() {
     simulate(async || {
         let scene = Scene::after(30, &plan()).await;
