@@ -368,6 +368,11 @@ pub(crate) fn position_of_increment(name: &str) -> Option<(u64, u64, u64)> {
     Some((next()?, next()?, next()?))
 }
 
+/// The index with which the name of a full backup or an increment begins.
+pub(crate) fn first_index(name: &str) -> Option<u64> {
+    name.split(['/', '-']).nth(1)?.parse().ok()
+}
+
 /// The folder of a cluster.
 pub(crate) fn cluster_folder(id: u64) -> String {
     format!("{id:016x}")

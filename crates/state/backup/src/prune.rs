@@ -5,7 +5,8 @@
 //! - Age is the time for which the cluster has run since, so a clock that jumps ahead expires nothing.
 //! - A timeline that another cluster may still write is left alone.
 //! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are deleted.
-//! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a day.
+//! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a day, and since the
+//!   bucket's clock may be wrong too, only if all writers have a later full backup.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use crate::catalog::{
     Cache, Catalog, DAMAGED, DELETED, Entry, NO_INCREMENTS, RECHECK, RETIRED, damage_note, parse_beginning,
 };
 use crate::error::Error;
-use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED};
+use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, first_index};
 use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::retention::{Dated, Retention};
@@ -112,7 +113,9 @@ impl Surplus {
         let (now, mut checks) = (catalog.bucket_time(), Checks::default());
         let is_ended = |timeline: &&Timeline| {
             let written = catalog.written.get(&timeline.end.name.file);
-            !timeline.is_latest && written.is_some_and(|written| now - written > GRACE)
+            !timeline.is_latest
+                && written.is_some_and(|written| now - written > GRACE)
+                && Uptime::of(own).total() > GRACE
         };
         let earlier =
             timelines.iter().filter(|timeline| own.is_latest && timeline.id != own.id).filter(is_ended);
@@ -225,10 +228,12 @@ impl Surplus {
         }
         // What a broken manifest lists is not known.
         let orphaned_before = if now.broken.is_empty() { now.bucket_time() - GRACE } else { i64::MIN };
-        let old = now
-            .objects
-            .values()
-            .filter(|object| object.written < orphaned_before || is_planted(Fault::PrunesPendingObjects));
+        let latest = now.timelines().into_iter().filter(|timeline| timeline.is_latest);
+        let passed = latest.map(|timeline| timeline.newest().full.index).min();
+        let old = now.objects.values().filter(|object| {
+            object.written < orphaned_before && first_index(&object.name) < passed
+                || is_planted(Fault::PrunesPendingObjects)
+        });
         unneeded.extend(old.map(|object| object.name.as_str()));
         // Manifests that share an object overlap.
         let may_share = |kept: &&Entry| {

@@ -240,6 +240,8 @@ fn a_new_timeline_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
             Objects::open(&format!("file://{}", dir.path().display()), &tls::Client::default()).unwrap();
         let folder = Archive::of(&root, CLUSTER, Keys::default());
         bucket.put("log/orphan", vec![1]).await;
+        let misdated = format!("log/{:020}-orphan", new.index() + 1);
+        bucket.put(&misdated, vec![1]).await;
         bucket.put("log/pending", vec![1]).await;
         bucket.put("published/orphan.deleted", Vec::new()).await;
         bucket.put("published/pending.deleted", Vec::new()).await;
@@ -263,7 +265,13 @@ fn a_new_timeline_replaces_a_dead_one_whose_moments_stay_and_expire_later() {
                 .set_modified(SystemTime::now() - Duration::from_secs(90_000))
                 .unwrap();
         }
+        assert_eq!(counts().await, [3, 1], "only a clock says that a day has passed");
+        let end = Catalog::load(&folder).await.unwrap().timelines().remove(1).end;
+        let mut later = Manifest { uptime: Some(90_000), ..Manifest::clone(&end.manifest) };
+        let (file, bytes) = later.encode(end.name.timeline, end.name.writer, end.name.sequence + 1).unwrap();
+        folder.write_manifest(&file, bytes).await.unwrap();
         assert_eq!(counts().await, [1, 1]);
+        assert!(path(&misdated).exists(), "its manifest may still arrive");
         assert!(!path("log/orphan").exists() && path("log/pending").exists());
         assert!(!path("published/orphan.deleted").exists() && path("published/pending.deleted").exists());
         let of_old = Wanted { timeline: Some(found.timeline), until: Until::Newest };
