@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use async_trait::async_trait;
@@ -15,6 +16,7 @@ use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
+use parking_lot::Mutex;
 
 /// Called for each request, and for each answer: it may wait, and decides whether that is lost.
 type Trouble = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
@@ -27,6 +29,21 @@ pub struct FailingStore {
     pub refuses_deletes: AtomicBool,
     /// The bytes of all objects from which on this client cannot write; 0 for no limit.
     pub capacity: AtomicU64,
+    /// What this client has asked for.
+    pub usage: Arc<Mutex<Usage>>,
+}
+
+/// What a bucket charges for.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// A listing needs one for each thousand names.
+    pub requests: usize,
+    /// The uploads among them.
+    pub writes: usize,
+    /// Their bytes.
+    pub bytes: usize,
+    /// The names that were listed.
+    pub names: usize,
 }
 
 impl FailingStore {
@@ -41,6 +58,7 @@ impl FailingStore {
             is_lost: Box::new(move || Box::pin(is_lost())),
             refuses_deletes,
             capacity: AtomicU64::new(0),
+            usage: Arc::default(),
         }
     }
 
@@ -85,6 +103,9 @@ impl fmt::Display for FailingStore {
 #[async_trait]
 impl ObjectStore for FailingStore {
     async fn put_opts(&self, to: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        self.usage.lock().requests += 1;
+        self.usage.lock().writes += 1;
+        self.usage.lock().bytes += payload.content_length();
         self.pass().await?;
         let capacity = self.capacity.load(Ordering::Relaxed);
         if capacity > 0 && self.used().await + payload.content_length() as u64 > capacity {
@@ -105,6 +126,7 @@ impl ObjectStore for FailingStore {
     }
 
     async fn get_opts(&self, from: &Path, options: GetOptions) -> Result<GetResult> {
+        self.usage.lock().requests += 1;
         self.pass().await?;
         self.inner.get_opts(from, options).await
     }
@@ -115,6 +137,7 @@ impl ObjectStore for FailingStore {
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        self.usage.lock().requests += 1;
         if self.refuses_deletes.load(Ordering::Relaxed) {
             let refusal = || Error::Generic { store: "failing", source: "deleting is not allowed".into() };
             return paths.map(move |_| Err(refusal())).boxed();
@@ -123,12 +146,24 @@ impl ObjectStore for FailingStore {
         request.map_ok(|()| deleted).try_flatten_stream().boxed()
     }
 
-    /// If the answer is lost, half of it arrives.
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (request, listed, answer) = (self.pass(), self.inner.list(prefix), self.pass());
+        self.list_with_offset(prefix, &Path::default())
+    }
+
+    /// If the answer is lost, half of it arrives.
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        let (request, listed, answer) =
+            (self.pass(), self.inner.list_with_offset(prefix, offset), self.pass());
+        let usage = Arc::clone(&self.usage);
         let listing = async move {
             request.await?;
             let mut found: Vec<Result<ObjectMeta>> = listed.collect().await;
+            usage.lock().requests += 1 + found.len() / 1_000;
+            usage.lock().names += found.len();
             if let Err(error) = answer.await {
                 found.truncate(found.len() / 2);
                 found.push(Err(error));

@@ -91,7 +91,7 @@ pub use control::{Control, Status};
 pub use error::Error;
 pub use extract::get;
 #[cfg(any(test, feature = "simulated"))]
-pub use failing_store::FailingStore;
+pub use failing_store::{FailingStore, Usage};
 pub use manifest::{Full, Id, Manifest, Parent, Part, Stored};
 pub use moment::{KEPT, Moment, Moments, Note, time_text, unix_time};
 pub use objects::{Objects, Pieces};

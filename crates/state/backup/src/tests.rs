@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod accidents;
+mod age;
 mod cluster;
 mod deletion;
 mod first_release;
