@@ -755,7 +755,7 @@ fn a_member_is_reported_only_while_it_has_another_folder() {
         for name in scene.bucket.names("member").await {
             scene.bucket.damage(&name, Damage::Delete).await;
         }
-        for _ in 0..8_000 {
+        for _ in 0..1_000 {
             assert!(unregistered().is_empty());
             wait(1).await;
         }

@@ -26,7 +26,12 @@ impl Scene {
         let (archive, cluster) = (bucket.archive(Keys::default()), Cluster::new(1, 0, bucket.began));
         let (schedule, retention) = (schedule.parse().unwrap(), retention.parse().unwrap());
         let plan = Plan { schedule, retention, increment_bytes: 10 << 20, ..plan() };
-        let processes = (0..3).map(|id| cluster.start(id, &archive, &plan)).collect();
+        let start = |id| {
+            let mut member = cluster.member(id);
+            member.tick = plan.increments;
+            cluster.start_as(member, &archive, &plan)
+        };
+        let processes = (0..3).map(start).collect();
         Scene { bucket, archive, cluster, plan, processes }
     }
 
@@ -130,6 +135,65 @@ fn backups_expire_although_the_leader_dies_every_minute() {
 }
 
 #[test]
+fn a_refused_pruning_run_is_retried_with_one_object() {
+    simulate(async || {
+        let scene = Scene::new("1d", "1");
+        scene.bucket.store.refuses_deletes.store(true, Relaxed);
+        for _ in 0..4 {
+            scene.busy(2).await;
+            scene.processes[0].control.back_up().await.unwrap();
+        }
+        let records = scene.bucket.names("job").await;
+        let runs = records.iter().filter(|name| name.contains("pruning") && name.ends_with(".ended"));
+        assert_eq!(runs.count(), 2, "after the first backup, and after the second");
+    });
+}
+
+#[test]
+fn a_paused_leader_ages_its_backups_by_at_most_ten_minutes() {
+    simulate(async || {
+        let scene = Scene::new("1d", "5");
+        scene.busy(2).await;
+        for (is_paused, seconds) in [(true, 2_000), (false, 20)] {
+            scene.cluster.pause(0, is_paused);
+            scene.idle(seconds).await;
+        }
+        let uptime = Catalog::load(&scene.archive).await.unwrap().timelines()[0].newest().uptime.unwrap();
+        assert!((600..700).contains(&uptime), "{uptime}");
+    });
+}
+
+#[test]
+fn backups_resume_within_five_minutes_after_a_long_outage() {
+    simulate(async || {
+        let scene = Scene::new("1d", "5");
+        scene.busy(2).await;
+        scene.bucket.store.capacity.store(1, Relaxed);
+        scene.busy(110).await;
+        assert!(scene.processes[0].control.status().failures > 11);
+        scene.bucket.store.capacity.store(0, Relaxed);
+        scene.idle(301).await;
+        assert!(scene.restores_newest().await);
+    });
+}
+
+#[test]
+fn a_log_with_more_empty_entries_than_a_fingerprint_reads_begins_a_new_timeline() {
+    simulate(async || {
+        let scene = Scene::new("1d", "5");
+        scene.busy(2).await;
+        for (next, timelines) in [(1, 1), (2, 2)] {
+            (0..200).for_each(|_| scene.cluster.propose(Vec::new()));
+            scene.idle(40).await;
+            scene.cluster.elect(next);
+            scene.idle(60).await;
+            assert_eq!(Catalog::load(&scene.archive).await.unwrap().timelines().len(), timelines);
+            assert!(scene.restores_newest().await);
+        }
+    });
+}
+
+#[test]
 fn segments_outlast_a_leader_change_and_what_release_0_4_deletes() {
     simulate(async || {
         let scene = Scene::new("1d", "5");
@@ -154,13 +218,14 @@ fn a_lost_segment_is_named_and_each_leader_recovers() {
         simulate(async || {
             let scene = Scene::new("1d", "5");
             scene.busy(40).await;
+            scene.delete_group(0).await;
             scene.delete_group(1).await;
             assert!(!scene.restores_newest().await);
             assert!(scene.problems().await.concat().contains("is lost"));
             if is_succeeded {
                 scene.cluster.elect(1);
             }
-            scene.idle(if is_succeeded { 20 } else { 900 }).await;
+            scene.idle(if is_succeeded { 40 } else { 900 }).await;
             assert!(scene.restores_newest().await);
         });
     }

@@ -327,7 +327,7 @@ impl Cluster {
     }
 
     pub(super) fn member(self: &Arc<Self>, id: usize) -> Member {
-        Member { id, cluster: Arc::clone(self), beginning: Beginning::default() }
+        Member { id, cluster: Arc::clone(self), beginning: Beginning::default(), tick: crate::writer::TICK }
     }
 }
 
@@ -351,6 +351,8 @@ pub(super) struct Member {
     id: usize,
     cluster: Arc<Cluster>,
     pub(super) beginning: Beginning,
+    /// How soon it notices a change.
+    pub(super) tick: Duration,
 }
 
 impl Member {
@@ -400,6 +402,10 @@ impl Source for Member {
         while self.view().is_paused.load(Relaxed) {
             sleep(Duration::from_millis(300)).await;
         }
+    }
+
+    async fn watch(&self, limit: Duration) {
+        self.sleep(limit.min(self.tick)).await;
     }
 
     fn random(&self) -> u64 {
