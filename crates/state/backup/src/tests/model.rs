@@ -462,7 +462,7 @@ fn the_model_finds_each_planted_fault() {
         (Fault::SkipsDamagedManifest, 27, "was reported"),
         (Fault::FallsBackInGap, 0, "gave revision"),
         (Fault::TrustsWrongClock, 0, "gave revision"),
-        (Fault::VerifiesOnlyNewest, 29, "has missed damage"),
+        (Fault::VerifiesOnlyNewest, 31, "has missed damage"),
         (Fault::GetsValuesAsText, 0, "no cluster ever had"),
     ];
     for (fault, first, symptom) in faults.into_iter().take(if seeds::are_all() { usize::MAX } else { 1 }) {
