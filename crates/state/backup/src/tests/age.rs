@@ -106,14 +106,14 @@ fn an_increment_is_cheap_if_nothing_may_be_deleted() {
 }
 
 #[test]
-fn an_idle_cluster_writes_two_objects_in_five_minutes_and_its_backups_expire() {
+fn an_idle_cluster_writes_only_at_heartbeats_and_audits_and_its_backups_expire() {
     simulate(async || {
         let scene = Scene::new("10m", "all=3h");
         scene.busy(5).await;
         scene.idle(3_600).await;
         let usage = scene.idle(7_200).await;
         println!("idle: {usage:?}");
-        assert!(usage.writes <= 2 * 24 && usage.requests < 480, "{usage:?}");
+        assert!(usage.writes <= 2 * (24 + 8) && usage.requests < 480, "{usage:?}");
         assert_eq!(scene.bucket.names("full").await.len(), 2);
         scene.idle(12_000).await;
         assert_eq!(scene.bucket.names("full").await.len(), 1);
