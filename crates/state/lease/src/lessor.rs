@@ -23,6 +23,13 @@ pub const MAX_TTL: i64 = 9_000_000_000;
 /// Minimum time between two checkpoints of a lease, which have whole seconds.
 const MIN_CHECKPOINT_PACE: Duration = Duration::from_secs(1);
 
+/// A long lease gets a checkpoint after each such part of its time to live, which is the most that a leader change adds to it.
+const CHECKPOINTS_PER_TTL: u32 = 100;
+
+/// The part of its time to live after which a long lease gets its first checkpoint of a primary term. Eight doublings lead from
+/// there to its regular pace, as they lead from a second to five minutes.
+const FIRST_CHECKPOINT: u32 = CHECKPOINTS_PER_TTL << 8;
+
 /// Options of a [`Lessor`]. The minimum time to live must be the same on all members, since it affects
 /// grants; the rest only matters on the primary.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +37,8 @@ pub struct Config {
     /// Minimum time to live in seconds; shorter requests are raised to it. A lease must outlive an election,
     /// during which it cannot be renewed: see [`Config::min_ttl_for`].
     pub min_ttl: i64,
-    /// Maximum time between two checkpoints of a lease that is not renewed. `None` disables checkpoints.
+    /// Maximum time between two checkpoints of a lease that is not renewed, or a hundredth of its time to live if that
+    /// is longer. `None` disables checkpoints.
     pub checkpoint_interval: Option<Duration>,
     /// Time after which an expired lease that still exists is returned for revocation again.
     pub revoke_retry: Duration,
@@ -295,8 +303,15 @@ impl Lessor {
             lease.checkpoint_queued = false;
             (lease.checkpoints_sent, lease.clearings_sent) = (0, 0);
             slots.push(Slot { at: lease.deadline, id, generation: lease.generation });
-            // Soon, so that a lease expires even if leaders change every few seconds.
-            queue_checkpoint(&self.config, &mut primary, id, lease, now, MIN_CHECKPOINT_PACE);
+            // Soon, so that a lease expires even if leaders change often.
+            queue_checkpoint(
+                &self.config,
+                &mut primary,
+                id,
+                lease,
+                now,
+                lease.full_span() / FIRST_CHECKPOINT,
+            );
         }
         primary.expiries = Schedule::from_slots(slots);
         self.primary = Some(primary);
@@ -590,7 +605,9 @@ fn queue_checkpoint(
     if planted::is("short-leases-begin-anew") && lease.span() <= interval {
         return;
     }
-    lease.pace = pace.min(interval).max(MIN_CHECKPOINT_PACE);
+    let share = lease.full_span()
+        / if planted::is("long-leases-are-rewritten") { u32::MAX } else { CHECKPOINTS_PER_TTL };
+    lease.pace = pace.min(interval.max(share)).max(MIN_CHECKPOINT_PACE);
     lease.next_checkpoint = now.saturating_add(lease.pace);
     if !lease.checkpoint_queued {
         lease.checkpoint_queued = true;

@@ -20,9 +20,9 @@
 //!
 //! - of all leases, just before it transfers its leadership or stops ([`Lessor::last_checkpoints`]);
 //! - of a lease that was not renewed for half of its time, and again whenever half of the remaining time has passed,
-//!   but at least every five minutes: a lease that is renewed in time causes no log entries;
+//!   but at least every five minutes, or every hundredth of its time to live if that is longer;
 //! - of all leases in the first seconds of a primary term, after 1 s, 2 s more, 4 s more and so on until they
-//!   are renewed, because the next leader change may follow soon.
+//!   are renewed, because the next leader change may follow soon. Leases of over seven hours begin later, in proportion.
 //!
 //! The first renewal after a checkpoint clears it through the log before the response is sent. Otherwise a later
 //! primary would expire the renewed lease too early. Concurrent renewals share one entry.

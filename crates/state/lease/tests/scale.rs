@@ -117,3 +117,22 @@ fn the_largest_times_do_not_overflow() {
     lessor.promote(Duration::MAX - seconds(2));
     assert_eq!(lessor.expired(Duration::MAX - seconds(1), 10), []);
 }
+
+#[test]
+fn a_long_lease_gets_few_checkpoints_and_a_leader_change_adds_at_most_a_hundredth() {
+    for ttl in [3_600, 86_400, 30 * 86_400] {
+        let mut lessor = Lessor::new(config());
+        lessor.grant(LeaseId(1), ttl, Duration::ZERO).unwrap();
+        lessor.promote(Duration::ZERO);
+        let (mut checkpoints, mut logged) = (0, ttl);
+        while let Some(now) = lessor.next_event().filter(|now| *now < seconds(ttl as u64)) {
+            let left = ttl - now.as_secs() as i64;
+            assert!((0..=300.max(ttl / 100)).contains(&(logged - left)), "{logged} s logged, {left} s left");
+            for (id, remaining) in lessor.checkpoints_due(now, 1) {
+                lessor.checkpoint(id, remaining);
+                (checkpoints, logged) = (checkpoints + 1, remaining);
+            }
+        }
+        assert!((20..125).contains(&checkpoints), "{checkpoints} checkpoints in {ttl} s");
+    }
+}
