@@ -1,6 +1,6 @@
 //! Compaction: its schedule, the removal of compacted rows, and the quota that it makes room in.
 
-pub(crate) mod auto_compaction;
+pub mod auto_compaction;
 pub mod compactor;
 pub mod kept_history;
 pub mod quota;
@@ -18,7 +18,7 @@ pub trait CompactionHost: LocalMember {
     /// The progress of the compactor.
     fn compaction(&self) -> &CompactionProgress;
 
-    /// The revision that was current so long ago, if the stored map of times has it.
+    /// The newest revision in the stored map of times since which the cluster has run for so long.
     fn revision_ago(&self, ago: Duration) -> Option<i64>;
 
     /// Notes for that map that the member has applied all that an earlier process has acknowledged.

@@ -195,7 +195,13 @@ pub(crate) async fn moment(
     match request {
         MomentRequest { time, revision: 0 } => {
             let found = server::revision_at(member, time).map_err(Status::out_of_range)?;
-            Ok(MomentResponse { header, revision: found.revision, time: found.time })
+            let rounded_to = found.rounded_to.unwrap_or(0);
+            Ok(MomentResponse {
+                header,
+                revision: found.moment.revision,
+                time: found.moment.time,
+                rounded_to,
+            })
         }
         MomentRequest { time: 0, revision } if revision > member.store().current_revision() => {
             Err(status::etcd(Etcd::FutureRev))
@@ -206,7 +212,7 @@ pub(crate) async fn moment(
                     "this member does not know when revision {revision} was written"
                 ))
             })?;
-            Ok(MomentResponse { header, revision, time })
+            Ok(MomentResponse { header, revision, time, rounded_to: 0 })
         }
         _ => Err(Status::invalid_argument("a time or a revision is wanted, and not both")),
     }

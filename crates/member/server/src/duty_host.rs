@@ -283,8 +283,6 @@ impl CompactionHost for Member {
     }
 
     fn revision_ago(&self, ago: Duration) -> Option<i64> {
-        // The map counts whole seconds, so round towards more history.
-        let ago = i64::try_from(ago.as_secs()).ok()?.checked_add(2)?;
-        crate::revision_at(self, backup::unix_time() - ago).ok().map(|moment| moment.revision)
+        self.moments().revision_ago(ago)
     }
 }

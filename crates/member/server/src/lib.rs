@@ -77,6 +77,7 @@ mod waits;
 mod watching;
 
 pub use crate::joining::{InitialCluster, JoinConfig, Joined, find_cluster};
+pub use crate::moments::revision_at;
 pub use access::root::{RootPassword, password_advice};
 pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};
 pub use authors::{Authors, LeaseEnd, Writer};
@@ -108,7 +109,6 @@ pub use memory::{Memory, anonymous_bytes};
 pub use metrics::histogram::Times;
 pub use metrics::scrape::scrape;
 pub use metrics::{ETCD_VERSION, Metrics};
-pub use moments::revision_at;
 pub use peer::Secret;
 pub use repair::{begin_repair_of, rejoin, repair_advice};
 pub use replicas::checks::standby_advice;

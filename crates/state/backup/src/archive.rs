@@ -6,17 +6,16 @@ use backend::pace;
 use bolt::digest::Digest;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use moments::{Moment, periods};
 use raft::{Entry, SnapshotMeta};
 
 use crate::catalog::{RECHECK, damage_note};
-use crate::clock::periods;
 use crate::codec::{Decoder, Encoder, Sink};
 use crate::error::Error;
 use crate::increment::{Increment, Outline};
 use crate::manifest::{
     FULLS, Full, LOGS, Listed, MANIFESTS, MEMBERS, Manifest, PUBLISHED, Part, Stored, cluster_folder, hex,
 };
-use crate::moment::Moment;
 use crate::objects::{Objects, Pieces};
 use crate::seal::Keys;
 

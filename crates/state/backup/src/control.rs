@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use moments::Moment;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::manifest::{Full, Id, Manifest};
-use crate::moment::Moment;
 
 /// A round that takes longer without progress is reported. Calls to a file system have no timeout, so it may never fail.
 const STALLED: Duration = Duration::from_secs(60);

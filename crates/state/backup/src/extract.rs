@@ -20,13 +20,13 @@ use backend::Storage;
 use bolt::PAGE;
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
+use moments::Moment;
 use mvcc::RangeQuery;
 use prost::Message as _;
 use raft::{Entry, EntryKind};
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::replay::Replay;
 use crate::room::Room;

@@ -40,8 +40,6 @@
 //! | `replay`, `extract`, `verify` | from a route to a snapshot, to keys, or to a verdict |
 //! | `room` | how a drill stays within the memory and the disk of its member |
 //! | `prune`, `retention`, `schedule` | what is deleted, and when backups are due |
-//! | `moment`, `clock` | the map from time to revision, and where a wrong clock has made it unreliable |
-//! | `revisions` | the map from entry to revision, by which an increment can end anywhere |
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal` | the objects and their formats |
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
@@ -49,7 +47,6 @@
 mod archive;
 mod attempts;
 mod catalog;
-mod clock;
 mod codec;
 mod control;
 mod drill;
@@ -62,7 +59,6 @@ mod http;
 mod increment;
 mod manifest;
 mod members;
-mod moment;
 mod objects;
 mod origin;
 mod planted;
@@ -70,7 +66,6 @@ mod proxy;
 mod prune;
 mod replay;
 mod retention;
-mod revisions;
 mod room;
 mod schedule;
 mod seal;
@@ -93,7 +88,7 @@ pub use extract::get;
 #[cfg(any(test, feature = "simulated"))]
 pub use failing_store::{FailingStore, Usage};
 pub use manifest::{Full, Id, Manifest, Parent, Part, Stored};
-pub use moment::{KEPT, Moment, Moments, Note, time_text, unix_time};
+pub use moments::{Moment, Moments, time_text, unix_time};
 pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
 pub use prune::{Removed, Surplus, retire};

@@ -21,11 +21,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use bolt::digest::Digest;
+use moments::{Moment, Period, Span};
 use serde::{Deserialize, Serialize};
 
-use crate::clock::Period;
 use crate::error::Error;
-use crate::moment::{Moment, Span};
 
 /// The folders below a cluster's.
 pub(crate) const MANIFESTS: &str = "manifest";

@@ -10,13 +10,14 @@
 
 use std::collections::BTreeSet;
 
+use moments::Moment;
+
 use crate::archive::Archive;
 use crate::catalog::{
     Cache, Catalog, DAMAGED, DELETED, Entry, NO_INCREMENTS, RECHECK, RETIRED, damage_note, parse_beginning,
 };
 use crate::error::Error;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, first_index};
-use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::retention::{Dated, Retention};
 use crate::search::{HEARTBEAT, Until, Wanted, choose};

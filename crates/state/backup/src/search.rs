@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use moments::{Moment, time_text, unix_time};
 use tokio::time::sleep;
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
 use crate::error::Error;
 use crate::manifest::Id;
-use crate::moment::{Moment, time_text, unix_time};
 use crate::planted::{Fault, is_planted};
 use crate::timeline::{Defects, Route, Target, Timeline};
 use crate::times;

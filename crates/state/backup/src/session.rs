@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
+use moments::Moment;
 
 use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, beginning_note};
 use crate::error::Error;
 use crate::increment::{Increment, Outline};
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, Parent};
-use crate::moment::Moment;
 use crate::search::HEARTBEAT;
 use crate::source::{Source, continues, fingerprint, read_log};
 use crate::timeline::{Defects, Timeline};

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use moments::Moments;
 use raft::{Entry, EntryKind, Index, Term};
 
 use crate::archive::{Archive, Taken};
 use crate::attempts::Job;
 use crate::error::Error;
 use crate::manifest::{Manifest, Parent, digest};
-use crate::moment::Moments;
 use crate::timeline::Route;
 use crate::writer::TICK;
 

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use moments::{Moment, time_text};
+
 use crate::catalog::Entry;
 use crate::manifest::{Full, Id, Manifest, Part};
-use crate::moment::{Moment, time_text};
 
 /// Objects that cannot be used, with the cause.
 pub(crate) type Defects = BTreeMap<String, String>;

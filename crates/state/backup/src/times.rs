@@ -1,16 +1,16 @@
 //! Finds the state of a time in the spans that leaders have stored with their increments.
 //!
 //! Each span stands for itself: one member saw one state during these seconds. So a missing increment makes times unknown,
-//! but cannot shift other times. `clock` decides which times a wrong clock has made unreliable.
+//! but cannot shift other times. `ClockHistory` decides which times a wrong clock has made unreliable.
 
 use std::cell::OnceCell;
 
+use moments::{ClockHistory, Moment, Period, RESOLUTION, Span, time_text, unix_time};
+
 use crate::archive::Archive;
-use crate::clock::{ClockHistory, Period};
 use crate::error::Error;
 use crate::increment::Increment;
 use crate::manifest::{Manifest, Part};
-use crate::moment::{Moment, RESOLUTION, Span, time_text, unix_time};
 use crate::planted::{Fault, is_planted};
 use crate::timeline::{Defects, Target, Timeline};
 

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use moments::time_text;
 use mvcc::HashKv;
 
 use crate::archive::Archive;
 use crate::catalog::{Catalog, damage_note};
 use crate::error::Error;
 use crate::manifest::{Id, Manifest, PUBLISHED};
-use crate::moment::time_text;
 use crate::planted::{Fault, is_planted};
 use crate::replay::{Progress, Replay, cannot_write};
 use crate::room::Room;

@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use moments::Moment;
 use tokio::time::Instant;
 
 use crate::archive::Archive;
@@ -19,7 +20,6 @@ use crate::drill;
 use crate::error::Error;
 use crate::manifest::{Full, Manifest};
 use crate::members;
-use crate::moment::Moment;
 use crate::planted::{Fault, is_planted};
 use crate::prune::{Surplus, delete_manifests};
 use crate::retention::Retention;

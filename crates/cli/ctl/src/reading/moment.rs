@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use api::cairnpb::{DiffRequest, Difference, MomentRequest, OverviewRequest};
+use api::cairnpb::{DiffRequest, Difference, MomentRequest, MomentResponse, OverviewRequest};
 use when::Time;
 
 use crate::base::client::Error;
@@ -39,12 +39,20 @@ impl Typed<'_> {
         match self.parse(cluster).await? {
             Moment::Revision(revision) => Ok(revision),
             Moment::Time(time) => {
-                let found = revision_at(cluster, time).await;
-                let revision = found.map_err(|error| self.unknown(time, &reason(error)))?;
-                self.echo(time, &format!("revision {revision}"));
-                Ok(revision)
+                self.resolve(cluster, time).await.map_err(|error| self.unknown(time, &reason(error)))
             }
         }
+    }
+
+    /// The revision of the flag's time. It is printed, with the time that was used.
+    pub(crate) async fn resolve(self, cluster: &Cluster, time: Time) -> Result<i64, Error> {
+        let MomentResponse { revision, rounded_to, .. } = revision_at(cluster, time).await?;
+        let rounded = match rounded_to {
+            0 => String::new(),
+            seconds => format!(", as of {} (old times are rounded down)", Time { seconds, ..time }),
+        };
+        self.echo(time, &format!("revision {revision}{rounded}"));
+        Ok(revision)
     }
 
     /// Parses the value. A time must be in the past.
@@ -86,15 +94,15 @@ fn number(text: &str) -> Option<i64> {
 }
 
 /// The last revision that is not later than `time`. A member only knows the times at which it ran, so the others are asked, too.
-pub(crate) async fn revision_at(cluster: &Cluster, time: Time) -> Result<i64, Error> {
+async fn revision_at(cluster: &Cluster, time: Time) -> Result<MomentResponse, Error> {
     let request = MomentRequest { time: time.seconds, revision: 0 };
     let first = match cluster.ask(request).await {
-        Ok(response) => return Ok(response.revision),
+        Ok(response) => return Ok(response),
         Err(error) => error,
     };
     for link in cluster.reach_all().await.unwrap_or_default().into_iter().flat_map(|member| member.link) {
         if let Ok(response) = link.ask(request).await {
-            return Ok(response.revision);
+            return Ok(response);
         }
     }
     Err(first)

@@ -32,7 +32,8 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The schedule of compactions. A turn is [`Schedule::note`], a pause, and [`Schedule::due`].
 #[derive(Debug)]
-enum Schedule {
+#[expect(missing_docs, reason = "the variants are those of `AutoCompaction`")]
+pub enum Schedule {
     Periodic {
         period: Duration,
         /// The revisions at the beginning of the turns. After one period, the first is of one period ago.
@@ -49,7 +50,8 @@ enum Schedule {
 }
 
 impl Schedule {
-    fn new(kind: AutoCompaction, now: Duration) -> Option<Self> {
+    /// The schedule of a member that starts; none if it does not compact.
+    pub fn new(kind: AutoCompaction, now: Duration) -> Option<Self> {
         match kind {
             AutoCompaction::Off => None,
             AutoCompaction::Periodic(period) => {
@@ -59,7 +61,8 @@ impl Schedule {
         }
     }
 
-    fn pause(&self) -> Duration {
+    /// The length of a turn.
+    pub fn pause(&self) -> Duration {
         match self {
             Self::Periodic { period, .. } => ((*period).min(HOUR) / SAMPLES).max(MIN_SAMPLE_INTERVAL),
             Self::Revision { .. } => REVISION_INTERVAL,
@@ -67,7 +70,7 @@ impl Schedule {
     }
 
     /// Begins a turn at the revision `current`.
-    fn note(&mut self, current: i64) {
+    pub fn note(&mut self, current: i64) {
         let rest = self.pause();
         if let Self::Periodic { period, noted, .. } = self {
             noted.push_back(current);
@@ -80,7 +83,7 @@ impl Schedule {
 
     /// The revision to compact at the end of a turn, if this member leads and there is one. `recall` returns the revision
     /// that was current so long ago, if that is known.
-    fn due(
+    pub fn due(
         &self,
         now: Duration,
         leads: bool,
@@ -107,7 +110,7 @@ impl Schedule {
     }
 
     /// Notes that `revision` is compacted.
-    fn done(&mut self, now: Duration, revision: i64) {
+    pub fn done(&mut self, now: Duration, revision: i64) {
         match self {
             Self::Periodic { last, done, .. } => (*last, *done) = (Some(now), revision),
             Self::Revision { done, .. } => *done = revision,

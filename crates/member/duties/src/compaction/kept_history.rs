@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api::etcdserverpb::CompactionRequest;
 use apply::StateChange;
-use apply::tenancy::TenancyChange;
+use apply::tenancy::{Tenancy, TenancyChange};
 
 use super::CompactionHost;
 use super::quota::percent;
@@ -65,16 +65,20 @@ fn decide(own: u64, kept: u64, others: Vec<Result<u64, Obstacle>>) -> Result<u64
 
 async fn compact_expired(host: &impl CompactionHost) {
     let (cluster, compacted) = (host.cluster(), host.store().compact_revision());
-    let tenancy = &cluster.tenancy;
-    // Each compaction walks the index, so history grows an eighth too long before the next one.
-    let is_due = || tenancy.expired(|ago| host.revision_ago(ago + ago / 8)) > compacted;
-    if host.raft().is_leader() && tenancy.highest_floor() > compacted && is_due() {
-        let revision = tenancy.expired(|ago| host.revision_ago(ago));
-        if revision > compacted {
-            // After a failure, the next turn tries again.
-            let _ = host.commit(CompactionRequest { revision, physical: false }, None).await;
-        }
+    if host.raft().is_leader()
+        && let Some(revision) = due(&cluster.tenancy, compacted, |ago| host.revision_ago(ago))
+    {
+        // After a failure, the next turn tries again.
+        let _ = host.commit(CompactionRequest { revision, physical: false }, None).await;
     }
+}
+
+/// The revision that the leader compacts now, if any. See [`CompactionHost::revision_ago`].
+pub fn due(tenancy: &Tenancy, compacted: i64, revision_ago: impl Fn(Duration) -> Option<i64>) -> Option<i64> {
+    // Each compaction walks the index, so history grows an eighth too long before the next one.
+    let is_due =
+        tenancy.highest_floor() > compacted && tenancy.expired(|ago| revision_ago(ago + ago / 8)) > compacted;
+    is_due.then(|| tenancy.expired(revision_ago)).filter(|revision| *revision > compacted)
 }
 
 /// Removes kept history while this member or replica is short of space.

@@ -22,7 +22,7 @@ pub(super) const TIMES: &str = "/members/times";
 const INTERVAL: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(15);
 
-/// The limits of a response. It has at most 3.6 MB.
+/// The limits of a response. It has at most 5.4 MB.
 const LIMIT: Duration = Duration::from_secs(10);
 const LONGEST_RESPONSE: usize = 8 << 20;
 
@@ -50,7 +50,7 @@ pub(super) async fn answer(member: &Arc<Member>, body: &[u8]) -> Response<Bytes>
         return error(StatusCode::PRECONDITION_FAILED, "the clocks differ");
     }
     let member = Arc::clone(member);
-    match spawn::blocking(move || moments::share(&member, query.after)).await {
+    match spawn::blocking(move || member.moments().share(query.after)).await {
         Ok(notes) => reply(StatusCode::OK, "application/octet-stream", notes),
         Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, "server stopped"),
     }

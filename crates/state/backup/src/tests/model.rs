@@ -12,12 +12,12 @@ use std::time::Duration;
 use api::key_range::KeyRange;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
+use moments::RESOLUTION;
 use testkit::seeds;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, Dice, EPOCH, Process, State, open_snapshot, scratch};
 use super::{Bucket, Damage, keys, simulate};
-use crate::moment::RESOLUTION;
 use crate::planted::{Fault, PLANTED};
 use crate::{
     Archive, Catalog, Error, Id, Keys, Plan, RestorePoint, Retention, Schedule, Surplus, Until, Wanted,

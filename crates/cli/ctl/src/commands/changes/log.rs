@@ -126,9 +126,10 @@ fn filter(Scope { selection, .. }: Scope, deletions_only: bool) -> Option<LogFil
 async fn since(cluster: &Cluster, typed: Typed<'_>) -> Result<Moment, Failure> {
     let moment = typed.parse(cluster).await?;
     let Moment::Time(time) = moment else { return Ok(moment) };
-    let found = moment::revision_at(cluster, time).await.ok();
-    let unknown = "no member knows its revision, so entries without a time are listed, too";
-    typed.echo(time, &found.map_or(unknown.to_owned(), |revision| format!("revision {revision}")));
+    let found = typed.resolve(cluster, time).await;
+    if found.is_err() {
+        typed.echo(time, "no member knows its revision, so entries without a time are listed, too");
+    }
     Ok(found.map_or(moment, Moment::Revision))
 }
 

@@ -1,5 +1,5 @@
 //! The revision after each of the last applied entries. An increment can end only where the revision is
-//! known, and the notes of `moment` are a second apart, which may be hundreds of megabytes.
+//! known, and notes are a second apart, which may be hundreds of megabytes.
 
 use std::collections::VecDeque;
 

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::moment::{RESOLUTION, Span};
+use crate::note::{RESOLUTION, Span};
 
 /// A step of the clock makes times unreliable up to so many seconds away from it.
 const REACH: i64 = 3_600;
@@ -14,7 +14,7 @@ const REACH: i64 = 3_600;
 /// Consecutive seconds whose states are known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Encoded", into = "Encoded")]
-pub(crate) struct Period {
+pub struct Period {
     /// The last applied entry in the first second.
     first: u64,
     /// The last applied entry in the last second.
@@ -48,27 +48,30 @@ impl From<Span> for Period {
 
 impl Period {
     /// Its first entry, its first second and the second after it, if a member has observed them.
-    pub(crate) fn observed(self) -> Option<(u64, i64, i64)> {
+    pub fn observed(self) -> Option<(u64, i64, i64)> {
         (!self.is_inferred).then_some((self.first, self.from, self.until + 1))
     }
 }
 
 /// Joins consecutive spans. The first state after a break stays apart, since it may be much older than the break.
-pub(crate) fn periods(spans: impl IntoIterator<Item = Span>) -> Vec<Period> {
-    let (mut periods, mut is_open): (Vec<Period>, bool) = (Vec::new(), false);
-    for next in spans.into_iter().map(Period::from) {
-        let is_continued = |last: &&mut Period| {
-            !last.is_inferred && !next.is_inferred && next.from == last.until + 1 && next.first >= last.last
-        };
-        match periods.last_mut().filter(is_continued) {
-            Some(last) if is_open => (last.last, last.until) = (next.last, next.until),
-            last => {
-                is_open = last.is_some();
-                periods.push(next);
-            }
-        }
-    }
+pub fn periods(spans: impl IntoIterator<Item = Span>) -> Vec<Period> {
+    let mut periods = Vec::new();
+    spans.into_iter().for_each(|span| add_span(&mut periods, span));
     periods
+}
+
+/// One step of [`periods`].
+pub(crate) fn add_span(periods: &mut Vec<Period>, span: Span) {
+    let next = Period::from(span);
+    let continues = |last: &Period, next: &Period| {
+        !last.is_inferred && !next.is_inferred && next.from == last.until + 1 && next.first >= last.last
+    };
+    match &mut periods[..] {
+        [.., before, last] if continues(before, last) && continues(last, &next) => {
+            (last.last, last.until) = (next.last, next.until);
+        }
+        _ => periods.push(next),
+    }
 }
 
 /// Periods in which the clock neither went back nor jumped far ahead.
@@ -143,7 +146,7 @@ fn contradiction(runs: &[Run], earlier: usize, later: usize, now: i64) -> Option
 
 /// What the clocks of one log have shown.
 #[derive(Debug)]
-pub(crate) struct ClockHistory {
+pub struct ClockHistory {
     observed: Vec<Period>,
     inferred: Vec<Period>,
     /// The first and the last second of each unreliable range.
@@ -153,7 +156,7 @@ pub(crate) struct ClockHistory {
 
 impl ClockHistory {
     /// `now` is the time by the reader's clock.
-    pub(crate) fn new(mut periods: Vec<Period>, now: i64) -> ClockHistory {
+    pub fn new(mut periods: Vec<Period>, now: i64) -> ClockHistory {
         periods.sort_unstable();
         periods.dedup();
         let (inferred, observed): (Vec<_>, Vec<_>) = periods.into_iter().partition(|one| one.is_inferred);
@@ -167,13 +170,13 @@ impl ClockHistory {
     }
 
     /// The unreliable range that contains `time`.
-    pub(crate) fn unreliable(&self, time: i64) -> Option<(i64, i64)> {
+    pub fn unreliable(&self, time: i64) -> Option<(i64, i64)> {
         self.unreliable.iter().copied().find(|(from, until)| (*from..=*until).contains(&time))
     }
 
     /// Whether an inferred span is in the past, and fits between the states before and after it. One that a jump of the clock has
     /// caused does not.
-    pub(crate) fn admits(&self, span: impl Into<Period>) -> bool {
+    pub fn admits(&self, span: impl Into<Period>) -> bool {
         let span: Period = span.into();
         let contradicts = |other: &Period| {
             other.last < span.first && other.until > span.from + RESOLUTION
@@ -183,7 +186,7 @@ impl ClockHistory {
     }
 
     /// The ranges of times between `from` and `until` whose states are unknown or unreliable, in order.
-    pub(crate) fn unknown(&self, from: i64, until: i64) -> Vec<(i64, i64)> {
+    pub fn unknown(&self, from: i64, until: i64) -> Vec<(i64, i64)> {
         let inferred = self.inferred.iter().filter(|period| self.admits(**period));
         let mut known: Vec<(i64, i64)> =
             self.observed.iter().chain(inferred).map(|period| (period.from, period.until)).collect();
