@@ -1,15 +1,10 @@
 //! `--backup-url` and the flags beside it.
 
-use std::time::Duration;
-
 use backup::{Keys, Objects, Plan};
 use server::Backups;
 
 use crate::flags::Given;
 use crate::note::{Level, Note};
-
-/// How often, and after how many bytes, what was committed since is written.
-const INCREMENTS: (Duration, usize) = (Duration::from_secs(20), 10 << 20);
 
 /// # Errors
 /// A value is wrong, or there is one without a URL.
@@ -34,7 +29,7 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
     notes.extend(
         to.warnings().iter().map(|warning| Note::new(Level::Warn, warning).text("flag", "--backup-url")),
     );
-    let (increments, increment_bytes) = INCREMENTS;
+    let (increments, increment_bytes) = Plan::INCREMENTS;
     Ok(Some(Backups {
         to,
         keys: Keys::read(&key).map_err(words)?,

@@ -44,6 +44,11 @@ pub struct Plan {
     pub drills: Option<Schedule>,
 }
 
+impl Plan {
+    /// The `increments` and `increment_bytes` of every member.
+    pub const INCREMENTS: (Duration, usize) = (Duration::from_secs(20), 10 << 20);
+}
+
 /// How often the writer checks what is due.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 
