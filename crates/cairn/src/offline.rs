@@ -22,6 +22,7 @@ mod restore;
 mod staging;
 mod status;
 mod stopped;
+pub(crate) mod store;
 pub(crate) mod temporary;
 
 pub use defragment::defragment;

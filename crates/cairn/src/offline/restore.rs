@@ -21,7 +21,7 @@ use api::etcdserverpb::Metadata;
 use apply::{Machine, Options};
 use backend::room::{self, Margin};
 use backend::{Backend, Storage};
-use backup::{Origin, Parent};
+use backup::{Moment, Origin, Parent, RestorePoint};
 use bolt::digest;
 use datadir::{DataDir, StateFile};
 use migrate::{Phase, Progress, ProgressReader};
@@ -62,7 +62,17 @@ pub struct Restore {
     pub after_term: Option<u64>,
 }
 
-/// How far the term of a restored member is above that, which allows for elections that reached no backup. A restore keeps the
+impl Restore {
+    /// Records that the file has this state of scheduled backups, whose revisions and terms clients have seen.
+    pub(crate) fn continue_from(&mut self, found: &RestorePoint, bump: u64) {
+        let Moment { index, revision, .. } = found.moment;
+        self.bump = Some(bump).filter(|bump| *bump > 0);
+        self.parent = Some(Parent { timeline: found.timeline, index, revision });
+        self.after_term = Some(found.highest_term);
+    }
+}
+
+/// How far the term of a restored member is above `after_term`, which allows for elections that reached no backup. A restore keeps the
 /// cluster ID, and clients such as Patroni reject a lower term than they have seen under that ID.
 const TERM_GAP: u64 = 1_000;
 

@@ -12,10 +12,10 @@ use std::pin::Pin;
 use api::human_size;
 use api::limits::TXN_STACK_BYTES;
 use backup::{
-    Archive, Catalog, Id, Keys, Moment, Objects, Parent, Removed, RestorePoint, Retention, Route, Surplus,
-    Until, Wanted, time_text, unix_time,
+    Archive, Id, Keys, Moment, Objects, Removed, RestorePoint, Retention, Route, Surplus, Until, Wanted,
+    time_text, unix_time,
 };
-use ctl::{Call, Command, Failure, Relatives, Run};
+use ctl::{Call, Command, Failure, Run};
 use go::flags::{Flag, Kind, flag, switch, text};
 use tempfile::TempDir;
 
@@ -25,6 +25,7 @@ use super::commands::{COMPRESSION, NEW_MEMBER};
 use super::confirm::{DRY_RUN, YES, confirm};
 use super::progress::Line;
 use super::restore;
+use crate::offline::store::{Store, described};
 use crate::offline::{self, Staging, temporary};
 
 /// Where the backups are.
@@ -166,7 +167,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let store = Store::of(call)?;
     if is_dry_run {
         return block_on(async || {
-            let archive = store.settled(call, wanted).await?;
+            let archive = store.settled(wanted).await?;
             let found = backup::find(&archive, wanted).await?;
             let found = store.note(&archive, found, wanted).await;
             let (state, cluster, from) = (described(found.moment), archive.cluster, objects(&found.route));
@@ -176,7 +177,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let scratch = Staging::scratch(&options.data_dir)?;
     options.snapshot = scratch.path().join("snapshot.db");
     let (source, found) = block_on(async || {
-        let archive = store.settled(call, wanted).await?;
+        let archive = store.settled(wanted).await?;
         let found = save_to(&store, &archive, wanted, scratch.path(), &options.snapshot).await?;
         eprintln!("restoring cluster {:x} from {}", archive.cluster, objects(&found.route));
         Ok((archive.cluster, found))
@@ -187,9 +188,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
         return Err(Failure::from(format!("entry {index} has revision {reached}, not {revision}")));
     }
     let bump = bump(call, &found);
-    options.bump = Some(bump).filter(|bump| *bump > 0);
-    options.parent = Some(Parent { timeline: found.timeline, index, revision: reached });
-    options.after_term = Some(found.highest_term);
+    options.continue_from(&found, bump);
     restore::make(&options)?;
     let state =
         format!("--timeline {} --at {reached} --index {index} --bump-revision {bump}", found.timeline);
@@ -218,9 +217,8 @@ fn save(call: &Call) -> Result<String, Failure> {
     let (wanted, store) = (wanted(call)?, Store::of(call)?);
     let scratch =
         scratch_in(to.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
-    let found = block_on(async || {
-        save_to(&store, &store.settled(call, wanted).await?, wanted, scratch.path(), &to).await
-    })?;
+    let found =
+        block_on(async || save_to(&store, &store.settled(wanted).await?, wanted, scratch.path(), &to).await)?;
     Ok(format!("{} has {}\n", to.display(), described(found.moment)))
 }
 
@@ -325,7 +323,7 @@ fn retire(call: &Call) -> Result<String, Failure> {
     let explain = |seconds: i64| {
         eprintln!("waiting {seconds} s to see whether the cluster of this timeline is running")
     };
-    block_on(async || Ok(backup::retire(&store.with(call, wanted).await?, timeline, explain).await?))?;
+    block_on(async || Ok(backup::retire(&store.with(wanted).await?, timeline, explain).await?))?;
     Ok(format!("retired timeline {timeline}; its backups can still be restored with --timeline {timeline}\n"))
 }
 
@@ -336,10 +334,6 @@ fn objects(route: &Route) -> String {
         1 => format!("{name} and an increment ({bytes})"),
         count => format!("{name} and {count} increments ({bytes})"),
     }
-}
-
-fn described(at: Moment) -> String {
-    format!("the state of {}, revision {}", time_text(at.time), at.revision)
 }
 
 /// Describes a gap by the states around it.
@@ -360,12 +354,6 @@ fn each(what: &str, names: &[String]) -> String {
     names.iter().map(|name| format!("{what} {name}\n")).collect()
 }
 
-/// The folder or bucket of the backups, and their keys.
-struct Store {
-    root: Objects,
-    keys: Keys,
-}
-
 impl Store {
     fn of(call: &Call) -> Result<Store, Failure> {
         let url = match (arguments(call)?.1, call.flags.text(spelling(call, &["backup-url", "url"])?)) {
@@ -379,126 +367,17 @@ impl Store {
         let keys = Keys::read(&or_variable(call.flags.text("key-file"), "ETCD_BACKUP_KEY_FILE"))?;
         let root = Objects::open(&url, &tls::Client::default())?;
         root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
-        Ok(Store { root, keys })
-    }
-
-    /// The clusters that `--cluster` allows.
-    async fn all(&self, call: &Call) -> Result<Vec<Archive>, Failure> {
-        let wanted = call.flags.text("cluster");
-        let mut all = Archive::all(&self.root, &self.keys).await?;
-        if !wanted.is_empty() {
-            let id = u64::from_str_radix(wanted, 16);
-            let id = id.map_err(|_| Failure::args(format!("{wanted:?} is not a cluster ID")))?;
-            all.retain(|archive| archive.cluster == id);
-        }
-        Ok(all)
-    }
-
-    /// The one cluster, once it is clear which of its timelines has the wanted state.
-    async fn settled(&self, call: &Call, wanted: Wanted) -> Result<Archive, Failure> {
-        let archive = self.with(call, wanted).await?;
-        let explain = |seconds| {
-            eprintln!(
-                "the cluster has just restarted, or a copy of it has started; waiting up to {seconds} s for another writer"
-            );
-        };
-        backup::settle(&archive, wanted, explain).await?;
-        Ok(archive)
-    }
-
-    /// Prints what the operator may not expect about a result. Returns it with the highest revision of all clusters.
-    async fn note(&self, archive: &Archive, found: RestorePoint, wanted: Wanted) -> RestorePoint {
-        for damage in &found.avoided {
-            eprintln!("{damage}; other objects lead to the same state");
-        }
-        if !found.is_latest_timeline {
-            let kind = if found.is_retired_timeline { "retired" } else { "earlier" };
-            eprintln!(
-                "this state is of the {kind} timeline {} of cluster {:x}",
-                found.timeline, archive.cluster
-            );
-        }
-        for (timeline, end) in found.retired_rivals.iter().filter(|_| wanted.timeline.is_none()) {
-            eprintln!(
-                "another cluster with this ID was retired with {}; --timeline {timeline} selects that one instead",
-                described(*end)
-            );
-        }
-        let relatives = Relatives::load(&self.root, &self.keys).await;
-        // Machines that were started without their data have backed up an empty cluster.
-        match relatives
-            .alternative(archive.cluster, found.timeline)
-            .filter(|_| wanted == Until::Newest.into())
-        {
-            Some(other) if other.cluster == archive.cluster => eprintln!(
-                "this cluster began a new timeline after {}; --timeline {} selects that state instead",
-                described(other.end),
-                other.timeline
-            ),
-            Some(other) => eprintln!(
-                "a restore has changed this cluster's ID, and the other ID has {}; --cluster {:x} --timeline {} selects that state instead",
-                described(other.end),
-                other.cluster,
-                other.timeline
-            ),
-            None => {}
-        }
-        let is_plain = found.route.full.stored.as_ref().is_some_and(|stored| stored.key.is_none());
-        if is_plain && archive.has_keys() {
-            eprintln!("{} is not encrypted, so the key does not vouch for it", found.route.full.name);
-        }
-        RestorePoint {
-            highest_revision: found.highest_revision.max(relatives.highest_revision),
-            highest_term: found.highest_term.max(relatives.highest_term),
-            ..found
-        }
+        Ok(Store {
+            root,
+            keys,
+            cluster: call.flags.text("cluster").to_owned(),
+            report: |text| eprintln!("{text}"),
+        })
     }
 
     /// The one cluster that the command is about.
     async fn one(&self, call: &Call) -> Result<Archive, Failure> {
-        self.with(call, Wanted { timeline: timeline(call)?, until: Until::Newest }).await
-    }
-
-    /// The one of several IDs that has the wanted state, if restores have given them to one cluster in turn.
-    async fn followed(&self, all: &[Archive], wanted: Wanted) -> Option<Archive> {
-        let any = all.first()?.cluster;
-        let relatives = Relatives::settled(&self.root, &self.keys, any).await;
-        let id = relatives.follow(any, wanted).filter(|_| relatives.family(any).len() == all.len())?;
-        eprintln!(
-            "using the backups of cluster {id:x}; --cluster selects another ID of this restored cluster"
-        );
-        all.iter().find(|archive| archive.cluster == id).cloned()
-    }
-
-    /// The one cluster with the wanted state.
-    async fn with(&self, call: &Call, wanted: Wanted) -> Result<Archive, Failure> {
-        let (mut matching, mut choices) = (Vec::new(), String::new());
-        let mut all = self.all(call).await?;
-        if all.len() <= 1 {
-            return all.pop().ok_or_else(|| Failure::from("there are no backups".to_owned()));
-        }
-        if wanted.timeline.is_none()
-            && let Some(archive) = self.followed(&all, wanted).await
-        {
-            return Ok(archive);
-        }
-        for archive in all {
-            let catalog = Catalog::load(&archive).await?;
-            if catalog.timelines().is_empty() {
-                choices += &format!("\n({:x} has not finished its first full backup)", archive.cluster);
-            }
-            for one in catalog.timelines() {
-                if Some(one.id) == wanted.timeline {
-                    matching.push(archive.clone());
-                }
-                for (from, to) in one.ranges(&catalog.known_defects(&one)) {
-                    let (from, to) = (time_text(from.time), time_text(to.time));
-                    choices += &format!("\n{:x} from {from} to {to}", archive.cluster);
-                }
-            }
-        }
-        let why = "there are backups of several clusters; pass --cluster with one of these IDs:";
-        matching.pop().filter(|_| matching.is_empty()).ok_or_else(|| Failure::from(format!("{why}{choices}")))
+        self.with(Wanted { timeline: timeline(call)?, until: Until::Newest }).await
     }
 }
 

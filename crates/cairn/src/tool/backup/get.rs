@@ -24,7 +24,7 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
     let (wanted, store) = (wanted(call)?, Store::of(call)?);
     let (cluster, state, pairs) = block_on(async || {
-        let archive = store.settled(call, wanted).await?;
+        let archive = store.settled(wanted).await?;
         let (found, pairs) = backup::get(&archive, wanted, &range).await?;
         Ok((archive.cluster, store.note(&archive, found, wanted).await.moment, pairs))
     })?;

@@ -12,7 +12,7 @@ pub(super) fn list(call: &Call) -> Result<String, Failure> {
     let (format, store) = (Format::parse(call.flags.text("write-out"))?, Store::of(call)?);
     let clusters = block_on(async || {
         let mut clusters = Vec::new();
-        for archive in store.all(call).await? {
+        for archive in store.all().await? {
             clusters.push(Listing::of(archive.cluster, &Catalog::load(&archive).await?));
         }
         Ok(clusters)

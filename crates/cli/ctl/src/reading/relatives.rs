@@ -38,9 +38,10 @@ pub struct Relatives {
 
 impl Relatives {
     /// Backups of other clusters that cannot be read are reported, but prevent no restore.
-    pub async fn load(root: &Objects, keys: &Keys) -> Relatives {
-        let report =
-            |error: &backup::Error| eprintln!("cannot read the backups of all clusters at this URL: {error}");
+    pub async fn load(root: &Objects, keys: &Keys, report: fn(&str)) -> Relatives {
+        let report = |error: &backup::Error| {
+            report(&format!("cannot read the backups of all clusters at this URL: {error}"))
+        };
         let (mut all, mut highest_revision, mut highest_term) = (Vec::new(), 0, 0);
         for archive in Archive::all(root, keys).await.inspect_err(report).unwrap_or_default() {
             let catalog = Catalog::load(&archive).await.inspect_err(report).unwrap_or_default();
@@ -61,8 +62,8 @@ impl Relatives {
 
     /// As [`Relatives::load`]. A copy of `cluster` that has just started looks like its successor until the original writes again,
     /// so this waits for that.
-    pub async fn settled(root: &Objects, keys: &Keys, cluster: u64) -> Relatives {
-        let all = Relatives::load(root, keys).await;
+    pub async fn settled(root: &Objects, keys: &Keys, cluster: u64, report: fn(&str)) -> Relatives {
+        let all = Relatives::load(root, keys, report).await;
         let Some(successor) = all.successor(cluster) else { return all };
         let earlier = all.related(cluster).filter(|one| one.cluster != successor);
         // An idle original writes again when the copy begins its backups.
@@ -70,11 +71,11 @@ impl Relatives {
         let expected = |one: &Relative| began.clamp(one.written, one.written + backup::IDLE_HEARTBEAT);
         let written = earlier.map(expected).max().unwrap_or(0);
         let left @ 1.. = (written + HEARTBEAT - unix_time()).min(HEARTBEAT) else { return all };
-        eprintln!(
+        report(&format!(
             "cluster {successor:x} was just restored; waiting {left} s to see whether the original is running"
-        );
+        ));
         tokio::time::sleep(Duration::from_secs(left.unsigned_abs())).await;
-        Relatives::load(root, keys).await
+        Relatives::load(root, keys, report).await
     }
 
     /// The IDs that restores connect with this one, and itself.

@@ -186,11 +186,11 @@ impl Source {
         let Ok(root) = Objects::open(&self.url, &tls::Client::default()) else { return };
         let Ok(keys) = Keys::read(&self.key_file) else { return };
         let own = self.cluster;
-        let having = Relatives::load(&root, &keys).await.having(own, wanted);
+        let having = Relatives::load(&root, &keys, |text| eprintln!("{text}")).await.having(own, wanted);
         if having.is_empty() || having.contains(&own) {
             return;
         }
-        let all = Relatives::settled(&root, &keys, own).await;
+        let all = Relatives::settled(&root, &keys, own, |text| eprintln!("{text}")).await;
         match all.follow(own, wanted).filter(|_| all.successor(own) == Some(own)) {
             Some(earlier) => {
                 eprintln!("This state is from before a restore, when the cluster had the ID {earlier:x}.");
