@@ -31,6 +31,7 @@ mod reads;
 mod regions;
 mod repair;
 mod replicas;
+mod restore_if_empty;
 mod runbooks;
 mod scheduled_backups;
 mod secret;

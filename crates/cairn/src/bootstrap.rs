@@ -76,6 +76,20 @@ pub(crate) fn warn_ignored_discovery(config: &Config, wal_dir: &str) {
 
 /// `--join`: bootstraps a cluster with the other machines, or joins theirs.
 fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) -> Result<Found, String> {
+    let (join_config, shared) = applicant(config, name, ports, peer_tls)?;
+    match wait(server::find_cluster(&join_config, shared))?? {
+        Joined::Cluster(cluster) => of_cluster(config, cluster).map(Found::Cluster),
+        Joined::Moved(urls) => Ok(Found::Moved(urls)),
+    }
+}
+
+/// The settings and the ports with which a machine without data responds to the others.
+pub(crate) fn applicant(
+    config: &Config,
+    name: &str,
+    ports: &[Listener],
+    peer_tls: tls::Client,
+) -> Result<(JoinConfig, Vec<Listener>), String> {
     let shared: io::Result<Vec<Listener>> =
         ports.iter().filter_map(|port| port.share().transpose()).collect();
     let shared = shared.map_err(|error| format!("cannot answer other members: {error}"))?;
@@ -84,14 +98,12 @@ fn join(config: &Config, name: &str, ports: &[Listener], peer_tls: tls::Client) 
         addresses: url::strings(&config.join.addresses),
         founders: config.join.founders,
         token: config.member.cluster_token.clone(),
+        restore_if_empty: config.member.restore_if_empty,
         peer_urls: url::strings(&config.advertise_peer_urls),
         tls: peer_tls,
         secret: config.member.duties.secret.clone(),
     };
-    match wait(server::find_cluster(&join_config, shared))?? {
-        Joined::Cluster(cluster) => of_cluster(config, cluster).map(Found::Cluster),
-        Joined::Moved(urls) => Ok(Found::Moved(urls)),
-    }
+    Ok((join_config, shared))
 }
 
 /// A cluster whose members were found over the network.

@@ -196,6 +196,7 @@ impl Config {
             replica_of,
             ..config.member
         };
+        backups::check_restore(&member, &config.initial_cluster, &discovery)?;
         let note = starting(&given, &discovery);
         Ok((
             Config {

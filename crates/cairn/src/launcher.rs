@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::mpsc::Sender;
+use std::time::Duration;
 
 use server::{Answer, ClusterState, StartError, Step, Waiting};
 
@@ -9,7 +10,11 @@ use crate::bootstrap::{self, Bootstrap, Found};
 use crate::config::{Config, url};
 use crate::listeners::Ports;
 use crate::note::{Level, Note};
+use crate::offline::{check_no_restore, newest};
 use crate::{logging, repair, systemd};
+
+/// The shortest and the longest pause after a failed restore.
+const RESTORE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
 /// A process between the opening of its ports and the start of its member.
 pub(crate) struct Launcher<'a> {
@@ -18,11 +23,13 @@ pub(crate) struct Launcher<'a> {
     ports: Option<Ports>,
     /// Set from the first step on whose time grows with the data.
     extension: Option<Sender<Infallible>>,
+    /// The pause after the next failed restore.
+    backoff: Duration,
 }
 
 impl<'a> Launcher<'a> {
     pub(crate) fn new(config: &'a Config, ports: Ports) -> Self {
-        Launcher { config, ports: Some(ports), extension: None }
+        Launcher { config, ports: Some(ports), extension: None, backoff: RESTORE_BACKOFF.0 }
     }
 
     pub(crate) fn take_ports(&mut self) -> Ports {
@@ -32,7 +39,9 @@ impl<'a> Launcher<'a> {
 
 impl server::Launcher for Launcher<'_> {
     fn search(&mut self, member: &mut server::Config) -> Result<Answer, StartError> {
-        crate::offline::check_no_restore(&member.data_dir).map_err(StartError::Cluster)?;
+        if !member.restore_if_empty {
+            check_no_restore(&member.data_dir).map_err(StartError::Cluster)?;
+        }
         let ports = self.take_ports();
         let found =
             bootstrap::find(self.config, &member.duties.name, &ports.listeners.peer, member.peer_tls.clone());
@@ -54,6 +63,32 @@ impl server::Launcher for Launcher<'_> {
         self.ports = Some(Ports::open(self.config).map_err(StartError::Cluster)?);
         let Some(cluster) = granted else { return Ok(Answer::RepairBlocked) };
         Ok(enter(bootstrap::of_cluster(self.config, cluster).map_err(StartError::Cluster)?, member))
+    }
+
+    fn restore(&mut self, member: &server::Config) -> Result<Option<Answer>, StartError> {
+        let ports = &self.ports.as_ref().expect("the ports are open between two steps").listeners.peer;
+        let attempt = async {
+            // The other machines and liveness probes keep connecting.
+            let (join, ports) =
+                bootstrap::applicant(self.config, &member.duties.name, ports, member.peer_tls.clone())?;
+            server::answer_probes(&join, ports)?;
+            match newest::restore(member.clone()).await {
+                Ok(true) => {}
+                Ok(false) => {
+                    check_no_restore(&member.data_dir)?;
+                    tracing::info!("there are no backups to restore; beginning a new cluster");
+                    return Ok(Some(Answer::NoBackups));
+                }
+                Err(reason) => {
+                    let hint = "remove the cause, or run `cairn restore` on this machine with the flags that select a state";
+                    tracing::warn!(reason, hint, "waiting to restore the newest backup");
+                    tokio::time::sleep(self.backoff).await;
+                    self.backoff = RESTORE_BACKOFF.1.min(2 * self.backoff);
+                }
+            }
+            Ok(None)
+        };
+        bootstrap::wait(attempt).flatten().map_err(StartError::Cluster)
     }
 
     fn wait(&mut self, step: Waiting<'_>) -> Result<(), StartError> {
@@ -78,6 +113,7 @@ impl server::Launcher for Launcher<'_> {
 fn enter(cluster: Bootstrap, member: &mut server::Config) -> Answer {
     let Bootstrap { members, state, initial_cluster, token, server_name } = cluster;
     let message = match state {
+        ClusterState::New if member.restore_if_empty => "found no cluster to join",
         ClusterState::New => "beginning a new cluster",
         ClusterState::Existing => "joining an existing cluster",
     };

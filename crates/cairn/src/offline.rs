@@ -18,6 +18,7 @@ mod defragment;
 mod error;
 mod hash;
 mod kind;
+pub(crate) mod newest;
 mod restore;
 mod staging;
 mod status;

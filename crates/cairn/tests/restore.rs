@@ -98,6 +98,7 @@ impl Backup {
             bump: None,
             parent: None,
             after_term: None,
+            allows_other_files: false,
             compresses: false,
         }
     }

@@ -1,8 +1,10 @@
 //! `--backup-url` and the flags beside it.
 
 use backup::{Keys, Objects, Plan};
-use server::Backups;
+use server::{Backups, ClusterState};
 
+use super::cluster;
+use super::discovery::Discovery;
 use crate::flags::Given;
 use crate::note::{Level, Note};
 
@@ -50,6 +52,26 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
         },
         log_bytes: log_bytes(given),
     }))
+}
+
+/// Refuses a `--restore-if-empty` that could not work. It does so at every start, and not only once the disks are lost.
+pub(super) fn check_restore(
+    member: &server::Config,
+    initial_cluster: &str,
+    discovery: &Discovery,
+) -> Result<(), String> {
+    let names_others = cluster::parse(initial_cluster).is_ok_and(|members| members.len() > 1);
+    let discovers = !discovery.srv.is_empty() || !discovery.service.endpoints.is_empty();
+    if !member.restore_if_empty {
+        Ok(())
+    } else if member.backup.is_none() {
+        Err("--restore-if-empty needs the --backup-url to restore from".to_owned())
+    } else if member.cluster_state == ClusterState::New && (names_others || discovers) {
+        Err("--restore-if-empty needs a single member or --join: the members of --initial-cluster or of a discovery could each \
+             restore another state".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
 /// `--backup-log-bytes`. The disk is sized by the quota, so the default does not exceed that, unless it is below three segments.

@@ -257,6 +257,8 @@ pub(crate) const FLAGS: &[Flag] = &[
         "How often the leader restores its newest backup as a test: an interval, a cron expression, or off."),
     row(CAIRNS, "backup-log-bytes", Unsigned, "512000000", Active,
         "Bytes of WAL to retain in case backups cannot be written. A smaller quota lowers the default."),
+    row(CAIRNS, "restore-if-empty", Bool, "false", Active,
+        "Restore the newest backup at --backup-url instead of creating an empty cluster. For a single member or --join. The start waits while the backups are unreadable or ambiguous."),
     row(CAIRNS, "enable-console", Bool, "true", Active,
         "Serve the web console at /console/ on every listener that has the JSON gateway."),
     row(CAIRNS, "enable-console-writes", Bool, "false", Active,

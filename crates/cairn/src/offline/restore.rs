@@ -34,7 +34,7 @@ use super::kind;
 use super::staging::{Published, Staging, is_free, make_dir, own_as, resolve, sync_dir};
 
 /// What to restore. The names and URLs of the members are already checked.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Restore {
     /// The backup.
     pub snapshot: PathBuf,
@@ -48,6 +48,8 @@ pub struct Restore {
     pub token: String,
     /// The new data directory. It does not exist or is empty.
     pub data_dir: PathBuf,
+    /// Accept other files than `member` in it, as the start of a member does.
+    pub allows_other_files: bool,
     /// The directory for the log, if it is not in the data directory. It does not exist or is empty.
     pub wal_dir: Option<PathBuf>,
     /// Accept a file without a SHA-256, or with a wrong one.
@@ -216,7 +218,7 @@ pub(crate) fn check_free(options: &Restore) -> Result<(), Error> {
 
 fn free_dirs(options: &Restore) -> Result<LogPlace<'_>, Error> {
     let (data, log) = (resolve(&options.data_dir)?, options.wal_dir.as_deref().map(resolve).transpose()?);
-    if !is_free(&options.data_dir, log.as_deref()) {
+    if !options.allows_other_files && !is_free(&options.data_dir, log.as_deref()) {
         return Err(Error::DataDir(options.data_dir.clone()));
     }
     let Some((dir, log)) = options.wal_dir.as_deref().zip(log) else {

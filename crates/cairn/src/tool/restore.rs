@@ -82,18 +82,13 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
         dir => base.join(dir),
     };
     Ok(Restore {
-        snapshot: PathBuf::new(),
-        etcd_wal_dir: None,
         members: members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect(),
         name,
         token: text("initial-cluster-token"),
         data_dir,
         wal_dir: Some(wal_dir),
-        skip_hash_check: false,
         compresses: super::files::compresses(call)?,
-        bump: None,
-        parent: None,
-        after_term: None,
+        ..Restore::default()
     })
 }
 

@@ -71,13 +71,19 @@ pub struct Flags<'a> {
     pub force_new_cluster: bool,
     /// `--no-takeover`.
     pub no_takeover: bool,
+    /// `--restore-if-empty`.
+    pub restore_if_empty: bool,
+    /// Another machine has the first address of `--join`. That one reads the backups for all founders.
+    pub is_after_first: bool,
 }
 
-/// What the other machines have answered during this start.
+/// What the other machines and the backups have answered during this start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// There is no cluster yet, and this machine is one of its founders.
     NoCluster,
+    /// The same, and there are no backups either.
+    NoBackups,
     /// The cluster has a place for this machine.
     Admitted,
     /// The cluster has moved from these machines to the members at these peer URLs.
@@ -95,6 +101,8 @@ pub enum Step {
     Search,
     /// The same, once a member has confirmed that it continues the data of this replica.
     SearchWithData,
+    /// Restore the newest backup as a cluster of one. If that fails, the start begins again: a cluster may have returned.
+    Restore,
     /// Convert the directory of etcd.
     TakeOver,
     /// Fetch a snapshot as a replica.
@@ -157,6 +165,7 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
     let has_sources = directory.was_member || !flags.replica_of.is_empty();
     let joins = flags.has_join && !directory.was_member && !is_told_to_follow && !has_moved;
     let is_for_members = flags.force_new_cluster || !(has_sources || joins);
+    let restores = flags.restore_if_empty && (!flags.is_after_first || planted::is("every-founder-restores"));
     match (directory.role, directory.data, answer) {
         (_, _, None) if directory.is_repairing                   => Step::Repair,
         (Promoting, ..)                                          => Step::Promote,
@@ -178,7 +187,8 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
         (Following, ..)                                          => Step::SearchWithData,
         (_, Data::Complete, _)                                   => Step::Resume,
         (Member, _, None | Some(Answer::RepairBlocked))          => Step::Search,
-        (Member, _, Some(Answer::NoCluster))                     => Step::Found,
+        (Member, _, Some(Answer::NoCluster)) if restores         => Step::Restore,
+        (Member, _, Some(Answer::NoCluster | Answer::NoBackups)) => Step::Found,
         (Member, _, Some(Answer::Admitted))                      => Step::Join,
         (Member, _, Some(Answer::Moved(_)))                      => Step::Fetch,
     }

@@ -58,6 +58,8 @@ pub struct Config {
     pub cluster_token: String,
     /// `--no-takeover`: leave a data directory of etcd alone, and refuse to start on it.
     pub no_takeover: bool,
+    /// `--restore-if-empty`: restore the newest backup instead of creating an empty cluster.
+    pub restore_if_empty: bool,
     /// `--v2-deprecation`: any stage but `write-only` lets a takeover drop the keys of the v2 API.
     #[default(vec!["write-only".to_owned()])]
     pub v2_deprecation: Vec<String>,

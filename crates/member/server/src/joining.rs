@@ -25,6 +25,8 @@ pub struct JoinConfig {
     pub founders: usize,
     /// `--initial-cluster-token`.
     pub token: String,
+    /// `--restore-if-empty`.
+    pub restore_if_empty: bool,
     /// Where other members reach this one, if it is at none of the addresses.
     pub peer_urls: Vec<String>,
     /// How to connect to other members.
@@ -59,17 +61,7 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
     let bootstrapping = &config.addresses[..config.founders];
     let by_address = bootstrapping.iter().map(|url| (url.clone(), vec![url.clone()])).collect();
     let ids: Vec<u64> = founders(&by_address, &config.token)?.into_keys().collect();
-    let applicant = Applicant {
-        process: getrandom::u64().map_err(|error| format!("no random number: {error}"))?,
-        name: config.name.clone(),
-        addresses: config.addresses.clone(),
-        founders: config.founders,
-        token: config.token.clone(),
-    };
-    let answer = apply::to_json(&applicant);
-    for listener in listeners {
-        tokio::spawn(peer::answer_all(listener, answer.clone()));
-    }
+    let applicant = answer_probes(config, listeners)?;
     let peers = PeerClient::new(&config.tls, &config.secret);
     let found = duties::joining::find_cluster(&applicant, cluster_id(&ids), &config.peer_urls, &peers).await;
     Ok(Joined::Cluster(match found {
@@ -83,6 +75,26 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
             members: by_name(&config.name, &peer_urls, &members),
         },
     }))
+}
+
+/// Responds on `listeners` as a machine without data, until the caller's runtime ends.
+///
+/// # Errors
+/// There is no random number.
+pub fn answer_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Applicant, String> {
+    let applicant = Applicant {
+        process: getrandom::u64().map_err(|error| format!("no random number: {error}"))?,
+        name: config.name.clone(),
+        addresses: config.addresses.clone(),
+        founders: config.founders,
+        token: config.token.clone(),
+        restore_if_empty: config.restore_if_empty,
+    };
+    let answer = apply::to_json(&applicant);
+    for listener in listeners {
+        tokio::spawn(peer::answer_all(listener, answer.clone()));
+    }
+    Ok(applicant)
 }
 
 /// The members as `--initial-cluster` would name them. Some have no name yet.

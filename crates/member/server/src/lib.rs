@@ -76,7 +76,7 @@ mod tests;
 mod waits;
 mod watching;
 
-pub use crate::joining::{InitialCluster, JoinConfig, Joined, find_cluster};
+pub use crate::joining::{InitialCluster, JoinConfig, Joined, answer_probes, find_cluster};
 pub use crate::moments::revision_at;
 pub use access::root::{RootPassword, password_advice};
 pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};

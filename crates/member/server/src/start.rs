@@ -45,6 +45,11 @@ pub trait Launcher {
         Ok(Answer::RepairBlocked)
     }
 
+    /// Tries once to restore the newest backup, and pauses after a failure. Returns an answer only if there are no backups.
+    fn restore(&mut self, _config: &Config) -> Result<Option<Answer>, StartError> {
+        Err(StartError::Cluster("an embedded member cannot restore a backup at its start".to_owned()))
+    }
+
     /// Runs a step until it ends, or until the program is told to.
     fn wait(&mut self, step: Waiting<'_>) -> Result<(), StartError> {
         members::wait(step).expect("the system can start a thread")
@@ -93,6 +98,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                 launcher.wait(Box::pin(directory::check_join(config, &replica())))?;
                 answer = Some(launcher.search(config)?);
             }
+            Step::Restore => answer = launcher.restore(config)?,
             Step::TakeOver => takeover::take_over(config)?,
             Step::Fetch => {
                 let moved_to = if let Some(Answer::Moved(urls)) = &answer { &urls[..] } else { &[] };
@@ -155,6 +161,12 @@ fn flags(config: &Config) -> Flags<'_> {
         has_join: !config.duties.join.is_empty(),
         force_new_cluster: config.duties.force_new_cluster,
         no_takeover: config.no_takeover,
+        restore_if_empty: config.restore_if_empty,
+        is_after_first: config
+            .duties
+            .join
+            .first()
+            .is_some_and(|first| !config.duties.peer_urls.contains(first)),
     }
 }
 

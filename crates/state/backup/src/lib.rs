@@ -42,6 +42,7 @@
 //! | `prune`, `retention`, `schedule` | what is deleted, and when backups are due |
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal` | the objects and their formats |
+//! | `predecessor` | what a new cluster finds of an earlier one |
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
 
 mod archive;
@@ -62,6 +63,7 @@ mod members;
 mod objects;
 mod origin;
 mod planted;
+mod predecessor;
 mod proxy;
 mod prune;
 mod replay;
@@ -91,6 +93,7 @@ pub use manifest::{Full, Id, Manifest, Parent, Part, Stored};
 pub use moments::{Moment, Moments, time_text, unix_time};
 pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
+pub use predecessor::{has_backups, is_written, unrestored};
 pub use prune::{Removed, Surplus, retire};
 pub use replay::{DECOMPRESSING, Progress, rehearse, save};
 pub use retention::Retention;

@@ -51,6 +51,11 @@ fn no_procedure_of_an_operator_leaves_two_clusters() {
 }
 
 #[test]
+fn no_order_of_starts_restores_two_clusters() {
+    run_scenario("restore-if-empty", 1..9);
+}
+
+#[test]
 fn a_lost_region_gives_way_to_its_standby_and_a_drill_stops_nothing() {
     run_scenario("failover", 1..13);
 }

@@ -12,6 +12,10 @@
 //! bootstraps once more could break it. But then another machine has data, and either answers or is missing; and nobody
 //! bootstraps while an address does not answer. So the first start needs all machines, and a quorum is enough from then on.
 //!
+//! With `--restore-if-empty`, the machine at the first address goes first, and only it reads the backups. If it restores one, it
+//! serves alone and the others join it. If there is none, it bootstraps, and the other founders do so once they see that. Two
+//! machines that both read the backups could find different things.
+//!
 //! One case is left, as in etcd: a disk that is lost between the founder's first vote and the moment when all founders know
 //! that the cluster serves.
 
@@ -79,6 +83,9 @@ pub struct Applicant {
     pub founders: usize,
     /// `--initial-cluster-token`.
     pub token: String,
+    /// `--restore-if-empty`.
+    #[serde(default)]
+    pub restore_if_empty: bool,
 }
 
 impl Applicant {
@@ -139,6 +146,11 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
                     "{url} was started with another --join, --cluster-size or --initial-cluster-token"
                 ));
             }
+            Probe::Applicant(other) if other.restore_if_empty != own.restore_if_empty => {
+                return Err(format!(
+                    "either {url} or this machine lacks --restore-if-empty; give it to all or none"
+                ));
+            }
             Probe::Applicant(other) if processes.contains(&other.process) => {
                 return Err(format!("{url} leads to the same machine as another address of --join"));
             }
@@ -173,6 +185,13 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
     let is_founder = probes[..own.founders].iter().any(|probe| probe.is_from(own.process));
     if !is_founder {
         return Err("this machine joins as soon as the founders, the first of --join, serve".to_owned());
+    }
+    let is_its_turn = probes[0].is_from(own.process) || probes[0].member().is_some();
+    if own.restore_if_empty && !is_its_turn && !planted::is("bootstrap-beside-restore") {
+        return Err(format!(
+            "{}, the first of --join, is reading the backups; its log has the details",
+            own.addresses[0]
+        ));
     }
     names.truncate(own.founders);
     Ok(names)
@@ -239,6 +258,7 @@ mod tests {
                 addresses: (0..self.machines.len()).map(|at| format!("http://m{at}:2380")).collect(),
                 founders: self.founders,
                 token: "t".to_owned(),
+                restore_if_empty: false,
             }
         }
 
@@ -352,6 +372,18 @@ mod tests {
             Member { name: "m0".to_owned(), peer_urls: own.addresses[..1].to_vec(), ..Member::default() };
         assert_eq!(decide_with(vec![first]), Decision::Bootstrap(vec!["m0".to_owned(), "m1".to_owned()]));
         assert_eq!(decide_with(Vec::new()), Decision::Wait("http://m0:2380 has just started".to_owned()));
+    }
+
+    #[test]
+    fn founders_agree_on_restoring_and_an_earlier_release_never_restores() {
+        let earlier = br#"{"process":1,"name":"a","addresses":["a","b"],"founders":2,"token":"t"}"#;
+        let first: Applicant = apply::from_json(earlier).expect("the response of release 0.4.0");
+        let decide_with = |restore_if_empty| {
+            let own = Applicant { process: 2, name: "b".to_owned(), restore_if_empty, ..first.clone() };
+            decide(&own, CLUSTER, &[first.clone(), own.clone()].map(Probe::Applicant))
+        };
+        assert!(matches!(decide_with(false), Decision::Bootstrap(_)));
+        assert!(matches!(decide_with(true), Decision::Wait(why) if why.contains("lacks --restore-if-empty")));
     }
 
     #[test]

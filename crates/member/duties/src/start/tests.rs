@@ -6,8 +6,19 @@ const ROLES: [Role; 6] =
     [Role::Member, Role::Fetched, Role::Following, Role::Diverged, Role::Promoting, Role::Promoted];
 const DATA: [Data; 6] =
     [Data::None, Data::Unused, Data::Complete, Data::LostWal, Data::LostDatabase, Data::Etcd];
-const OPTIONS: [&str; 8] =
-    ["was-member", "handed-over", "repairing", "former-source", "replica-of", "join", "force", "no-takeover"];
+const OPTIONS: [&str; 11] = [
+    "was-member",
+    "handed-over",
+    "repairing",
+    "former-source",
+    "replica-of",
+    "join",
+    "force",
+    "no-takeover",
+    "restore",
+    "after-first",
+    "backups",
+];
 
 /// All steps of a start with some of the [`OPTIONS`], if every question gets `reply`.
 fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> {
@@ -18,6 +29,8 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         has_join: has("join"),
         force_new_cluster: has("force"),
         no_takeover: has("no-takeover"),
+        restore_if_empty: has("restore"),
+        is_after_first: has("after-first"),
     };
     let mut directory = Directory {
         data,
@@ -44,6 +57,8 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
             }
             Step::Repair => answer = Some(&Answer::RepairBlocked),
             Step::Search | Step::SearchWithData => answer = Some(reply),
+            Step::Restore if has("backups") => (directory, answer) = (member(Role::Member), None),
+            Step::Restore => answer = Some(&Answer::NoBackups),
             Step::TakeOver => directory.data = Data::Complete,
             Step::Fetch | Step::Retire => directory = Directory { was_member, ..with_data(Role::Fetched) },
             Step::BeginLog => directory = Directory { was_member, ..with_data(Role::Following) },
@@ -61,6 +76,11 @@ fn each_kind_of_start_has_its_steps() {
     use Role::{Diverged, Following, Member, Promoted, Promoting};
     for (role, data, options, reply, expected) in [
         (Member, Data::None, "", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "backups", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "restore", NoCluster, "[Search, Restore, Found]"),
+        (Member, Data::None, "restore backups", NoCluster, "[Search, Restore, Resume]"),
+        (Member, Data::None, "join restore backups", Admitted, "[Search, Join]"),
+        (Member, Data::None, "join restore backups after-first", NoCluster, "[Search, Found]"),
         (Member, Data::Unused, "join", Admitted, "[Search, Join]"),
         (Member, Data::None, "join", Moved(Vec::new()), "[Search, Fetch, BeginLog, Follow]"),
         (Member, Data::None, "join replica-of", NoCluster, "[Fetch, BeginLog, Follow]"),
@@ -108,7 +128,7 @@ fn every_start_ends_and_none_replaces_the_data_of_a_member() {
                 let taken = steps(role, data, &options, &reply);
                 let is_new = role == Role::Member && matches!(data, Data::None | Data::Unused);
                 let is_allowed = |step: &Step| match step {
-                    Step::Found => is_new && reply == Answer::NoCluster,
+                    Step::Found | Step::Restore => is_new && reply == Answer::NoCluster,
                     Step::Join => (is_new || options.contains(&"repairing")) && reply == Answer::Admitted,
                     Step::Fetch => is_new || role == Role::Diverged,
                     Step::Retire => options.contains(&"handed-over"),

@@ -52,6 +52,7 @@ pub(super) fn about(member: &Member, overview: &OverviewResponse) -> Vec<String>
     advice.extend(member.config().volume_warning.clone());
     advice.extend(server::password_advice(member).map(str::to_owned));
     advice.extend_from_slice(&overview.blocked_tasks);
+    advice.extend(member.scheduled_backups.unrestored());
     if let Some(silent) = member.disk_silence() {
         advice.push(format!(
             "The disk of the log has not answered for {} s. Check it, or stop this member.",

@@ -37,17 +37,26 @@ pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
 /// How long a stopping member waits for an increment once it has closed its connections, or if the last round has failed.
 const LAST_INCREMENT: Duration = Duration::from_secs(5);
 
+/// The first and the longest interval between checks for the backups of an earlier cluster.
+const OLDER_BACKUPS: (Duration, Duration) = (Duration::from_secs(25), Duration::from_secs(600));
+
 /// What the member shares with its backup thread.
 #[derive(Default)]
 pub struct ScheduledBackups {
     pub(crate) control: Control,
     pub(crate) confirmations: Confirmations,
+    unrestored: parking_lot::Mutex<Option<String>>,
 }
 
 impl ScheduledBackups {
     /// How the backups go, as far as this member knows.
     pub fn status(&self) -> backup::Status {
         self.control.status()
+    }
+
+    /// The leader's warning that the cluster has begun empty beside older backups.
+    pub fn unrestored(&self) -> Option<String> {
+        self.status().timeline.and(self.unrestored.lock().clone())
     }
 }
 
@@ -68,7 +77,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let archive =
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
-    let parent = Origin::read(&member.config().dir())?.parent;
+    let Origin { parent, state, .. } = Origin::read(&member.config().dir())?;
     let beginning = Beginning { parent, is_forced: member.config().duties.force_new_cluster };
     let source = ThisMember { member: Arc::clone(member), reader, beginning };
     // A drill that was interrupted has left its files.
@@ -80,6 +89,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
             biased;
             () = &mut writing => return,
             () = control.finishing() => {}
+            () = warn_of_older_backups(member, backups), if state.is_none() => {}
         }
         if timeout(LAST_INCREMENT, writing).await.is_err() {
             let revision = control.status().newest.map(|newest| newest.revision);
@@ -91,6 +101,32 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     });
     runtime.shutdown_background();
     Ok(())
+}
+
+/// Looks for older backups once this member has written its own, and with backoff for as long as it finds some. Never returns.
+async fn warn_of_older_backups(member: &Member, backups: &Backups) {
+    let shared = &member.scheduled_backups;
+    let (mut pause, longest) = OLDER_BACKUPS;
+    loop {
+        let backup::Status { timeline: Some(own), newest: Some(_), .. } = shared.status() else {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            continue;
+        };
+        // The writer reports a bucket that fails.
+        if let Ok(found) = backup::unrestored(&backups.to, member.cluster_id(), own).await {
+            let known = std::mem::replace(&mut *shared.unrestored.lock(), found.clone());
+            match found {
+                Some(advice) if known.is_none() => {
+                    tracing::warn!(advice, "a new cluster runs beside older backups")
+                }
+                // At the first check, a cluster that has just died looks like one that shares the URL.
+                None if pause > OLDER_BACKUPS.0 => return std::future::pending().await,
+                _ => {}
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = longest.min(2 * pause);
+    }
 }
 
 /// Writes an increment before the member gives up its leadership, since the other members may be stopping too.

@@ -73,6 +73,8 @@ impl Transport for SearchHost {
 /// The result of a [`Search`].
 pub(crate) enum Outcome {
     Cluster(ClusterToJoin),
+    /// An attempt to restore has ended. The names of the founders, in case there are no backups.
+    ReadBackups(Vec<String>),
     Rejoined(Result<Option<Grant>, RejoinError>),
     /// The process has reported that it cannot be repaired, and exits.
     NotRepaired,
@@ -145,6 +147,8 @@ pub(crate) struct Joining {
     pub(crate) locked_out: BTreeSet<usize>,
     /// All founders know that the cluster serves: from then on disks may be lost.
     pub(crate) serves: bool,
+    /// With `--restore-if-empty`, whether there are backups.
+    pub(crate) has_backups: Option<bool>,
 }
 
 impl Joining {

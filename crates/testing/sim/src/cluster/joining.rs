@@ -15,9 +15,11 @@
 //! In runs of every kind a learner has most of the log before it is promoted.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use apply::Member;
 use bytes::Bytes;
+use clock::Clock as _;
 use duties::joining::{Applicant, ClusterToJoin};
 use duties::start::{Answer, Step};
 use http::Request;
@@ -101,11 +103,17 @@ impl JoinDriver<'_> {
             addresses: (0..joining.founders).map(peer_url).collect(),
             founders: joining.founders,
             token: String::new(),
+            restore_if_empty: joining.has_backups.is_some(),
         };
+        let restores = self.world.next_step(machine, Some(&Answer::NoCluster)) == Step::Restore;
         self.begin_search(machine, Some(apply::to_json(&applicant)), async move |host| {
-            Outcome::Cluster(
-                duties::joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], host).await,
-            )
+            match duties::joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], host).await {
+                ClusterToJoin::Bootstrap(names) if restores => {
+                    host.sleep(Duration::from_micros(process % (8 * SECOND))).await;
+                    Outcome::ReadBackups(names)
+                }
+                found => Outcome::Cluster(found),
+            }
         })
     }
 
@@ -138,6 +146,7 @@ impl JoinDriver<'_> {
             self.end_search(machine);
             return match outcome {
                 Outcome::Cluster(found) => self.start_member(machine, found),
+                Outcome::ReadBackups(names) => self.world.end_restore(machine, names),
                 Outcome::Rejoined(decision) => self.world.repairs().repair_decided(machine, decision),
                 Outcome::NotRepaired => {
                     self.world.repairs().exit_unrepaired(machine);
@@ -207,6 +216,9 @@ impl JoinDriver<'_> {
             ..Member::default()
         };
         let (answer, expected) = match found {
+            ClusterToJoin::Bootstrap(_) if self.world.joining().has_backups == Some(false) => {
+                (Answer::NoBackups, Step::Found)
+            }
             ClusterToJoin::Bootstrap(_) => (Answer::NoCluster, Step::Found),
             _ => (Answer::Admitted, Step::Join),
         };

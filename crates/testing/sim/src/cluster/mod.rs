@@ -69,6 +69,7 @@
 //! | `placement` | a run of its own: the choice of the leader if some members are far away |
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
+//! | `restores` | a run of its own: machines with `--restore-if-empty` lose all disks, and start in any order |
 //! | `locks` | a run of its own: clients of a lock and an election |
 //! | `quotas` | a run of its own: the limits of tenants, the early removal of history, and the alarm NOSPACE |
 //! | `tenants` | a run of its own, and part of some runs of `repairs` and `backups`: kept history, and tenants that compact and read it |
@@ -119,6 +120,7 @@ mod quotas;
 mod repairs;
 mod request_handler;
 mod requests;
+mod restores;
 mod round_trips;
 pub mod seeds;
 mod service_host;
@@ -141,7 +143,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 29] = [
+const SCENARIOS: [(&str, Scenario); 30] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("distance", distance::run),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
@@ -171,6 +173,7 @@ const SCENARIOS: [(&str, Scenario); 29] = [
     ("growth", operator::growth),
     ("failover", operator::failover),
     ("placement", placement::run),
+    ("restore-if-empty", restores::run),
 ];
 
 /// The names of the scenarios.

@@ -26,7 +26,7 @@ use super::plan::{MILLISECOND, Plan, SECOND, Time};
 use super::world::World;
 
 /// The machines of `--join`. The next one is the standby's.
-const SIZE: usize = 3;
+pub(crate) const SIZE: usize = 3;
 const STANDBY: usize = SIZE;
 
 /// The ID of a member with the default flags.
@@ -191,7 +191,7 @@ impl World {
     }
 
     /// Starts machines within a moment, as a supervisor does.
-    fn boot_all(&mut self, machines: std::ops::Range<usize>) {
+    pub(crate) fn boot_all(&mut self, machines: std::ops::Range<usize>) {
         for machine in machines {
             let delay = 1 + self.env.random.below(300 * MILLISECOND);
             self.env.queue.after(delay, Event::Start(machine));
@@ -202,14 +202,14 @@ impl World {
         (0..SIZE).for_each(|machine| self.joins().stop_machine(machine));
     }
 
-    fn isolate(&mut self, machine: usize, is_cut: bool) {
+    pub(crate) fn isolate(&mut self, machine: usize, is_cut: bool) {
         for other in (0..SIZE).filter(|other| *other != machine) {
             self.env.network.link(machine, other).cut = is_cut;
             self.env.network.link(other, machine).cut = is_cut;
         }
     }
 
-    fn empty(&mut self, machine: usize) {
+    pub(crate) fn empty(&mut self, machine: usize) {
         self.joins().stop_machine(machine);
         self.joins().remove_disk(machine);
     }
@@ -226,7 +226,7 @@ impl World {
         origin.write(&data_dir(&self.slots[machine].disk)).expect("a new disk works");
     }
 
-    fn restore(&mut self, machine: usize, state: &str) {
+    pub(crate) fn restore(&mut self, machine: usize, state: &str) {
         let origin = Origin { state: Some(state.to_owned()), ..Origin::default() };
         self.begin_lone_log(machine, RESTORED, &origin, true);
     }
@@ -245,7 +245,7 @@ impl World {
     }
 
     /// The logs to which clients can write at the machines of `--join`.
-    fn writable_logs(&self) -> BTreeSet<usize> {
+    pub(crate) fn writable_logs(&self) -> BTreeSet<usize> {
         let serves = |machine: &usize| {
             let member = self.slots[*machine].member();
             let is_open = member

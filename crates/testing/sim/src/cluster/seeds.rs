@@ -142,6 +142,8 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("admitted-while-starting", "growth", "a machine joins before the only member has corrected its address"),
     ("lost-region-serves", "failover", "members ignore that their standby was promoted while they were down"),
     ("drill-stops-the-cluster", "failover", "any promoted standby stops its former cluster"),
+    ("every-founder-restores", "restore-if-empty", "a late founder restores the backups of the cluster that it is founding"),
+    ("bootstrap-beside-restore", "restore-if-empty", "founders begin an empty cluster while the first one reads the backups"),
     ("bootstrap-without-all", "join", "a machine without data bootstraps while an address does not answer"),
     ("lost-disk-keeps-its-id", "join", "a member that lost its disk returns under its id"),
     ("replace-the-living", "replacements", "a machine replaces a member that runs, by its name"),

@@ -376,7 +376,13 @@ impl World {
             is_repairing: self.repairs().is_repairing(machine),
             ..Directory::default()
         };
-        next_step(&directory, Flags { has_join: self.joining.is_some(), ..Flags::default() }, answer)
+        let flags = Flags {
+            has_join: self.joining.is_some(),
+            restore_if_empty: self.joining.as_ref().is_some_and(|joining| joining.has_backups.is_some()),
+            is_after_first: machine > 0,
+            ..Flags::default()
+        };
+        next_step(&directory, flags, answer)
     }
 
     /// Starts the member of a machine, unless it runs or must stay off.

@@ -1,0 +1,109 @@
+//! What a cluster that is about to begin, or has begun empty, needs to know about the backups that were there before it.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::archive::Archive;
+use crate::catalog::{Cache, Catalog};
+use crate::error::Error;
+use crate::manifest::{FULLS, Id, LOGS};
+use crate::{time_text, unix_time};
+use crate::objects::Objects;
+use crate::seal::Keys;
+use crate::search::HEARTBEAT;
+use crate::timeline::Timeline;
+
+/// Whether any cluster has a backup below this folder.
+///
+/// # Errors
+/// The folder cannot be read, or has only the remains of backups.
+pub async fn has_backups(root: &Objects) -> Result<bool, Error> {
+    for archive in Archive::all(root, &Keys::default()).await? {
+        let catalog = Catalog::of_manifests(&archive, &mut Cache::new()).await?;
+        let has = async |folder| archive.objects.list(folder).await.map(|objects| !objects.is_empty());
+        if !catalog.names.is_empty() {
+            return Ok(true);
+        }
+        if has(FULLS).await? || has(LOGS).await? {
+            return Err(Error::NotCovered(format!(
+                "the folder {:016x} has backups, but no manifest",
+                archive.cluster
+            )));
+        }
+    }
+    Ok(false)
+}
+
+/// The seconds until the writer of a timeline has written again, if it runs. 0 if it has stopped.
+fn next_write(catalog: &Catalog, timeline: &Timeline) -> i64 {
+    let left = catalog.written_at(timeline) + HEARTBEAT - unix_time();
+    if timeline.newest().closed { 0 } else { left.clamp(0, HEARTBEAT) }
+}
+
+/// Whether a running cluster writes these backups. `on_wait` is called with the most seconds that this takes, if it has to wait.
+///
+/// # Errors
+/// The bucket failed.
+pub async fn is_written(archive: &Archive, on_wait: impl FnOnce(i64)) -> Result<bool, Error> {
+    let mut cache = Cache::new();
+    let before = Catalog::of_manifests(archive, &mut cache).await?;
+    let latest = before.timelines().into_iter().filter(|timeline| timeline.is_latest);
+    let Some(seconds @ 1..) = latest.map(|timeline| next_write(&before, &timeline)).max() else {
+        return Ok(false);
+    };
+    on_wait(seconds);
+    for _ in 0..seconds {
+        sleep(Duration::from_secs(1)).await;
+        let timelines = Catalog::of_manifests(archive, &mut cache).await?.timelines();
+        if timelines.iter().any(|timeline| !before.names.contains(&timeline.end.name)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// A warning if the timeline `own` of `cluster` does not continue the last one that had ended before it. Revisions show that: a
+/// timeline that only follows a gap begins at no lower revision than its predecessor's last.
+///
+/// # Errors
+/// The bucket failed.
+pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<String>, Error> {
+    let load = async |archive: &Archive| Catalog::of_manifests(archive, &mut Cache::new()).await;
+    let catalog = load(&Archive::of(root, cluster, Keys::default())).await?;
+    let founded = catalog.timelines().into_iter().find(|one| one.id == own && one.newest().parent.is_none());
+    let Some((begin, _)) = founded.as_ref().map(Timeline::extent) else { return Ok(None) };
+    let mut older = Vec::new();
+    for archive in Archive::all(root, &Keys::default()).await? {
+        let is_own = archive.cluster == cluster;
+        let catalog = if is_own { &catalog } else { &load(&archive).await? };
+        let mut timelines = catalog.timelines();
+        if is_own {
+            timelines =
+                timelines.into_iter().take_while(|one| one.id != own).filter(|one| !one.is_latest).collect();
+        } else if timelines
+            .iter()
+            .any(|one| catalog.written_at(one) > begin.time || next_write(catalog, one) > 0)
+        {
+            // That cluster only shares the URL.
+            continue;
+        }
+        let ahead = timelines.iter().filter(|one| one.last().revision > begin.revision);
+        older.extend(
+            ahead.map(|one| (catalog.written_at(one), archive.cluster, one.id, one.last(), one.is_retired)),
+        );
+    }
+    let Some((_, other, id, end, false)) = older.into_iter().max_by_key(|(written, ..)| *written) else {
+        return Ok(None);
+    };
+    let dismiss = match other == cluster {
+        true => format!("run `cairn backup retire {id}`"),
+        false => format!("move the folder {other:016x} out of --backup-url"),
+    };
+    Ok(Some(format!(
+        "This cluster began without the data of older backups, which reach revision {} at {}. To get them back, restore the \
+         cluster with `cairn restore --timeline {id}`. If they are not needed, {dismiss}.",
+        end.revision,
+        time_text(end.time)
+    )))
+}
