@@ -1,18 +1,16 @@
 //! What a cluster that is about to begin, or has begun empty, needs to know about the backups that were there before it.
 
-use std::time::Duration;
-
-use tokio::time::sleep;
-
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
 use crate::error::Error;
 use crate::manifest::{FULLS, Id, LOGS};
-use crate::{time_text, unix_time};
 use crate::objects::Objects;
+use crate::prune::is_written_again;
 use crate::seal::Keys;
 use crate::search::HEARTBEAT;
+use crate::session::IDLE_HEARTBEAT;
 use crate::timeline::Timeline;
+use crate::{time_text, unix_time};
 
 /// Whether any cluster has a backup below this folder.
 ///
@@ -35,32 +33,19 @@ pub async fn has_backups(root: &Objects) -> Result<bool, Error> {
     Ok(false)
 }
 
-/// The seconds until the writer of a timeline has written again, if it runs. 0 if it has stopped.
-fn next_write(catalog: &Catalog, timeline: &Timeline) -> i64 {
-    let left = catalog.written_at(timeline) + HEARTBEAT - unix_time();
-    if timeline.newest().closed { 0 } else { left.clamp(0, HEARTBEAT) }
-}
-
 /// Whether a running cluster writes these backups. `on_wait` is called with the most seconds that this takes, if it has to wait.
 ///
 /// # Errors
 /// The bucket failed.
 pub async fn is_written(archive: &Archive, on_wait: impl FnOnce(i64)) -> Result<bool, Error> {
-    let mut cache = Cache::new();
-    let before = Catalog::of_manifests(archive, &mut cache).await?;
-    let latest = before.timelines().into_iter().filter(|timeline| timeline.is_latest);
-    let Some(seconds @ 1..) = latest.map(|timeline| next_write(&before, &timeline)).max() else {
-        return Ok(false);
+    let before = Catalog::of_manifests(archive, &mut Cache::new()).await?;
+    let may_run = |timeline: &Timeline| {
+        let is_recent = unix_time() - before.written_at(timeline) < IDLE_HEARTBEAT + HEARTBEAT;
+        timeline.is_latest && !timeline.newest().closed && is_recent
     };
-    on_wait(seconds);
-    for _ in 0..seconds {
-        sleep(Duration::from_secs(1)).await;
-        let timelines = Catalog::of_manifests(archive, &mut cache).await?.timelines();
-        if timelines.iter().any(|timeline| !before.names.contains(&timeline.end.name)) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let Some(timeline) = before.timelines().into_iter().rfind(may_run) else { return Ok(false) };
+    on_wait(HEARTBEAT);
+    is_written_again(archive, &timeline.end.name).await
 }
 
 /// A warning if the timeline `own` of `cluster` does not continue the last one that had ended before it. Revisions show that: a
@@ -81,9 +66,8 @@ pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<
         if is_own {
             timelines =
                 timelines.into_iter().take_while(|one| one.id != own).filter(|one| !one.is_latest).collect();
-        } else if timelines
-            .iter()
-            .any(|one| catalog.written_at(one) > begin.time || next_write(catalog, one) > 0)
+        } else if timelines.iter().any(|one| catalog.written_at(one) > begin.time)
+            || is_written(&archive, drop).await?
         {
             // That cluster only shares the URL.
             continue;

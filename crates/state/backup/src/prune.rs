@@ -450,7 +450,9 @@ pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Res
 }
 
 /// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.
-async fn is_written_again(archive: &Archive, end: &Name) -> Result<bool, Error> {
+pub(crate) async fn is_written_again(archive: &Archive, end: &Name) -> Result<bool, Error> {
+    // An idle leader publishes in its next round only if it is asked to.
+    archive.request_recheck(&format!("{}-after-{}", end.writer, end.sequence)).await;
     let mut cache = Cache::new();
     for _ in 0..HEARTBEAT {
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;

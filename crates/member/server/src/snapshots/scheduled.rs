@@ -119,9 +119,8 @@ async fn warn_of_older_backups(member: &Member, backups: &Backups) {
                 Some(advice) if known.is_none() => {
                     tracing::warn!(advice, "a new cluster runs beside older backups")
                 }
-                // At the first check, a cluster that has just died looks like one that shares the URL.
-                None if pause > OLDER_BACKUPS.0 => return std::future::pending().await,
-                _ => {}
+                None => return std::future::pending().await,
+                Some(_) => {}
             }
         }
         tokio::time::sleep(pause).await;

@@ -289,3 +289,17 @@ fn an_idle_original_responds_to_a_copy_within_one_round() {
         });
     }
 }
+
+#[test]
+fn an_idle_cluster_is_told_from_a_dead_one() {
+    simulate(async || {
+        let mut scene = Scene::new("1h", "5");
+        scene.busy(5).await;
+        for _ in 0..3 {
+            scene.idle(130).await;
+            assert!(crate::is_written(&scene.archive, drop).await.unwrap());
+        }
+        scene.processes.clear();
+        assert!(!crate::is_written(&scene.archive, drop).await.unwrap());
+    });
+}
