@@ -84,9 +84,13 @@ ALONE = float("inf")
 
 # One build for the steps that only compute. Cairn's crates keep the overflow checks of a test build.
 OPTIMISED = """build --release --package=sim --package=server --package=backend --features=sim/planted
-    --example=sim --test=server-tests --test=backend-tests
+    --package=aging --example=aging --example=sim --test=server-tests --test=backend-tests
     --config=profile.release.overflow-checks=true --config=profile.release.package."*".overflow-checks=false"""
 SIM = '"$BUILT/release/examples/sim"'
+AGING = '"$BUILT/release/examples/aging"'
+# Each of these faults must fail an assertion, which exits with 101.
+AGING_FAULTS = f"""for fault in thinned-times-are-refused thinned-history-never-expires old-times-are-dropped \\
+    wall-clock-ages-history long-leases-are-rewritten; do PLANTED=$fault {AGING}; [ $? = 101 ] || exit; done"""
 # Other versions of etcd that people move from.
 OTHER_ETCDS = ["3.6.17", "3.8.0-alpha.0"]
 
@@ -160,6 +164,7 @@ MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_o
 
 # fmt: off
 SUITES = {
+    "aging": Suite(["optimised"], long=[Step(f'{AGING} "$SOAK_SEED"', 3, variables=IN_MEMORY)]),
     "alerts": Suite(["promtool"], [Step('scripts/test/alerts "$(scripts/install/prometheus promtool)"', 0.5, LIGHT)],
                     paths="docs/reference/"),
     "arm64": Suite(["arm64"], long=[
@@ -265,6 +270,7 @@ SUITES = {
     "planted": Suite(["optimised"], long=[
         Step(f"{SIM} planted --seconds 300", 5, 2, "clusters"),
         Step(f"{SIM} core planted --for 300", 2, 1, "raft"),
+        Step(AGING_FAULTS, 3, 1, "aging", IN_MEMORY),
     ]),
     "power-cuts": Suite(["guest"], long=[
         Step(POWER_CUTS, 7, 1, "phases"),

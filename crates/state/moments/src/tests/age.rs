@@ -74,6 +74,15 @@ fn entries_that_change_no_key_cost_no_precision() {
     );
 }
 
+/// Release 0.4.0 has written it in two starts, with one put in each.
+#[test]
+fn a_file_of_the_last_release_is_read() {
+    let (moments, journal) = (Moments::default(), Journal::new(0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
+    assert!(journal.restore(&moments, include_bytes!("6a416eec.moments"), 7));
+    assert_eq!([2, 3].map(|revision| moments.written(revision)), [Some(1_798_823_911), Some(1_798_823_925)]);
+    assert_eq!([1, 8, 9].map(|ago| moments.revision_ago(seconds(ago))), [Some(3), Some(2), Some(1)]);
+}
+
 #[test]
 fn the_unmarked_minutes_of_earlier_releases_are_not_gaps() {
     let minutes = (1..=100).map(|at| BEGIN + 60 * at - 1).map(|time| note(time, time - 60));
