@@ -189,7 +189,7 @@ SUITES = {
                      paths="proto/ crates/member/grpc/ crates/member/web/src/ crates/net/ports/"),
     "cluster": Suite(RUST, [
         Step(Tests("cluster", MAIN_JOB), 2.5, 1, "main", ci=True),
-        Step(Tests("cluster", without=MAIN_JOB), 7.8, 1, "rest"),
+        Step(Tests("cluster", without=MAIN_JOB), 8.5, 1, "rest"),
     ], [
         Step(Tests("cluster"), 15, 1, "chaos", CHAOS),
         Step(Tests("cluster", ["a_member_with_a_damaged_store"], are_long=True), 2, LIGHT, "damage", release=True),
