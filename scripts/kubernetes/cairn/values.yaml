@@ -95,6 +95,8 @@ backup:
   # A Secret with encryption keys, and their names in it. The first key encrypts; the others decrypt older backups.
   keySecret: ""
   keyNames: [key]
+  # The flag --restore-if-empty: if all volumes are empty, the members restore the newest backup instead of starting without data.
+  restoreIfEmpty: false
 
 serviceAccount:
   # An existing ServiceAccount for the members' pods.
@@ -139,6 +141,8 @@ livenessProbe:
   timeoutSeconds: 5
   failureThreshold: 6
 readinessProbe:
+  # A new pod has a new address, and DNS caches commonly keep the old one for 30 seconds. If the next pod stopped in that time,
+  # the quorum could be lost. With several members, their initialDelaySeconds is therefore 35 unless you set it here.
   periodSeconds: 5
   timeoutSeconds: 5
   failureThreshold: 3

@@ -10,7 +10,7 @@ so every template begins by including this.
 auth:
   members: {existingSecretKey: cluster-secret}
   peer: {commonName: ""}
-backup: {keyNames: [key]}
+backup: {keyNames: [key], restoreIfEmpty: false}
 serviceAccount: {name: ""}
 readReplicas: 0
 keepHistory: ""

@@ -36,7 +36,10 @@ annotations: {{- include "cairn.texts" . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
+{{/* `delay` is the default of readinessProbe.initialDelaySeconds. */}}
 {{- define "cairn.container" -}}
+{{- $delay := .delay -}}
+{{- with .root -}}
 name: cairn
 image: {{ include "cairn.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -46,10 +49,14 @@ command: [cairn]
 readinessProbe:
   httpGet: {path: /readyz, port: metrics}
   {{- toYaml (omit .Values.readinessProbe "enabled") | nindent 2 }}
+  {{- if and $delay (not (hasKey .Values.readinessProbe "initialDelaySeconds")) }}
+  initialDelaySeconds: {{ $delay }}
+  {{- end }}
 {{- end }}
 {{- with .Values.resources }}
 resources: {{ toYaml . | nindent 2 }}
 {{- end }}
+{{- end -}}
 {{- end -}}
 
 {{- define "cairn.mounts" -}}

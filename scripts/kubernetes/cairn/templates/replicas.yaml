@@ -24,7 +24,7 @@ spec:
         nodeAffinity: {{- toYaml . | nindent 10 }}
       {{- end }}
       containers:
-        - {{ include "cairn.container" . | indent 10 | trim }}
+        - {{ include "cairn.container" (dict "root" .) | indent 10 | trim }}
           args:
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/cairn/data

@@ -12,7 +12,7 @@
 {{- fail "set either backup.url or backup.existingClaim" }}
 {{- else if hasPrefix "file:" (toString $backup.url) }}
 {{- fail "a folder in a pod is not shared and is lost with it; set backup.existingClaim instead of a file:// URL" }}
-{{- else if and (not $backup.url) (not $backup.existingClaim) (or $backup.schedule $backup.retention $backup.compression $backup.drillSchedule $backup.credentialsSecret $backup.caSecret $backup.keySecret) }}
+{{- else if and (not $backup.url) (not $backup.existingClaim) (or $backup.schedule $backup.retention $backup.compression $backup.drillSchedule $backup.credentialsSecret $backup.caSecret $backup.keySecret $backup.restoreIfEmpty) }}
 {{- fail "the backup values have no effect without backup.url or backup.existingClaim" }}
 {{- end }}
 apiVersion: apps/v1
@@ -51,7 +51,8 @@ spec:
                   matchLabels: {{ include "cairn.selector" . | nindent 20 }}
         {{- end }}
       containers:
-        - {{ include "cairn.container" . | indent 10 | trim }}
+        {{- /* values.yaml explains the delay. minReadySeconds would not hold back a drain, since disruption budgets ignore it. */}}
+        - {{ include "cairn.container" (dict "root" . "delay" (ternary 35 0 (gt (int .Values.replicaCount) 1))) | indent 10 | trim }}
           # The same for every member.
           args:
             - --name=$(POD_NAME)
@@ -72,6 +73,9 @@ spec:
             {{- /* YAML reads `off` as false. */}}
             - {{ printf "--backup-%s=%s" $flag (ternary "off" (include "cairn.plain" $value) (eq (toString $value) "false")) | quote }}
             {{- end }}
+            {{- end }}
+            {{- with $backup.restoreIfEmpty }}
+            - --restore-if-empty={{ . }}
             {{- end }}
             {{- if $backup.keySecret }}
             - --backup-key-file=/backup-keys/{{ join ",/backup-keys/" $backup.keyNames }}
