@@ -276,7 +276,7 @@ SUITES = {
         Step(POWER_CUTS, 7, 1, "phases"),
         Step(f"{POWER_CUTS} --phase writes --planted", 1.5, 1, "planted"),
     ]),
-    "production": Suite(["production"], [Step("scripts/test/production", 3.5, ALONE)], [
+    "production": Suite(["production"], [Step("scripts/test/production", 3.8, ALONE)], [
         Step("scripts/test/production --minutes 5 --upgrade --runbooks", 14, ALONE, "runbooks", tools=["release"], release=True),
         Step(KEPT_DATA, 5, 1, "data"),
         Step("scripts/test/production --long", 75, ALONE, tools=["release"]),
@@ -308,6 +308,9 @@ SUITES = {
     ]),
     "site": Suite(["mdbook"], [Step("scripts/test/site-links", 0.1, LIGHT, ci=True)],
                   paths="README.md ARCHITECTURE.md docs/ scripts/site scripts/mdbook/ scripts/install/mdbook scripts/package"),
+    # That the production suite has every command and console screen.
+    "tour": Suite([], [Step("PYTHONPATH=scripts/test:tests/day:tests/production python3 -B -m unittest test_tour", 0.01, LIGHT, ci=True)],
+                  paths="docs/reference/commands.md crates/member/web/console/ tests/production/"),
     "workflows": Suite(["actionlint"], [Step('scripts/test/workflows "$(scripts/install/actionlint)"', 0.1, LIGHT, ci=True)],
                        paths=".github/ docs/CHANGELOG.md scripts/release scripts/dev/advisories"),
     "wrappers": Suite([], [Step("scripts/test/wrappers", 1.1, LIGHT)],

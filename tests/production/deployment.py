@@ -126,8 +126,11 @@ class Deployment:
 
     def command(self, *words: str, at: str = "m1") -> str:
         """Runs a client command as root."""
-        login = ["--cacert=certs/ca.crt", "--cert=certs/root.crt", "--key=certs/root.key"]
-        return self.cairn(*words, f"--endpoints={endpoint(at)}", *login, "--dial-timeout=30s", "--command-timeout=7m")
+        return self.cairn(*words, *self.login(at))
+
+    def login(self, at: str) -> list[str]:
+        certificates = ["--cacert=certs/ca.crt", "--cert=certs/root.crt", "--key=certs/root.key"]
+        return [f"--endpoints={endpoint(at)}", *certificates, "--dial-timeout=30s", "--command-timeout=7m"]
 
     def get(self, name: str, path: str) -> tuple[int, str]:
         with contextlib.closing(http.client.HTTPSConnection(HOSTS[name], 2379, timeout=30, context=self.tls)) as to:

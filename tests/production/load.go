@@ -36,6 +36,7 @@ var (
 	kept       = flag.Duration("keep-history", 0, "as the members have it")
 	compaction = flag.Duration("compaction", 0, "the interval of compactions")
 	pause      = flag.Duration("pause", 0, "between the writes of an application; the other rates of a calm follow from it")
+	past       = flag.Bool("past", false, "only write the entries of age.py")
 
 	running, stop = context.WithCancel(context.Background())
 	loops         sync.WaitGroup
@@ -51,6 +52,10 @@ var (
 func main() {
 	flag.Parse()
 	log.SetFlags(log.Ltime | log.Lmicroseconds | log.LUTC)
+	if *past {
+		writePast()
+		return
+	}
 	pods := &fleet{client: connect("fleet", flag.Args()), template: must(os.ReadFile(*template))}
 	var applications []*application
 	every(time.Second, func() { report(0) })

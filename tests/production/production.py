@@ -1,7 +1,8 @@
 """Runs three members and a standby as docs/production.md sets them up, with every feature on: mutual TLS, passwords,
 backups with the drill, kept history, tenants, compression on two members, and the manual's memory, above which a watchdog
 kills. A real kube-apiserver runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
-The members are 2 ms from each other, and 40 ms from the standby.
+The members are 2 ms from each other, and 40 ms from the standby. They start a year old, and serve every command and
+console screen in that state.
 
   scripts/test/production            350 MB for about three minutes
   scripts/test/production --long     1 GB for an hour, then a rollback, an upgrade and the runbooks; needs 35 GB in TMPDIR
@@ -21,6 +22,7 @@ import json
 import math
 import os
 import pathlib
+import re
 import shutil
 import signal
 import subprocess
@@ -29,13 +31,15 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import age
 import leaks
 import network
 from deployment import CONTAINER, HOSTS, MEMBERS, MIB, Deployment
 from monitor import JOBS, REVISION, SAVED, Monitor
 from runbooks import Runbooks
 from servers import NOISE
-from suite import finish, isolate, skip, until
+from suite import NOT_YET, finish, isolate, skip, until
+from tour import Steps, Tour
 from traffic import Controller, GoClients
 
 CLIENTS = 100
@@ -142,6 +146,7 @@ class Run:
         self.asked_elections = 0
         self.first_leaders = 0
         self.cycles = 0
+        self.tour: Tour | None = None
 
     @contextlib.contextmanager
     def step(self, name: str) -> Iterator[None]:
@@ -167,7 +172,14 @@ class Run:
         self.clients.send(*words)
         self.wait(self.clients.is_done)
 
-    def set_up(self, go: str, kubernetes: pathlib.Path) -> None:
+    def follow(self, steps: Steps) -> None:
+        for title, step in steps.items():
+            try:
+                step()
+            except NOT_YET as error:
+                self.monitor.fail("steps", f"{title}: {error}")
+
+    def set_up(self, go: str, kubernetes: pathlib.Path, is_aged: bool) -> None:
         deployment, form, monitor = self.deployment, self.form, self.monitor
         for name in COMPRESSED:
             deployment.own_settings[name]["compression"] = "zstd"
@@ -180,6 +192,10 @@ class Run:
             }
         if form.has_runbooks:
             deployment.run_alone("m1")
+        notes = [] if form.finds_leaks else age.write_year(deployment, go)
+        if notes and is_aged:
+            age.backdate(deployment, notes)
+            monitor.log(f"the members have a year of {len(notes)} entries")
         deployment.start(MEMBERS, form.settings())
         deployment.start(["standby"], form.settings())
         deployment.add_tenants(form.quota)
@@ -187,6 +203,11 @@ class Run:
         self.first_leaders = self.elections()
         monitor.every(5, monitor.scrape)
         monitor.every(form.progress, self.print_progress)
+        if notes:
+            # The first compaction of kube-apiserver ends the history of that year.
+            with self.step("run every command and console screen"):
+                self.tour = Tour(deployment, notes, is_aged)
+                self.follow(self.tour.everything())
 
         key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction), max(0.5, form.pause / 10))
         pod = base64.b64decode(json.loads(deployment.command("ctl", "get", key, "-wjson"))["kvs"][0]["value"])
@@ -421,8 +442,13 @@ def defragment(run: Run, turn: int) -> None:
     run.deployment.command("ctl", "defrag", at=member(run, turn))
 
 
+def inspect_the_cluster(run: Run, _turn: int) -> None:
+    if run.tour:
+        run.follow(run.tour.reads())
+
+
 # What an operator does under load, in this order. `turn` counts the earlier runs of the procedure.
-PROCEDURES: list[Callable[[Run, int], None]] = [save_a_snapshot, defragment]
+PROCEDURES: list[Callable[[Run, int], None]] = [save_a_snapshot, defragment, inspect_the_cluster]
 
 
 def member(run: Run, turn: int) -> str:
@@ -518,7 +544,7 @@ def main() -> None:
         run = Run(Deployment(stack, options.binary.resolve(), folder, inside, CONTAINER * form.scale), form)
         try:
             with run.step("the run"):
-                run.set_up(options.go, options.kubernetes)
+                run.set_up(options.go, options.kubernetes, is_aged=not released or tolerates_age(released))
                 run.work(operator)
                 run.verify()
         except KeyboardInterrupt:
@@ -545,6 +571,12 @@ def last_release() -> pathlib.Path | None:
         skip("the rollback and the upgrade need CAIRN_RELEASED_BIN, which scripts/install/release prints")
         return None
     return path.resolve()
+
+
+def tolerates_age(release: pathlib.Path) -> bool:
+    """Up to 0.4.0, aged members stall for seconds, so a rollback would fail for a fault of that release."""
+    version = re.findall(r"(?i)cairn\D*(\d+)\.(\d+)\.(\d+)", subprocess.check_output([release, "--version"], text=True))
+    return tuple(map(int, version[0])) > (0, 4, 0)
 
 
 def place(form: Form) -> str | None:
