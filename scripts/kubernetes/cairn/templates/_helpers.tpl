@@ -178,6 +178,9 @@ containers:
         value: {{ include "cairn.scheme" (dict "root" $root "kind" "client") }}://{{ include "cairn.fullname" $root }}.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}:{{ $root.Values.service.ports.client }}
       - name: ETCDCTL_COMMAND_TIMEOUT
         value: 60s
+      {{- /* Longer than new members need to become ready. During the back-off after a failure, they would serve without authentication. */}}
+      - name: ETCDCTL_DIAL_TIMEOUT
+        value: 120s
       {{- with include "cairn.passwordSecret" $root }}
       - name: ROOT_PASSWORD
         valueFrom:
