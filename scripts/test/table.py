@@ -110,6 +110,7 @@ TOOLS = {
     "docker": Tool(["scripts/install/docker"]),
     "guest": Tool(["scripts/install/guest"]),
     "helm": Tool(["scripts/install/helm"]),
+    "kubeadm": Tool(["scripts/install/kubeadm"]),
     "kubernetes": Tool(["scripts/install/kubernetes"]),
     "mdbook": Tool(["scripts/install/mdbook"]),
     "stores": Tool(["scripts/install/stores"]),
@@ -133,8 +134,8 @@ NEEDS = {"etcd": ["etcd", "etcd-3.5.1"], "prometheus": ["prometheus"], "root": [
 RUST = [tool for tools in NEEDS.values() for tool in tools]
 
 BINARY = '--binary "$CAIRN_BIN"'
-HELM = '--helm "$(scripts/install/helm)"'
 KUBERNETES = '--kubernetes "$(scripts/install/kubernetes)"'
+KUBEADM = f'scripts/test/kubeadm {BINARY} --logs "$LOGS/kubeadm"'
 BACKUPS = f'scripts/test/backups {BINARY} --stores "$CACHE/stores/bin"'
 POWER_CUTS = f'scripts/test/power-cuts {BINARY} --seed "$SOAK_SEED"'
 ETCD_SUITES = 'scripts/test/etcd-suites --server "$BUILT/etcd-suites/cairn"'
@@ -182,7 +183,7 @@ SUITES = {
         Step(Tests("backend-tests", ["compression::"], are_long=True), 3, 1, "compressed"),
     ]),
     "chart": Suite(["helm"], [Step('scripts/test/chart "$(scripts/install/helm)"', 1.3, LIGHT)],
-                   paths="scripts/kubernetes/ scripts/test/pods.py scripts/install/helm"),
+                   paths="scripts/kubernetes/ scripts/install/helm"),
     "client": Suite(RUST, [Step(Tests("client"), 0.4, LIGHT)], [Step(Tests("client"), 0.5, LIGHT, variables=THREE)],
                     paths="crates/member/grpc/ crates/state/lease/"),
     "clients": Suite(["clients"], [Step("scripts/test/clients", 0.3, LIGHT)],
@@ -243,15 +244,14 @@ SUITES = {
         Step(HISTORIES.format("--replicas"), 6, 1, "replicas", release=True),
     ], paths="""scripts/test/linearizability tests/history/ crates/cli/faulttest/ crates/base/judge/ crates/base/linearizability/
         crates/base/rig/ crates/raft/ crates/member/engine/ crates/member/service/ crates/state/ crates/disk/ Cargo."""),
-    "kubernetes": Suite([], [Step(f"scripts/test/kubernetes {BINARY}", 0.8, LIGHT)], [
-        Step(f"scripts/test/kubernetes {BINARY} {HELM}", 2, LIGHT, "chart", tools=["helm"]),
-        Step(f"scripts/test/kubernetes {BINARY} {HELM} {KUBERNETES}", 4, LIGHT, "helm",
-             tools=["helm", "kubernetes"], release=True),
-        Step(f"scripts/test/kubernetes-restore {BINARY} {HELM} {KUBERNETES}", 1, LIGHT, "restore",
-             tools=["helm", "kubernetes"], release=True),
+    "kubeadm": Suite(["kubeadm"], long=[
+        Step(f"{KUBEADM} scale restore", 4, 1, "helm", release=True),
+        Step(f"{KUBEADM} --except scale restore", 11, ALONE, "rest"),
+    ]),
+    "kubernetes": Suite(long=[
         Step(f"scripts/test/kubernetes-tenants {BINARY} {KUBERNETES}", 5, 1, "tenants", tools=["etcd", "kubernetes"]),
         Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"]),
-    ], paths="scripts/kubernetes/ scripts/container/ scripts/test/pods.py scripts/test/manifests.py scripts/test/namespaces.py"),
+    ]),
     "manual": Suite(RUST, [Step(Tests("manual"), 0.5, LIGHT, ci=True)],
                     paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md crates/cairn/ crates/cli/"),
     "memory": Suite(["production"], long=[

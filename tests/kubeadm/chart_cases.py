@@ -1,0 +1,207 @@
+"""The Helm chart. Each case installs the release `cairn` in a namespace of its own, and reads it with etcd's client."""
+
+import base64
+import contextlib
+import http.client
+import itertools
+import json
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+
+from kube_nodes import Node, block, resource
+from suite import HUNG, expect, until
+
+CHART = "cairn scripts/kubernetes/cairn"
+# For the cases without a DNS cache.
+QUICK = "--set readinessProbe.initialDelaySeconds=0,readinessProbe.periodSeconds=1"
+MAX_PAUSE = 3
+
+
+class Release:
+    def __init__(self, node: Node) -> None:
+        self.node, self.address = node, ""
+        # The flags of etcdctl, if it needs more than the address of the Service.
+        self.client = ""
+
+    def helm(self, line: str, members: int = 3) -> None:
+        self.node.run(f"helm {line}")
+        self.settle(members)
+
+    def settle(self, members: int = 3) -> None:
+        """Waits until the pods are up to date, and are exactly the voting members."""
+        self.node.run(f"kubectl rollout status statefulset cairn --timeout={2 * HUNG}s")
+        self.address = self.node.get("service cairn")["spec"]["clusterIP"]
+        expected = [(f"cairn-{number}", False) for number in range(members)]
+
+        def roles() -> list[tuple[str, bool]]:
+            listed = json.loads(self.etcdctl("member list --write-out=json"))["members"]
+            return sorted((member.get("name", ""), member.get("isLearner", False)) for member in listed)
+
+        until(f"{members} members vote", lambda: roles() == expected)
+
+    def etcdctl(self, line: str) -> str:
+        return self.node.retry(f"etcdctl {line} " + (self.client or f"--endpoints={self.address}:2379"))
+
+    def keys(self) -> list[str]:
+        return self.etcdctl("get '' --prefix --keys-only").split()
+
+
+class Writer(threading.Thread):
+    """Puts new keys through the Service. No put waits for another, which kube-proxy may have sent to a deleted pod."""
+
+    def __init__(self, release: Release) -> None:
+        super().__init__(daemon=True)
+        self.release, self.stopped = release, threading.Event()
+        self.began = time.monotonic()
+        self.acknowledged: dict[str, float] = {}
+        self.start()
+
+    def run(self) -> None:
+        while not self.stopped.wait(0.1) and self.release.node.process.poll() is None:
+            threading.Thread(target=self.put, args=[uuid.uuid4().hex], daemon=True).start()
+
+    def put(self, key: str) -> None:
+        connection = http.client.HTTPConnection(self.release.address, 2379, timeout=MAX_PAUSE)
+        with contextlib.suppress(OSError, http.client.HTTPException), contextlib.closing(connection):
+            connection.request("POST", "/v3/kv/put", json.dumps({"key": base64.b64encode(key.encode()).decode()}))
+            if connection.getresponse().status == http.HTTPStatus.OK:
+                self.acknowledged[key] = time.monotonic()
+
+    def finish(self) -> float:
+        """Checks that writes still succeed and that none is lost. Returns the longest pause in seconds."""
+        so_far = len(self.acknowledged)
+        until("writes succeed", lambda: len(self.acknowledged) > so_far + 10)
+        self.stopped.set()
+        writes = self.acknowledged.copy()
+        expect(set(writes) <= set(self.release.keys()), f"all {len(writes)} writes are there")
+        return max(later - earlier for earlier, later in itertools.pairwise([self.began, *sorted(writes.values())]))
+
+
+@contextlib.contextmanager
+def namespace(node: Node, name: str, volumes: int, dns_seconds: int = 0) -> Iterator[Release]:
+    node.start_services(dns_seconds)
+    if volumes:
+        node.add_volumes(volumes)
+    node.run(f"kubectl create namespace {name}; kubectl config set-context --current --namespace={name}")
+    yield Release(node)
+    node.run(f"kubectl delete namespace {name} --wait=false")
+
+
+def rollout(node: Node) -> None:
+    with namespace(node, "rollout", volumes=3, dns_seconds=30) as release:
+        release.helm(f"install {CHART}")
+        node.run("kubectl exec cairn-0 -- cairn status")
+        node.run("ctr images tag --force $(ctr images list -q | grep /cairn:) docker.io/library/cairn:NEW")
+        writer = Writer(release)
+        node.run(block("upgrade.md", "helm upgrade").splitlines()[0])
+        release.settle()
+        pause = writer.finish()
+        expect(
+            {pod["spec"]["containers"][0]["image"] for pod in node.get("pods")["items"]} == {"cairn:NEW"},
+            "all pods are new",
+        )
+        expect(pause <= MAX_PAUSE, f"the longest pause of writes, {pause:.1f} s, is at most {MAX_PAUSE} s")
+
+
+def scale(node: Node) -> None:
+    with namespace(node, "scale", volumes=8) as release:
+        release.helm(f"install {CHART} {QUICK} --set replicaCount=1", 1)
+        writer = Writer(release)
+        release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=5", 5)
+        release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=3")
+        old = node.get("pvc data-cairn-1")["spec"]["volumeName"]
+        node.run(block("replace-a-disk.md", "kubectl"))
+        release.settle()
+        expect(node.get("pvc data-cairn-1")["spec"]["volumeName"] != old, "a member has a new volume")
+        # A member that is left behind here would cost the quorum.
+        release.helm("rollback cairn 1", 1)
+        writer.finish()
+
+
+def tls(node: Node) -> None:
+    """With authentication, whose Job needs a certificate too."""
+    with namespace(node, "tls", volumes=3) as release:
+        new = "openssl req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        node.run(f"{new} -subj /CN=ca -addext basicConstraints=CA:TRUE -out ca.crt -keyout ca.key")
+        names = "subjectAltName=DNS:cairn.tls.svc.cluster.local,DNS:*.cairn-headless.tls.svc.cluster.local"
+        for kind in ("peer", "client"):
+            node.run(f"{new} -subj /CN={kind} -addext '{names}' -CA ca.crt -CAkey ca.key -out tls.crt -keyout tls.key")
+            node.run(f"kubectl create secret generic {kind} --from-file=ca.crt,tls.crt,tls.key")
+        values = "auth.client.existingSecret=client,auth.peer.existingSecret=peer,auth.peer.commonName=peer"
+        node.run(f"helm install {CHART} --set {values},auth.rbac.rootPassword=secret")
+        expect(
+            not node.get("events --field-selector=reason=BackOff")["items"],
+            "the Job waits for the members without a back-off",
+        )
+        node.run(f"echo {node.get('service cairn')['spec']['clusterIP']} cairn.tls.svc.cluster.local >> /etc/hosts")
+        server = "--endpoints=https://cairn.tls.svc.cluster.local:2379 --cacert=ca.crt"
+        certificate, login = "--cert=tls.crt --key=tls.key", "--user=root:secret"
+        release.client = f"{server} {certificate} {login}"
+        release.etcdctl("put owner ann")
+        release.helm(f"upgrade {CHART} --reuse-values {QUICK}")
+        expect(release.keys() == ["owner"], "the key survives an update, which repeats the Job")
+        expect(
+            "user name is empty" in node.run(f"! etcdctl get owner {server} {certificate} 2>&1"),
+            "clients need a password",
+        )
+        expect("Error" in node.run(f"! etcdctl get owner {server} {login} 2>&1"), "clients need a certificate")
+
+
+def install_with_backups(release: Release) -> str:
+    """Returns the command of Helm."""
+    spec = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
+    release.node.apply(resource("PersistentVolumeClaim", "backups", spec))
+    release.node.run("kubectl create secret generic keys --from-literal=key=$(openssl rand -hex 32)")
+    line = f"install {CHART} {QUICK} --set backup.existingClaim=backups,backup.keySecret=keys"
+    release.helm(line)
+    return line
+
+
+def back_up(release: Release, key: str) -> int:
+    """Puts a key first, and returns its revision."""
+    revision: int = json.loads(release.etcdctl(f"put {key} x --write-out=json"))["header"]["revision"]
+    release.node.retry("kubectl exec cairn-0 -- cairn backup now")
+    return revision
+
+
+def claims(node: Node) -> set[str]:
+    return {claim["metadata"]["uid"] for claim in node.get("pvc -l app.kubernetes.io/name=cairn")["items"]}
+
+
+def restore(node: Node) -> None:
+    """The newest state: in a release whose pods cannot start, and in a new one."""
+    with namespace(node, "restore", volumes=10) as release:
+        install = install_with_backups(release)
+        first, old = back_up(release, "a"), claims(node)
+        for claim in node.get("pvc -l app.kubernetes.io/name=cairn")["items"]:
+            node.run(f"cd volumes; mv {claim['spec']['volumeName']} lost-{claim['metadata']['uid']}")
+        node.run("kubectl delete pod cairn-0 cairn-1 cairn-2")
+        node.run(block("restore.md", "helm upgrade"))
+        release.settle()
+        expect(release.keys() == ["a"] and not claims(node) & old, "new volumes have the newest backup")
+        expect(back_up(release, "b") > first + 1, "the restore has skipped the revisions that clients may have seen")
+        node.run("helm uninstall cairn; kubectl delete pvc -l app.kubernetes.io/name=cairn")
+        release.helm(f"{install},backup.restoreIfEmpty=true")
+        expect(release.keys() == ["a", "b"], "a new release has the newest backup")
+
+
+def earlier(node: Node) -> None:
+    """The restore of an earlier moment."""
+    with namespace(node, "earlier", volumes=7) as release:
+        install_with_backups(release)
+        revision, old = back_up(release, "a"), claims(node)
+        back_up(release, "b")
+        commands = block("restore.md", "--at=TIME")
+        # As in a reader's shell, a failed command does not end the block.
+        node.run("! sh", commands.replace("TIME", "999").replace("--timeout 1h", "--timeout 1s").encode())
+        until("the verification fails", lambda: node.get("pod verify")["status"]["phase"] == "Failed")
+        expect(claims(node) == old and release.keys() == ["a", "b"], "the volumes stay unless the restore is verified")
+        node.run("kubectl delete pod verify")
+        node.run(commands.replace("TIME", str(revision)))
+        release.settle()
+        expect(release.keys() == ["a"] and not claims(node) & old, "new volumes have the earlier state")
+
+
+CASES = (scale, tls, earlier, restore, rollout)
