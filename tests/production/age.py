@@ -36,8 +36,8 @@ class Note(NamedTuple):
 
 def write_year(deployment: Deployment, go: str) -> list[Note]:
     """Creates the cluster, and leaves it stopped. Returns a note for each entry, with the time that it should have."""
-    # Backups would record the real times.
-    deployment.start(MEMBERS, {"backup-url": "", "election-timeout": "5000"})
+    # Backups would record the real times, and a busy machine would log each request as slow.
+    deployment.start(MEMBERS, {"backup-url": "", "log-level": "error", "election-timeout": "5000"})
     periods = "".join(f"{period.entries} {period.changes_keys}\n" for period in YEAR)
     ends = Processes(deployment.folder).run(go, "--past", f"--certs={deployment.certs}", endpoint("m1"), stdin=periods)
     for name in MEMBERS:

@@ -177,7 +177,7 @@ class Run:
             try:
                 step()
             except NOT_YET as error:
-                self.monitor.fail("steps", f"{title}: {error}")
+                raise RuntimeError(f"{title}: {error}") from error
 
     def set_up(self, go: str, kubernetes: pathlib.Path, is_aged: bool) -> None:
         deployment, form, monitor = self.deployment, self.form, self.monitor

@@ -18,6 +18,7 @@ from suite import Process
 LEASE = 7
 # The suite repeats these under load.
 READS = [
+    "log --limit=50",
     "status",
     "top --once",
     "ls /past/ --long",
@@ -26,7 +27,6 @@ READS = [
     "find 7 /past/",
     "get /past/ --prefix",
     "history /past/0 --values",
-    "log --limit=50",
     "tenant list",
     "member list",
     "endpoint status",
