@@ -117,8 +117,7 @@ class Tour:
         """A young cluster does not know the times of the notes, so its commands get their revisions."""
         self.deployment, self.notes, self.is_aged = deployment, notes, is_aged
         self.sign_in()
-        self.post("/v3/lease/grant", {"ID": LEASE, "TTL": 24 * HOUR})
-        self.post("/v3/kv/put", {"key": LOCK, "lease": LEASE})
+        self.post([("lease/grant", {"ID": LEASE, "TTL": 24 * HOUR}), ("kv/put", {"key": LOCK, "lease": LEASE})], "/v3/")
 
     def reads(self) -> Steps:
         steps: Steps = {f"cairn {line}": partial(self.run, line) for line in READS}
@@ -177,19 +176,20 @@ class Tour:
 
     def sign_in(self) -> None:
         self.headers = {"Cairn-Console": "1", "Grpc-Metadata-Cairn-Kept-History": "1"}
-        response = self.post("/console/api/auth/authenticate", {"name": "root", "password": PASSWORD})
+        response = self.post([("auth/authenticate", {"name": "root", "password": PASSWORD})])
         self.headers["Grpc-Metadata-Token"] = response["token"]
 
     def show(self, screen: str) -> None:
-        for path, request in FRAME + SCREENS[screen]:
-            self.post(f"/console/api/{path}", request)
+        self.post(FRAME + SCREENS[screen])
 
-    def post(self, path: str, request: Mapping[str, object]) -> Any:
-        # The timeout is that of the console.
+    def post(self, requests: list[Request], below: str = "/console/api/") -> Any:
+        """Uses one connection and the timeout of the console. Returns the last response."""
         connection = http.client.HTTPSConnection(HOSTS["m1"], 2379, timeout=15, context=self.deployment.tls)
         with contextlib.closing(connection):
-            connection.request("POST", path, json.dumps(request), self.headers)
-            response = connection.getresponse()
-            if response.status != http.HTTPStatus.OK:
-                raise RuntimeError(f"{path}: {response.read().decode()}")
-            return json.load(response)
+            for path, request in requests:
+                connection.request("POST", below + path, json.dumps(request), self.headers)
+                response = connection.getresponse()
+                body = response.read().decode()
+                if response.status != http.HTTPStatus.OK:
+                    raise RuntimeError(f"{path}: {body}")
+        return json.loads(body)
