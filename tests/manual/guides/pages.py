@@ -61,7 +61,8 @@ CANNOT_RUN = {
     PRODUCTION.block("Install", "scripts/package").place: "builds the server; the suite runs it with --binary",
     DOCKER.block("Run in", "scripts/package").place: "builds the server; the suite runs it with --binary",
     MIGRATE.block("RKE2").place: "needs RKE2",
-    UPGRADE.block("With Helm").place: "needs kubelets; scripts/test/kubernetes upgrades and rolls back without them",
+    UPGRADE.block("With Helm").place: "needs kubelets; scripts/test/kubeadm upgrades and rolls back",
+    MIGRATE.block("Roll back", "kubernetes").place: "needs a kubelet; scripts/test/kubeadm executes it",
 }
 
 

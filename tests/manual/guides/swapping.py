@@ -4,7 +4,6 @@ import dataclasses
 import json
 import shlex
 
-from deploying import link_package
 from engine import IMAGE as CAIRN
 from engine import docker_host, wait_until_ready
 from machines import Machine, Site
@@ -35,8 +34,6 @@ def swap_images(site: Site) -> None:
         host.run(f"tar -cC root . | docker import {changes} - {name}")
     with_etcd(host)
     with_bitnami(host)
-    link_package(site, host)
-    with_kubeadm(host)
 
 
 def with_etcd(host: Machine) -> None:
@@ -65,25 +62,3 @@ def with_bitnami(host: Machine) -> None:
         up(host, image, volume, ["ETCD_ROOT_PASSWORD=secret"])
         assert witness.ask(LOCAL, "auth status --user root:secret")["enabled"]
         witness.check(f"{LOCAL} --user root:secret")
-
-
-def with_kubeadm(host: Machine) -> None:
-    """Acts as the kubelet after each command. The manifest is only the name of the image."""
-    witness, manifest = Witness(host), host.path("/etc/kubernetes/manifests/etcd.yaml")
-
-    def reconcile() -> None:
-        host.run("docker compose down")
-        if manifest.exists():
-            up(host, manifest.read_text(), "/var/lib/etcd:/var/lib/etcd", [*URLS, "ETCD_DATA_DIR=/var/lib/etcd"])
-            witness.check(LOCAL)
-
-    host.run("mkdir -p /etc/kubernetes/manifests && export EDITOR='sed -i s/.*/etcd/'")
-    for image in ("etcd", CAIRN):
-        manifest.write_text(image)
-        reconcile()
-    block = MIGRATE.block("Roll back", "kubernetes")
-    for command in block.commands():
-        host.run(command)
-        reconcile()
-    block.is_executed = True
-    assert manifest.read_text() == "etcd" and not host.path("/var/lib/etcd/member/cairn.redb").exists()
