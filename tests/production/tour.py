@@ -155,6 +155,11 @@ class Tour:
             # Old times get coarser, but never later.
             if not self.revision_before(second - min(HOUR, age // 100)) <= found <= revision:
                 raise RuntimeError(f"it reads revision {found} instead of {revision}")
+        elif "--until={time}" in line:
+            # The end of a listing is never earlier.
+            newest = json.loads(self.deployment.command(*words, "--write-out=json").splitlines()[0])
+            if int(newest["revision"]) < revision:
+                raise RuntimeError(f"it ends at revision {newest['revision']} instead of {revision}")
         else:
             self.deployment.command(*words)
 

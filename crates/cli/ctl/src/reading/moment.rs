@@ -55,6 +55,30 @@ impl Typed<'_> {
         Ok(revision)
     }
 
+    /// As [`Typed::revision`] for the end of a listing, which must omit nothing: an old time is rounded up.
+    pub(crate) async fn last_revision(self, cluster: &Cluster) -> Result<i64, Failure> {
+        let time = match self.parse(cluster).await? {
+            Moment::Revision(revision) => return Ok(revision),
+            Moment::Time(time) => time,
+        };
+        // Members merge old times by the minute, the hour and the day.
+        for step in [1, 60, 3_600, 86_400] {
+            let end = Time { seconds: time.seconds + (-time.seconds).rem_euclid(step), ..time };
+            let found =
+                revision_at(cluster, end).await.map_err(|error| self.unknown(time, &reason(error)))?;
+            if found.rounded_to == 0 || found.rounded_to >= time.seconds {
+                let rounded = if step > 1 {
+                    format!(", as of {end} (old times are rounded up)")
+                } else {
+                    String::new()
+                };
+                self.echo(time, &format!("revision {}{rounded}", found.revision));
+                return Ok(found.revision);
+            }
+        }
+        Err(self.unknown(time, "no member knows its revision exactly enough; give a revision"))
+    }
+
     /// Parses the value. A time must be in the past.
     pub(crate) async fn parse(self, cluster: &Cluster) -> Result<Moment, Failure> {
         let Typed { flag, text } = self;

@@ -53,7 +53,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         None => None,
     };
     let to_revision = match typed("until") {
-        Some(typed) => typed.revision(&cluster).await?,
+        Some(typed) => typed.last_revision(&cluster).await?,
         None => cluster.revision,
     };
     if let Some(Moment::Revision(after)) = since
