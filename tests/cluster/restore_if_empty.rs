@@ -127,7 +127,7 @@ async fn a_member_loses_its_disks_twice_and_repeats_no_revision() -> Result<()> 
         fs::remove_dir_all(site.path("wal"))?;
     }
     let without_key = site.launch(0, &flags[..2]).spawn()?;
-    logs(&without_key, "encrypted").await?;
+    logs(&without_key, "with --backup-key-file").await?;
     without_key.signal(Signal::TERM)?;
     without_key.wait()?;
 

@@ -24,7 +24,10 @@ pub(crate) async fn restore(member: Config) -> Result<bool, String> {
     thread
         .spawn(move || drop(done.send(run())))
         .map_err(|error| format!("cannot start a thread: {error}"))?;
-    result.await.map_err(|_| "the restore panicked")?.map_err(|failure| failure.message.unwrap_or_default())
+    // A server's `--key-file` is that of TLS.
+    let reason =
+        |failure: Failure| failure.message.unwrap_or_default().replace("--key-file", "--backup-key-file");
+    result.await.map_err(|_| "the restore panicked")?.map_err(reason)
 }
 
 async fn attempt(member: &Config) -> Result<bool, Failure> {
