@@ -57,7 +57,12 @@ pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<
     let load = async |archive: &Archive| Catalog::of_manifests(archive, &mut Cache::new()).await;
     let catalog = load(&Archive::of(root, cluster, Keys::default())).await?;
     let founded = catalog.timelines().into_iter().find(|one| one.id == own && one.newest().parent.is_none());
-    let Some((begin, _)) = founded.as_ref().map(Timeline::extent) else { return Ok(None) };
+    let Some(founded) = founded else { return Ok(None) };
+    let (begin, _) = founded.extent();
+    // Once its first backup is pruned, a neighbour that has stopped since would look like a predecessor.
+    let knows_beginning = founded.manifests().next().is_some_and(|first| {
+        first.uptime.is_some_and(|uptime| uptime <= first.end().time - begin.time + HEARTBEAT)
+    });
     let mut older = Vec::new();
     for archive in Archive::all(root, &Keys::default()).await? {
         let is_own = archive.cluster == cluster;
@@ -66,7 +71,8 @@ pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<
         if is_own {
             timelines =
                 timelines.into_iter().take_while(|one| one.id != own).filter(|one| !one.is_latest).collect();
-        } else if timelines.iter().any(|one| catalog.written_at(one) > begin.time)
+        } else if !knows_beginning
+            || timelines.iter().any(|one| catalog.written_at(one) > begin.time)
             || is_written(&archive, drop).await?
         {
             // That cluster only shares the URL.

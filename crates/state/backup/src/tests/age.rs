@@ -303,3 +303,25 @@ fn an_idle_cluster_is_told_from_a_dead_one() {
         assert!(!crate::is_written(&scene.archive, drop).await.unwrap());
     });
 }
+
+#[test]
+fn a_cluster_with_another_id_is_a_predecessor_only_while_the_first_backup_shows_that() {
+    simulate(async || {
+        let mut scene = Scene::new("2m", "1");
+        (0..100).for_each(|_| scene.cluster.write());
+        scene.busy(2).await;
+        scene.processes.clear();
+        let (root, new) = (Objects::of(scene.bucket.store.clone()), Cluster::new(5, 1, scene.bucket.began));
+        // The bucket dates its objects by the real clock.
+        new.set_clock(0, crate::unix_time() + 10 - new.time());
+        scene.idle(5).await;
+        let process = new.start(0, &Archive::of(&root, CLUSTER + 1, Keys::default()), &scene.plan);
+        for (seconds, warns) in [(30, true), (300, false)] {
+            new.write();
+            scene.idle(seconds).await;
+            let warning =
+                crate::unrestored(&root, CLUSTER + 1, process.control.status().timeline.unwrap()).await;
+            assert_eq!(warning.unwrap().is_some(), warns, "after {seconds} s");
+        }
+    });
+}
