@@ -116,12 +116,13 @@ impl Surplus {
             let written = catalog.written.get(&timeline.end.name.file);
             !timeline.is_latest
                 && written.is_some_and(|written| now - written > GRACE)
-                && Uptime::of(own).total() > GRACE
+                && uptime_after(timeline, &timelines, own) > GRACE
         };
         let earlier =
             timelines.iter().filter(|timeline| own.is_latest && timeline.id != own.id).filter(is_ended);
         for timeline in earlier.chain([own]) {
             let later = Some(own).filter(|own| own.id != timeline.id);
+            let later = later.map(|own| (own, uptime_after(timeline, &timelines, own)));
             // Branches of a timeline share their older backups.
             let others = timelines
                 .iter()
@@ -346,18 +347,26 @@ fn usable<'a>(timeline: &'a Timeline, defects: &Defects) -> Vec<(&'a Manifest, i
     found
 }
 
-/// The full backups of a timeline that are not kept, given the timeline that has replaced it.
+/// The seconds for which the cluster has run since an earlier timeline: in `own`, and in those between them.
+pub(crate) fn uptime_after(earlier: &Timeline, timelines: &[Timeline], own: &Timeline) -> i64 {
+    let later = timelines.iter().skip_while(|one| one.id != earlier.id).skip(1);
+    let between = later.filter(|one| !one.is_latest && !one.is_retired);
+    between.chain([own]).map(|one| Uptime::of(one).total()).sum()
+}
+
+/// The full backups of a timeline that are not kept, given the timeline that has replaced it and the uptime since.
 fn surplus_of(
     timeline: &Timeline,
-    later: Option<&Timeline>,
+    later: Option<(&Timeline, i64)>,
     retention: Retention,
     defects: &Defects,
 ) -> BTreeSet<String> {
-    let since = later.map_or(0, |later| Uptime::of(later).total());
+    let since = later.map_or(0, |(_, uptime)| uptime);
     let (own, ages): (Vec<_>, Vec<_>) = usable(timeline, defects).into_iter().unzip();
     let dated = |one: &Manifest, age| Dated { time: one.full.time, age, is_counted: one.uptime.is_some() };
     let earlier = own.iter().zip(ages).map(|(one, age)| dated(one, age + since));
-    let later = later.into_iter().flat_map(|later| usable(later, defects)).map(|(one, age)| dated(one, age));
+    let later =
+        later.into_iter().flat_map(|(later, _)| usable(later, defects)).map(|(one, age)| dated(one, age));
     let backups: Vec<Dated> = earlier.chain(later).collect();
     let surplus = retention.surplus(&backups).into_iter().filter(|at| at + 1 < own.len());
     let mut surplus: BTreeSet<String> = surplus.map(|at| own[at].full.name.clone()).collect();

@@ -325,3 +325,19 @@ fn a_cluster_with_another_id_is_a_predecessor_only_while_the_first_backup_shows_
         }
     });
 }
+
+#[test]
+fn the_uptimes_of_short_timelines_add_up() {
+    simulate(async || {
+        let mut scene = Scene::new("1h", "1");
+        for number in 1..=3 {
+            scene.busy(10).await;
+            scene.cluster = Cluster::new(5, number, scene.bucket.began);
+            scene.processes = vec![scene.cluster.start(0, &scene.archive, &scene.plan)];
+        }
+        scene.busy(10).await;
+        let all = Catalog::load(&scene.archive).await.unwrap().timelines();
+        let uptime = crate::prune::uptime_after(&all[0], &all, &all[3]);
+        assert!((480..=600).contains(&uptime), "{uptime}");
+    });
+}
