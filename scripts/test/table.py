@@ -90,7 +90,7 @@ SIM = '"$BUILT/release/examples/sim"'
 AGING = '"$BUILT/release/examples/aging"'
 # Each of these faults must fail an assertion, which exits with 101.
 AGING_FAULTS = f"""for fault in thinned-times-are-refused thinned-history-never-expires old-times-are-dropped \\
-    wall-clock-ages-history long-leases-are-rewritten; do PLANTED=$fault {AGING}; [ $? = 101 ] || exit; done"""
+    wall-clock-ages-history long-leases-are-rewritten; do PLANTED=$fault {AGING} 0 Times; [ $? = 101 ] || exit; done"""
 # Other versions of etcd that people move from.
 OTHER_ETCDS = ["3.6.17", "3.8.0-alpha.0"]
 
@@ -165,7 +165,7 @@ MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_o
 
 # fmt: off
 SUITES = {
-    "aging": Suite(["optimised"], long=[Step(f'{AGING} "$SOAK_SEED"', 3, variables=IN_MEMORY)]),
+    "aging": Suite(["optimised"], long=[Step(f'{AGING} "$SOAK_SEED"', 3, 2, variables=IN_MEMORY)]),
     "alerts": Suite(["promtool"], [Step('scripts/test/alerts "$(scripts/install/prometheus promtool)"', 0.5, LIGHT)],
                     paths="docs/reference/"),
     "arm64": Suite(["arm64"], long=[
