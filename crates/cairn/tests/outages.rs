@@ -43,16 +43,18 @@ fn no_command_waits_for_ever_at_a_dead_or_frozen_member() {
 
 #[test]
 fn a_ca_may_come_from_a_pipe() {
-    let (dir, dead) = (tempfile::tempdir().unwrap(), Port::reserve().unwrap());
-    let command = |line| cairn(dir.path(), &dead.secure_url(), line);
+    let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (client, peer) = (Port::reserve().unwrap(), Port::reserve().unwrap());
+    let flags = member_flags("m1", data.path(), &client.url(), &peer.url(), &format!("m1={}", peer.url()));
+    let _member = Process::spawn(Path::new(CAIRN), &flags, &[]).unwrap();
+    let command = |line| cairn(dir.path(), &client.url(), line);
     assert!(command("cert client app --dir=.").output().unwrap().status.success());
-    let mut child = command("user list --cacert=/dev/stdin --command-timeout=200ms")
-        .stdin(Stdio::piped())
-        .spawn()
-        .unwrap();
-    child.stdin.take().unwrap().write_all(&fs::read(dir.path().join("ca.crt")).unwrap()).unwrap();
-    let error = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
-    assert!(error.contains("Error: context deadline exceeded"), "{error}");
+    for line in ["user list", "migrate cluster --dry-run"] {
+        let mut child = command(line).arg("--cacert=/dev/stdin").stdin(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(&fs::read(dir.path().join("ca.crt")).unwrap()).unwrap();
+        let output = child.wait_with_output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+    }
 }
 
 #[test]

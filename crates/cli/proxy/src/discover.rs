@@ -66,7 +66,7 @@ impl Discovery {
     fn settings(&self) -> Result<Settings, String> {
         let trusted = (!self.ca.is_empty()).then(|| (&self.ca).into());
         let settings = tls::Settings { trusted_ca_file: trusted, ..tls::Settings::default() };
-        let tls = tls::Client::speaking(settings, &["h2"]).map_err(|error| error.to_string())?;
+        let tls = tls::Client::new(settings).map_err(|error| error.to_string())?.speaking(&["h2"]);
         Ok(Settings { tls: tls.expecting(self.domain.clone()), dial_timeout: LIMIT, ..Settings::default() })
     }
 

@@ -220,7 +220,7 @@ impl Config {
             endpoints.clone_from(&self.endpoints);
         }
         let tls =
-            tls::Client::speaking(self.members_tls.clone(), &["h2"]).map_err(|error| error.to_string())?;
+            tls::Client::new(self.members_tls.clone()).map_err(|error| error.to_string())?.speaking(&["h2"]);
         let settings = Settings { endpoints, tls, ..self.dial.clone() };
         Client::connect(&settings).await.map_err(|error| error.to_string())
     }
@@ -250,13 +250,12 @@ impl Config {
             address: self.advertised.clone(),
             ttl: *ttl,
         });
-        let web = tls::Client::speaking(self.members_tls.clone(), &["http/1.1"]);
-        let web = web.map_err(|error| error.to_string())?;
+        let web = tls::Client::new(self.members_tls.clone()).map_err(|error| error.to_string())?;
         let pages = Pages {
             ranges: ranges.clone(),
             feeds: Arc::clone(&feeds),
             metrics: metrics.clone(),
-            web: Arc::new((self.dial.clone(), web)),
+            web: Arc::new((self.dial.clone(), web.speaking(&["http/1.1"]))),
             has_profiles: self.has_profiles,
         };
         let members = Members { upstream: upstream.clone(), advertised: self.advertised.clone(), registry };

@@ -45,7 +45,7 @@ pub(crate) fn connection_settings(settings: &Settings) -> Result<client::Setting
     };
     let has_tls_settings = !files.is_empty() || files.trusted_ca_file.is_some() || files.self_signed;
     let secure = has_tls_settings || settings.server_name.is_some() || !settings.insecure_transport;
-    let tls = Tls::speaking(files, &PROTOCOLS).map_err(|error| error.to_string())?;
+    let tls = Tls::new(files).map_err(|error| error.to_string())?.speaking(&PROTOCOLS);
     let tls = match &settings.server_name {
         Some(name) => tls.expecting(name.clone()),
         None => tls,

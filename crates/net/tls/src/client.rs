@@ -27,6 +27,7 @@ pub struct Client {
     /// The name that servers' certificates must have, instead of the host's.
     expected: Option<String>,
     gate: Option<Gate>,
+    protocols: &'static [&'static str],
 }
 
 impl fmt::Debug for Client {
@@ -37,7 +38,7 @@ impl fmt::Debug for Client {
 
 impl Default for Client {
     fn default() -> Client {
-        Client::with(Client::unread(Settings::default(), &[]))
+        Client::with(Client::unread(Settings::default()))
     }
 }
 
@@ -47,23 +48,20 @@ impl Client {
     /// # Errors
     /// The settings are invalid, or a file is.
     pub fn new(settings: Settings) -> Result<Client, Error> {
-        Client::speaking(settings, &[])
-    }
-
-    /// As [`Client::new`], with protocols to offer (ALPN), the preferred one first.
-    ///
-    /// # Errors
-    /// As those of [`Client::new`].
-    pub fn speaking(settings: Settings, protocols: &[&str]) -> Result<Client, Error> {
         if !settings.is_empty() {
             settings.check()?;
         } else if settings.trusted_ca_file.is_none() {
             // The system's authorities take long to read, and may never be needed.
-            return Ok(Client::with(Client::unread(settings, protocols)));
+            return Ok(Client::with(Client::unread(settings)));
         } else if settings.self_signed {
             material::authorities(settings.trusted_ca_file.as_deref())?;
         }
-        Client::unread(settings, protocols).loaded().map(Client::with)
+        Client::unread(settings).loaded().map(Client::with)
+    }
+
+    /// Offers these protocols (ALPN), the preferred one first. The files are not read again, so they may be pipes.
+    pub fn speaking(&self, protocols: &'static [&'static str]) -> Client {
+        Client { number: next_number(), protocols, ..self.clone() }
     }
 
     /// Requires this name in servers' certificates, instead of the host's.
@@ -81,7 +79,7 @@ impl Client {
         Gate::wrap(self.gate.as_ref(), socket)
     }
 
-    fn unread(settings: Settings, protocols: &[&str]) -> Arc<Reloading<Ready>> {
+    fn unread(settings: Settings) -> Arc<Reloading<Ready>> {
         let files: Vec<PathBuf> = [
             &settings.cert_file,
             &settings.key_file,
@@ -93,16 +91,11 @@ impl Client {
         .flatten()
         .cloned()
         .collect();
-        let protocols: Vec<String> = protocols.iter().map(|name| (*name).to_owned()).collect();
-        let read = move || {
-            let protocols: Vec<&str> = protocols.iter().map(String::as_str).collect();
-            Ready::new(&settings, &protocols)
-        };
-        Reloading::new(files, read)
+        Reloading::new(files, move || Ready::new(&settings))
     }
 
     fn with(ready: Arc<Reloading<Ready>>) -> Client {
-        Client { number: next_number(), ready, expected: None, gate: None }
+        Client { number: next_number(), ready, expected: None, gate: None, protocols: &[] }
     }
 
     /// See [`crate::Server::reload`].
@@ -138,7 +131,8 @@ impl Client {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("no host name: {host:?}")))?;
         let why = Why::default();
-        let config = ready.config(why.clone()).map_err(io::Error::other)?;
+        let mut config = ready.config(why.clone()).map_err(io::Error::other)?;
+        config.alpn_protocols = self.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let connecting = TlsConnector::from(Arc::new(config)).connect(name, socket);
         let stream = connecting.await.map_err(|error| io::Error::new(error.kind(), why.of(&error)))?;
         Ok(Stream::Tls(Box::new(stream.into()), None))
@@ -155,7 +149,6 @@ struct Ready {
     files: CertificateFiles,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
-    protocols: Vec<Vec<u8>>,
     /// None without a certificate.
     pair: Option<Arc<SingleCertAndKey>>,
     /// None if servers' certificates are not checked.
@@ -163,7 +156,7 @@ struct Ready {
 }
 
 impl Ready {
-    fn new(settings: &Settings, protocols: &[&str]) -> Result<Ready, Error> {
+    fn new(settings: &Settings) -> Result<Ready, Error> {
         let shown = match (&settings.client_cert_file, &settings.client_key_file) {
             (Some(cert), Some(key)) => Some((cert, key)),
             _ => settings.cert_file.as_ref().zip(settings.key_file.as_ref()),
@@ -175,7 +168,6 @@ impl Ready {
             files: CertificateFiles::in_use(settings, own, rules.as_ref()),
             provider: settings.provider(),
             versions: settings.versions.list(),
-            protocols: protocols.iter().map(|name| name.as_bytes().to_vec()).collect(),
             pair: pair.map(|pair| Arc::new(SingleCertAndKey::from(pair))),
             rules: rules.map(Arc::new),
         };
@@ -194,7 +186,6 @@ impl Ready {
             None => builder.with_no_client_auth(),
         };
         config.resumption = Resumption::disabled();
-        config.alpn_protocols.clone_from(&self.protocols);
         Ok(config)
     }
 }

@@ -128,7 +128,7 @@ impl Cluster {
         if ["ls", "export", "import"].contains(&call.name) && call.flags.int("max-recv-bytes") <= 0 {
             settings.max_recv_bytes = 32 << 20;
         }
-        let surveyor = Surveyor::new(call, settings)?;
+        let surveyor = Surveyor::new(call, settings);
         let Surveyor { settings, timeout, .. } = surveyor.clone();
         let (link, found) = find(&surveyor, wanted).await?;
         let ResponseHeader { cluster_id: id, revision, .. } = link.header();

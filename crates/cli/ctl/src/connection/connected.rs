@@ -64,7 +64,7 @@ impl Call {
     pub(crate) async fn client(&self, settings: &Settings) -> Result<Client, Failure> {
         match Client::connect(settings).await {
             Err(error) if error.is_unavailable() && is_borrowed(self.command()) => {
-                let cause = Box::pin(waiting::diagnose(&Surveyor::new(self, settings.clone())?)).await;
+                let cause = Box::pin(waiting::diagnose(&Surveyor::new(self, settings.clone()))).await;
                 Err(Failure::new(BAD_CONNECTION, format!("{error}: {cause}")))
             }
             connected => connected.map_err(|error| Failure::new(BAD_CONNECTION, error)),

@@ -19,7 +19,6 @@ use tokio::time::timeout;
 use self::census::{Census, Found, Process, Row, Visit};
 use super::link::{Link, failure, gather, no_response, reason, silence};
 use super::twins;
-use crate::base::client::settings::Secure;
 use crate::base::client::{Settings, web};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
@@ -70,22 +69,18 @@ pub(crate) struct Surveyor {
 type Opened = BTreeMap<String, Result<Link, Failure>>;
 
 impl Surveyor {
-    pub(crate) fn new(call: &Call, settings: Settings) -> Result<Surveyor, Failure> {
+    pub(crate) fn new(call: &Call, settings: Settings) -> Surveyor {
         // Failed attempts are not logged: their result is reported once.
         let report = if call.flags.is_set("debug") { settings.report } else { |_: &FailedAttempt<'_>| {} };
-        // A pipe cannot be read again. These clients only explain failures, so the command works without them.
-        let speaking = |protocols: &[&str]| {
-            Secure::of(&call.flags).speaking(protocols).unwrap_or_else(|_| settings.tls.clone())
-        };
-        Ok(Surveyor {
+        Surveyor {
             timeout: call.timeout(),
             is_patient: call.flags.is_given("command-timeout"),
             needs_status: !call.is_for_keys(),
             // A port for gRPC alone refuses a handshake without h2.
-            inquiry: speaking(&["http/1.1", "h2", tls::INQUIRY]),
-            http: speaking(&["http/1.1"]),
+            inquiry: settings.tls.speaking(&["http/1.1", "h2", tls::INQUIRY]),
+            http: settings.tls.speaking(&["http/1.1"]),
             settings: Settings { report, ..settings },
-        })
+        }
     }
 
     /// Surveys the cluster at the named endpoints. The anchor has a quorum if any of them has.

@@ -31,7 +31,7 @@ pub(super) fn limit(call: &Call) -> Option<Duration> {
 /// Waits until an endpoint responds, and meanwhile prints why none does. Fails after the [`limit`].
 pub(crate) async fn for_member(call: &Call, settings: &Settings) -> Result<(), Failure> {
     let Some(limit) = limit(call).filter(|_| !settings.endpoints.is_empty()) else { return Ok(()) };
-    let surveyor = Surveyor::new(call, settings.clone())?;
+    let surveyor = Surveyor::new(call, settings.clone());
     let attempts =
         settings.endpoints.iter().map(|endpoint| Box::pin(response(surveyor.settings.at(endpoint))));
     let mut cause = None;

@@ -27,7 +27,7 @@ pub(crate) struct Secure<'a> {
 
 impl<'a> Secure<'a> {
     /// Reads the global flags.
-    pub(crate) fn of(flags: &'a Flags) -> Secure<'a> {
+    fn of(flags: &'a Flags) -> Secure<'a> {
         Secure {
             cert: flags.text("cert"),
             key: flags.text("key"),
@@ -44,14 +44,6 @@ impl<'a> Secure<'a> {
     /// A file is missing or invalid.
     pub(crate) fn read(&self) -> Result<(Tls, bool), Failure> {
         let says = [self.cert, self.key, self.cacert, self.server_name].iter().any(|text| !text.is_empty());
-        Ok((self.speaking(&["h2"])?, says || !self.insecure_transport || self.skip_verify))
-    }
-
-    /// The TLS client for these ALPN protocols.
-    ///
-    /// # Errors
-    /// Those of [`Secure::read`].
-    pub(crate) fn speaking(&self, protocols: &[&str]) -> Result<Tls, Failure> {
         let file = |name: &str| (!name.is_empty()).then(|| PathBuf::from(name));
         let settings = tls::Settings {
             cert_file: file(self.cert),
@@ -60,16 +52,17 @@ impl<'a> Secure<'a> {
             self_signed: self.skip_verify,
             ..tls::Settings::default()
         };
-        let client = Tls::speaking(settings, protocols).map_err(|error| match error {
+        let client = Tls::new(settings).map_err(|error| match error {
             tls::Error::File { path, error } => {
                 Failure::args(format!("open {}: {}", path.display(), go::system_words(&error)))
             }
             error => Failure::args(error),
         })?;
-        Ok(match self.server_name {
+        let client = match self.server_name {
             "" => client,
             name => client.expecting(name.to_owned()),
-        })
+        };
+        Ok((client.speaking(&["h2"]), says || !self.insecure_transport || self.skip_verify))
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
     let (settings, output) = call.settings().await?;
     let is_json = sheet::is_json(&output, "replica promote")?;
-    let mut surveyor = Surveyor::new(&call, settings.clone())?;
+    let mut surveyor = Surveyor::new(&call, settings.clone());
     let endpoint = match &settings.endpoints[..] {
         [endpoint] => endpoint.clone(),
         _ if action == Action::Revert => {

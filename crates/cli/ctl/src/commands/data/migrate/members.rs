@@ -14,7 +14,6 @@ use futures_util::future::join_all;
 use tls::Client as Tls;
 use tokio::time::{Instant, sleep};
 
-use crate::base::client::settings::Secure;
 use crate::base::client::{Error, Settings, web};
 use crate::base::command::Call;
 use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
@@ -122,7 +121,7 @@ impl Members {
     /// # Errors
     /// None of them responds, or they lead to several clusters.
     pub(super) async fn of(call: &Call, settings: Settings) -> Result<Members, Failure> {
-        let mut surveyor = Surveyor::new(call, settings.clone())?;
+        let mut surveyor = Surveyor::new(call, settings.clone());
         surveyor.is_patient = true;
         let survey = surveyor.survey().await.map_err(|failure| {
             Failure::new(
@@ -135,8 +134,8 @@ impl Members {
         Ok(Members {
             surveyor,
             cluster_id: survey.anchor.header().cluster_id,
+            web: settings.tls.speaking(&["http/1.1"]),
             settings,
-            web: Secure::of(&call.flags).speaking(&["http/1.1"])?,
             census: survey.census,
             links: Mutex::default(),
         })
