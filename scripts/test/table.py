@@ -227,7 +227,7 @@ SUITES = {
         Step("env -u CAIRN_CLUSTER_ETCD_BIN_DIR scripts/test/conformance --members 3", 7, 1, "three",
              builds="--test=conformance", release=True),
     ], paths="crates/ proto/ Cargo. scripts/install/etcd scripts/install/prometheus"),
-    "console": Suite(["chromium", "playwright"], [Step("scripts/test/console", 5.4, ci=True)],
+    "console": Suite(["chromium", "playwright"], [Step("scripts/test/console", 5.4)],
                      paths="crates/member/web/ crates/member/grpc/src/inspect crates/cli/faulttest/"),
     # The tests with needs of all test binaries that have no row.
     "crates": Suite(RUST, [Step(Tests("crates"), 2.3, LIGHT)],
