@@ -195,11 +195,11 @@ SUITES = {
         Step(Tests("server-tests", ["bit_flips::"]), 3, 1, "member", {"SEED": "$SOAK_SEED", "SEEDS": "5000", **IN_MEMORY}),
         Step(Tests("backend-tests", ["compression::"], are_long=True), 3, 1, "compressed"),
     ]),
-    "chart": Suite(["helm"], [Step('scripts/test/chart "$(scripts/install/helm)"', 1.3, LIGHT)],
+    "chart": Suite(["helm"], [Step('scripts/test/chart "$(scripts/install/helm)"', 0.8, LIGHT)],
                    paths="scripts/kubernetes/ scripts/install/helm docs/reference/alerts.yml"),
     "client": Suite(RUST, [Step(Tests("client"), 0.4, LIGHT)], [Step(Tests("client"), 0.5, LIGHT, variables=THREE)],
                     paths="crates/member/grpc/ crates/state/lease/"),
-    "clients": Suite(["clients"], [Step("scripts/test/clients", 0.3, LIGHT)],
+    "clients": Suite(["clients"], [Step("scripts/test/clients", 0.2, LIGHT)],
                      paths="proto/ crates/member/grpc/ crates/member/web/src/ crates/net/ports/"),
     "cluster": Suite(RUST, [
         Step(Tests("cluster", MAIN_JOB), 2.5, 1, "main", ci=True),
@@ -330,7 +330,7 @@ SUITES = {
                   paths="docs/reference/commands.md crates/member/web/console/ tests/production/"),
     "workflows": Suite(["actionlint"], [Step('scripts/test/workflows "$(scripts/install/actionlint)"', 0.1, LIGHT, ci=True)],
                        paths=".github/ docs/CHANGELOG.md scripts/release scripts/dev/advisories"),
-    "wrappers": Suite([], [Step("scripts/test/wrappers", 1.1, LIGHT)],
+    "wrappers": Suite([], [Step("scripts/test/wrappers", 0.9, LIGHT)],
                       paths="crates/cairntest/ crates/cli/devcluster/ scripts/package"),
 }
 # fmt: on
