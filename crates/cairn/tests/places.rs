@@ -109,7 +109,9 @@ fn a_late_address_is_the_one_that_a_member_advertises() {
         advertises localhost localhost
         advertises 127.0.0.1 127.0.0.1
         ip address add 10.0.0.1/32 dev lo; advertises 10.0.0.1 10.0.0.1; ip address del 10.0.0.1/32 dev lo
-        fails "no address yet" cairn $flags --join=10.0.0.1 --data-dir=10.0.0.1
+        fails "no address yet" cairn $flags --join=10.0.0.1 --data-dir=new
+        # A member keeps the address that it has published.
+        advertises 10.0.0.1 10.0.0.1
         # Another network is up first.
         ip link add lan type veth peer name router; ip link set lan up; ip link set router up
         ip address add 192.168.0.1/24 dev lan; ip route add default dev lan
@@ -156,19 +158,21 @@ fn copies_check_their_room_and_warn_before_they_decompress() {
         for key in $(seq 20); do yes $key | head -c 1000000 | cairn put $key; done
         cairn ctl snapshot save saved.db; cairn backup now; stop
         leave 5
-        fails "are needed there" cairn defrag $data; cairn defrag $data $zstd
+        fails "No space left" cairn defrag $data; cairn defrag $data $zstd
         leave 5
         for line in "defrag $data" "snapshot restore small/data/member/cairn.redb --data-dir=small/new"; do
-          fails "are needed there" cairn $line; grep "decompressed from 0.* MB to 20.0 MB" error
+          fails "No space left" cairn $line; grep "decompressed from 0.* MB to 20.0 MB" error
         done
-        fails "are needed there" cairn restore $backups --data-dir=small/new
-        fails "are needed there" cairn snapshot restore saved.db --data-dir=small/new
+        fails "No space left" cairn restore $backups --data-dir=small/new
+        fails "No space left" cairn snapshot restore saved.db --data-dir=small/new
         cairn snapshot restore saved.db --data-dir=small/new $zstd; rm -r small/new
         cairn restore $backups --data-dir=new 2> error; grep "decompressing the full backup to 20 MB" error
 
-        leave 22
+        # A restore leaves a quarter of the free space.
+        leave 29
         cairn snapshot restore saved.db --data-dir=small/new; rm -r small/new
-        start $data; fails "free disk space.*decompressed" cairn ctl defrag; stop
+        leave 22
+        start $data; fails "No space left" cairn ctl defrag; stop; grep decompressed log
         cairn defrag $data 2> error; grep decompressed error
         leave 22
         start $data $zstd; cairn ctl defrag; stop
