@@ -64,11 +64,12 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Drains `rate` bytes per second until `now`. Returns whether the rest and `in_flight` are less than a burst.
-    fn has_room(&mut self, now: Duration, rate: u64, in_flight: u64) -> bool {
+    /// Drains `rate` bytes per second until `now`. Returns whether the rest and `in_flight` are less than a burst. That
+    /// grows with the time that a write has `waited`, so that older writes go first, even through another member.
+    fn has_room(&mut self, now: Duration, rate: u64, in_flight: u64, waited: Duration) -> bool {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.drained_at, now));
         self.bytes = (self.bytes - rate as f64 * elapsed.as_secs_f64()).max(0.0);
-        self.bytes + in_flight as f64 <= rate as f64 * BURST_SECONDS
+        self.bytes + in_flight as f64 <= rate as f64 * (BURST_SECONDS + waited.as_secs_f64() / 4.0)
     }
 }
 
@@ -86,7 +87,7 @@ impl Throttle {
         let (limit, allowance) = if attempt.waited < delay_for_space(host, all, tenant, pending) {
             let free = host.shared().quota.limit().unwrap_or(0).saturating_sub(host.bytes_in_use());
             (Limit::Space, free / FILL_SECONDS)
-        } else if attempt.has_rate && self.exceeds_rate(host, tenant, attempt.in_flight) {
+        } else if attempt.has_rate && self.exceeds_rate(host, tenant, attempt) {
             // The allowances of all members together stay below the rate.
             (Limit::WriteRate, tenant.write_rate / (2 * MEMBERS))
         } else {
@@ -96,14 +97,14 @@ impl Throttle {
             return Err(limit);
         }
         let small = &mut self.0.lock().small;
-        if attempt.bytes > SMALL_WRITE || !small.has_room(host.now(), allowance, 0) {
+        if attempt.bytes > SMALL_WRITE || !small.has_room(host.now(), allowance, 0, Duration::ZERO) {
             return Err(limit);
         }
         small.bytes += attempt.bytes as f64;
         Ok(())
     }
 
-    fn exceeds_rate(&self, host: &impl ServiceHost, tenant: &Tenant, in_flight: u64) -> bool {
+    fn exceeds_rate(&self, host: &impl ServiceHost, tenant: &Tenant, attempt: &Attempt) -> bool {
         if planted::is("write-rate-ignored") {
             return false;
         }
@@ -117,7 +118,7 @@ impl Throttle {
             }
             _ => recent.all = Bucket::default(),
         }
-        !recent.all.has_room(host.now(), tenant.write_rate, in_flight)
+        !recent.all.has_room(host.now(), tenant.write_rate, attempt.in_flight, attempt.waited)
     }
 }
 
@@ -212,5 +213,21 @@ mod tests {
     fn existing_keys_slow_nobody_and_leave_room_for_small_writes() {
         assert_eq!(verdicts(940, [(10, 900), (0, 900)]), ["passes", "passes"]);
         assert_eq!(verdicts(950, [(10, 900), (0, 900)]), ["refused", "refused"]);
+    }
+
+    /// The busy client always tries first, and each of its writes takes 750 ms of the rate.
+    #[test]
+    fn a_busy_client_does_not_overtake_a_waiting_write_until_that_is_refused() {
+        let (mut bucket, mut clients) =
+            (Bucket::default(), [(750.0, Duration::ZERO), (25.0, Duration::ZERO)]);
+        for now in (0..2_000).map(|retry| retry * super::super::RETRY) {
+            for (bytes, since) in &mut clients {
+                assert!(now - *since < LONGEST_WAIT, "{bytes} bytes at {now:?}");
+                if bucket.has_room(now, 1_000, 0, now - *since) {
+                    (bucket.bytes, *since) = (bucket.bytes + *bytes, now);
+                }
+            }
+            assert!(bucket.bytes < 1_000.0 * (BURST_SECONDS + 1.5), "the rate holds");
+        }
     }
 }
