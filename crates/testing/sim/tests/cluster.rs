@@ -97,6 +97,8 @@ fn a_distant_member_leads_only_if_the_operator_wants_it() {
 #[test]
 fn all_members_serve_if_one_reaches_them_all() {
     run_scenario("bad-links", 1..41);
+    // Each cut of a flapping link closes its connection.
+    sim::cluster::run_scenario("bad-links", 1_798_863_230_866).unwrap();
 }
 
 #[test]

@@ -178,7 +178,7 @@ pub(super) struct Escapes {
     /// The recent moves and attempts, also those of earlier leaders. Each quadruples the wait for the next one, since the fault may
     /// follow the leader.
     pub(super) count: u32,
-    /// The surveys with a gain since the leader's links were last free of faults, and the time of the last one.
+    /// The surveys with a gain since the leader's links were last all good, and the time of the last one.
     surveys: u64,
     last_gain: Option<Duration>,
 }
@@ -198,7 +198,8 @@ impl Escapes {
         }
         if !better.is_empty() {
             (self.surveys, *last_gain) = (self.surveys + 1, now);
-        } else if survey.reach(survey.leader, Quality::Doubtful) == survey.voters.len() {
+        } else if survey.reach(survey.leader, Quality::Good) == survey.voters.len() {
+            // A link that flaps is new, and so only doubtful, after each cut that has closed its connection.
             self.surveys = 0;
         }
         let needed = |id: &u64| {
