@@ -49,7 +49,7 @@ impl World {
         let lost = !self.healed && self.env.plan.allows(Fault::WatchLoss) && self.env.random.one_in(150);
         let mut watchers = std::mem::take(&mut self.watchers);
         let watcher = &mut watchers[number];
-        let waker = watcher.waker.clone();
+        let (waker, disk) = (watcher.waker.clone(), self.slots[machine].disk.clone());
         let state = self.inspect(machine, |thread| {
             let stream = Stream { thread, shard: &thread.member.shards[shard], id: stream };
             if thread.env(|env| env.random.one_in(12)) {
@@ -59,6 +59,10 @@ impl World {
             for _ in 0..thread.env(|env| env.random.below(9)) {
                 match stream.poll_next(&mut Context::from_waker(&waker)) {
                     Poll::Pending => return Ok(StreamState::Empty),
+                    Poll::Ready(None) if disk.has_failed() => {
+                        stream.close();
+                        return Ok(StreamState::Canceled);
+                    }
                     Poll::Ready(None) => return Err(Violation("history cannot be read".to_owned())),
                     Poll::Ready(Some(frame)) => {
                         let message = frame.to_message();
