@@ -27,7 +27,8 @@ fn a_distant_replica_fills_its_link_within_a_bounded_window() {
             let far = Distance { entry_bytes, is_snapshot, bytes_per_second, ..FAR };
             let measures = distance::run(1, far).unwrap();
             assert!(measures.catch_up < Duration::from_secs(seconds), "{far:?} {measures:?}");
-            assert!(measures.in_flight < 12_000_000 + entry_bytes, "{far:?} {measures:?}");
+            // The window of a simulated replica, which the last entry may exceed.
+            assert!(measures.in_flight < (16 << 20) + entry_bytes, "{far:?} {measures:?}");
         }
     }
 }
