@@ -163,8 +163,8 @@ fn copies_check_their_room_and_warn_before_they_decompress() {
         for line in "defrag $data" "snapshot restore small/data/member/cairn.redb --data-dir=small/new"; do
           fails "No space left" cairn $line; grep "decompressed from 0.* MB to 20.0 MB" error
         done
-        fails "No space left" cairn restore $backups --data-dir=small/new
-        fails "No space left" cairn snapshot restore saved.db --data-dir=small/new
+        fails "stopped writing" cairn restore $backups --data-dir=small/new
+        fails "stopped writing" cairn snapshot restore saved.db --data-dir=small/new
         cairn snapshot restore saved.db --data-dir=small/new $zstd; rm -r small/new
         cairn restore $backups --data-dir=new 2> error; grep "decompressing the full backup to 20 MB" error
 
@@ -172,7 +172,7 @@ fn copies_check_their_room_and_warn_before_they_decompress() {
         leave 29
         cairn snapshot restore saved.db --data-dir=small/new; rm -r small/new
         leave 22
-        start $data; fails "No space left" cairn ctl defrag; stop; grep decompressed log
+        start $data; fails "stopped writing" cairn ctl defrag; stop; grep decompressed log
         cairn defrag $data 2> error; grep decompressed error
         leave 22
         start $data $zstd; cairn ctl defrag; stop
