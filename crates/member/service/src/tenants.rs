@@ -152,7 +152,7 @@ pub(crate) async fn admit(
     call: &Call,
     write: Write<'_>,
 ) -> Result<Reservation, Error> {
-    if let Ok(reservation) = reserve(host, call, write, Duration::ZERO) {
+    if let Ok(reservation) = reserve(host, call, write, Duration::ZERO, false) {
         return Ok(reservation);
     }
     Box::pin(admit_later(host, call, write)).await
@@ -172,7 +172,7 @@ async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> 
     loop {
         let waited = host.now().saturating_sub(began);
         let can_cut = has_kept_history(shared);
-        let (limit, meter) = match reserve(host, call, write, if can_cut { LONGEST_WAIT } else { waited }) {
+        let (limit, meter) = match reserve(host, call, write, waited, can_cut) {
             Ok(reservation) => return Ok(reservation),
             Err(held) => held,
         };
@@ -203,6 +203,7 @@ fn reserve(
     call: &Call,
     write: Write<'_>,
     waited: Duration,
+    can_cut: bool,
 ) -> Result<Reservation, (Limit, Arc<Meter>)> {
     let (shared, mut reservation) = (host.shared(), Reservation::default());
     // An undo must not stop halfway.
@@ -235,6 +236,7 @@ fn reserve(
             bytes: most,
             in_flight: meter.writing.load(Acquire),
             waited,
+            waited_for_space: if can_cut { LONGEST_WAIT } else { waited },
             has_rate: tenant.write_rate > 0 && !ignores_rates,
         };
         let admitted = meter.throttle.admit(host, &metered.tenants, tenant, &attempt);

@@ -40,6 +40,8 @@ pub(super) struct Attempt {
     /// The bytes of the tenant's other writes that this process has admitted, and not applied yet.
     pub(super) in_flight: u64,
     pub(super) waited: Duration,
+    /// The wait that counts for lack of space.
+    pub(super) waited_for_space: Duration,
     /// Whether a write rate applies.
     pub(super) has_rate: bool,
 }
@@ -65,7 +67,7 @@ struct Bucket {
 
 impl Bucket {
     /// Drains `rate` bytes per second until `now`. Returns whether the rest and `in_flight` are less than a burst. That
-    /// grows with the time that a write has `waited`, so that older writes go first, even through another member.
+    /// grows with the time that a write has `waited`, so that older writes go first.
     fn has_room(&mut self, now: Duration, rate: u64, in_flight: u64, waited: Duration) -> bool {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.drained_at, now));
         self.bytes = (self.bytes - rate as f64 * elapsed.as_secs_f64()).max(0.0);
@@ -84,7 +86,7 @@ impl Throttle {
     ) -> Result<(), Limit> {
         // A quick member fills its share a second time while the writes of the others are still on their way.
         let pending = attempt.bytes + 2 * MEMBERS * attempt.in_flight;
-        let (limit, allowance) = if attempt.waited < delay_for_space(host, all, tenant, pending) {
+        let (limit, allowance) = if attempt.waited_for_space < delay_for_space(host, all, tenant, pending) {
             let free = host.shared().quota.limit().unwrap_or(0).saturating_sub(host.bytes_in_use());
             (Limit::Space, free / FILL_SECONDS)
         } else if attempt.has_rate && self.exceeds_rate(host, tenant, attempt) {
