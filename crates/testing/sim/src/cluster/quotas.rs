@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use api::cairnpb::ChangeTenantRequest;
 use api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
@@ -10,6 +11,7 @@ use api::key_range::prefix_end;
 use api::{Error as Etcd, Method};
 use apply::Rejection;
 use bytes::Bytes;
+use clock::Clock;
 use service::{Error, kv};
 
 use super::checks::{Checked, Violation, ensure};
@@ -39,6 +41,8 @@ enum Step {
     /// Sets the tenant with this name and write rate.
     SetTenant(&'static str, usize),
     Put(String, usize),
+    /// A put that waits for the write rate, while a second one arrives so much later. The outcome is that of the first.
+    Race(Duration),
     DeletePrefix(&'static str),
     Compact(i64),
 }
@@ -110,6 +114,13 @@ impl Client {
         // A member does not count the writes before its first one, so the burst is longer than ten seconds.
         let allowed = seconds * WRITE_RATE..=(seconds + 45) * WRITE_RATE;
         ensure!(allowed.contains(&written), "a tenant writes {written} bytes in {seconds} s");
+        // Kept history waives the wait for space, which must not change the order.
+        self.must(&Step::Compact(self.0.env.checks.revision() - 25))?;
+        for (rate, lag) in (WRITE_RATE + 1..).zip([510, 525, 540]) {
+            // With a new rate, each member begins with a whole burst.
+            self.must(&Step::SetTenant("loud", rate))?;
+            self.must(&Step::Race(Duration::from_millis(lag)))?;
+        }
         self.must(&Step::SetTenant("loud", 0))
     }
 
@@ -230,6 +241,16 @@ async fn perform(thread: &Thread<'_>, step: Step) -> Result<(), Error> {
             let request =
                 PutRequest { key: key.into(), value: vec![b'x'; size].into(), ..PutRequest::default() };
             kv::put(thread, &admit_root(thread, Method::Put).await?, request).await.map(drop)
+        }
+        Step::Race(lag) => {
+            let write = |seconds| Box::pin(perform(thread, put("loud/state", seconds * WRITE_RATE)));
+            // The next put waits for a second, and is refused if it is overtaken.
+            write(11).await?;
+            let later = async {
+                Clock::sleep(thread, lag).await;
+                write(2).await
+            };
+            futures_util::future::join(write(2), later).await.0
         }
         Step::DeletePrefix(prefix) => {
             let key = Bytes::from(prefix);
