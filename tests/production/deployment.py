@@ -101,6 +101,15 @@ class Deployment:
         for name in names:
             self.processes[name].wait_until_ready()
 
+    def roll_out(self, binary: pathlib.Path) -> None:
+        """Restarts one server after the other with this binary, the standby first, and writes through each."""
+        for name in reversed(HOSTS):
+            process = self.processes[name]
+            process.command[process.command.index(self.servers.binary)] = str(binary)
+            process.restart()
+            self.command("ctl", "put", f"/rollout/{name}", "", at=name)
+        self.servers.binary = str(binary)
+
     def add_tenants(self, quota: int) -> None:
         """Enables authentication, and divides the quota of the database. Only Kubernetes has no password."""
         for user in {"root", "fleet", "apps"}.difference(self.command("ctl", "user", "list").split()):

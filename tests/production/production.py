@@ -22,7 +22,6 @@ import json
 import math
 import os
 import pathlib
-import re
 import shutil
 import signal
 import subprocess
@@ -179,8 +178,9 @@ class Run:
             except NOT_YET as error:
                 raise RuntimeError(f"{title}: {error}") from error
 
-    def set_up(self, go: str, kubernetes: pathlib.Path, is_aged: bool) -> None:
+    def set_up(self, go: str, kubernetes: pathlib.Path, released: pathlib.Path | None) -> None:
         deployment, form, monitor = self.deployment, self.form, self.monitor
+        deployment.servers.binary = str(released or deployment.binary)
         for name in COMPRESSED:
             deployment.own_settings[name]["compression"] = "zstd"
         for name in HOSTS if form.burst else []:
@@ -193,12 +193,15 @@ class Run:
         if form.has_runbooks:
             deployment.run_alone("m1")
         notes = [] if form.finds_leaks else age.write_year(deployment, go)
-        if notes and is_aged:
+        if notes:
             age.backdate(deployment, notes)
             monitor.log(f"the members have a year of {len(notes)} entries")
         deployment.start(MEMBERS, form.settings())
         deployment.start(["standby"], form.settings())
         deployment.add_tenants(form.quota)
+        for binary in [deployment.binary, released, deployment.binary] if released else []:
+            deployment.roll_out(binary)
+            monitor.log(f"all servers run {binary}")
         monitor.scrape()
         self.first_leaders = self.elections()
         monitor.every(5, monitor.scrape)
@@ -206,7 +209,7 @@ class Run:
         if notes:
             # The first compaction of kube-apiserver ends the history of that year.
             with self.step("run every command and console screen"):
-                self.tour = Tour(deployment, notes, is_aged)
+                self.tour = Tour(deployment, notes, is_aged=True)
                 self.follow(self.tour.everything())
 
         key = self.controller.start(deployment.start_api_server(kubernetes, form.compaction), max(0.5, form.pause / 10))
@@ -503,7 +506,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--gigabytes", type=positive, metavar="G", help="the size of all pods [with --data: 20]")
     parser.add_argument("--rate", type=positive, metavar="N", help="requests per second [with --data: 500]")
     parser.add_argument("--end-every", type=positive, metavar="N", help="with --data: restart a member every N minutes")
-    parser.add_argument("--upgrade", action="store_true", help="add a rollback to CAIRN_RELEASED_BIN, and an upgrade")
+    parser.add_argument("--upgrade", action="store_true", help="add upgrades from CAIRN_RELEASED_BIN, and rollbacks")
     parser.add_argument("--runbooks", action="store_true", help="add the runbooks to the short form")
     parser.add_argument("--minutes", type=int, metavar="N", help="the time under load")
     parser.add_argument("--keep", action="store_true", help="keep the logs after a success too")
@@ -544,7 +547,7 @@ def main() -> None:
         run = Run(Deployment(stack, options.binary.resolve(), folder, inside, CONTAINER * form.scale), form)
         try:
             with run.step("the run"):
-                run.set_up(options.go, options.kubernetes, is_aged=not released or tolerates_age(released))
+                run.set_up(options.go, options.kubernetes, released)
                 run.work(operator)
                 run.verify()
         except KeyboardInterrupt:
@@ -571,12 +574,6 @@ def last_release() -> pathlib.Path | None:
         skip("the rollback and the upgrade need CAIRN_RELEASED_BIN, which scripts/install/release prints")
         return None
     return path.resolve()
-
-
-def tolerates_age(release: pathlib.Path) -> bool:
-    """Up to 0.4.0, aged members stall for seconds, so a rollback would fail for a fault of that release."""
-    version = re.findall(r"(?i)cairn\D*(\d+)\.(\d+)\.(\d+)", subprocess.check_output([release, "--version"], text=True))
-    return tuple(map(int, version[0])) > (0, 4, 0)
 
 
 def place(form: Form) -> str | None:
