@@ -55,7 +55,10 @@ impl Unused {
     fn take(key: &Key) -> Option<Requests> {
         UNUSED.with_borrow_mut(|unused| {
             let connections = unused.connections.get_mut(key)?;
-            std::iter::from_fn(|| connections.pop()).map(|(_, requests)| requests).find(Requests::is_ready)
+            // `tend` can be a whole period late, and the peer may just be closing an older one.
+            std::iter::from_fn(|| connections.pop())
+                .find(|(since, requests)| since.elapsed() < IDLE && requests.is_ready())
+                .map(|(_, requests)| requests)
         })
     }
 
@@ -254,8 +257,26 @@ fn was_not_sent<T>(answer: &io::Result<T>) -> bool {
 mod tests {
     use futures_util::{StreamExt as _, stream};
     use http_body_util::StreamBody;
+    use tokio::net::TcpListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_connection_is_not_reused_when_the_peer_is_about_to_close_it()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let key = (0, false, Address::of(&format!("http://{}", listener.local_addr()?))?);
+        let tls = tls::Client::default();
+        for (age, is_reused) in [(Duration::ZERO, true), (IDLE, false)] {
+            let (mut requests, driver) = Requests::connect(&key.2, (&tls).into(), (HEAD, HEAD)).await?;
+            tokio::spawn(async move { drop(driver.await) });
+            requests.ready().await?;
+            let since = Instant::now().checked_sub(age).ok_or("no such time")?;
+            UNUSED.with_borrow_mut(|unused| unused.connections.insert(key.clone(), vec![(since, requests)]));
+            assert_eq!(Unused::take(&key).is_some(), is_reused, "after {age:?}");
+        }
+        Ok(())
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_response_times_out_only_while_nothing_arrives() {
