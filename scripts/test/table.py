@@ -254,7 +254,8 @@ SUITES = {
         Step(f"scripts/test/guides {BINARY} --part rest", 2, 1, "rest"),
     ], [
         Step(f"scripts/test/guides {BINARY}", 3, tools=["release"]),
-    ], paths="docs/ tests/manual/guides/ crates/cairn/src/ scripts/package scripts/debian/ scripts/systemd/ scripts/container/"),
+    ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ crates/cli/settings/ scripts/package scripts/debian/
+        scripts/systemd/ scripts/container/"""),
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [
         Step(HISTORIES.format(""), 6, LIGHT, "members", release=True),
         Step(HISTORIES.format("--replicas"), 6, 1, "replicas", release=True),

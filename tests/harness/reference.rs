@@ -23,7 +23,7 @@ fn every_row_of_the_reference_tables_is_listed() {
     let calls = include_str!("../../crates/base/api/tests/data/rpcs.tsv");
     let paths = include_str!("../../crates/member/web/tests/data/http.tsv");
     let metrics = include_str!("../../crates/member/web/tests/data/metrics.tsv");
-    let flags = include_str!("../../crates/cairn/tests/data/flags.tsv");
+    let flags = include_str!("../../crates/cli/settings/tests/data/flags.tsv");
     let errors = include_str!("../../crates/base/api/tests/data/errors.tsv");
     for (title, theirs) in [
         ("Calls", theirs(calls, |row| format!("{}.{}/{}", row[0], row[1], row[2]))),

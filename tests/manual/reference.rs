@@ -1,5 +1,5 @@
 //! Generates `docs/reference/commands.md` and `metrics.md`, and fails if they are out of date. `UPDATE_GOLDEN=1` rewrites
-//! them. `flags.md` is generated next to the table of flags, in `crates/cairn/src/flags/help.rs`.
+//! them. `flags.md` is generated next to the table of flags, in `crates/cairn/src/help.rs`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

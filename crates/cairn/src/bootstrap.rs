@@ -5,14 +5,14 @@ use std::io;
 
 use discovery::{Advertised, Resolver, SrvMembers};
 use server::{ClusterState, InitialCluster, JoinConfig, Joined};
+use settings::config::Config;
+use settings::config::cluster::{self, Members};
+use settings::config::url::{self, Scheme, Url};
+use settings::note::{Level, Note};
 use tls::Listener;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::config::Config;
-use crate::config::cluster::{self, Members};
-use crate::config::url::{self, Scheme, Url};
 use crate::logging;
-use crate::note::{Level, Note};
 
 /// The cluster that a member without data bootstraps or joins.
 #[derive(Debug, PartialEq, Eq)]
@@ -236,26 +236,20 @@ pub(crate) fn wait<T>(future: impl Future<Output = T>) -> Result<T, String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use std::io;
     use std::net::UdpSocket;
 
     use simple_dns::rdata::{RData, SRV};
     use simple_dns::{CLASS, Name, Packet, RCODE, ResourceRecord};
 
     use super::*;
-    use crate::config::load::{System, Verdict, load};
+    use settings::config::load::{System, Verdict, load};
 
     fn config(flags: &str) -> Config {
         let args: Vec<String> = format!("cairn --data-dir=x {flags}").split(' ').map(str::to_owned).collect();
-        let system = System {
-            read: &|_| Err(io::Error::from_raw_os_error(2)),
-            exists: &|_| false,
-            default_host: &|_| None,
-            is_own_host: &|_| false,
-        };
+        let system = System::EMPTY;
         match load(&args, &[], &system).verdict {
             Verdict::Serve(config) => *config,
-            Verdict::Stop { .. } => panic!("{flags}"),
+            _ => panic!("{flags}"),
         }
     }
 

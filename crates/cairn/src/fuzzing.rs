@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::config::load::{System, Verdict, load};
+use settings::config::load::{System, Verdict, load};
 
 /// Loads a configuration from `input`: lines with environment variables, a line with the command line, which begins
 /// with `cairn` and is split at blanks, and then the file `c.yml`.
@@ -36,17 +36,18 @@ pub fn start(input: &[u8]) {
         &env,
         &System {
             read: &read,
-            exists: &|_| false,
             default_host: &|_| Some([10, 0, 0, 7].into()),
             is_own_host: &|host| host.starts_with('a'),
+            ..System::EMPTY
         },
     );
     match loaded.verdict {
         Verdict::Serve(config) => {
             let _ = config.initial_members(&config.initial_cluster);
         }
-        Verdict::Stop { stdout, stderr, code } => {
-            let silent = stdout.is_empty() && stderr.is_empty() && loaded.notes.is_empty();
+        Verdict::Help | Verdict::Version => {}
+        Verdict::Stop { stderr, code } => {
+            let silent = stderr.is_empty() && loaded.notes.is_empty();
             assert!(!silent, "exit {code} without a word");
         }
     }

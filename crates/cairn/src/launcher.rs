@@ -5,11 +5,11 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use server::{Answer, ClusterState, StartError, Step, Waiting};
+use settings::config::{Config, url};
+use settings::note::{Level, Note};
 
 use crate::bootstrap::{self, Bootstrap, Found};
-use crate::config::{Config, url};
 use crate::listeners::Ports;
-use crate::note::{Level, Note};
 use crate::offline::{check_no_restore, newest};
 use crate::{logging, repair, systemd};
 

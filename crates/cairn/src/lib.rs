@@ -1,16 +1,15 @@
-//! The `cairn` binary as a function: flags, environment, YAML, log, and the start of a member.
+//! The `cairn` binary as a function: its commands, the log, and the start of a member.
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `flags` | parses etcd's flags from the command line and the environment |
-//! | `config` | checks flags and the configuration file, and turns them into a configuration |
+//! | `help` | prints `--help` and `--version` |
 //! | `serve` | runs a member until it stops |
 //! | `bootstrap` | finds the members of a new cluster |
 //! | `repair` | takes a damaged member back into its cluster, and starts the process anew |
 //! | `listeners` | opens ports, with TLS |
 //! | `memory`, `open_files` | `--memory-mlock`, and the limit of open files |
 //! | `output` | prints to standard output |
-//! | `logging`, `note` | writes the log in etcd's format |
+//! | `logging` | writes the log in etcd's format |
 //! | `systemd` | notifies the service manager |
 //! | `k0s` | leaves the file by which k0s recognizes a member |
 //! | `tool` | the subcommands |
@@ -22,17 +21,15 @@
 extern crate ctl;
 
 mod bootstrap;
-mod config;
 mod core_files;
-mod flags;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod help;
 mod k0s;
 mod launcher;
 mod listeners;
 mod logging;
 mod memory;
-mod note;
 pub mod offline;
 mod open_files;
 mod output;
@@ -49,9 +46,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use config::Config;
-use config::load::{Loaded, System, Verdict, load};
-use note::{Level, Note};
+use settings::config::load::{Loaded, System, Verdict, load};
+use settings::config::{self, Config};
+use settings::note::{Level, Note};
 
 /// Runs the binary: a member, a client, a proxy or a subcommand.
 pub fn main() -> ExitCode {
@@ -73,6 +70,7 @@ pub fn main() -> ExitCode {
         exists: &|path| path.exists(),
         default_host: &default_host,
         is_own_host: &|host| UdpSocket::bind((host, 0)).is_ok(),
+        commit: help::COMMIT,
     };
     let Loaded { notes, verdict } = load(&args, &env, &system);
     match verdict {
@@ -87,8 +85,9 @@ pub fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        Verdict::Stop { stdout, code: 0, .. } => output::print(&stdout),
-        Verdict::Stop { stderr, code, .. } => {
+        Verdict::Help => output::print(&help::full(args.first().map_or("", String::as_str))),
+        Verdict::Version => output::print(&help::version()),
+        Verdict::Stop { stderr, code } => {
             tool::explain_refusal(&args, || {
                 log_refusal(&notes, None);
                 let _ = io::stderr().write_all(stderr.as_bytes());

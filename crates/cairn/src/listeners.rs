@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use settings::config::Config;
+use settings::config::url::{Scheme, Url};
+use settings::note::{Level, Note};
 use tls::{Acceptor, Client, ConnectionLimit, Listener, Server, Settings};
 use web::Listeners;
 
-use crate::config::Config;
-use crate::config::url::{Scheme, Url};
 use crate::logging;
-use crate::note::{Level, Note};
 use crate::open_files;
 
 /// The ALPN protocols for clients, preferred first. gRPC needs h2, and peers use HTTP/1.1 alone.

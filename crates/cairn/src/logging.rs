@@ -17,7 +17,6 @@ mod line;
 mod people;
 mod queue;
 mod rotate;
-mod rules;
 pub(crate) mod waiting;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -27,146 +26,61 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::SystemTime;
 
+use settings::logging::JOURNAL;
+pub(crate) use settings::logging::{Format, Options};
+use settings::note::{Level, Note};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::flags::Given;
-use crate::note::{Level, Note};
 use journal::Journal;
 use line::Line;
 use queue::Queue;
 use rotate::Rotating;
-use rules::Rules;
 
 /// The target of events before the process exits with an error.
 pub(crate) const FATAL: &str = "fatal";
 /// The target of events for panics.
 pub(crate) const PANIC: &str = "panic";
 
-/// The output for systemd's journal.
-const JOURNAL: &str = "systemd/journal";
-
 /// The maximum size of the queue for a slow reader, in bytes. Further lines are dropped.
 const QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// The settings of the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Options {
-    /// The lowest level that is written.
-    pub level: Level,
-    /// The format of lines. None for JSON, or lines for people if they go to a terminal.
-    pub format: Option<Format>,
-    /// The outputs: `stderr`, `stdout` and paths of files, or `systemd/journal` alone.
-    pub outputs: Vec<String>,
-    /// When to rotate the log file; None for never.
-    pub rotation: Option<Rules>,
+/// The format, which depends on where lines go if no flag decides.
+fn settled_format(options: &Options) -> Format {
+    let is_terminal = options.outputs == ["stderr"] && io::stderr().is_terminal();
+    let is_coloured = ctl::takes_escapes() && std::env::var_os("NO_COLOR").is_none();
+    options.format.unwrap_or(if is_terminal { Format::People { is_coloured } } else { Format::Json })
 }
 
-/// The format of lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Format {
-    /// A JSON object.
-    Json,
-    /// Columns separated by tabs, with the fields as JSON in the last one.
-    Console,
-    /// Short lines for people at a terminal.
-    People {
-        /// Whether it may have colours.
-        is_coloured: bool,
-    },
+fn open(options: &Options) -> Result<Vec<Box<dyn Write + Send>>, String> {
+    let open = |output: &String| -> Result<Box<dyn Write + Send>, String> {
+        match output.as_str() {
+            "stderr" => Ok(Box::new(io::stderr())),
+            "stdout" => Ok(Box::new(io::stdout())),
+            JOURNAL => match Journal::open() {
+                Ok(journal) => Ok(Box::new(journal)),
+                Err(error) => Err(format!("can't find journal ({})", go::system_words(&error))),
+            },
+            path => match open_file(options, Path::new(path)) {
+                Ok(file) => Ok(file),
+                Err(error) => {
+                    let message = go::system_words(&error);
+                    Err(format!("couldn't open sink {path:?}: open {path}: {message}"))
+                }
+            },
+        }
+    };
+    options.outputs.iter().map(open).collect()
 }
 
-impl Default for Options {
-    /// etcd's settings until it has read its configuration.
-    fn default() -> Options {
-        Options { level: Level::Info, format: None, outputs: vec!["stderr".to_owned()], rotation: None }
-    }
-}
-
-impl Options {
-    /// Reads the flags.
-    ///
-    /// # Errors
-    /// etcd's message for an unsupported setting.
-    pub(crate) fn new(given: &Given) -> Result<Options, String> {
-        match given.text("logger").as_str() {
-            "zap" => {}
-            "capnslog" => return Err("--logger=capnslog is removed in v3.5".to_owned()),
-            other => return Err(format!("unknown logger option {other:?}")),
-        }
-        let mut outputs = given.words("log-outputs");
-        if outputs.len() > 1 && outputs.iter().any(|output| output == "default") {
-            return Err("multi logoutput for \"default\" is not supported yet".to_owned());
-        }
-        if outputs.is_empty() {
-            outputs = vec!["default".to_owned()];
-        }
-        let rotation = match given.bool("enable-log-rotation") {
-            true => Some(Rules::new(&outputs, &given.text("log-rotation-config-json"))?),
-            false => None,
-        };
-        if outputs.len() > 1 && outputs.iter().any(|output| output == JOURNAL) {
-            // etcd prints the list as Go does.
-            let outputs = outputs.iter().map(|output| format!("{output:?}")).collect::<Vec<_>>().join(" ");
-            return Err(format!(
-                "running with systemd/journal but other '--log-outputs' values ([{outputs}]) are configured with \
-                 'default'; override 'default' value with something else"
-            ));
-        }
-        if outputs == ["default"] {
-            outputs = vec!["stderr".to_owned()];
-        }
-        // As in etcd, `/dev/null` replaces all other outputs.
-        if outputs.iter().any(|output| output == "/dev/null") {
-            outputs = vec!["/dev/null".to_owned()];
-        }
-        let level = Level::parse(&given.text("log-level"))?;
-        let format = match given.text("log-format").as_str() {
-            "json" | "" if !given.has("log-format") => None,
-            "json" | "" => Some(Format::Json),
-            "console" => Some(Format::Console),
-            other => return Err(format!("unknown log format: {other}, supported values json, console")),
-        };
-        Ok(Options { level, format, outputs, rotation })
-    }
-
-    /// The format, which depends on where lines go if no flag decides.
-    fn settled_format(&self) -> Format {
-        let is_terminal = self.outputs == ["stderr"] && io::stderr().is_terminal();
-        let is_coloured = ctl::takes_escapes() && std::env::var_os("NO_COLOR").is_none();
-        self.format.unwrap_or(if is_terminal { Format::People { is_coloured } } else { Format::Json })
-    }
-
-    fn open(&self) -> Result<Vec<Box<dyn Write + Send>>, String> {
-        let open = |output: &String| -> Result<Box<dyn Write + Send>, String> {
-            match output.as_str() {
-                "stderr" => Ok(Box::new(io::stderr())),
-                "stdout" => Ok(Box::new(io::stdout())),
-                JOURNAL => match Journal::open() {
-                    Ok(journal) => Ok(Box::new(journal)),
-                    Err(error) => Err(format!("can't find journal ({})", go::system_words(&error))),
-                },
-                path => match self.open_file(Path::new(path)) {
-                    Ok(file) => Ok(file),
-                    Err(error) => {
-                        let message = go::system_words(&error);
-                        Err(format!("couldn't open sink {path:?}: open {path}: {message}"))
-                    }
-                },
-            }
-        };
-        self.outputs.iter().map(open).collect()
-    }
-
-    fn open_file(&self, path: &Path) -> io::Result<Box<dyn Write + Send>> {
-        // Pipes and devices have no size and must not be renamed.
-        let is_file = std::fs::metadata(path).map_or(true, |metadata| metadata.is_file());
-        match &self.rotation {
-            Some(rules) if is_file => Ok(Box::new(Rotating::open(path, rules.clone())?)),
-            _ => Ok(Box::new(OpenOptions::new().append(true).create(true).open(path)?)),
-        }
+fn open_file(options: &Options, path: &Path) -> io::Result<Box<dyn Write + Send>> {
+    // Pipes and devices have no size and must not be renamed.
+    let is_file = std::fs::metadata(path).map_or(true, |metadata| metadata.is_file());
+    match &options.rotation {
+        Some(rules) if is_file => Ok(Box::new(Rotating::open(path, rules.clone())?)),
+        _ => Ok(Box::new(OpenOptions::new().append(true).create(true).open(path)?)),
     }
 }
 
@@ -191,8 +105,8 @@ pub(crate) fn start(options: &Options) -> Result<(), String> {
              seccomp profile allows clone3, which Docker before 20.10.10 does not"
         )
     })?;
-    let outputs = options.open()?;
-    let (level, format) = (options.level, options.settled_format());
+    let outputs = open(options)?;
+    let (level, format) = (options.level, settled_format(options));
     let log = Log { level, format, queue: Queue::start(outputs, QUEUE_BYTES, dropped) };
     if LOG.set(log).is_err() {
         return Err("the log was started twice".to_owned());

@@ -6,10 +6,10 @@ use std::path::Path;
 use ctl::{Command, Failure, Run, group};
 use discovery::Resolver;
 use proxy::{COMMANDS, Proxy, Running, Verdict};
+use settings::note::Level;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::note::Level;
 use crate::{core_files, logging, open_files, systemd};
 
 /// Runs a proxy. The exit codes are etcd's.

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use embed::Handle;
 use server::{Role, StartError};
+use settings::config::Config;
+use settings::config::{cluster, url};
+use settings::flags;
+use settings::note::{Level, Note};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::config::Config;
-use crate::config::{cluster, url};
-use crate::flags;
 use crate::launcher::Launcher;
 use crate::listeners::{self, Ports};
 use crate::logging;
 use crate::memory;
-use crate::note::{Level, Note};
 use crate::{core_files, repair, systemd};
 
 /// How long an orderly stop may take. Then the process exits anyway: acknowledged writes are in the log already.

@@ -21,9 +21,9 @@ mod retry;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use api::ETCD_VERSION;
 use ctl::{Call, Failure};
 
-use crate::flags::help::ETCD_VERSION;
 use crate::{offline, output};
 pub(crate) use commands::paths;
 use commands::{CAIRN, ETCDUTL, OWN};

@@ -12,9 +12,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, SecondsFormat};
 use serde_json::Value;
+use settings::note::Level;
 
 use super::{Format, people};
-use crate::note::Level;
 
 /// Dependencies, whose events below level warn are not written.
 const FOREIGN: [&str; 11] =

@@ -14,8 +14,7 @@ use std::time::SystemTime;
 use chrono::{DateTime, Local};
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
-
-use crate::note::Level;
+use settings::note::Level;
 
 /// The columns of a terminal that does not tell.
 const COLUMNS: usize = 100;

@@ -18,8 +18,7 @@ use std::time::{Duration, SystemTime};
 use chrono::{DateTime, Local, Utc};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-
-use super::rules::Rules;
+use settings::logging::Rules;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The mode of a new log file, as with etcd: only the owner may read it.

@@ -6,9 +6,9 @@ use clap::{Arg, ArgAction, Command, ValueHint};
 use clap_complete::{Shell, generate};
 use ctl::{Call, Failure, Run, described};
 use go::command::known;
+use settings::flags::{FLAGS, Flag, Kind};
 
 use super::commands::{CAIRN, ETCDUTL};
-use crate::flags::{FLAGS, Flag, Kind};
 
 /// The shells with completion.
 const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];

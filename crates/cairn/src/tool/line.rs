@@ -2,10 +2,10 @@
 
 use ctl::{Command, Run};
 use go::command::find;
+use settings::flags;
+use settings::flags::nearest::nearest;
 
 use super::commands::{CAIRN, paths_from};
-use crate::flags;
-use crate::flags::nearest::nearest;
 
 /// Moves the names of a command in front of the flags. None unless the first word that is no flag names a command.
 pub(super) fn arranged(root: &'static Command, line: &[String]) -> Option<Vec<String>> {

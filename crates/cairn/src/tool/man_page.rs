@@ -3,10 +3,10 @@
 use std::fmt::Write;
 
 use ctl::Command;
+use settings::flags::{FLAGS, Flag, Kind, Status};
 
 use super::commands::{CAIRN, paths};
-use crate::flags::help::holds;
-use crate::flags::{FLAGS, Flag, Kind, Status};
+use crate::help::holds;
 
 /// The sections before the flags.
 const HEAD: &str = r#".SH NAME

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use ctl::{Call, Failure};
 use datadir::DataDir;
 use migrate::Exported;
+use settings::note::{Level, Note};
 
 use super::confirm::confirm;
 use super::progress::show_progress;
 use super::required;
 use super::retry::retry_while_in_use;
 use crate::logging;
-use crate::note::{Level, Note};
 use crate::offline;
 
 /// etcdutl's `migrate`: checks the target version as etcdutl does, and changes nothing, since all versions use the same

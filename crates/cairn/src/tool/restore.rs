@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use ctl::{Call, Failure};
+use settings::config::cluster;
+use settings::config::image::places::{self, Place};
+use settings::config::url::{self, Url};
+use settings::note::{Level, Note};
 
 use super::progress::show_progress;
 use super::single_file;
-use crate::config::cluster;
-use crate::config::image::places::{self, Place};
-use crate::config::url::{self, Url};
 use crate::logging;
-use crate::note::{Level, Note};
 use crate::offline::{self, Restore};
 
 pub(super) fn restore(call: &Call) -> Result<String, Failure> {

@@ -1,6 +1,6 @@
 //! The settings of a member. The binary fills them from flags, environment and YAML.
 //!
-//! A new flag is a row in the binary's table (`cairn/flags/table.rs`) and a field with the same name and default,
+//! A new flag is a row in the table of flags (`settings/flags/table.rs`) and a field with the same name and default,
 //! here or in [`DutySettings`].
 
 use std::path::PathBuf;

@@ -18,7 +18,7 @@ pub(super) const CAIRNS: &str = "Not in etcd";
 const UNSAFE: &str = "Unsafe feature";
 
 /// Flags of etcd's first versions. etcd accepts and ignores them without a warning, and so does Cairn.
-pub(crate) const IGNORED: [&str; 15] = [
+pub const IGNORED: [&str; 15] = [
     "cluster-active-size",
     "cluster-remove-delay",
     "cluster-sync-interval",
@@ -50,7 +50,7 @@ const fn row(
 
 /// All flags.
 #[rustfmt::skip]
-pub(crate) const FLAGS: &[Flag] = &[
+pub const FLAGS: &[Flag] = &[
     row("", "config-file", Text, "", Active,
         "Path to a YAML configuration file. If set, all other flags and their environment variables are ignored. ETCD_CLUSTER_SECRET still applies."),
     row("", "version", Bool, "false", Active, "Print the version and exit."),
@@ -275,7 +275,7 @@ pub(crate) const FLAGS: &[Flag] = &[
 ];
 
 /// Settings that have a key in the configuration file, but no flag.
-pub(crate) const FILE_ONLY: &[Flag] = &[
+pub const FILE_ONLY: &[Flag] = &[
     row(
         CLUSTERING,
         "discovery-server-name",

@@ -2,10 +2,8 @@
 
 use std::fmt::Write;
 
-use super::{FLAGS, Kind, Status};
-
-/// The version of etcd whose API, flags and files Cairn implements. Clients derive from it what the server supports.
-pub(crate) const ETCD_VERSION: &str = "3.7.5";
+use api::ETCD_VERSION;
+use settings::flags::{FLAGS, Kind, Status};
 
 /// The commit of the sources, or `none` if it is unknown.
 pub(crate) const COMMIT: &str = env!("CAIRN_COMMIT");

@@ -87,16 +87,9 @@ fn cleaned(value: &str, trims_blanks: bool, system: &System, mut warn: impl FnMu
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use super::*;
 
-    const SYSTEM: System = System {
-        read: &|_| Err(io::Error::from_raw_os_error(2)),
-        exists: &|path| path == Path::new("old\r"),
-        default_host: &|_| None,
-        is_own_host: &|_| false,
-    };
+    const SYSTEM: System = System { exists: &|path| path == Path::new("old\r"), ..System::EMPTY };
 
     /// A file of Windows, as `docker run --env-file` hands it over.
     #[test]

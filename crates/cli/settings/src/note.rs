@@ -7,7 +7,7 @@ use serde_json::Value;
 
 /// Log levels, lowest first, with the names of zap, etcd's logging library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Level {
+pub enum Level {
     /// Details for debugging.
     Debug,
     /// Normal operation.
@@ -24,7 +24,7 @@ pub(crate) enum Level {
 
 impl Level {
     /// The name in log lines.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Level::Debug => "debug",
             Level::Info => "info",
@@ -39,7 +39,7 @@ impl Level {
     ///
     /// # Errors
     /// zap's message.
-    pub(crate) fn parse(text: &str) -> Result<Level, String> {
+    pub fn parse(text: &str) -> Result<Level, String> {
         match text.to_ascii_lowercase().as_str() {
             "debug" => Ok(Level::Debug),
             "info" | "" => Ok(Level::Info),
@@ -54,7 +54,7 @@ impl Level {
 
 /// A log message.
 #[derive(Clone, Debug)]
-pub(crate) struct Note {
+pub struct Note {
     /// How much it matters.
     pub level: Level,
     /// The text.
@@ -68,18 +68,18 @@ pub(crate) struct Note {
 impl Note {
     /// A message without fields.
     #[track_caller]
-    pub(crate) fn new(level: Level, message: &str) -> Note {
+    pub fn new(level: Level, message: &str) -> Note {
         Note { level, message: message.to_owned(), fields: Vec::new(), at: Location::caller() }
     }
 
     /// Adds a field.
-    pub(crate) fn with(mut self, name: &'static str, value: impl Into<Value>) -> Note {
+    pub fn with(mut self, name: &'static str, value: impl Into<Value>) -> Note {
         self.fields.push((name, value.into()));
         self
     }
 
     /// Adds a field with text.
-    pub(crate) fn text(self, name: &'static str, value: &str) -> Note {
+    pub fn text(self, name: &'static str, value: &str) -> Note {
         self.with(name, value)
     }
 }

@@ -1,7 +1,7 @@
 //! Suggestions for misspelled names.
 
 /// The name in `known` that differs from `word` by one edit, or by a few if it is long.
-pub(crate) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     // Words are often joined by other characters.
     let plain = |word: &str| word.to_ascii_lowercase().replace(['_', '.', ' '], "-");
     let word = plain(word);

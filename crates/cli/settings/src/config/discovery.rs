@@ -7,7 +7,7 @@ use crate::flags::Given;
 
 /// SRV records or a discovery service. If both are empty, `--initial-cluster` names the members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Discovery {
+pub struct Discovery {
     /// `--discovery-srv`: the domain of the SRV records; may be empty.
     pub srv: String,
     /// `--discovery-srv-name`: the suffix of the records' names.

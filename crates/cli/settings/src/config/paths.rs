@@ -65,8 +65,6 @@ fn is_path(flag: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use super::*;
 
     #[test]
@@ -87,12 +85,7 @@ mod tests {
             ("access-log", "Off", "", &[], Some("")),
             ("access-log", "true", "true", &[], Some("true")),
         ] {
-            let system = System {
-                read: &|_| Err(io::ErrorKind::NotFound.into()),
-                exists: &|path| path == Path::new(existing),
-                default_host: &|_| None,
-                is_own_host: &|_| false,
-            };
+            let system = System { exists: &|path| path == Path::new(existing), ..System::EMPTY };
             let (flag, mut given, mut notes) = (Given::flag(name), Given::default(), Vec::new());
             let value = |text| flag.kind.parse(text).expect("a valid value");
             given.set(flag, value(path));

@@ -35,13 +35,13 @@ fn run(case: &str) -> String {
         exists: &|path| path == Path::new("\"there\""),
         default_host: &|_| Some([10, 0, 0, 7].into()),
         is_own_host: &|host| host.starts_with("own"),
+        ..System::EMPTY
     };
     let Loaded { notes, verdict } = load(&args.unwrap(), &env, &system);
     let mut out: String = notes.iter().filter(|note| !is_always_there(note)).map(show).collect();
     match verdict {
-        Verdict::Stop { stdout, stderr, code } => {
-            // Help and usage have tests of their own: their first line is enough.
-            out += &stdout.lines().take(1).map(|line| format!("stdout: {line}\n")).collect::<String>();
+        Verdict::Help | Verdict::Version => out += &format!("{verdict:?}\n"),
+        Verdict::Stop { stderr, code } => {
             out += &stderr.lines().take(2).map(|line| format!("stderr: {line}\n")).collect::<String>();
             out += &format!("exit {code}\n");
         }
@@ -67,15 +67,10 @@ fn is_always_there(note: &Note) -> bool {
 }
 
 fn defaults() -> super::Config {
-    let system = System {
-        read: &|_| Err(io::Error::from_raw_os_error(2)),
-        exists: &|_| false,
-        default_host: &|_| None,
-        is_own_host: &|_| false,
-    };
+    let system = System::EMPTY;
     match load(&["cairn".to_owned()], &[], &system).verdict {
         Verdict::Serve(config) => *config,
-        Verdict::Stop { .. } => panic!("without flags there is a configuration"),
+        _ => panic!("without flags there is a configuration"),
     }
 }
 
@@ -184,12 +179,7 @@ fn passwords_are_not_logged() {
         "--discovery-token=t --discovery-endpoints=http://ann:hunter2@h:1",
     ] {
         let args: Vec<String> = format!("cairn --data-dir=x {flags}").split(' ').map(str::to_owned).collect();
-        let system = System {
-            read: &|_| Err(io::Error::from_raw_os_error(2)),
-            exists: &|_| false,
-            default_host: &|_| None,
-            is_own_host: &|_| false,
-        };
+        let system = System::EMPTY;
         let Loaded { notes, verdict } = load(&args, &[], &system);
         assert!(matches!(verdict, Verdict::Serve(_)), "{flags}");
         let log: String = notes.iter().map(show).collect();
@@ -203,12 +193,7 @@ fn a_key_in_the_place_of_its_path_is_not_logged() {
     const KEY: &str = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----\n";
     let words = ["--key-file"].into_iter().chain(KEY.split_whitespace()).map(str::to_owned).collect();
     let variable = ("ETCD_KEY_FILE".to_owned(), KEY.to_owned());
-    let system = System {
-        read: &|_| Err(io::Error::from_raw_os_error(2)),
-        exists: &|_| false,
-        default_host: &|_| None,
-        is_own_host: &|_| false,
-    };
+    let system = System::EMPTY;
     for (args, env) in [
         (vec!["--key-file".to_owned(), KEY.to_owned()], vec![]),
         (vec![format!("--key-file={KEY}")], vec![]),
@@ -217,8 +202,8 @@ fn a_key_in_the_place_of_its_path_is_not_logged() {
     ] {
         let args: Vec<String> = ["cairn".to_owned()].into_iter().chain(args).collect();
         let Loaded { notes, verdict } = load(&args, &env, &system);
-        let Verdict::Stop { stdout, stderr, .. } = verdict else { panic!("{args:?}") };
-        let log: String = notes.iter().map(show).chain([stdout, stderr]).collect();
+        let Verdict::Stop { stderr, .. } = verdict else { panic!("{args:?}") };
+        let log: String = notes.iter().map(show).chain([stderr]).collect();
         assert!(log.contains("***") && !log.contains("hunter2"), "{log}");
     }
 }

@@ -13,16 +13,16 @@ use crate::flags::Given;
 use crate::note::{Level, Note};
 
 /// The variable with the secret itself. It counts beside `--config-file` too, which has no key for it.
-pub(crate) const VARIABLE: &str = "ETCD_CLUSTER_SECRET";
+pub const VARIABLE: &str = "ETCD_CLUSTER_SECRET";
 
 /// The flag with the path of a file.
-pub(crate) const FILE: &str = "cluster-secret-file";
+pub const FILE: &str = "cluster-secret-file";
 
 /// Reads the secret, if there is one.
 ///
 /// # Errors
 /// It is given twice, its file cannot be read, or it is unfit. No message contains it.
-pub(crate) fn read(
+pub fn read(
     given: &Given,
     env: &[(String, String)],
     system: &System,
@@ -59,7 +59,7 @@ fn parse(text: &str, source: &str) -> Result<Secret, String> {
 ///
 /// # Errors
 /// It is public, and this is the first start. A member that has run keeps it, since its peers may know no other.
-pub(crate) fn review(config: &Config, system: &System, notes: &mut Vec<Note>) -> Result<(), String> {
+pub fn review(config: &Config, system: &System, notes: &mut Vec<Note>) -> Result<(), String> {
     const PUBLIC: &str = "the cluster secret is a comment or the example of the manual, which strangers know too; \
                           `openssl rand -hex 32` prints a good one. In a running cluster, set `NEW,OLD` on all \
                           members, and then `NEW`";
@@ -83,7 +83,7 @@ pub(crate) fn review(config: &Config, system: &System, notes: &mut Vec<Note>) ->
 }
 
 /// Warnings of ports for peers that are open to strangers.
-pub(crate) fn warnings(config: &Config) -> Vec<Note> {
+pub fn warnings(config: &Config) -> Vec<Note> {
     let mut notes = Vec::new();
     let warn = |message: &str| Note::new(Level::Warn, message).text("advice", ADVICE);
     let is_far = |url: &Url| url.socket_addr().is_some_and(|address| !address.ip().is_loopback());
@@ -115,7 +115,7 @@ pub(crate) fn warnings(config: &Config) -> Vec<Note> {
 const ADVICE: &str = "give all members the same ETCD_CLUSTER_SECRET, one after the other";
 
 /// Warns of a file that every user of the machine can read.
-pub(crate) fn check_file(config: &Config) -> Option<Note> {
+pub fn check_file(config: &Config) -> Option<Note> {
     let path = config.cluster_secret_file.as_ref()?;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();
     (mode & 0o004 != 0).then(|| {

@@ -4,7 +4,7 @@
 //! start script that supplies the data directory, the client URLs and root's password. Cairn supplies the same, or refuses to
 //! start. Nothing here applies outside of the image.
 
-pub(crate) mod places;
+pub mod places;
 
 use std::path::{Path, PathBuf};
 
@@ -199,8 +199,7 @@ mod tests {
                 _ => Err(ErrorKind::NotFound.into()),
             },
             exists: &|path| marked('+').any(|existing| absolute(existing).expect(existing).starts_with(path)),
-            default_host: &|_| None,
-            is_own_host: &|_| false,
+            ..System::EMPTY
         };
         let Loaded { notes, verdict } =
             load(&Vec::from_iter(args.into_iter().map(str::to_owned)), &Vec::from_iter(env), &system);

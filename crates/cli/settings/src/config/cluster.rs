@@ -8,14 +8,14 @@ use super::Config;
 use super::url::{self, Scheme, Url};
 
 /// The peer URLs of members by name, each list sorted.
-pub(crate) type Members = BTreeMap<String, Vec<Url>>;
+pub type Members = BTreeMap<String, Vec<Url>>;
 
 impl Config {
     /// Parses `initial_cluster` and checks that this member can bootstrap or join that cluster. May resolve host names.
     ///
     /// # Errors
     /// etcd's message for what is wrong.
-    pub(crate) fn initial_members(&self, initial_cluster: &str) -> Result<Members, String> {
+    pub fn initial_members(&self, initial_cluster: &str) -> Result<Members, String> {
         let name = &self.member.duties.name;
         let with_cause = |message: String| match name.as_str() {
             "" => format!("{message}; --name is empty"),
@@ -37,11 +37,7 @@ impl Config {
 ///
 /// # Errors
 /// etcd's message for what is wrong.
-pub(crate) fn parse_initial(
-    name: &str,
-    initial_cluster: &str,
-    advertised: &[Url],
-) -> Result<Members, String> {
+pub fn parse_initial(name: &str, initial_cluster: &str, advertised: &[Url]) -> Result<Members, String> {
     let members = parse(initial_cluster)?;
     check(&members, name, Some(advertised))?;
     Ok(members)
@@ -61,7 +57,7 @@ fn check(members: &Members, name: &str, advertised: Option<&[Url]>) -> Result<()
 ///
 /// # Errors
 /// etcd's message, in which `kind` names the cluster.
-pub(crate) fn check_unique(members: &Members, kind: &str) -> Result<(), String> {
+pub fn check_unique(members: &Members, kind: &str) -> Result<(), String> {
     let mut all: Vec<&str> = members.values().flatten().map(Url::as_str).collect();
     all.sort_unstable();
     match all.windows(2).any(|pair| pair[0] == pair[1]) {
@@ -119,7 +115,7 @@ fn resolved(urls: &[Url]) -> Vec<String> {
 ///
 /// # Errors
 /// etcd's message for an invalid URL.
-pub(crate) fn parse(text: &str) -> Result<Members, String> {
+pub fn parse(text: &str) -> Result<Members, String> {
     let mut members = Members::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
         let (name, url) = pair.split_once('=').unwrap_or((pair, ""));
@@ -132,7 +128,7 @@ pub(crate) fn parse(text: &str) -> Result<Members, String> {
 }
 
 /// The members in the form of `--initial-cluster`, sorted.
-pub(crate) fn show(members: &Members) -> String {
+pub fn show(members: &Members) -> String {
     let pairs = |(name, urls): (&String, &Vec<Url>)| {
         urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<String>>()
     };

@@ -24,8 +24,10 @@ pub(super) const BITNAMI_DATA: &str = "/bitnami/etcd/data";
 
 /// A data directory, and the working directory of its image, where a relative WAL directory begins.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub struct Place {
+    /// The data directory.
     pub data_dir: PathBuf,
+    /// The working directory.
     pub base: PathBuf,
 }
 
@@ -57,7 +59,7 @@ impl Mounts {
 }
 
 /// With a volume or files in the working directory of etcd's image and nothing in Cairn's, all commands work in the former.
-pub(crate) fn enter_working_dir() {
+pub fn enter_working_dir() {
     let has_files = |dir: &str| std::fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
     let is_volume = |dir: &str| Mounts::read(&|path| std::fs::read(path)).is_on_volume(dir.as_ref());
     if has_default_home() && !has_files(CAIRN) && (has_files(ETCD) || is_volume(ETCD) == Some(true)) {
@@ -75,7 +77,7 @@ fn has_default_home() -> bool {
 }
 
 /// Where a restore writes `dir`, so that a member with the same volumes finds it.
-pub(crate) fn of_restore(dir: &str, is_default: bool) -> Result<Place, String> {
+pub fn of_restore(dir: &str, is_default: bool) -> Result<Place, String> {
     match has_default_home() {
         true => choose(dir, is_default, &Mounts::read(&|path| std::fs::read(path)), &Path::exists),
         false => Ok(Place::new("", dir)),

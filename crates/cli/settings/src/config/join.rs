@@ -9,7 +9,7 @@ const PEER_PORT: &str = "2380";
 
 /// The machines of a cluster, if `--join` names them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Join {
+pub struct Join {
     /// Their peer URLs; empty without `--join`.
     pub addresses: Vec<Url>,
     /// The number of machines that bootstrap the cluster.
@@ -67,7 +67,7 @@ impl Join {
     }
 
     /// True if `--join` is given.
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         !self.addresses.is_empty()
     }
 }

@@ -11,7 +11,7 @@ use super::image::Container;
 use super::{
     Config, Source, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, strays, supervisors, yaml,
 };
-use crate::flags::{self, Given, help, parse, retired::deprecation};
+use crate::flags::{self, Given, parse, retired::deprecation};
 use crate::note::{Level, Note};
 
 /// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member then.
@@ -20,7 +20,7 @@ const WRONG_FLAG: u8 = 2;
 const WRONG_SETTING: u8 = 1;
 
 /// Access to the system, replaced in tests.
-pub(crate) struct System<'a> {
+pub struct System<'a> {
     /// Reads a file.
     pub read: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
     /// True if there is a file or a directory of this name.
@@ -29,11 +29,24 @@ pub(crate) struct System<'a> {
     pub default_host: &'a dyn Fn(&[&str]) -> Option<IpAddr>,
     /// True if this host name or address is one of this machine.
     pub is_own_host: &'a dyn Fn(&str) -> bool,
+    /// The commit of the binary, for the log.
+    pub commit: &'a str,
+}
+
+impl System<'_> {
+    /// A machine without files and addresses.
+    pub const EMPTY: System<'static> = System {
+        read: &|_| Err(io::Error::from_raw_os_error(2)),
+        exists: &|_| false,
+        default_host: &|_| None,
+        is_own_host: &|_| false,
+        commit: "none",
+    };
 }
 
 /// The result of loading.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub struct Loaded {
     /// Messages for the log.
     pub notes: Vec<Note>,
     /// What to do.
@@ -42,26 +55,25 @@ pub(crate) struct Loaded {
 
 /// What to do.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// Run a member.
     Serve(Box<Config>),
-    /// Print, and exit.
+    /// Print the help.
+    Help,
+    /// Print the version.
+    Version,
+    /// Print an error, and exit.
     Stop {
-        /// For standard output.
-        stdout: String,
         /// For standard error.
         stderr: String,
-        /// The exit code: 0 after help and version.
+        /// The exit code.
         code: u8,
     },
 }
 
 /// Reads the arguments, which begin with the program's name, the environment and, if one is named, the file.
-pub(crate) fn load(args: &[String], env: &[(String, String)], system: &System) -> Loaded {
-    let stop = |stdout: String, stderr: String, code| Loaded {
-        notes: Vec::new(),
-        verdict: Verdict::Stop { stdout, stderr, code },
-    };
+pub fn load(args: &[String], env: &[(String, String)], system: &System) -> Loaded {
+    let stop = |verdict| Loaded { notes: Vec::new(), verdict };
     let mut notes = Vec::new();
     let args = &cleaned::arguments(args, system, &mut notes);
     let container = Container::of(args, env, system);
@@ -70,13 +82,13 @@ pub(crate) fn load(args: &[String], env: &[(String, String)], system: &System) -
     let env = &cleaned::environment(&env, system, &mut notes);
     let (given, stray) = match parse::arguments(args.get(1..).unwrap_or_default(), &mut notes) {
         Ok(parse::Parsed::Help) => {
-            return stop(help::full(args.first().map_or("", String::as_str)), String::new(), 0);
+            return stop(Verdict::Help);
         }
         Ok(parse::Parsed::Flags { given, stray }) => (given, stray),
-        Err(message) => return stop(String::new(), message + "\n", WRONG_FLAG),
+        Err(message) => return stop(Verdict::Stop { stderr: message + "\n", code: WRONG_FLAG }),
     };
     if stray.is_none() && given.bool("version") {
-        return stop(help::version(), String::new(), 0);
+        return stop(Verdict::Version);
     }
 
     let result = match stray {
@@ -109,7 +121,7 @@ pub(crate) fn load(args: &[String], env: &[(String, String)], system: &System) -
                     .text("environment-variable", &variable),
                 ),
             }
-            let verdict = Verdict::Stop { stdout: String::new(), stderr: String::new(), code: WRONG_SETTING };
+            let verdict = Verdict::Stop { stderr: String::new(), code: WRONG_SETTING };
             Loaded { notes, verdict }
         }
     }

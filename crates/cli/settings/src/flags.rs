@@ -11,10 +11,9 @@
 //! `web::Settings`, or `Config` here (`read.rs`). Its variable, its key in the configuration file, `--help`, the man
 //! page and shell completion follow from the row.
 
-pub(crate) mod help;
-pub(crate) mod nearest;
+pub mod nearest;
 pub(crate) mod number;
-pub(crate) mod parse;
+pub mod parse;
 mod read;
 pub(crate) mod retired;
 mod table;
@@ -26,10 +25,10 @@ use std::time::Duration;
 use crate::config::gates;
 use crate::config::url::{self, Url};
 
-pub(crate) use table::{FILE_ONLY, FLAGS, IGNORED};
+pub use table::{FILE_ONLY, FLAGS, IGNORED};
 
 /// A flag.
-pub(crate) struct Flag {
+pub struct Flag {
     /// The name, without dashes.
     pub name: &'static str,
     /// Its heading in `--help`.
@@ -46,7 +45,7 @@ pub(crate) struct Flag {
 
 /// Whether a flag has an effect.
 #[derive(Clone, Copy)]
-pub(crate) enum Status {
+pub enum Status {
     /// It does what its description says.
     Active,
     /// It is accepted and has no effect, for this reason.
@@ -57,7 +56,7 @@ pub(crate) enum Status {
 
 /// The kind of a flag's value.
 #[derive(Clone, Copy)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// A boolean. The only kind without an argument of its own: `--flag`, or `--flag=false`.
     Bool,
     /// Any text.
@@ -92,7 +91,7 @@ pub(crate) enum Kind {
 
 /// The value of a flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Value {
+pub enum Value {
     /// Of [`Kind::Bool`].
     Bool(bool),
     /// Of [`Kind::Text`], [`Kind::Choice`] and [`Kind::Gates`].
@@ -112,7 +111,7 @@ impl Kind {
     ///
     /// # Errors
     /// etcd's message for an invalid value.
-    pub(crate) fn parse(self, text: &str) -> Result<Value, String> {
+    pub fn parse(self, text: &str) -> Result<Value, String> {
         let number = || {
             let (min, max) = self.range().into_inner();
             number::integer(text, min, max).map(Value::Number)
@@ -146,7 +145,7 @@ impl Kind {
     }
 
     /// The valid range, for the kinds of numbers.
-    pub(crate) fn range(self) -> RangeInclusive<i128> {
+    pub fn range(self) -> RangeInclusive<i128> {
         match self {
             Kind::Unsigned | Kind::Millis | Kind::Seconds => 0..=i128::from(u64::MAX),
             Kind::Unsigned32 => 0..=i128::from(u32::MAX),
@@ -166,7 +165,7 @@ impl Flag {
     ///
     /// # Errors
     /// etcd's message. For a duration that etcd does not have, it also says what is valid.
-    pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
+    pub fn parse(&self, text: &str) -> Result<Value, String> {
         self.kind.parse(text).map_err(|message| match (self.kind, self.section) {
             (Kind::Duration, table::CAIRNS) => format!("{message}: use a duration such as 30s, 1h30m or 48h"),
             _ => message,
@@ -174,29 +173,29 @@ impl Flag {
     }
 
     /// The default value.
-    pub(crate) fn default_value(&self) -> Value {
+    pub fn default_value(&self) -> Value {
         self.kind.parse(self.default).expect("every default in the table is of its flag's kind")
     }
 
     /// True if etcd rejects the flag.
-    pub(crate) fn is_gone(&self) -> bool {
+    pub fn is_gone(&self) -> bool {
         matches!(self.status, Status::Gone)
     }
 
     /// The environment variable of the flag.
-    pub(crate) fn variable(&self) -> String {
+    pub fn variable(&self) -> String {
         variable(self.name)
     }
 }
 
 /// The environment variable of a flag: `ETCD_DATA_DIR` for `data-dir`.
-pub(crate) fn variable(name: &str) -> String {
+pub fn variable(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
 /// True for values that must not be logged: a password, also in a user's name or a URL, and a key given in place of
 /// its path.
-pub(crate) fn is_secret(name: &str, value: &str) -> bool {
+pub fn is_secret(name: &str, value: &str) -> bool {
     name == "discovery-password"
         || (name == "discovery-user" && value.contains(':'))
         || (name == "discovery-endpoints" && value.contains('@'))
@@ -213,23 +212,23 @@ fn has_secret_option(url: &str) -> bool {
 }
 
 /// True if a text contains a certificate or a key in PEM.
-pub(crate) fn is_pem(value: &str) -> bool {
+pub fn is_pem(value: &str) -> bool {
     value.contains("-----BEGIN")
 }
 
 /// Finds a flag.
-pub(crate) fn find(name: &str) -> Option<&'static Flag> {
+pub fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
 /// Finds a setting of the configuration file that has no flag.
-pub(crate) fn find_in_file(name: &str) -> Option<&'static Flag> {
+pub fn find_in_file(name: &str) -> Option<&'static Flag> {
     FILE_ONLY.iter().find(|flag| flag.name == name)
 }
 
 /// The flags that were given, with their values. All others have their defaults.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Given {
+pub struct Given {
     values: BTreeMap<&'static str, Value>,
     /// The lines of the configuration file where they were given.
     lines: BTreeMap<&'static str, u64>,
@@ -239,7 +238,7 @@ impl Given {
     /// Sets a flag, or replaces its value.
     ///
     /// As in etcd, an empty list of URLs counts as given but keeps the old URLs, and feature gates add up.
-    pub(crate) fn set(&mut self, flag: &'static Flag, value: Value) {
+    pub fn set(&mut self, flag: &'static Flag, value: Value) {
         let value = match value {
             Value::Urls(urls) if urls.is_empty() => self.value(flag),
             Value::Text(gates) if matches!(flag.kind, Kind::Gates) && self.has(flag.name) => {
@@ -251,18 +250,18 @@ impl Given {
     }
 
     /// Forgets that a flag was given.
-    pub(crate) fn remove(&mut self, name: &str) {
+    pub fn remove(&mut self, name: &str) {
         self.values.remove(name);
         self.lines.remove(name);
     }
 
     /// Notes the line of the configuration file where a flag was given.
-    pub(crate) fn set_line(&mut self, flag: &'static Flag, line: u64) {
+    pub fn set_line(&mut self, flag: &'static Flag, line: u64) {
         self.lines.insert(flag.name, line);
     }
 
     /// The line of the configuration file to which an error message refers: it names a flag or quotes its value.
-    pub(crate) fn line_of(&self, message: &str) -> Option<u64> {
+    pub fn line_of(&self, message: &str) -> Option<u64> {
         let is_named = |name: &str| message.contains(&format!("--{name}"));
         let is_quoted = |name: &str| match self.values.get(name) {
             Some(Value::Text(text)) => !text.is_empty() && message.contains(&format!("{text:?}")),
@@ -275,22 +274,22 @@ impl Given {
     }
 
     /// True if the flag was given, even with its default.
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub fn has(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
     /// The value of a flag, or its default.
-    pub(crate) fn value(&self, flag: &Flag) -> Value {
+    pub fn value(&self, flag: &Flag) -> Value {
         self.values.get(flag.name).cloned().unwrap_or_else(|| flag.default_value())
     }
 
     /// The names of the flags that were given.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
         self.values.keys().copied()
     }
 
     /// The flags whose values differ from their defaults.
-    pub(crate) fn changed(&self) -> impl Iterator<Item = &'static Flag> {
+    pub fn changed(&self) -> impl Iterator<Item = &'static Flag> {
         self.values
             .iter()
             .filter_map(|(name, value)| find(name).filter(|flag| *value != flag.default_value()))
@@ -301,12 +300,12 @@ impl Given {
 /// all flags, so any test finds it.
 impl Given {
     /// The flag or the setting of the configuration file with this name.
-    pub(crate) fn flag(name: &str) -> &'static Flag {
+    pub fn flag(name: &str) -> &'static Flag {
         find(name).or_else(|| find_in_file(name)).unwrap_or_else(|| panic!("no flag --{name} in the table"))
     }
 
     /// Replaces a value by the one that it stands for.
-    pub(crate) fn put(&mut self, name: &str, value: Value) {
+    pub fn put(&mut self, name: &str, value: Value) {
         self.values.insert(Given::flag(name).name, value);
     }
 
@@ -315,7 +314,7 @@ impl Given {
     }
 
     /// The value of a boolean flag.
-    pub(crate) fn bool(&self, name: &str) -> bool {
+    pub fn bool(&self, name: &str) -> bool {
         match self.get(name) {
             Value::Bool(value) => value,
             other => panic!("--{name} holds {other:?}"),
@@ -323,7 +322,7 @@ impl Given {
     }
 
     /// The value of a flag for text, or for one of several words.
-    pub(crate) fn text(&self, name: &str) -> String {
+    pub fn text(&self, name: &str) -> String {
         match self.get(name) {
             Value::Text(value) => value,
             other => panic!("--{name} holds {other:?}"),
@@ -331,7 +330,7 @@ impl Given {
     }
 
     /// The value of a flag for a number.
-    pub(crate) fn number(&self, name: &str) -> i128 {
+    pub fn number(&self, name: &str) -> i128 {
         match self.get(name) {
             Value::Number(value) => value,
             other => panic!("--{name} holds {other:?}"),
@@ -339,7 +338,7 @@ impl Given {
     }
 
     /// The value of a flag for a non-negative number.
-    pub(crate) fn unsigned(&self, name: &str) -> u64 {
+    pub fn unsigned(&self, name: &str) -> u64 {
         u64::try_from(self.number(name)).unwrap_or_else(|_| panic!("--{name} is negative"))
     }
 
@@ -347,14 +346,14 @@ impl Given {
     ///
     /// # Errors
     /// The duration is negative, which etcd accepts with odd results.
-    pub(crate) fn duration(&self, name: &str) -> Result<Duration, String> {
+    pub fn duration(&self, name: &str) -> Result<Duration, String> {
         let Value::Nanos(nanos) = self.get(name) else { panic!("--{name} holds no duration") };
         let negative = || format!("--{name} must be >=0 (set to {})", go::duration::show(nanos));
         u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| negative())
     }
 
     /// The value of a flag for URLs.
-    pub(crate) fn urls(&self, name: &str) -> Vec<Url> {
+    pub fn urls(&self, name: &str) -> Vec<Url> {
         match self.get(name) {
             Value::Urls(value) => value,
             other => panic!("--{name} holds {other:?}"),
@@ -362,7 +361,7 @@ impl Given {
     }
 
     /// The value of a flag for several words.
-    pub(crate) fn words(&self, name: &str) -> Vec<String> {
+    pub fn words(&self, name: &str) -> Vec<String> {
         match self.get(name) {
             Value::Words(value) => value,
             other => panic!("--{name} holds {other:?}"),

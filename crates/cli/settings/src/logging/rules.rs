@@ -11,7 +11,7 @@ const ONE_FILE: &str = "--log-outputs requires a single file path when --log-rot
 
 /// When to rotate a log file, and which old ones to keep.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Rules {
+pub struct Rules {
     /// The maximum size of a file, in bytes.
     pub max_bytes: u64,
     /// The maximum age of old files, in days; None for no limit.

@@ -7,7 +7,7 @@ use crate::flags::Given;
 
 /// TLS for clients and for peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Security {
+pub struct Security {
     /// `--cert-file` and so on.
     pub client: Settings,
     /// `--peer-cert-file` and so on.

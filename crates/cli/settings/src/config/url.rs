@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 /// The protocol of a [`Url`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scheme {
+pub enum Scheme {
     /// Plain TCP.
     Http,
     /// TLS over TCP.
@@ -23,7 +23,7 @@ pub(crate) enum Scheme {
 /// One address of a member.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct Url {
+pub struct Url {
     /// The protocol.
     pub scheme: Scheme,
     /// A host name, or an address without brackets; the path of a Unix socket.
@@ -39,7 +39,7 @@ impl Url {
     ///
     /// # Errors
     /// etcd's message for what is wrong.
-    pub(crate) fn parse(text: &str) -> Result<Url, String> {
+    pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let (scheme, rest) = split_scheme(text)?;
         let (scheme, name) = match scheme.to_ascii_lowercase().as_str() {
@@ -72,7 +72,7 @@ impl Url {
     ///
     /// # Errors
     /// etcd's message for the first invalid URL.
-    pub(crate) fn parse_list(text: &str) -> Result<Vec<Url>, String> {
+    pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
         let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<Url>, String>>()?;
         urls.sort_by(|a, b| a.text.cmp(&b.text));
         urls.dedup();
@@ -80,34 +80,34 @@ impl Url {
     }
 
     /// `http://host:port`, with brackets for IPv6.
-    pub(crate) fn http(host: IpAddr, port: u16) -> Url {
+    pub fn http(host: IpAddr, port: u16) -> Url {
         let text = format!("http://{}", SocketAddr::new(host, port));
         Url { scheme: Scheme::Http, host: host.to_string(), port, text }
     }
 
     /// The URL as written.
-    pub(crate) fn as_str(&self) -> &str {
+    pub fn as_str(&self) -> &str {
         &self.text
     }
 
     /// True if both have the same address or path, whatever their schemes.
-    pub(crate) fn is_at(&self, other: &Url) -> bool {
+    pub fn is_at(&self, other: &Url) -> bool {
         self.port == other.port && self.host == other.host
     }
 
     /// True for TLS.
-    pub(crate) fn is_secure(&self) -> bool {
+    pub fn is_secure(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }
 
     /// True unless the port is any free one.
-    pub(crate) fn is_fixed(&self) -> bool {
+    pub fn is_fixed(&self) -> bool {
         self.port != 0 || matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
     }
 
     /// The address to listen at. `localhost` is 127.0.0.1. None for other host names, whose addresses may change, and
     /// for Unix sockets.
-    pub(crate) fn socket_addr(&self) -> Option<SocketAddr> {
+    pub fn socket_addr(&self) -> Option<SocketAddr> {
         if matches!(self.scheme, Scheme::Unix | Scheme::Unixs) {
             return None;
         }
@@ -117,7 +117,7 @@ impl Url {
 
     /// # Errors
     /// etcd's message if the URL has a host name, so that nothing can listen at it.
-    pub(crate) fn check_bind(&self) -> Result<(), String> {
+    pub fn check_bind(&self) -> Result<(), String> {
         match self.scheme {
             Scheme::Unix | Scheme::Unixs => Ok(()),
             _ if self.socket_addr().is_some() => Ok(()),
@@ -127,7 +127,7 @@ impl Url {
 
     /// # Errors
     /// etcd's message if the URL has no host, so that it cannot be advertised.
-    pub(crate) fn check_host(&self) -> Result<(), String> {
+    pub fn check_host(&self) -> Result<(), String> {
         match self.scheme {
             Scheme::Http | Scheme::Https if self.host.is_empty() => {
                 Err(format!("unexpected empty host ({self})"))
@@ -158,12 +158,12 @@ impl fmt::Display for Url {
 }
 
 /// The URLs as one comma-separated list.
-pub(crate) fn join(urls: &[Url]) -> String {
+pub fn join(urls: &[Url]) -> String {
     strings(urls).join(",")
 }
 
 /// The URLs as strings.
-pub(crate) fn strings(urls: &[Url]) -> Vec<String> {
+pub fn strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 

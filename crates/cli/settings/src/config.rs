@@ -1,29 +1,29 @@
 //! The configuration of a member: flags, checked and typed.
 //!
-//! `load.rs` reads the command line, the environment and the file. [`Config::new`] checks the values (`checks.rs`),
+//! `load.rs` reads the command line, the environment and the file. `Config::new` checks the values (`checks.rs`),
 //! replaces those that stand for others (`settled.rs`), and hands each to the crate that declares a field of its name
 //! (`flags/read.rs`). Nothing here uses disk or network, except through the functions that `load.rs` is given.
 
 mod backups;
 mod checks;
 mod cleaned;
-pub(crate) mod cluster;
+pub mod cluster;
 mod discovery;
 pub(crate) mod gates;
 mod idle;
-pub(crate) mod image;
+pub mod image;
 mod join;
-pub(crate) mod load;
+pub mod load;
 mod paths;
 mod replica;
-pub(crate) mod secret;
+pub mod secret;
 mod security;
 mod settled;
 mod strays;
 mod supervisors;
 #[cfg(test)]
 mod tests;
-pub(crate) mod url;
+pub mod url;
 mod yaml;
 
 use std::path::PathBuf;
@@ -34,17 +34,17 @@ use serde_json::Value;
 use self::discovery::Discovery;
 use self::join::Join;
 use self::load::System;
-use crate::flags::{self, Given, Kind, help};
+use crate::flags::{self, Given, Kind};
 use crate::logging;
 use crate::note::{Level, Note};
 use security::Security;
 use url::Url;
 
 /// The settings of a member. Each field has the name of its flag, or holds the settings of a crate. Those with a type of
-/// their own are left out (`skip`) and set by [`Config::new`].
+/// their own are left out (`skip`) and set by `Config::new`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) struct Config {
+pub struct Config {
     /// The settings of the member itself. `serve.rs` completes them.
     pub member: server::Config,
     /// The settings of its ports.
@@ -112,7 +112,7 @@ pub(crate) enum Source {
 }
 
 /// etcd's message for a missing `--advertise-client-urls`.
-pub(crate) const UNSET_ADVERTISE: &str =
+const UNSET_ADVERTISE: &str =
     "--advertise-client-urls is required when --listen-client-urls is set explicitly";
 
 /// The flags in the line that etcd logs at the start.
@@ -197,7 +197,7 @@ impl Config {
             ..config.member
         };
         backups::check_restore(&member, &config.initial_cluster, &discovery)?;
-        let note = starting(&given, &discovery);
+        let note = starting(&given, &discovery, system.commit);
         Ok((
             Config {
                 member,
@@ -215,10 +215,10 @@ impl Config {
 }
 
 /// The line that etcd logs at the start, with the settings.
-fn starting(given: &Given, discovery: &Discovery) -> Note {
+fn starting(given: &Given, discovery: &Discovery, commit: &str) -> Note {
     let note = Note::new(Level::Info, "starting an etcd server")
-        .text("etcd-version", help::ETCD_VERSION)
-        .text("git-sha", help::COMMIT)
+        .text("etcd-version", api::ETCD_VERSION)
+        .text("git-sha", commit)
         .text("cairn-version", env!("CARGO_PKG_VERSION"))
         .with("max-cpu-set", admission::Machine::detect().cores)
         .with("max-cpu-available", std::thread::available_parallelism().map_or(1, usize::from));
