@@ -89,6 +89,11 @@ groups:
     for: 5m
     labels: { severity: error }
     annotations: { summary: "The data would be deleted with the container.", description: "Move the data directory onto a volume." }
+  - alert: CairnDataElsewhere
+    expr: cairn_problem{name="DataElsewhere"} == 1
+    for: 5m
+    labels: { severity: warning }
+    annotations: { summary: "The member's files are not where its settings say.", description: "Stop the member, and move its files or correct its settings." }
   - alert: CairnDiskSpaceLow
     expr: cairn_problem{name="DiskSpaceLow"} == 1
     for: 30m

@@ -247,7 +247,7 @@ mod tests {
     fn config(flags: &str) -> Config {
         let args: Vec<String> = format!("cairn --data-dir=x {flags}").split(' ').map(str::to_owned).collect();
         let system = System::EMPTY;
-        match load(&args, &[], &system).verdict {
+        match load(&settings::line::Line::read(&args, |_| false), &[], &system).verdict {
             Verdict::Serve(config) => *config,
             _ => panic!("{flags}"),
         }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use settings::config::load::{System, Verdict, load};
+use settings::line::Line;
 
 /// Loads a configuration from `input`: lines with environment variables, a line with the command line, which begins
 /// with `cairn` and is split at blanks, and then the file `c.yml`.
@@ -32,7 +33,7 @@ pub fn start(input: &[u8]) {
         _ => Err(io::Error::from_raw_os_error(2)),
     };
     let loaded = load(
-        &args,
+        &Line::read(&args, |_| false),
         &env,
         &System {
             read: &read,

@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use api::ETCD_VERSION;
 use settings::flags::{FLAGS, Kind, Status};
+use settings::line::Program;
 
 /// The commit of the sources, or `none` if it is unknown.
 pub(crate) const COMMIT: &str = env!("CAIRN_COMMIT");
@@ -32,7 +33,7 @@ const USAGE: &str = "Usage:
 const WIDTH: usize = 80;
 
 /// The output of `--help`.
-pub(crate) fn full(program: &str) -> String {
+pub(crate) fn full(program: Program) -> String {
     let mut text = USAGE.to_owned();
     let paths = crate::tool::paths(program);
     for group in ctl::group::ALL {
@@ -146,7 +147,7 @@ mod tests {
 
     #[test]
     fn help_names_every_flag_and_fits_the_screen() {
-        let help = full("cairn");
+        let help = full(Program::Cairn);
         for flag in FLAGS.iter().filter(|flag| !flag.section.is_empty()) {
             let name = format!("  --{}", flag.name);
             let found = help.lines().find(|line| line.split(" '").next() == Some(&name)).unwrap();
@@ -157,18 +158,18 @@ mod tests {
 
     #[test]
     fn help_lists_every_command_and_the_daily_ones_first() {
-        let help = full("cairn");
+        let help = full(Program::Cairn);
         let position = |name: &str| help.find(&format!("\n    {name} ")).expect(name);
         assert!(
             ["get", "undo", "replica promote", "backup now", "dev", "gateway start"]
                 .map(position)
                 .is_sorted()
         );
-        for path in crate::tool::paths("cairn") {
+        for path in crate::tool::paths(Program::Cairn) {
             position(&ctl::names(&path[1..]));
         }
         assert!(["--endpoints", "--cacert", "--user"].iter().all(|flag| help.contains(flag)));
-        assert!(help.contains("    member add ") && !full("/bin/etcd").contains("    member add "));
+        assert!(help.contains("    member add ") && !full(Program::Etcd).contains("    member add "));
     }
 
     #[test]

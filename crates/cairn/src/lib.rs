@@ -12,7 +12,7 @@
 //! | `logging` | writes the log in etcd's format |
 //! | `systemd` | notifies the service manager |
 //! | `k0s` | leaves the file by which k0s recognizes a member |
-//! | `tool` | the subcommands |
+//! | `tool` | reads the invocation, and has the subcommands |
 //! | `offline` | work on the files of a stopped member |
 //! | `proxies` | runs `gateway` and `grpc-proxy` |
 
@@ -39,7 +39,6 @@ mod serve;
 mod systemd;
 mod tool;
 
-use std::ffi::OsString;
 use std::io::{self, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt as _;
@@ -48,23 +47,45 @@ use std::process::ExitCode;
 
 use settings::config::load::{Loaded, System, Verdict, load};
 use settings::config::{self, Config};
+use settings::line::Line;
 use settings::note::{Level, Note};
+
+use tool::invocation::{Action, Invocation};
 
 /// Runs the binary: a member, a client, a proxy or a subcommand.
 pub fn main() -> ExitCode {
     let _log_is_written = logging::Finish;
     config::image::places::enter_working_dir();
     offline::temporary::choose();
-    let given = arguments();
-    // Keys and values need not be UTF-8.
-    let words: Vec<String> = given.iter().map(|word| go::text::of(word.as_bytes())).collect();
-    if let Some(code) = tool::run(&words) {
-        return code;
+    // Keys, values and directories need not be UTF-8.
+    let words = Vec::from_iter(std::env::args_os().map(|word| go::text::of(word.as_bytes())));
+    let Invocation { line, action } = Invocation::read(&words, Path::is_dir);
+    let result = match action {
+        Action::Serve => return start(&line),
+        Action::Proxy(words) => proxies::run(&line, &words),
+        Action::Command(root, words) => tool::run(root, &words),
+    };
+    match result {
+        Ok(text) => output::print(&text),
+        Err(failure) => {
+            failure.print();
+            ExitCode::from(failure.code)
+        }
     }
-    let args: Vec<String> = given.iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let env: Vec<(String, String)> = std::env::vars_os()
-        .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
-        .collect();
+}
+
+/// Reads the settings of the server, and acts on them.
+fn start(line: &Line) -> ExitCode {
+    let env = Vec::from_iter(std::env::vars_os().map(|(name, value)| {
+        let name = name.to_string_lossy().into_owned();
+        // Secrets keep the form that they have in earlier releases.
+        let value = if name.ends_with("_DIR") {
+            go::text::of(value.as_bytes())
+        } else {
+            value.to_string_lossy().into()
+        };
+        (name, value)
+    }));
     let system = System {
         read: &repair::read_settings,
         exists: &|path| path.exists(),
@@ -72,7 +93,7 @@ pub fn main() -> ExitCode {
         is_own_host: &|host| UdpSocket::bind((host, 0)).is_ok(),
         commit: help::COMMIT,
     };
-    let Loaded { notes, verdict } = load(&args, &env, &system);
+    let Loaded { notes, verdict } = load(line, &env, &system);
     match verdict {
         Verdict::Serve(config) => match logging::start(&config.log) {
             Ok(()) => {
@@ -85,37 +106,15 @@ pub fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        Verdict::Help => output::print(&help::full(args.first().map_or("", String::as_str))),
+        Verdict::Help => output::print(&help::full(line.program)),
         Verdict::Version => output::print(&help::version()),
         Verdict::Stop { stderr, code } => {
-            tool::explain_refusal(&args, || {
+            tool::explain_refusal(line, || {
                 log_refusal(&notes, None);
                 let _ = io::stderr().write_all(stderr.as_bytes());
             });
             ExitCode::from(code)
         }
-    }
-}
-
-/// The arguments of the process, with the program's name.
-fn arguments() -> Vec<OsString> {
-    without_entry_point(&Vec::from_iter(std::env::args_os())).to_vec()
-}
-
-/// Removes the program's name if it is given twice, as in `IMAGE /usr/local/bin/etcd --name s1` for an image with an
-/// entry point.
-fn without_entry_point(args: &[OsString]) -> &[OsString] {
-    let is_one_of = |arg: &OsString, names: &[&str]| {
-        Path::new(arg).file_name().is_some_and(|name| names.iter().any(|known| name == *known))
-    };
-    match args {
-        [called, named, ..]
-            if is_one_of(called, &["cairn", "etcd"])
-                && is_one_of(named, &["cairn", "etcd", "etcdctl", "etcdutl"]) =>
-        {
-            &args[1..]
-        }
-        _ => args,
     }
 }
 

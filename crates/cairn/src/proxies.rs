@@ -1,11 +1,11 @@
 //! `cairn gateway start` and `cairn grpc-proxy start`.
 
 use std::io::Write as _;
-use std::path::Path;
 
 use ctl::{Command, Failure, Run, group};
 use discovery::Resolver;
 use proxy::{COMMANDS, Proxy, Running, Verdict};
+use settings::line::{Line, Program};
 use settings::note::Level;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -13,13 +13,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::{core_files, logging, open_files, systemd};
 
 /// Runs a proxy. The exit codes are etcd's.
-fn run(line: &[String]) -> Result<String, Failure> {
-    let args: Vec<String> =
-        crate::arguments().iter().map(|word| word.to_string_lossy().into_owned()).collect();
-    let is_etcd =
-        args.first().is_some_and(|called| Path::new(called).file_name().is_some_and(|name| name == "etcd"));
-    match proxy::read(if is_etcd { "etcd" } else { "cairn" }, line) {
-        Verdict::Serve(proxy) => match serve(proxy, &args) {
+pub(crate) fn run(line: &Line, words: &[String]) -> Result<String, Failure> {
+    match proxy::read(if line.program == Program::Etcd { "etcd" } else { "cairn" }, words) {
+        Verdict::Serve(proxy, unused) => match serve(proxy, &line.words, &unused) {
             Ok(()) => Ok(String::new()),
             Err(message) => {
                 tracing::error!(target: logging::FATAL, error = message, "the proxy cannot go on");
@@ -33,12 +29,15 @@ fn run(line: &[String]) -> Result<String, Failure> {
     }
 }
 
-fn serve(proxy: Proxy, args: &[String]) -> Result<(), String> {
+fn serve(proxy: Proxy, args: &[String], unused: &[String]) -> Result<(), String> {
     core_files::forbid();
     let level = if proxy.is_debugged() { Level::Debug } else { Level::Info };
     logging::start(&logging::Options { level, ..logging::Options::default() })
         .inspect_err(|error| eprintln!("{error}"))?;
     tracing::info!(?args, "Running: ");
+    if !unused.is_empty() {
+        tracing::warn!(?unused, "arguments that are no flags have no effect");
+    }
     let unheard = |error| format!("cannot start a runtime: {error}");
     let machine = open_files::machine(admission::MemoryLimit::Auto);
     let runtime =
@@ -65,7 +64,7 @@ fn serve(proxy: Proxy, args: &[String]) -> Result<(), String> {
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
     COMMANDS.iter().map(|proxy| {
         let start = Command { usage: "start", short: proxy.start, flags: proxy.flags, ..Command::NONE };
-        let family = Command::leaf(proxy.name, proxy.start, Run::Program(run));
+        let family = Command::leaf(proxy.name, proxy.start, Run::Program);
         Command { group: group::ETCD, below: vec![start].leak(), ..family }
     })
 }

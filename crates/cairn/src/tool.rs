@@ -10,6 +10,7 @@ mod confirm;
 mod dev;
 mod files;
 mod init;
+pub(crate) mod invocation;
 mod line;
 mod man_page;
 mod migration;
@@ -18,40 +19,39 @@ mod progress;
 mod restore;
 mod retry;
 
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::path::PathBuf;
 
 use api::ETCD_VERSION;
 use ctl::{Call, Failure};
+use settings::config::directories::Directories;
+use settings::line::{Line, Program};
 
-use crate::{offline, output};
+use crate::offline;
 pub(crate) use commands::paths;
-use commands::{CAIRN, ETCDUTL, OWN};
-use line::{arranged, meant, unknown_word, with_help_flag};
+use commands::{CAIRN, ETCDCTL_FILES, OWN, connection_flags};
+use line::{meant, unknown_word};
 
-/// Runs the command in the arguments, which begin with the program's name. None if they are for the server.
-pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
-    let (program, line) = args.split_first()?;
-    let result = match Path::new(program).file_name().and_then(|name| name.to_str()) {
-        Some("etcdctl") => etcdctl(line),
-        Some("etcdutl") => etcdutl(line),
-        Some("etcd") => ctl::perform(&OWN, &arranged(&OWN, line)?),
-        _ => cairn(&arranged(&CAIRN, &with_help_flag(line))?),
-    };
-    Some(match result {
-        Ok(text) => output::print(&text),
-        Err(failure) => {
-            failure.print();
-            ExitCode::from(failure.code)
+/// Runs a command of a tree. Returns what is left to print.
+pub(crate) fn run(root: &'static ctl::Command, line: &[String]) -> Result<String, Failure> {
+    if std::ptr::eq(root, &*ETCDCTL_FILES) {
+        let call = ctl::parse(root, line)?;
+        eprintln!("Deprecated: Use `etcdutl {}` instead.", call.full_name());
+        for flag in connection_flags().filter(|flag| call.flags.is_given(flag.name)) {
+            eprintln!("--{} has no effect, since this command works on a file.", flag.name);
         }
-    })
+    }
+    // etcdutl and etcdctl each have a command of this name.
+    let is_online =
+        root.name() == "cairn" && line[0] == "defrag" && !line.iter().any(|word| word.starts_with("--data"));
+    let hint = if is_online { "\nTo defragment a running member, use `cairn ctl defrag`." } else { "" };
+    ctl::perform(root, line)
+        .map_err(|Failure { message, code }| Failure { message: message.map(|why| why + hint), code })
 }
 
 /// Explains why the server has refused its arguments. `as_server` prints the server's own reason, which a mistyped command does not need.
-pub(crate) fn explain_refusal(args: &[String], as_server: impl FnOnce()) {
-    let Some((program, line)) = args.split_first() else { return as_server() };
+pub(crate) fn explain_refusal(line: &Line, as_server: impl FnOnce()) {
+    let (is_etcd, line) = (line.program == Program::Etcd, line.arguments());
     let Some(word) = unknown_word(line) else { return as_server() };
-    let is_etcd = Path::new(program).ends_with("etcd");
     let meant = meant(if is_etcd { &OWN } else { &CAIRN }, word);
     let is_command = meant.is_some() || word == line[0] && word.starts_with(char::is_alphabetic);
     if is_command && !is_etcd {
@@ -62,29 +62,6 @@ pub(crate) fn explain_refusal(args: &[String], as_server: impl FnOnce()) {
     if let Some(meant) = meant {
         eprintln!("Did you mean {meant}?");
     }
-}
-
-fn cairn(line: &[String]) -> Result<String, Failure> {
-    // etcdutl and etcdctl each have a command of this name.
-    let is_online = line[0] == "defrag" && !line.iter().any(|word| word.starts_with("--data"));
-    let hint = if is_online { "\nTo defragment a running member, use `cairn ctl defrag`." } else { "" };
-    ctl::perform(&CAIRN, line)
-        .map_err(|Failure { message, code }| Failure { message: message.map(|why| why + hint), code })
-}
-
-fn etcdctl(line: &[String]) -> Result<String, Failure> {
-    match line {
-        // etcdctl has handed these to etcdutl, and scripts still call them.
-        [family, name, ..] if family == "snapshot" && (name == "status" || name == "restore") => {
-            eprintln!("Deprecated: Use `etcdutl snapshot {name}` instead.");
-            etcdutl(line)
-        }
-        _ => ctl::perform(&ctl::ETCDCTL, line),
-    }
-}
-
-fn etcdutl(line: &[String]) -> Result<String, Failure> {
-    ctl::perform(&ETCDUTL, arranged(&ETCDUTL, line).as_deref().unwrap_or(line))
 }
 
 impl From<offline::Error> for Failure {
@@ -99,6 +76,13 @@ fn single_file(call: &Call) -> Result<PathBuf, Failure> {
         [file] => Ok(PathBuf::from(file)),
         _ => Err(Failure::args(format!("{} requires exactly one argument", call.full_name()))),
     }
+}
+
+/// The files of the member at `--data-dir`, which is required. `wal` may be empty.
+fn member_files(call: &Call, wal: &str) -> Result<datadir::DataDir, Failure> {
+    required(call, &["data-dir"])?;
+    let data = Some(call.flags.text("data-dir")).filter(|dir| !dir.is_empty());
+    Ok(Directories::of_command(data.unwrap_or("."), wal, "")?.files())
 }
 
 /// # Errors
@@ -126,6 +110,9 @@ fn version(call: &Call) -> Result<String, Failure> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::path::Path;
+
+    use super::commands::ETCDUTL;
     use super::*;
 
     fn failure(line: &str) -> Failure {

@@ -9,4 +9,5 @@ mod outages;
 mod places;
 mod releases;
 mod restore;
+mod starts;
 mod workspace;

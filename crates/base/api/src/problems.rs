@@ -66,6 +66,7 @@ problems! {
     QuotaNearlyReached: Error, "Delete keys and compact, or raise `--quota-backend-bytes`.";
     DiskSlow: Error, "Give the WAL a disk of its own (`--wal-dir`), or a faster one.";
     NoVolume: Error, "Move the data directory onto a volume.";
+    DataElsewhere: Warning, "Stop the member, and move its files or correct its settings.";
     DiskSpaceLow: Warning, "Free or add disk space.";
     Repair: Warning, "Check its disk. After the repair, remove the folder that `cairn status` names.";
     NotCompacted: Warning, "Compact, or set `--auto-compaction-retention`.";

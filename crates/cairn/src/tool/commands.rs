@@ -1,10 +1,10 @@
 //! The trees of `cairn` and `etcdutl`, and the table of the commands that both have.
 
-use std::path::Path;
 use std::sync::LazyLock;
 
 use ctl::{Command, Run, group};
 use go::flags::{Flag, Kind, flag, switch, text};
+use settings::line::Program;
 
 use super::confirm::{DRY_RUN, YES};
 use super::{backup, cert, completion, dev, files, init, man_page, migration, restore, version};
@@ -39,9 +39,24 @@ pub(super) static ETCDUTL: LazyLock<Command> = LazyLock::new(|| {
     }
 });
 
+/// `snapshot status` and `snapshot restore` under the name `etcdctl`, where runbooks pass the flags of a connection too.
+pub(super) static ETCDCTL_FILES: LazyLock<Command> = LazyLock::new(|| {
+    let shared = ETCDUTL
+        .shared
+        .iter()
+        .copied()
+        .chain(connection_flags().map(|flag| Flag { is_hidden: true, ..*flag }));
+    Command { shared: Vec::from_iter(shared).leak(), below: &ETCDUTL.below[..1], ..*ETCDUTL }
+});
+
+/// The global flags of etcdctl that etcdutl lacks.
+pub(super) fn connection_flags() -> impl Iterator<Item = &'static Flag> {
+    ctl::ETCDCTL.shared.iter().filter(|flag| flag.name != WRITE_OUT.name)
+}
+
 /// The path from `cairn` to each command that can run under a program's name. The commands of `ctl` are left to its own help.
-pub(crate) fn paths(program: &str) -> Vec<Vec<&'static Command>> {
-    paths_from(if Path::new(program).ends_with("etcd") { &OWN } else { &CAIRN })
+pub(crate) fn paths(program: Program) -> Vec<Vec<&'static Command>> {
+    paths_from(if program == Program::Etcd { &OWN } else { &CAIRN })
 }
 
 pub(super) fn paths_from(root: &'static Command) -> Vec<Vec<&'static Command>> {
@@ -67,14 +82,14 @@ static PROGRAMS: [Command; 2] = [
         usage: "ctl",
         group: group::ETCD,
         short: "Runs an etcdctl command, such as cairn ctl defrag",
-        run: Some(Run::Program(|line| super::etcdctl(&line[1..]))),
+        run: Some(Run::Program),
         ..ctl::ETCDCTL
     },
     Command {
         usage: "util",
         group: group::ETCD,
         short: "Runs an etcdutl command",
-        run: Some(Run::Program(|line| super::etcdutl(&line[1..]))),
+        run: Some(Run::Program),
         ..Command::NONE
     },
 ];

@@ -48,7 +48,7 @@ fn command() -> Command {
 
 /// A command with the flags that it accepts, and the commands below it.
 fn subcommand(above: &[&'static ctl::Command], command: &'static ctl::Command) -> Command {
-    if matches!(command.run, Some(Run::Program(_))) {
+    if matches!(command.run, Some(Run::Program)) {
         return described(command);
     }
     let path = [above, &[command]].concat();

@@ -9,7 +9,7 @@ use ctl::{Call, Failure};
 use super::print::{self, Format};
 use super::progress::{Line, show_progress};
 use super::retry::retry_while_in_use;
-use super::{required, single_file};
+use super::{member_files, single_file};
 use crate::offline;
 
 pub(super) fn status(call: &Call) -> Result<String, Failure> {
@@ -27,14 +27,14 @@ pub(super) fn hash(call: &Call) -> Result<String, Failure> {
 }
 
 pub(super) fn defragment(call: &Call) -> Result<String, Failure> {
-    required(call, &["data-dir"])?;
-    let dir = call.flags.text("data-dir");
+    let files = member_files(call, "")?;
+    let dir = files.root().display();
     let compresses = compresses(call)?;
-    warn_of_decompression(&datadir::DataDir::new(Path::new(dir), None).database(), compresses);
+    warn_of_decompression(&files.database(), compresses);
     let began = Instant::now();
     let defragment = || {
         let mut line = Line::new();
-        offline::defragment(Path::new(dir), compresses, |done, of| line.draw("defragmenting", done, of))
+        offline::defragment(files.root(), compresses, |done, of| line.draw("defragmenting", done, of))
     };
     let (before, after) = retry_while_in_use(call, defragment)
         .map_err(|error| Failure::from(format!("Failed to defragment etcd data[{dir}] ({error})")))?;

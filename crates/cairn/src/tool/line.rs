@@ -45,7 +45,7 @@ pub(super) fn with_help_flag(line: &[String]) -> Vec<String> {
 }
 
 fn is_program(command: &Command) -> bool {
-    matches!(command.run, Some(Run::Program(_)))
+    matches!(command.run, Some(Run::Program))
 }
 
 /// The position of the first word from `at` on that is neither a flag nor its value.
@@ -65,8 +65,8 @@ fn needs_value(family: &'static Command, word: &str) -> bool {
     if name.contains('=') {
         return false;
     }
-    if let Some(flag) = flags::find(name) {
-        return !matches!(flag.kind, flags::Kind::Bool);
+    if let Some(needs_value) = flags::parse::needs_value(name) {
+        return needs_value;
     }
     let mut commands = vec![family];
     let mut known = Vec::from_iter(&ctl::CONNECTION);

@@ -88,7 +88,7 @@ pub(super) fn page() -> String {
         describe(&mut page, flag);
     }
     page += ".SH COMMANDS\n";
-    paths("cairn").iter().for_each(|path| command(&mut page, path));
+    paths(settings::line::Program::Cairn).iter().for_each(|path| command(&mut page, path));
     page += ".SS \"flags of all commands that connect to a cluster\"\n";
     page += "Those that come from etcdctl take no cluster ID.\n";
     arguments(&mut page, &ctl::CONNECTION);

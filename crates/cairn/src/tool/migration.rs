@@ -1,16 +1,17 @@
 //! `cairn migrate`: etcdutl's command of that name, and the subcommands that etcdutl does not have.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use ctl::{Call, Failure};
 use datadir::DataDir;
 use migrate::Exported;
+use settings::config::directories::Directories;
 use settings::note::{Level, Note};
 
 use super::confirm::confirm;
 use super::progress::show_progress;
-use super::required;
 use super::retry::retry_while_in_use;
+use super::{member_files, required};
 use crate::logging;
 use crate::offline;
 
@@ -31,8 +32,8 @@ pub(super) fn check_version(call: &Call) -> Result<String, Failure> {
     if (major, minor) < (3, 5) {
         return Err(Failure::args(format!("target version {version:?} not supported. Minimal \"3.5\"")));
     }
-    let dir = Path::new(call.flags.text("data-dir"));
-    retry_while_in_use(call, || offline::check_stopped(dir))?;
+    let files = member_files(call, "")?;
+    retry_while_in_use(call, || offline::check_stopped(files.root()))?;
     let format = Some(logging::Format::Console);
     let _ = logging::start(&logging::Options { format, ..logging::Options::default() });
     logging::note(&Note::new(Level::Info, "storage version up-to-date").text("storage-version", version));
@@ -40,9 +41,7 @@ pub(super) fn check_version(call: &Call) -> Result<String, Failure> {
 }
 
 fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
-    required(call, &["data-dir"])?;
-    let wal_dir = PathBuf::from(call.flags.text("wal-dir"));
-    let dirs = DataDir::new(Path::new(call.flags.text("data-dir")), Some(&wal_dir));
+    let dirs = member_files(call, call.flags.text("wal-dir"))?;
     // Debian's package and the images keep the data directory one level below the well-known one.
     let mut below = dirs.root().read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
     if !dirs.member().exists()
@@ -57,11 +56,12 @@ fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
 /// `migrate export`.
 pub(super) fn export(call: &Call) -> Result<String, Failure> {
     let dirs = member_dirs(call)?;
-    let to = Path::new(call.flags.text("to"));
+    let to = call.flags.text("to");
     let in_place = call.flags.is_set("in-place");
-    if to.as_os_str().is_empty() != in_place {
+    if to.is_empty() != in_place {
         return Err(Failure::args("migrate export requires either --to or --in-place"));
     }
+    let to = &if in_place { dirs.root().to_owned() } else { Directories::of_command(to, "", "")?.data };
     let exported = retry_while_in_use(call, || {
         show_progress(|progress| match in_place {
             true => migrate::export_in_place(&dirs, progress),
@@ -69,7 +69,7 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
         })
     })
     .map_err(failure)?;
-    let mut summary = summary(&exported, if in_place { dirs.root() } else { to });
+    let mut summary = summary(&exported, to);
     if !in_place && !call.flags.text("wal-dir").is_empty() {
         summary += "The copy has its own WAL, so start etcd without --wal-dir.\n";
     }

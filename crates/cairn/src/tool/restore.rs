@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use ctl::{Call, Failure};
 use settings::config::cluster;
-use settings::config::image::places::{self, Place};
+use settings::config::directories::Directories;
 use settings::config::url::{self, Url};
 use settings::note::{Level, Note};
 
@@ -73,15 +73,9 @@ pub(super) fn new_member(call: &Call) -> Result<Restore, Failure> {
     let name = text("name");
     let advertised = Url::parse_list(&text("initial-advertise-peer-urls"))?;
     let members = cluster::parse_initial(&name, &text("initial-cluster"), &advertised)?;
-    let data_dir = match text("data-dir") {
-        dir if dir.is_empty() => format!("{name}.etcd"),
-        dir => dir,
-    };
-    let Place { data_dir, base } = places::of_restore(&data_dir, text("data-dir").is_empty())?;
-    let wal_dir = match text("wal-dir") {
-        dir if dir.is_empty() => data_dir.join("member").join("wal"),
-        dir => base.join(dir),
-    };
+    let Directories { data: data_dir, wal } =
+        Directories::of_command(&text("data-dir"), &text("wal-dir"), &name)?;
+    let wal_dir = wal.unwrap_or_else(|| data_dir.join("member").join("wal"));
     Ok(Restore {
         members: members.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect(),
         name,

@@ -48,10 +48,6 @@ fn merged(own: &[Command], others: &[Command], group: &'static str) -> &'static 
 /// # Errors
 /// The line is invalid, or the command fails.
 pub fn perform(root: &'static Command, line: &[String]) -> Result<String, Failure> {
-    let first = root.below.iter().find(|command| line.first().is_some_and(|word| word == command.name()));
-    if let Some(Run::Program(run)) = first.and_then(|command| command.run) {
-        return run(line);
-    }
     let call = parse(root, line)?;
     match call.command().run.filter(|_| !call.flags.is_set("help")) {
         _ if call.name == "help" => print_help_about(&call.args)?,

@@ -6,8 +6,8 @@ use crate::{Proxy, gateway, grpc_proxy};
 
 /// The result of parsing a command line.
 pub enum Verdict {
-    /// Run this proxy.
-    Serve(Proxy),
+    /// Run this proxy. The other arguments have no effect, as in etcd.
+    Serve(Proxy, Vec<String>),
     /// Print this and exit.
     Stop {
         /// For standard output.
@@ -188,20 +188,29 @@ pub fn read(program: &str, line: &[String]) -> Verdict {
     else {
         return print(String::new());
     };
-    let starts = line.iter().skip(1).position(|word| word == "start");
-    let Some(start) = starts else { return print(command.help(program)) };
-    let rest: Vec<String> =
-        line[1..].iter().enumerate().filter(|(at, _)| *at != start).map(|(_, word)| word.clone()).collect();
     let mut flags = Flags::new(command.flags.iter().chain([&HELP]).collect());
-    if let Err(message) = flags.parse(&rest) {
-        let stderr = format!("Error: {message}\n{}\n{message}", command.start_usage(program));
-        return Verdict::Stop { stdout: String::new(), stderr, code: 1 };
+    let words = flags.parse(&line[1..]).and_then(|words| {
+        let starts = words.iter().any(|word| word == "start");
+        match command.flags.iter().find(|flag| !starts && flags.is_given(flag.name)) {
+            Some(flag) => Err(format!("unknown flag: --{}", flag.name)),
+            None => Ok(words),
+        }
+    });
+    let (start, others): (Vec<String>, Vec<String>) = match words {
+        Ok(words) => words.into_iter().partition(|word| word == "start"),
+        Err(message) => {
+            let stderr = format!("Error: {message}\n{}\n{message}", command.start_usage(program));
+            return Verdict::Stop { stdout: String::new(), stderr, code: 1 };
+        }
+    };
+    if start.is_empty() {
+        return print(command.help(program));
     }
     if flags.is_set("help") {
         return print(format!("{}\n\n{}", command.start, command.start_usage(program)));
     }
     match (command.read)(&flags) {
-        Ok(proxy) => Verdict::Serve(proxy),
+        Ok(proxy) => Verdict::Serve(proxy, others),
         Err(message) => Verdict::Stop { stdout: String::new(), stderr: format!("{message}\n"), code: 1 },
     }
 }

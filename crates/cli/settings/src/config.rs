@@ -1,13 +1,14 @@
 //! The configuration of a member: flags, checked and typed.
 //!
-//! `load.rs` reads the command line, the environment and the file. `Config::new` checks the values (`checks.rs`),
+//! `load.rs` is the entry, and `reading.rs` reads the sources. `Config::new` checks the values (`checks.rs`),
 //! replaces those that stand for others (`settled.rs`), and hands each to the crate that declares a field of its name
-//! (`flags/read.rs`). Nothing here uses disk or network, except through the functions that `load.rs` is given.
+//! (`flags/read.rs`). Nothing here changes a file.
 
 mod backups;
 mod checks;
 mod cleaned;
 pub mod cluster;
+pub mod directories;
 mod discovery;
 pub(crate) mod gates;
 mod idle;
@@ -15,6 +16,7 @@ pub mod image;
 mod join;
 pub mod load;
 mod paths;
+mod reading;
 mod replica;
 pub mod secret;
 mod security;

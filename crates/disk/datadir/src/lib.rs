@@ -161,6 +161,16 @@ impl DataDir {
         self.has_etcd_database() && !self.has_database()
     }
 
+    /// True if a member or a replica has run here or was restored here. A failed first start leaves only an unused database, and
+    /// a separate WAL alone may belong to another directory.
+    pub fn has_member(&self) -> bool {
+        let records = [StateFile::DirectoryIds, StateFile::Replica, StateFile::RepairInProgress];
+        self.has_etcd_database()
+            || self.has_database() && self.has_wal()
+            || self.has_segments(&self.member.join("wal")).unwrap_or(false)
+            || records.into_iter().any(|file| self.has(file).unwrap_or(false))
+    }
+
     /// Creates the data directory and `member`, if they are missing.
     pub fn create(&self) -> Result<(), Error> {
         self.fs.create_dir_all(&self.root).map_err(Error::io("create", &self.root))?;

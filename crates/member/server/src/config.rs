@@ -156,6 +156,9 @@ pub struct Config {
     /// The advice of `status` for a container that has its data on no volume.
     #[serde(skip)]
     pub volume_warning: Option<String>,
+    /// The same for a member whose files are not where its settings say.
+    #[serde(skip)]
+    pub directory_warning: Option<String>,
     /// `--client-cert-auth`: clients need a certificate, whose common name is a user's.
     #[serde(skip)]
     pub client_cert_auth: bool,

@@ -21,9 +21,8 @@ pub enum Run {
     Etcdctl(fn(Call) -> Task),
     /// It works on files, and returns its standard output.
     Files(fn(&Call) -> Result<String, Failure>),
-    /// It is a program of its own, such as `cairn ctl`. It parses the line, which begins with its name, and returns what is left
-    /// to print.
-    Program(fn(&[String]) -> Result<String, Failure>),
+    /// It is a program of its own, such as `cairn ctl`. It is in the tree for the help, and its caller runs it.
+    Program,
 }
 
 /// The headings in `cairn --help`.

@@ -6,14 +6,15 @@
 
 pub mod places;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use places::Mounts;
 use server::RootPassword;
 
 use super::Source;
 use super::load::System;
-use crate::flags::{Given, Value};
+use crate::flags::Given;
+use crate::line::{Line, Program};
 use crate::note::{Level, Note};
 
 /// The Containerfile sets this variable.
@@ -31,19 +32,27 @@ pub(super) struct Container<'a> {
     env: &'a [(String, String)],
     /// Its command is `etcd`, which bypasses Bitnami's script.
     runs_etcd: bool,
+    /// Earlier releases took its command for `etcd`, and so ignored the password.
+    ran_etcd: bool,
     system: &'a System<'a>,
 }
 
 impl<'a> Container<'a> {
     /// None outside of the image.
-    pub(super) fn of(args: &[String], env: &'a [(String, String)], system: &'a System<'a>) -> Option<Self> {
-        let runs_etcd = args.first().is_some_and(|program| Path::new(program).ends_with("etcd"));
-        Some(Self { env, runs_etcd, system }).filter(|container| container.variable(MARKER).is_some())
+    pub(super) fn of(line: &Line, env: &'a [(String, String)], system: &'a System<'a>) -> Option<Self> {
+        let (runs_etcd, ran_etcd) = (line.program == Program::Etcd, line.misread_as == Some(Program::Etcd));
+        Some(Self { env, runs_etcd, ran_etcd, system })
+            .filter(|container| container.variable(MARKER).is_some())
     }
 
     /// True for the variables of the password, which belong to no flag.
     pub(super) fn reads(variable: &str) -> bool {
         [PASSWORD, PASSWORD_FILE].contains(&variable)
+    }
+
+    /// True if a password is given, and has no effect with this command.
+    pub(super) fn ignores_password(&self) -> bool {
+        self.runs_etcd && self.env.iter().any(|(name, _)| Self::reads(name))
     }
 
     /// Adds what the replaced image would have supplied, and returns the password that it would have set.
@@ -54,6 +63,7 @@ impl<'a> Container<'a> {
         &self,
         given: &mut Given,
         source: Source,
+        data_dir: &Path,
         notes: &mut Vec<Note>,
     ) -> Result<Option<RootPassword>, String> {
         let has_keys =
@@ -67,7 +77,9 @@ impl<'a> Container<'a> {
                  pass it with --config-file"
             ));
         }
-        let data_dir = self.choose_data_dir(given, source, notes)?;
+        notes.push(
+            Note::new(Level::Info, "using the data directory").text("data-dir", &data_dir.to_string_lossy()),
+        );
         let has_data = (self.system.exists)(&data_dir.join("member"));
         if !has_data && self.is_yes("ETCD_START_FROM_SNAPSHOT") {
             return Err("ETCD_START_FROM_SNAPSHOT is set, and there is no data; first run `cairn snapshot restore FILE \
@@ -76,8 +88,8 @@ impl<'a> Container<'a> {
         }
         // A variable that has had no effect must not lock out the clients of a cluster, also not through a new member.
         let opens_port = source != Source::File && !given.has("listen-client-urls");
-        let password = if self.runs_etcd { None } else { self.password(&data_dir, opens_port)? };
-        if self.runs_etcd && self.env.iter().any(|(name, _)| Self::reads(name)) {
+        let password = if self.runs_etcd { None } else { self.password(data_dir, opens_port)? };
+        if self.ignores_password() {
             notes.push(Note::new(
                 Level::Warn,
                 "ETCD_ROOT_PASSWORD has no effect with the command etcd, as in Bitnami's image",
@@ -102,25 +114,10 @@ impl<'a> Container<'a> {
         Ok(password)
     }
 
-    /// Makes the directories of the data and the WAL absolute.
-    fn choose_data_dir(
-        &self,
-        given: &mut Given,
-        source: Source,
-        notes: &mut Vec<Note>,
-    ) -> Result<PathBuf, String> {
-        let named = if given.has("data-dir") { given.text("data-dir") } else { String::new() };
-        let with_bitnami =
-            named.is_empty() || (source != Source::File && self.variable("ETCD_DATA_DIR").is_some());
-        let dir = if named.is_empty() { format!("{}.etcd", given.text("name")) } else { named };
-        let place = places::choose(&dir, with_bitnami, &Mounts::read(self.system.read), self.system.exists)?;
-        let (data_dir, wal_dir) = (place.data_dir.display().to_string(), given.text("wal-dir"));
-        notes.push(Note::new(Level::Info, "using the data directory").text("data-dir", &data_dir));
-        given.put("data-dir", Value::Text(data_dir));
-        if !wal_dir.is_empty() {
-            given.put("wal-dir", Value::Text(place.base.join(wal_dir).display().to_string()));
-        }
-        Ok(place.data_dir)
+    /// Whether Bitnami's image would use its own data directory in place of the one in these settings.
+    pub(super) fn may_use_bitnamis_directory(&self, given: &Given, source: Source) -> bool {
+        let is_named = given.has("data-dir") && !given.text("data-dir").is_empty();
+        !is_named || (source != Source::File && self.variable("ETCD_DATA_DIR").is_some())
     }
 
     /// The warning for a member that has its data or its WAL on no volume.
@@ -149,7 +146,7 @@ impl<'a> Container<'a> {
         // Any other directory may be that of etcd's image, which ignores the variable.
         let is_known = [places::CAIRN, places::BITNAMI_DATA].iter().any(|dir| data_dir.starts_with(dir));
         wanted
-            .map(|text| RootPassword::new(text, !is_known && !opens_port))
+            .map(|text| RootPassword::new(text, (!is_known || self.ran_etcd) && !opens_port))
             .transpose()
             .map_err(|why| format!("{PASSWORD}: {why}"))
     }
@@ -201,8 +198,11 @@ mod tests {
             exists: &|path| marked('+').any(|existing| absolute(existing).expect(existing).starts_with(path)),
             ..System::EMPTY
         };
-        let Loaded { notes, verdict } =
-            load(&Vec::from_iter(args.into_iter().map(str::to_owned)), &Vec::from_iter(env), &system);
+        let Loaded { notes, verdict } = load(
+            &Line::read(&Vec::from_iter(args.into_iter().map(str::to_owned)), |_| false),
+            &Vec::from_iter(env),
+            &system,
+        );
         (if let Verdict::Serve(config) = verdict { Some(config) } else { None }, format!("{notes:?}"))
     }
 
@@ -287,6 +287,12 @@ mod tests {
             ),
             ("ETCD_ROOT_PASSWORD=hunter2 cairn +/bitnami/etcd/data/member", "hunter2", "0.0.0.0"),
             ("ETCD_ROOT_PASSWORD=hunter2 cairn --data-dir=/var/lib/cairn/data", "hunter2", "0.0.0.0"),
+            ("ETCD_ROOT_PASSWORD=hunter2 cairn --data-dir=/var/lib/etcd", "hunter2", "0.0.0.0"),
+            (
+                "ETCD_ROOT_PASSWORD=hunter2 cairn --wal-dir=/w/etcd --data-dir=/var/lib/cairn --listen-client-urls=http://10.0.0.1:1",
+                "hunter2",
+                "10.0.0.1",
+            ),
             ("ETCD_ROOT_PASSWORD=hunter2 etcd", "", "localhost"),
             ("ETCD_ROOT_PASSWORD=hunter2 /bin/etcd +/default.etcd/member", "", "localhost"),
         ] {

@@ -1,21 +1,15 @@
 //! Turns the command line, the environment and the file into a configuration, or into a message and an exit code.
-//!
-//! The sources have etcd's precedence. With `--config-file` (or `ETCD_CONFIG_FILE`) only the file counts. Otherwise
-//! flags override `ETCD_*` variables, and a variable whose flag is also given is an error.
 
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
-use super::image::Container;
-use super::{
-    Config, Source, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, strays, supervisors, yaml,
-};
-use crate::flags::{self, Given, parse, retired::deprecation};
+use super::reading::{Reading, Refusal, home};
+use super::{Config, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, supervisors};
+use crate::flags::{self, Given, retired::deprecation};
+use crate::line::Line;
 use crate::note::{Level, Note};
 
-/// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member then.
-const WRONG_FLAG: u8 = 2;
 /// The exit code for a setting that makes no sense, as for any other reason not to start.
 const WRONG_SETTING: u8 = 1;
 
@@ -71,38 +65,20 @@ pub enum Verdict {
     },
 }
 
-/// Reads the arguments, which begin with the program's name, the environment and, if one is named, the file.
-pub fn load(args: &[String], env: &[(String, String)], system: &System) -> Loaded {
-    let stop = |verdict| Loaded { notes: Vec::new(), verdict };
-    let mut notes = Vec::new();
-    let args = &cleaned::arguments(args, system, &mut notes);
-    let container = Container::of(args, env, system);
-    let mut env = env.to_vec();
-    env.retain(|(name, _)| container.is_none() || !Container::reads(name));
-    let env = &cleaned::environment(&env, system, &mut notes);
-    let (given, stray) = match parse::arguments(args.get(1..).unwrap_or_default(), &mut notes) {
-        Ok(parse::Parsed::Help) => {
-            return stop(Verdict::Help);
-        }
-        Ok(parse::Parsed::Flags { given, stray }) => (given, stray),
-        Err(message) => return stop(Verdict::Stop { stderr: message + "\n", code: WRONG_FLAG }),
-    };
-    if stray.is_none() && given.bool("version") {
-        return stop(Verdict::Version);
-    }
-
-    let result = match stray {
-        Some(stray) => Err(Refusal::Flags(stray_words(&stray))),
-        None => from_sources(given, env, container, system, &mut notes),
-    };
-    match result {
+/// Reads the command line, the environment and, if one is named, the file.
+pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
+    let (args, mut notes) = (&cleaned::arguments(&line.words, system, &mut Vec::new()), Vec::new());
+    match Reading::choose(line, env, system, &mut notes)
+        .and_then(|reading| configure(reading, system, &mut notes))
+    {
         Ok((config, starting)) => {
             notes.extend([running(args), starting]);
             Loaded { notes, verdict: Verdict::Serve(Box::new(config)) }
         }
         Err(refusal) => {
             match refusal {
-                Refusal::Flags(message) => {
+                Refusal::Stop(verdict) => return Loaded { notes: Vec::new(), verdict },
+                Refusal::Flags(message) | Refusal::Stray(message) => {
                     notes.push(running(args));
                     notes.push(Note::new(Level::Warn, "failed to verify flags").text("error", &message));
                     if message == UNSET_ADVERTISE {
@@ -127,60 +103,13 @@ pub fn load(args: &[String], env: &[(String, String)], system: &System) -> Loade
     }
 }
 
-enum Refusal {
-    Flags(String),
-    Shadowed(String),
-}
-
-fn stray_words(stray: &str) -> String {
-    match stray {
-        "gateway" | "grpc-proxy" => format!("{stray} has to come before all flags"),
-        _ => format!("{stray:?} is not a valid flag"),
-    }
-}
-
-fn from_sources(
-    mut given: Given,
-    env: &[(String, String)],
-    container: Option<Container>,
-    system: &System,
-    notes: &mut Vec<Note>,
-) -> Result<(Config, Note), Refusal> {
-    let mut file = given.text("config-file");
-    if file.is_empty() {
-        let variable = flags::variable("config-file");
-        file = env
-            .iter()
-            .find(|(name, _)| *name == variable)
-            .map(|(_, value)| value.clone())
-            .unwrap_or_default();
-    }
-    let source = if file.is_empty() {
-        let env = strays::without_variables(&of_flags(env, notes), &given, notes);
-        parse::environment(&mut given, &env, notes).map_err(|error| match error {
-            parse::EnvError::Shadowed(variable) => Refusal::Shadowed(variable),
-            parse::EnvError::Invalid(message) => Refusal::Flags(message),
-        })?;
-        Source::CommandLine
-    } else {
-        let bytes = (system.read)(Path::new(&file))
-            .map_err(|error| Refusal::Flags(format!("open {file}: {}", go::system_words(&error))))?;
-        passed_over(&given, env, notes);
-        given = yaml::read(&file, &bytes, notes).map_err(Refusal::Flags)?;
-        strays::remove_keys(&mut given, notes);
-        notes.push(
-            Note::new(
-                Level::Info,
-                "loaded server configuration, other configuration command line flags and environment variables \
-                 will be ignored if provided",
-            )
-            .text("path", &file),
-        );
-        Source::File
-    };
-    paths::resolve(&mut given, env, system, notes).map_err(Refusal::Flags)?;
+fn configure(reading: Reading, system: &System, notes: &mut Vec<Note>) -> Result<(Config, Note), Refusal> {
+    let Reading { mut given, source, file, ref env, container, directories, advice } = reading;
+    paths::resolve(&mut given, home(env), system, notes).map_err(Refusal::Flags)?;
     let root_password = match &container {
-        Some(container) => container.complete(&mut given, source, notes).map_err(Refusal::Flags)?,
+        Some(container) => {
+            container.complete(&mut given, source, &directories.data, notes).map_err(Refusal::Flags)?
+        }
         None => None,
     };
     let (mut config, starting) = Config::new(&given, source, system, notes).map_err(|message| {
@@ -189,6 +118,10 @@ fn from_sources(
             None => message,
         })
     })?;
+    // They need not be UTF-8.
+    (config.member.data_dir, config.member.wal_dir) = (directories.data, directories.wal);
+    notes.extend(advice.iter().map(|advice| Note::new(Level::Warn, advice)));
+    config.member.directory_warning = advice;
     config.member.root_password = root_password;
     config.member.volume_warning = container.and_then(|container| container.volume_warning(&config.member));
     notes.extend(config.member.volume_warning.iter().map(|warning| Note::new(Level::Warn, warning)));
@@ -222,33 +155,12 @@ fn without_effect(given: &Given) -> Vec<Note> {
             );
         }
     }
+    for name in given.names().filter(|name| name.contains("-allowed-") || *name == "host-whitelist") {
+        if given.words(name).concat().is_empty() {
+            notes.push(Note::new(Level::Warn, &format!("--{name} is empty, so it restricts nothing")));
+        }
+    }
     notes
-}
-
-/// Warns of flags and variables beside a configuration file, which counts alone.
-fn passed_over(given: &Given, env: &[(String, String)], notes: &mut Vec<Note>) {
-    let flags = given.names().filter(|name| *name != "config-file").map(|name| format!("--{name}"));
-    let is_set = |variable: &String| env.iter().any(|(name, value)| name == variable && !value.is_empty());
-    let others = flags::FLAGS.iter().filter(|flag| flag.name != "config-file");
-    let names: Vec<String> = flags.chain(others.map(flags::Flag::variable).filter(is_set)).collect();
-    if !names.is_empty() {
-        let message = "flags and variables beside a configuration file have no effect";
-        notes.push(Note::new(Level::Warn, message).with("passed-over", names));
-    }
-}
-
-/// Removes `ETCD_VERSION`, which some images set for their own use and which would be taken for the flag `--version`, and
-/// the secret, which has no flag.
-fn of_flags(env: &[(String, String)], notes: &mut Vec<Note>) -> Vec<(String, String)> {
-    let is_version = |(name, value): &&(String, String)| name == "ETCD_VERSION" && !value.is_empty();
-    if let Some((name, value)) = env.iter().find(is_version) {
-        notes.push(
-            Note::new(Level::Warn, "cannot set special environment variable")
-                .text("key", name)
-                .text("value", value),
-        );
-    }
-    env.iter().filter(|pair| !is_version(pair) && pair.0 != secret::VARIABLE).cloned().collect()
 }
 
 /// Logs the command line, without secrets.

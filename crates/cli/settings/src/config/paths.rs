@@ -1,8 +1,8 @@
-//! Paths that would create files with surprising names: `~/data`, which no shell has expanded, and `access-log: true`.
+//! Paths that would create files with surprising names: `~/etcd.log`, which no shell has expanded, and `access-log: true`.
 //!
-//! If such a file exists, an earlier start has created it, and it stays in use.
+//! If such a file exists, an earlier start has created it, and it stays in use. `directories.rs` decides for a member's data.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::load::System;
 use crate::flags::{Given, Value};
@@ -14,33 +14,28 @@ use crate::note::{Level, Note};
 /// A path begins with `~`, and `HOME` is not set.
 pub(super) fn resolve(
     given: &mut Given,
-    env: &[(String, String)],
+    home: Option<&str>,
     system: &System,
     notes: &mut Vec<Note>,
 ) -> Result<(), String> {
-    let home = env.iter().find(|(name, value)| name == "HOME" && !value.is_empty()).map(|(_, home)| home);
     let names: Vec<&str> = given.names().filter(|name| is_path(name)).collect();
     for name in names {
         let mut resolve = |path: &str| {
-            let (literal, meant) = match (path.strip_prefix('~'), path.to_ascii_lowercase().as_str()) {
-                (Some(rest), _) if rest.is_empty() || rest.starts_with('/') => {
-                    ("~", home.map(|home| format!("{home}{rest}")))
-                }
-                (_, "true" | "yes" | "on") if name == "access-log" => (path, Some("stderr".to_owned())),
-                (_, "false" | "no" | "off") if name == "access-log" => (path, Some(String::new())),
+            let meant = match path.to_ascii_lowercase().as_str() {
+                _ if Path::new(path).starts_with("~") => expand(Path::new(path), home),
+                "true" | "yes" | "on" if name == "access-log" => Ok("stderr".into()),
+                "false" | "no" | "off" if name == "access-log" => Ok(PathBuf::new()),
                 _ => return Ok(path.to_owned()),
             };
-            if (system.exists)(Path::new(literal)) {
+            if (system.exists)(Path::new(path)) {
                 let message =
-                    format!("{literal:?} exists in the working directory, so the path is used as written");
+                    format!("{path:?} exists in the working directory, so the path is used as written");
                 notes.push(
                     Note::new(Level::Warn, &message).text("flag", &format!("--{name}")).text("path", path),
                 );
                 return Ok(path.to_owned());
             }
-            meant.ok_or_else(|| {
-                format!("--{name}={path} begins with ~, but HOME is not set; use an absolute path")
-            })
+            meant.map(|path| path.display().to_string()).map_err(|why| format!("--{name}={why}"))
         };
         let value = match given.value(Given::flag(name)) {
             // It accepts a list.
@@ -58,9 +53,20 @@ pub(super) fn resolve(
     Ok(())
 }
 
+/// Replaces a leading `~`.
+pub(super) fn expand(path: &Path, home: Option<&str>) -> Result<PathBuf, String> {
+    match (path.strip_prefix("~"), home.filter(|home| !home.is_empty())) {
+        (Err(_), _) => Ok(path.to_owned()),
+        (Ok(rest), Some(home)) => Ok(Path::new(home).iter().chain(rest).collect()),
+        (Ok(_), None) => {
+            Err(format!("{} begins with ~, but HOME is not set; use an absolute path", path.display()))
+        }
+    }
+}
+
 fn is_path(flag: &str) -> bool {
     let others = ["access-log", "log-outputs", "discovery-cert", "discovery-key", "discovery-cacert"];
-    flag.ends_with("-dir") || flag.ends_with("-file") || others.contains(&flag)
+    flag.ends_with("-file") || others.contains(&flag)
 }
 
 #[cfg(test)]
@@ -69,27 +75,27 @@ mod tests {
 
     #[test]
     fn paths_mean_what_was_intended_unless_an_earlier_start_has_used_them() {
-        let home = [("HOME".to_owned(), "/home/a".to_owned())];
-        for (name, path, existing, env, expected) in [
-            ("data-dir", "~/data", "", &home[..], Some("/home/a/data")),
-            ("data-dir", "~", "", &home, Some("/home/a")),
-            ("data-dir", "~/data", "~", &home, Some("~/data")),
-            ("data-dir", "~/data", "~", &[], Some("~/data")),
-            ("data-dir", "~/data", "", &[], None),
-            ("data-dir", "~data", "", &home, Some("~data")),
-            ("data-dir", "true", "", &home, Some("true")),
-            ("log-outputs", "/b.log,~/a.log", "", &home, Some("/b.log,/home/a/a.log")),
-            ("peer-key-file", "~/a.key", "", &home, Some("/home/a/a.key")),
-            ("name", "~", "", &home, Some("~")),
-            ("access-log", "true", "", &[], Some("stderr")),
-            ("access-log", "Off", "", &[], Some("")),
-            ("access-log", "true", "true", &[], Some("true")),
+        let home = Some("/home/a");
+        for (name, path, existing, home, expected) in [
+            ("key-file", "~/data", "", home, Some("/home/a/data")),
+            ("key-file", "~", "", home, Some("/home/a")),
+            ("key-file", "~/data", "~/data", home, Some("~/data")),
+            ("key-file", "~/data", "~/data", None, Some("~/data")),
+            ("key-file", "~/data", "", None, None),
+            ("key-file", "~data", "", home, Some("~data")),
+            ("key-file", "true", "", home, Some("true")),
+            ("log-outputs", "/b.log,~/a.log", "", home, Some("/b.log,/home/a/a.log")),
+            ("peer-key-file", "~/a.key", "", home, Some("/home/a/a.key")),
+            ("name", "~", "", home, Some("~")),
+            ("access-log", "true", "", None, Some("stderr")),
+            ("access-log", "Off", "", None, Some("")),
+            ("access-log", "true", "true", None, Some("true")),
         ] {
             let system = System { exists: &|path| path == Path::new(existing), ..System::EMPTY };
             let (flag, mut given, mut notes) = (Given::flag(name), Given::default(), Vec::new());
             let value = |text| flag.kind.parse(text).expect("a valid value");
             given.set(flag, value(path));
-            let found = resolve(&mut given, env, &system, &mut notes).ok().map(|()| given.value(flag));
+            let found = resolve(&mut given, home, &system, &mut notes).ok().map(|()| given.value(flag));
             assert_eq!(found, expected.map(value), "{name}={path}");
             assert_eq!(notes.len(), usize::from(!existing.is_empty()), "{name}={path}");
         }

@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 
 use super::load::{Loaded, System, Verdict, load};
+use crate::line::Line;
 use crate::note::Note;
 
 fn run(case: &str) -> String {
@@ -37,7 +38,7 @@ fn run(case: &str) -> String {
         is_own_host: &|host| host.starts_with("own"),
         ..System::EMPTY
     };
-    let Loaded { notes, verdict } = load(&args.unwrap(), &env, &system);
+    let Loaded { notes, verdict } = load(&Line::read(&args.unwrap(), |_| false), &env, &system);
     let mut out: String = notes.iter().filter(|note| !is_always_there(note)).map(show).collect();
     match verdict {
         Verdict::Help | Verdict::Version => out += &format!("{verdict:?}\n"),
@@ -68,7 +69,7 @@ fn is_always_there(note: &Note) -> bool {
 
 fn defaults() -> super::Config {
     let system = System::EMPTY;
-    match load(&["cairn".to_owned()], &[], &system).verdict {
+    match load(&Line::read(&[], |_| false), &[], &system).verdict {
         Verdict::Serve(config) => *config,
         _ => panic!("without flags there is a configuration"),
     }
@@ -180,7 +181,7 @@ fn passwords_are_not_logged() {
     ] {
         let args: Vec<String> = format!("cairn --data-dir=x {flags}").split(' ').map(str::to_owned).collect();
         let system = System::EMPTY;
-        let Loaded { notes, verdict } = load(&args, &[], &system);
+        let Loaded { notes, verdict } = load(&Line::read(&args, |_| false), &[], &system);
         assert!(matches!(verdict, Verdict::Serve(_)), "{flags}");
         let log: String = notes.iter().map(show).collect();
         assert!(log.contains("***") && !log.contains("hunter2"), "{log}");
@@ -201,7 +202,7 @@ fn a_key_in_the_place_of_its_path_is_not_logged() {
         (vec![], vec![variable]),
     ] {
         let args: Vec<String> = ["cairn".to_owned()].into_iter().chain(args).collect();
-        let Loaded { notes, verdict } = load(&args, &env, &system);
+        let Loaded { notes, verdict } = load(&Line::read(&args, |_| false), &env, &system);
         let Verdict::Stop { stderr, .. } = verdict else { panic!("{args:?}") };
         let log: String = notes.iter().map(show).chain([stderr]).collect();
         assert!(log.contains("***") && !log.contains("hunter2"), "{log}");

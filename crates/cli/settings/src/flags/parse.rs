@@ -56,6 +56,8 @@ pub(crate) fn arguments(args: &[String], notes: &mut Vec<Note>) -> Result<Parsed
         }
         let name = if matches!(arg.as_str(), "-v" | "-V") { "version" } else { name };
         if IGNORED.contains(&name) {
+            let hint = if name == "config" { "; did you mean --config-file?" } else { "" };
+            notes.push(Note::new(Level::Warn, &format!("--{name} has no effect, as in etcd{hint}")));
             continue;
         }
         let flag = find(name).filter(|flag| !flag.is_gone());
@@ -88,6 +90,12 @@ pub(crate) fn arguments(args: &[String], notes: &mut Vec<Note>) -> Result<Parsed
         })?;
     }
     Ok(Parsed::Flags { given, stray: None })
+}
+
+/// Whether the next argument is the value of this flag. None unless the server accepts the flag.
+pub fn needs_value(name: &str) -> Option<bool> {
+    let kind = find(name).map(|flag| flag.kind).or_else(|| Retired::find(name).map(Retired::kind));
+    kind.map(|kind| !matches!(kind, Kind::Bool)).or(IGNORED.contains(&name).then_some(false))
 }
 
 /// etcd's message for an unknown flag, with a suggestion.

@@ -109,7 +109,7 @@ impl Retired {
         let today = match self {
             Retired::Renamed(flag) => format!("it counts as --{}", flag.name),
             Retired::Gate(gate) => format!("it counts as the feature gate {gate}"),
-            Retired::Debug => "it counts as --log-level=debug".to_owned(),
+            Retired::Debug => "if true, it counts as --log-level=debug".to_owned(),
             Retired::Gone(..) => "it has no effect".to_owned(),
         };
         Note::new(Level::Warn, &format!("{name} is no flag of etcd 3.7; {today}"))

@@ -17,7 +17,7 @@ const FEATURES: &str = "Features";
 pub(super) const CAIRNS: &str = "Not in etcd";
 const UNSAFE: &str = "Unsafe feature";
 
-/// Flags of etcd's first versions. etcd accepts and ignores them without a warning, and so does Cairn.
+/// Flags of etcd's first versions. etcd accepts and ignores them, and so does Cairn, with a warning.
 pub const IGNORED: [&str; 15] = [
     "cluster-active-size",
     "cluster-remove-delay",

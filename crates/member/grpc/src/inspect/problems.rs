@@ -81,6 +81,7 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     }
     found.add(Kind::Repair, server::repair_advice(member));
     found.add(Kind::NoVolume, &member.config().volume_warning);
+    found.add(Kind::DataElsewhere, &member.config().directory_warning);
     if let Some(seconds) = member.disk_silence().map(|silent| silent.as_secs()) {
         let text =
             format!("The disk of the log has not answered for {seconds} s. Check it, or stop this member.");

@@ -24,7 +24,7 @@ pub(super) const BITNAMI_DATA: &str = "/bitnami/etcd/data";
 
 /// A data directory, and the working directory of its image, where a relative WAL directory begins.
 #[derive(Clone)]
-pub struct Place {
+pub(crate) struct Place {
     /// The data directory.
     pub data_dir: PathBuf,
     /// The working directory.
@@ -32,16 +32,16 @@ pub struct Place {
 }
 
 impl Place {
-    fn new(base: impl AsRef<Path>, dir: &str) -> Self {
+    fn new(base: impl AsRef<Path>, dir: impl AsRef<Path>) -> Self {
         Self { data_dir: base.as_ref().join(dir), base: base.as_ref().into() }
     }
 }
 
 /// The mount table, unless there is no `/proc`.
-pub(super) struct Mounts(Option<String>);
+pub(crate) struct Mounts(Option<String>);
 
 impl Mounts {
-    pub(super) fn read(read: &dyn Fn(&Path) -> io::Result<Vec<u8>>) -> Self {
+    pub(crate) fn read(read: &dyn Fn(&Path) -> io::Result<Vec<u8>>) -> Self {
         Self(read(Path::new("/proc/self/mounts")).ok().map(|bytes| String::from_utf8_lossy(&bytes).into()))
     }
 
@@ -72,27 +72,19 @@ fn home() -> PathBuf {
     std::env::current_dir().ok().filter(|dir| dir != Path::new(ETCD)).unwrap_or_else(|| CAIRN.into())
 }
 
-fn has_default_home() -> bool {
+pub(crate) fn has_default_home() -> bool {
     std::env::var_os(MARKER).is_some() && home() == Path::new(CAIRN)
 }
 
-/// Where a restore writes `dir`, so that a member with the same volumes finds it.
-pub fn of_restore(dir: &str, is_default: bool) -> Result<Place, String> {
-    match has_default_home() {
-        true => choose(dir, is_default, &Mounts::read(&|path| std::fs::read(path)), &Path::exists),
-        false => Ok(Place::new("", dir)),
-    }
-}
-
 /// Applies the table. `with_bitnami` is true if Bitnami's image would ignore `dir`.
-pub(super) fn choose(
-    dir: &str,
+pub(crate) fn choose(
+    dir: &Path,
     with_bitnami: bool,
     mounts: &Mounts,
     exists: &dyn Fn(&Path) -> bool,
 ) -> Result<Place, String> {
     let has_member = |place: &&Place| exists(&place.data_dir.join("member"));
-    let is_absolute = Path::new(dir).is_absolute();
+    let is_absolute = dir.is_absolute();
     let own = Place::new(if is_absolute { std::env::current_dir().unwrap_or_default() } else { home() }, dir);
     if is_absolute && has_member(&&own) {
         return Ok(own);

@@ -1,0 +1,67 @@
+//! Turns the arguments of the process into what it is to do. It reads no file or variable, and prints nothing.
+
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+
+use ctl::{Command, ETCDCTL};
+use go::command::find;
+use settings::line::{Line, Program};
+
+use super::commands::{CAIRN, ETCDCTL_FILES, ETCDUTL, OWN};
+use super::line::{arranged, with_help_flag};
+
+/// What a process is called for.
+pub(crate) struct Invocation {
+    /// The program and all of its arguments.
+    pub line: Line,
+    pub action: Action,
+}
+
+/// What the arguments select. The words are the names of the command, and its flags and arguments.
+pub(crate) enum Action {
+    /// The server, which gets all arguments.
+    Serve,
+    /// `gateway` or `grpc-proxy`.
+    Proxy(Vec<String>),
+    /// A command of this tree.
+    Command(&'static Command, Vec<String>),
+}
+
+impl Invocation {
+    /// `words` begin with the program's name.
+    pub(crate) fn read(words: &[String], is_dir: impl Fn(&Path) -> bool) -> Invocation {
+        let line = Line::read(words, is_dir);
+        Invocation { action: action(line.program, line.arguments()), line }
+    }
+}
+
+fn action(program: Program, line: &[String]) -> Action {
+    let (root, words): (&Command, _) = match program {
+        Program::Etcdctl => return etcdctl(line),
+        Program::Etcdutl => {
+            return Action::Command(&ETCDUTL, arranged(&ETCDUTL, line).unwrap_or_else(|| line.to_vec()));
+        }
+        Program::Etcd => (&OWN, arranged(&OWN, line)),
+        Program::Cairn => (&CAIRN, arranged(&CAIRN, &with_help_flag(line))),
+    };
+    let Some(words) = words else { return Action::Serve };
+    match words[0].as_str() {
+        "ctl" => action(Program::Etcdctl, &words[1..]),
+        "util" => action(Program::Etcdutl, &words[1..]),
+        name if proxy::COMMANDS.iter().any(|proxy| proxy.name == name) => Action::Proxy(words),
+        _ => Action::Command(root, words),
+    }
+}
+
+/// etcdctl 3.5 has two more commands. They appear in no help, and make no abbreviation ambiguous.
+fn etcdctl(line: &[String]) -> Action {
+    let runs = |root, line: &[String]| find(root, line).0.last().is_some_and(|last| last.run.is_some());
+    match arranged(&ETCDCTL_FILES, line) {
+        Some(words) if runs(&*ETCDCTL_FILES, &words) && !runs(&ETCDCTL, line) => {
+            Action::Command(&ETCDCTL_FILES, words)
+        }
+        _ => Action::Command(&ETCDCTL, line.to_vec()),
+    }
+}

@@ -1,0 +1,258 @@
+//! A member never starts on the wrong data.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::TempDir;
+use testkit::{Launch, Member, Process, Signal, etcd_binaries, output, wait_until};
+
+const CAIRN: &str = env!("CARGO_BIN_EXE_cairn");
+
+/// A working directory, which has the home directory, and the addresses of a member.
+pub(crate) struct Machine {
+    dir: TempDir,
+    pub member: Member,
+}
+
+impl Machine {
+    pub(crate) fn new(name: &str) -> Machine {
+        Machine { dir: tempfile::tempdir().unwrap(), member: Member::new(name, Path::new("")).unwrap() }
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Runs a shell's line, in which `$0` is the program, and `$@` the flags for the name and the addresses.
+    pub(crate) fn spawn(&self, program: impl AsRef<Path>, line: &str) -> Process {
+        let mut launch: Launch = self.member.launch(program.as_ref(), &[]);
+        launch.arguments.retain(|flag| !flag.ends_with('='));
+        let script = format!("cd {:?} && exec env HOME=$PWD/home {line}", self.dir.path());
+        launch.through("sh", &["-c", &script]).spawn().unwrap()
+    }
+
+    pub(crate) fn start(&self, line: &str) -> Process {
+        ready(self.spawn(CAIRN, line))
+    }
+
+    /// All output of a command, which may fail.
+    pub(crate) fn cairn(&self, line: &str) -> String {
+        let mut command = Command::new(CAIRN);
+        command.args(line.split(' ')).env("ETCDCTL_ENDPOINTS", self.member.client.url());
+        let output = command.current_dir(&self.dir).env("HOME", self.path("home")).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    }
+
+    pub(crate) fn put(&self, value: &str) {
+        wait_until("a put succeeds", || self.cairn(&format!("ctl put key {value}")) == "OK\n");
+    }
+
+    pub(crate) fn value(&self) -> String {
+        let mut found = String::new();
+        wait_until("a get succeeds", || {
+            found = self.cairn("ctl get key --print-value-only");
+            !found.contains("Error")
+        });
+        found.trim().to_owned()
+    }
+
+    /// Leaves a stopped member that has the key.
+    fn create(&self, line: &str, value: &str) {
+        let _running = self.start(line);
+        self.put(value);
+    }
+
+    /// The value that a start serves, and whether `status` reports its directory.
+    fn serves(&self, line: &str) -> (String, bool) {
+        let _running = self.start(line);
+        (self.value(), self.cairn("status -w json").contains("DataElsewhere"))
+    }
+}
+
+fn ready(process: Process) -> Process {
+    process.ready().unwrap();
+    process
+}
+
+#[test]
+fn a_member_of_a_misread_line_keeps_its_files_until_they_are_moved() {
+    for (line, from, to) in [
+        ("$0 --data-dir=./etcd $@", "a.etcd", "etcd"),
+        ("$0 --wal-dir=$PWD/cairn/ $@", "a.etcd/member/wal", "cairn"),
+    ] {
+        let machine = Machine::new("a");
+        machine.create("$0 $@", "kept");
+        assert_eq!(machine.serves(line), ("kept".into(), true), "{line}");
+        fs::rename(machine.path(from), machine.path(to)).unwrap();
+        assert_eq!(machine.serves(line), ("kept".into(), false), "{line}");
+    }
+}
+
+#[test]
+fn only_such_a_member_keeps_a_line_that_is_invalid_or_an_ignored_password() {
+    let machine = Machine::new("a");
+    fs::create_dir(machine.path("etcd")).unwrap();
+    let invalid = ["$0 ./etcd $@", "ETCD_DATA_DIR=a.etcd $0 --data-dir=./etcd $@"];
+    for line in invalid {
+        machine.spawn(CAIRN, line).refusal().unwrap();
+    }
+    machine.create("$0 $@", "kept");
+    for line in
+        invalid.into_iter().chain(["CAIRN_IMAGE=1 ETCD_ROOT_PASSWORD=word $0 --data-dir=$PWD/etcd $@"])
+    {
+        assert_eq!(machine.serves(line), ("kept".into(), true), "{line}");
+    }
+}
+
+#[test]
+fn two_members_are_refused_but_not_a_link_or_the_remains_of_a_failed_start() {
+    let (machine, line) = (Machine::new("a"), "$0 --data-dir=./etcd $@");
+    machine.spawn(CAIRN, "$0 $@ --initial-cluster-state=existing").refusal().unwrap();
+    assert!(machine.path("a.etcd/member/cairn.redb").exists());
+    machine.create(line, "named");
+    machine.create("$0 $@", "other");
+    let (_, log) = machine.spawn(CAIRN, line).refusal().unwrap();
+    assert!(log.contains("/etcd or /") && log.contains("/a.etcd, and both have a member"), "{log}");
+    assert_eq!(machine.serves("$0 --data-dir ./etcd $@"), ("named".into(), false));
+
+    machine.cairn("migrate export --in-place --data-dir a.etcd");
+    assert_eq!(
+        machine.serves(line),
+        ("named".into(), false),
+        "no earlier release has run in etcd's directory"
+    );
+    fs::remove_dir_all(machine.path("a.etcd")).unwrap();
+    symlink("etcd", machine.path("a.etcd")).unwrap();
+    assert_eq!(machine.serves(line), ("named".into(), false));
+}
+
+#[test]
+fn a_member_is_found_under_each_meaning_of_its_path() {
+    let machine = Machine::new("a");
+    for dir in ["home", "~", "releases/1", "'empty'"] {
+        fs::create_dir_all(machine.path(dir)).unwrap();
+    }
+    symlink("releases/1", machine.path("current")).unwrap();
+    machine.create("$0 $@", "kept");
+    for (flag, place, is_reported) in [
+        ("--data-dir=~/data", "home/data", false),
+        ("--data-dir=~/data", "~/data", true),
+        ("--data-dir=current/../data", "data", false),
+        ("--data-dir=current/../data", "releases/data", true),
+        (r"--name=\'a\'", "'a'.etcd", true),
+        (r"--data-dir=\'empty\'", "empty", true),
+        (r"--data-dir=$(printf 'x\377')", "x\u{fffd}", true),
+    ] {
+        fs::rename(machine.path("a.etcd"), machine.path(place)).unwrap();
+        assert_eq!(machine.serves(&format!("$0 $@ {flag}")), ("kept".into(), is_reported), "{flag}");
+        if !flag.contains('\'') {
+            assert!(machine.cairn(&format!("defrag {flag}")).starts_with("defragmented"), "{flag}");
+        }
+        fs::rename(machine.path(place), machine.path("a.etcd")).unwrap();
+    }
+}
+
+#[test]
+fn etcdctl_checks_and_restores_a_snapshot_after_flags() {
+    let machine = Machine::new("a");
+    let running = machine.start("$0 $@");
+    machine.put("saved");
+    machine.cairn("snapshot save good.db");
+    drop(running);
+    fs::write(machine.path("cut.db"), &fs::read(machine.path("good.db")).unwrap()[..5000]).unwrap();
+    assert!(machine.cairn("etcdctl --write-out=table snapshot status good.db").contains("REVISION"));
+    assert!(
+        !machine
+            .spawn(CAIRN, "$0 etcdctl --write-out=table snapshot status cut.db")
+            .wait()
+            .unwrap()
+            .success()
+    );
+    let printed = machine.cairn("etcdctl --data-dir=~/new snapshot restore good.db --cacert ca.crt");
+    assert!(printed.contains("--cacert has no effect"), "{printed}");
+    assert_eq!(machine.serves("$0 $@ --data-dir=home/new"), ("saved".into(), false));
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn cairn_replaces_etcd_with_the_line_of_microk8s() {
+    let line = "$0 --data-dir=$PWD/var/run/etcd $@";
+    let etcdctl = |machine: &Machine, words: &[&str]| {
+        let mut command = Command::new(etcd_binaries().join("etcdctl"));
+        output(
+            command.args(["--command-timeout=60s", "--endpoints", &machine.member.client.url()]).args(words),
+        )
+    };
+    for names in [&["a"][..], &["a", "b", "c"]] {
+        let mut machines = Vec::from_iter(names.iter().map(|name| Machine::new(name)));
+        Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+        let running =
+            Vec::from_iter(machines.iter().map(|one| one.spawn(etcd_binaries().join("etcd"), line)));
+        let mut running = Vec::from_iter(running.into_iter().map(ready));
+        etcdctl(&machines[0], &["put", "key", "of-etcd"]);
+        for (machine, process) in machines.iter().zip(&mut running) {
+            process.signal(Signal::TERM).unwrap();
+            process.wait().unwrap();
+            *process = machine.start(line);
+            assert_eq!(etcdctl(machine, &["get", "key"]).trim(), "key\nof-etcd");
+            assert!(machine.path("var/run/etcd/member/cairn.redb").exists());
+        }
+    }
+}
+
+/// The directories of a process's database and WAL, and the addresses on which it listens.
+fn observe(process: &Process) -> BTreeSet<String> {
+    let open = fs::read_dir(format!("/proc/{}/fd", process.id())).unwrap();
+    let open =
+        Vec::from_iter(open.filter_map(|fd| Some(format!("{:?}", fs::read_link(fd.ok()?.path()).ok()?))));
+    let mut seen = BTreeSet::new();
+    for end in ["/snap/db\"", "/cairn.redb\"", "0.wal\""] {
+        seen.extend(open.iter().filter_map(|file| file.strip_suffix(end)).map(str::to_owned));
+    }
+    let sockets =
+        ["tcp", "tcp6"].map(|table| fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default());
+    for row in sockets.concat().lines().map(|row| Vec::from_iter(row.split_whitespace())) {
+        if row[3] == "0A" && open.contains(&format!("\"socket:[{}]\"", row[9])) {
+            seen.insert(row[1].to_owned());
+        }
+    }
+    seen
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn directories_and_listeners_are_those_of_etcd() {
+    let machine = Machine::new("dev");
+    let flags = machine.member.launch(Path::new(""), &[]).arguments;
+    let keys =
+        flags.iter().filter(|flag| !flag.ends_with('=')).map(|flag| flag[2..].replacen('=', ": ", 1) + "\n");
+    let file = String::from_iter(keys) + "data-dir: lib/etcd\n";
+    let mut lines =
+        Vec::from(["$0 --config-file=./etcd", "$0 --log-outputs=stderr,./cairn $@"].map(str::to_owned));
+    for (flag, variable) in [("data-dir", "ETCD_DATA_DIR"), ("wal-dir", "ETCD_WAL_DIR")] {
+        for path in ["$PWD/lib/etcd", "lib/cairn/", "lib/etcdctl", "snapshot", r"$(printf 'x\377')"] {
+            lines.extend([
+                format!("$0 --{flag}={path} $@"),
+                format!("$0 -{flag} {path} $@"),
+                format!("{variable}={path} $0 $@"),
+            ]);
+        }
+    }
+    lines.push("$0 $@ --data-dir current/../data".to_owned());
+    for line in lines {
+        let [theirs, ours] = [etcd_binaries().join("etcd"), CAIRN.into()].map(|program| {
+            fs::remove_dir_all(&machine.dir).unwrap();
+            for dir in ["lib/1", "data"] {
+                fs::create_dir_all(machine.path(dir)).unwrap();
+            }
+            symlink("lib/1", machine.path("current")).unwrap();
+            fs::write(machine.path("etcd"), &file).unwrap();
+            observe(&ready(machine.spawn(program, &line)))
+        });
+        assert_eq!((ours.len(), &ours), (4, &theirs), "{line}");
+    }
+}

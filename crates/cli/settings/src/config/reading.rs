@@ -1,0 +1,209 @@
+//! Collects the values of flags from their sources, and finds the directories that they name.
+//!
+//! The sources have etcd's precedence. With `--config-file` (or `ETCD_CONFIG_FILE`) only the file counts. Otherwise
+//! flags override `ETCD_*` variables, and a variable whose flag is also given is an error.
+
+use std::path::Path;
+
+use super::directories::{self, Directories};
+use super::image::Container;
+use super::load::{System, Verdict};
+use super::{Source, cleaned, secret, strays, yaml};
+use crate::flags::{self, Given, Value, parse};
+use crate::line::Line;
+use crate::note::{Level, Note};
+
+/// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member then.
+const WRONG_FLAG: u8 = 2;
+
+/// The settings of a start, before they are checked.
+pub(super) struct Reading<'a> {
+    pub given: Given,
+    pub source: Source,
+    /// The path of the configuration file, or empty.
+    pub file: String,
+    /// The cleaned environment.
+    pub env: Vec<(String, String)>,
+    pub container: Option<Container<'a>>,
+    pub directories: Directories,
+    /// What to do if these are not the directories that the settings name.
+    pub advice: Option<String>,
+}
+
+/// Why no member starts.
+pub(super) enum Refusal {
+    /// The line asks for a text, or has an invalid flag.
+    Stop(Verdict),
+    /// The message about an argument that is no flag.
+    Stray(String),
+    /// The message about an invalid setting.
+    Flags(String),
+    /// A variable whose flag is also given.
+    Shadowed(String),
+}
+
+impl<'a> Reading<'a> {
+    /// Reads a line. If an earlier release has misread it, and has created a member elsewhere, that reading stays in force.
+    pub(super) fn choose(
+        line: &Line,
+        env: &'a [(String, String)],
+        system: &'a System<'a>,
+        notes: &mut Vec<Note>,
+    ) -> Result<Self, Refusal> {
+        let today = Self::of(line, env, system, notes);
+        let mut earlier_notes = Vec::new();
+        let earlier = line.misread().and_then(|line| Self::of(&line, env, system, &mut earlier_notes).ok());
+        // Cairn would have converted a directory of etcd, so it has not run there.
+        let Some(earlier) = earlier.filter(|earlier| !earlier.directories.files().is_etcd()) else {
+            return today;
+        };
+        let mut places = match &today {
+            Ok(today) => vec![today.directories.clone()],
+            Err(Refusal::Stray(_) | Refusal::Shadowed(_)) => Vec::new(),
+            Err(Refusal::Stop(_) | Refusal::Flags(_)) => return today,
+        };
+        places.push(earlier.directories.clone());
+        let first = line.words[1].split('=').next().unwrap_or_default();
+        let why = format!("releases up to 0.5.0 ignored the first argument, {first}");
+        let found = directories::find_member(&places, system).map_err(|both| {
+            let used = directories::shown(&earlier.directories.data);
+            Refusal::Flags(format!("{both}. Cairn's {why}, and wrote to {used}; see the changelog of 0.6.0"))
+        })?;
+        if found != Some(places.len() - 1) {
+            return today;
+        }
+        *notes = earlier_notes;
+        let mut advice = earlier.directories.advice(&why);
+        if earlier.container.as_ref().is_some_and(Container::ignores_password) {
+            advice += " Until then ETCD_ROOT_PASSWORD has no effect, so first give clients the password, or remove the variable.";
+        }
+        Ok(Reading { advice: Some(advice), ..earlier })
+    }
+
+    fn of(
+        line: &Line,
+        env: &'a [(String, String)],
+        system: &'a System<'a>,
+        notes: &mut Vec<Note>,
+    ) -> Result<Self, Refusal> {
+        let container = Container::of(line, env, system);
+        let mut env = env.to_vec();
+        env.retain(|(name, _)| container.is_none() || !Container::reads(name));
+        let clean = |system: &System, notes: &mut Vec<Note>| {
+            (cleaned::arguments(&line.words, system, notes), cleaned::environment(&env, system, notes))
+        };
+        let today = clean(system, notes);
+        let (mut given, source, file) = from_sources(&today.0, &today.1, system, notes)?;
+        let mut all = vec![written(&given)];
+        // An earlier start may have cleaned a value that now names a file, and etcd cleans nothing.
+        for other in [clean(&System::EMPTY, &mut Vec::new()), (line.words.clone(), env)] {
+            if other != today
+                && let Ok((given, ..)) = from_sources(&other.0, &other.1, system, &mut Vec::new())
+            {
+                all.push(written(&given));
+            }
+        }
+        let image = container.as_ref().map(|container| container.may_use_bitnamis_directory(&given, source));
+        let (directories, advice) =
+            directories::resolve(&all, home(&today.1), image, system).map_err(Refusal::Flags)?;
+        if directories != all[0] {
+            let text = |path: &Path| Value::Text(path.display().to_string());
+            given.put("data-dir", text(&directories.data));
+            given.put("wal-dir", text(directories.wal.as_deref().unwrap_or(Path::new(""))));
+        }
+        Ok(Reading { given, source, file, env: today.1, container, directories, advice })
+    }
+}
+
+fn written(given: &Given) -> Directories {
+    let data = if given.has("data-dir") { given.text("data-dir") } else { String::new() };
+    Directories::written(&data, &given.text("wal-dir"), &given.text("name"))
+}
+
+pub(super) fn home(env: &[(String, String)]) -> Option<&str> {
+    env.iter().find(|(name, _)| name == "HOME").map(|(_, home)| home.as_str())
+}
+
+/// Returns the values, their source, and the path of the file. `words` begin with the program's name.
+fn from_sources(
+    words: &[String],
+    env: &[(String, String)],
+    system: &System,
+    notes: &mut Vec<Note>,
+) -> Result<(Given, Source, String), Refusal> {
+    let mut given = match parse::arguments(words.get(1..).unwrap_or_default(), notes) {
+        Err(message) => Err(Refusal::Stop(Verdict::Stop { stderr: message + "\n", code: WRONG_FLAG })),
+        Ok(parse::Parsed::Help) => Err(Refusal::Stop(Verdict::Help)),
+        Ok(parse::Parsed::Flags { stray: Some(stray), .. }) => Err(Refusal::Stray(stray_words(&stray))),
+        Ok(parse::Parsed::Flags { given, .. }) if given.bool("version") => {
+            Err(Refusal::Stop(Verdict::Version))
+        }
+        Ok(parse::Parsed::Flags { given, .. }) => Ok(given),
+    }?;
+    let mut file = given.text("config-file");
+    if file.is_empty() {
+        let variable = flags::variable("config-file");
+        file = env
+            .iter()
+            .find(|(name, _)| *name == variable)
+            .map(|(_, value)| value.clone())
+            .unwrap_or_default();
+    }
+    let source = if file.is_empty() {
+        let env = strays::without_variables(&of_flags(env, notes), &given, notes);
+        parse::environment(&mut given, &env, notes).map_err(|error| match error {
+            parse::EnvError::Shadowed(variable) => Refusal::Shadowed(variable),
+            parse::EnvError::Invalid(message) => Refusal::Flags(message),
+        })?;
+        Source::CommandLine
+    } else {
+        let bytes = (system.read)(Path::new(&file))
+            .map_err(|error| Refusal::Flags(format!("open {file}: {}", go::system_words(&error))))?;
+        passed_over(&given, env, notes);
+        given = yaml::read(&file, &bytes, notes).map_err(Refusal::Flags)?;
+        strays::remove_keys(&mut given, notes);
+        notes.push(
+            Note::new(
+                Level::Info,
+                "loaded server configuration, other configuration command line flags and environment variables \
+                 will be ignored if provided",
+            )
+            .text("path", &file),
+        );
+        Source::File
+    };
+    Ok((given, source, file))
+}
+
+fn stray_words(stray: &str) -> String {
+    match stray {
+        "gateway" | "grpc-proxy" => format!("{stray} has to come before all flags"),
+        _ => format!("{stray:?} is not a valid flag"),
+    }
+}
+
+/// Warns of flags and variables beside a configuration file, which counts alone.
+fn passed_over(given: &Given, env: &[(String, String)], notes: &mut Vec<Note>) {
+    let flags = given.names().filter(|name| *name != "config-file").map(|name| format!("--{name}"));
+    let is_set = |variable: &String| env.iter().any(|(name, value)| name == variable && !value.is_empty());
+    let others = flags::FLAGS.iter().filter(|flag| flag.name != "config-file");
+    let names: Vec<String> = flags.chain(others.map(flags::Flag::variable).filter(is_set)).collect();
+    if !names.is_empty() {
+        let message = "flags and variables beside a configuration file have no effect";
+        notes.push(Note::new(Level::Warn, message).with("passed-over", names));
+    }
+}
+
+/// Removes `ETCD_VERSION`, which some images set for their own use and which would be taken for the flag `--version`, and
+/// the secret, which has no flag.
+fn of_flags(env: &[(String, String)], notes: &mut Vec<Note>) -> Vec<(String, String)> {
+    let is_version = |(name, value): &&(String, String)| name == "ETCD_VERSION" && !value.is_empty();
+    if let Some((name, value)) = env.iter().find(is_version) {
+        notes.push(
+            Note::new(Level::Warn, "cannot set special environment variable")
+                .text("key", name)
+                .text("value", value),
+        );
+    }
+    env.iter().filter(|pair| !is_version(pair) && pair.0 != secret::VARIABLE).cloned().collect()
+}

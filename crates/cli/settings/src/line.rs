@@ -1,0 +1,73 @@
+//! Which program a command line calls. Nothing else looks at the program's name.
+
+use std::path::Path;
+
+/// The programs in the binary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Program {
+    /// The server and all commands. Any unknown name means this.
+    Cairn,
+    /// The same without etcdctl's commands.
+    Etcd,
+    /// Also with a suffix, as in `etcdctl-3.7`.
+    Etcdctl,
+    /// Likewise.
+    Etcdutl,
+}
+
+impl Program {
+    fn named(path: &str) -> Option<Program> {
+        match Path::new(path).file_name()?.to_str()? {
+            "cairn" => Some(Program::Cairn),
+            "etcd" => Some(Program::Etcd),
+            name if name.starts_with("etcdctl") => Some(Program::Etcdctl),
+            name if name.starts_with("etcdutl") => Some(Program::Etcdutl),
+            _ => None,
+        }
+    }
+
+    fn is_server(&self) -> bool {
+        matches!(self, Program::Cairn | Program::Etcd)
+    }
+}
+
+/// A command line whose program is known.
+#[derive(Clone, Debug)]
+pub struct Line {
+    /// The program.
+    pub program: Program,
+    /// Its name or path, and then its arguments.
+    pub words: Vec<String>,
+    /// Releases up to 0.5.0 took the first argument for this program, as in `cairn --data-dir=/var/lib/etcd`, and dropped it.
+    pub(crate) misread_as: Option<Program>,
+}
+
+impl Line {
+    /// An image has an entry point, so the first argument may name the program again: `IMAGE /usr/local/bin/etcd --name s1`.
+    /// That path need not exist, since it may be of another image. A flag or a directory names no program.
+    pub fn read(words: &[String], is_dir: impl Fn(&Path) -> bool) -> Line {
+        let [called, named] = [0, 1].map(|at| words.get(at).and_then(|word| Program::named(word)));
+        let named = called.filter(Program::is_server).and(named);
+        let is_argument = |word: &str| word.starts_with('-') || word.contains('/') && is_dir(Path::new(word));
+        match named {
+            Some(program) if !is_argument(&words[1]) => {
+                Line { program, words: words[1..].to_vec(), misread_as: None }
+            }
+            _ => Line {
+                program: called.unwrap_or(Program::Cairn),
+                words: words.to_vec(),
+                misread_as: named.filter(Program::is_server),
+            },
+        }
+    }
+
+    /// The words after the program.
+    pub fn arguments(&self) -> &[String] {
+        self.words.get(1..).unwrap_or_default()
+    }
+
+    /// The line as those releases read it, if that differs.
+    pub(crate) fn misread(&self) -> Option<Line> {
+        Some(Line { program: self.misread_as?, words: self.arguments().to_vec(), misread_as: None })
+    }
+}
