@@ -75,6 +75,24 @@ fn a_conversion_does_not_move_the_disk_of_the_wal_away() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_takeover_does_not_move_the_database_to_another_disk() {
+    run("
+        start --data-dir=data; cairn put key value; stop
+        cairn migrate export --data-dir=data --to etcd; disk other 1g
+        for part in member member/snap member/snap/db; do
+          rm -rf data near; cp -a etcd data
+          mv data/$part other/far; ln -s /mnt/other/far data/$part
+          fails 'other/far.* is on another disk' timeout 60 cairn --data-dir=data
+          mv other/far near; ln -sfn /mnt/near data/$part
+          start --data-dir=data; cairn get key | grep value; stop
+        done
+        mount --bind etcd/member/snap etcd/member/snap
+        fails 'is on another disk' timeout 60 cairn --data-dir=etcd
+    ");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn commands_work_with_authentication_and_a_read_only_tmp() {
     run(r#"
         mount -t tmpfs -o ro tmpfs /tmp; mount -t tmpfs tmpfs /dev/shm

@@ -162,6 +162,17 @@ impl DataDir {
             let why = "it is a mount point, which cannot be renamed. Mount that disk at the data directory";
             return Err(Error::Io("replace", self.member.clone(), std::io::Error::other(why)));
         }
+        if why == Replacement::ToCairn {
+            let database = self.resolve(&self.etcd_database())?;
+            if database.parent().is_some_and(|dir| self.fs.are_mounted_apart(dir, &self.root)) {
+                let why = format!(
+                    "its database {} is on another disk than the data directory, where the new one would be. Move all of `member` \
+                     into a directory on one disk, and name that in --data-dir",
+                    database.display()
+                );
+                return Err(Error::Io("replace", self.member.clone(), std::io::Error::other(why)));
+            }
+        }
         let steps = Steps::new(self, why);
         self.fs.create_dir_all(&self.root).map_err(Error::io("create", &self.root))?;
         self.create_dir(&steps.building)?;
