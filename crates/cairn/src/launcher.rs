@@ -13,8 +13,8 @@ use crate::listeners::Ports;
 use crate::offline::{check_no_restore, newest};
 use crate::{logging, repair, systemd};
 
-/// The shortest and the longest pause after a failed restore.
-const RESTORE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// The shortest and the longest pause before a start begins again.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
 /// A process between the opening of its ports and the start of its member.
 pub(crate) struct Launcher<'a> {
@@ -23,17 +23,30 @@ pub(crate) struct Launcher<'a> {
     ports: Option<Ports>,
     /// Set from the first step on whose time grows with the data.
     extension: Option<Sender<Infallible>>,
-    /// The pause after the next failed restore.
+    /// The next pause.
     backoff: Duration,
 }
 
 impl<'a> Launcher<'a> {
     pub(crate) fn new(config: &'a Config, ports: Ports) -> Self {
-        Launcher { config, ports: Some(ports), extension: None, backoff: RESTORE_BACKOFF.0 }
+        Launcher { config, ports: Some(ports), extension: None, backoff: BACKOFF.0 }
     }
 
     pub(crate) fn take_ports(&mut self) -> Ports {
         self.ports.take().expect("the ports are open between two steps")
+    }
+
+    /// The other machines and liveness probes keep connecting while this one waits.
+    fn answer_probes(&self, member: &server::Config) -> Result<(), String> {
+        let ports = &self.ports.as_ref().expect("the ports are open between two steps").listeners.peer;
+        let (join, ports) =
+            bootstrap::applicant(self.config, &member.duties.name, ports, member.peer_tls.clone())?;
+        server::answer_probes(&join, ports).map(drop)
+    }
+
+    async fn pause(&mut self) {
+        tokio::time::sleep(self.backoff).await;
+        self.backoff = BACKOFF.1.min(2 * self.backoff);
     }
 }
 
@@ -47,7 +60,7 @@ impl server::Launcher for Launcher<'_> {
             bootstrap::find(self.config, &member.duties.name, &ports.listeners.peer, member.peer_tls.clone());
         self.ports = Some(ports);
         Ok(match found.map_err(StartError::Cluster)? {
-            Found::Cluster(cluster) => enter(cluster, member),
+            Found::Cluster(cluster) => enter(self.config, cluster, member),
             Found::Moved(urls) => {
                 tracing::warn!(
                     to = urls.join(","),
@@ -62,33 +75,44 @@ impl server::Launcher for Launcher<'_> {
         let granted = repair::rejoin(member, self.take_ports()).map_err(StartError::Cluster)?;
         self.ports = Some(Ports::open(self.config).map_err(StartError::Cluster)?);
         let Some(cluster) = granted else { return Ok(Answer::RepairBlocked) };
-        Ok(enter(bootstrap::of_cluster(self.config, cluster).map_err(StartError::Cluster)?, member))
+        Ok(enter(
+            self.config,
+            bootstrap::of_cluster(self.config, cluster).map_err(StartError::Cluster)?,
+            member,
+        ))
     }
 
     fn restore(&mut self, member: &server::Config) -> Result<Option<Answer>, StartError> {
-        let ports = &self.ports.as_ref().expect("the ports are open between two steps").listeners.peer;
         let attempt = async {
-            // The other machines and liveness probes keep connecting.
-            let (join, ports) =
-                bootstrap::applicant(self.config, &member.duties.name, ports, member.peer_tls.clone())?;
-            server::answer_probes(&join, ports)?;
+            self.answer_probes(member)?;
             match newest::restore(member.clone()).await {
                 Ok(true) => {}
                 Ok(false) => {
                     check_no_restore(&member.data_dir)?;
-                    tracing::info!("there are no backups to restore; beginning a new cluster");
+                    tracing::info!("there are no backups to restore");
                     return Ok(Some(Answer::NoBackups));
                 }
                 Err(reason) => {
                     let hint = "remove the cause, or run `cairn restore` on this machine with the flags that select a state";
                     tracing::warn!(reason, hint, "waiting to restore the newest backup");
-                    tokio::time::sleep(self.backoff).await;
-                    self.backoff = RESTORE_BACKOFF.1.min(2 * self.backoff);
+                    self.pause().await;
                 }
             }
             Ok(None)
         };
         bootstrap::wait(attempt).flatten().map_err(StartError::Cluster)
+    }
+
+    fn await_cluster(&mut self, member: &server::Config) -> Result<(), StartError> {
+        let reason = "no machine of --join has its data, and --initial-cluster-state=existing forbids an empty one. Mount the \
+                      disks or restore a backup; to create a cluster, remove that flag";
+        tracing::warn!(reason, "waiting for the cluster");
+        let pause = async {
+            self.answer_probes(member)?;
+            self.pause().await;
+            Ok(())
+        };
+        bootstrap::wait(pause).flatten().map_err(StartError::Cluster)
     }
 
     fn wait(&mut self, step: Waiting<'_>) -> Result<(), StartError> {
@@ -103,17 +127,20 @@ impl server::Launcher for Launcher<'_> {
                     &self.config.member.wal_dir().to_string_lossy(),
                 );
             }
-            Step::Search | Step::Found | Step::Join | Step::Follow | Step::Refuse(_) => {}
+            Step::Search | Step::AwaitCluster | Step::Found | Step::Join | Step::Follow | Step::Refuse(_) => {
+            }
             _ => _ = self.extension.get_or_insert_with(systemd::extend_start_timeout),
         }
     }
 }
 
 /// Gives a new member the settings of its first start.
-fn enter(cluster: Bootstrap, member: &mut server::Config) -> Answer {
+fn enter(config: &Config, cluster: Bootstrap, member: &mut server::Config) -> Answer {
     let Bootstrap { members, state, initial_cluster, token, server_name } = cluster;
     let message = match state {
-        ClusterState::New if member.restore_if_empty => "found no cluster to join",
+        ClusterState::New if member.restore_if_empty || config.member.cluster_state != state => {
+            "found no cluster to join"
+        }
         ClusterState::New => "beginning a new cluster",
         ClusterState::Existing => "joining an existing cluster",
     };

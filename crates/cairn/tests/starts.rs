@@ -256,3 +256,20 @@ fn directories_and_listeners_are_those_of_etcd() {
         assert_eq!((ours.len(), &ours), (4, &theirs), "{line}");
     }
 }
+
+#[test]
+fn machines_of_an_existing_cluster_wait_until_one_has_its_data() {
+    let [mut a, mut b] = ["a", "b"].map(Machine::new);
+    a.create("$0 $@ --data-dir=unmounted", "kept");
+    [a.member.founders, b.member.founders] = Default::default();
+    let line = format!(
+        "$0 $@ --join={},{} --initial-cluster-state=existing",
+        a.member.advertised(),
+        b.member.advertised()
+    );
+    let running = [&a, &b].map(|machine| machine.spawn(CAIRN, &line));
+    wait_until("both wait", || running.iter().all(|one| one.log().concat().contains("forbids an empty one")));
+    fs::rename(a.path("unmounted"), a.path("a.etcd")).unwrap();
+    let _running = running.map(ready);
+    assert_eq!(b.value(), "kept");
+}

@@ -3,6 +3,9 @@
 //! The caller reads the data directory, takes the [`next_step`], and repeats that until a step runs the process or refuses it.
 //! Every step can be interrupted, and the next start repeats it. Once a member responds to its peers, [`crate::identity`] decides
 //! whether it may serve.
+//!
+//! An empty cluster begins only with [`Step::Found`]. The directory is empty only if no place that the settings can mean has a
+//! member (`settings/config/directories.rs`).
 
 #[cfg(test)]
 mod tests;
@@ -69,6 +72,8 @@ pub struct Flags<'a> {
     pub has_join: bool,
     /// `--force-new-cluster`.
     pub force_new_cluster: bool,
+    /// `--initial-cluster-state=existing`.
+    pub is_existing: bool,
     /// `--no-takeover`.
     pub no_takeover: bool,
     /// `--restore-if-empty`.
@@ -103,6 +108,8 @@ pub enum Step {
     SearchWithData,
     /// Restore the newest backup as a cluster of one. If that fails, the start begins again: a cluster may have returned.
     Restore,
+    /// Pause, and begin again: the flags say that the cluster exists, but no machine has it.
+    AwaitCluster,
     /// Convert the directory of etcd.
     TakeOver,
     /// Fetch a snapshot as a replica.
@@ -188,6 +195,8 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
         (_, Data::Complete, _)                                   => Step::Resume,
         (Member, _, None | Some(Answer::RepairBlocked))          => Step::Search,
         (Member, _, Some(Answer::NoCluster)) if restores         => Step::Restore,
+        (Member, _, Some(Answer::NoCluster | Answer::NoBackups))
+            if flags.is_existing                                 => Step::AwaitCluster,
         (Member, _, Some(Answer::NoCluster | Answer::NoBackups)) => Step::Found,
         (Member, _, Some(Answer::Admitted))                      => Step::Join,
         (Member, _, Some(Answer::Moved(_)))                      => Step::Fetch,

@@ -50,6 +50,11 @@ pub trait Launcher {
         Err(StartError::Cluster("an embedded member cannot restore a backup at its start".to_owned()))
     }
 
+    /// Logs that no machine has the cluster, and pauses.
+    fn await_cluster(&mut self, _config: &Config) -> Result<(), StartError> {
+        Err(StartError::Cluster("an embedded member cannot wait for its cluster".to_owned()))
+    }
+
     /// Runs a step until it ends, or until the program is told to.
     fn wait(&mut self, step: Waiting<'_>) -> Result<(), StartError> {
         members::wait(step).expect("the system can start a thread")
@@ -79,10 +84,12 @@ impl From<ClusterState> for Answer {
 /// The directory does not fit the settings, the other machines refuse, or the disk has failed.
 pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role, StartError> {
     takeover::recover(&config.dir())?;
+    // A search replaces this setting with its result.
+    let is_existing = config.cluster_state == ClusterState::Existing;
     let mut answer = None;
     loop {
         let (found, record) = read(config)?;
-        let step = start::next_step(&found, flags(config), answer.as_ref());
+        let step = start::next_step(&found, Flags { is_existing, ..flags(config) }, answer.as_ref());
         let replica = || record.clone().expect("only a replica takes this step");
         launcher.begin(step);
         match step {
@@ -99,6 +106,10 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                 answer = Some(launcher.search(config)?);
             }
             Step::Restore => answer = launcher.restore(config)?,
+            Step::AwaitCluster => {
+                launcher.await_cluster(config)?;
+                answer = None;
+            }
             Step::TakeOver => takeover::take_over(config)?,
             Step::Fetch => {
                 let moved_to = if let Some(Answer::Moved(urls)) = &answer { &urls[..] } else { &[] };
@@ -160,6 +171,7 @@ fn flags(config: &Config) -> Flags<'_> {
         replica_of: &config.replica_of,
         has_join: !config.duties.join.is_empty(),
         force_new_cluster: config.duties.force_new_cluster,
+        is_existing: config.cluster_state == ClusterState::Existing,
         no_takeover: config.no_takeover,
         restore_if_empty: config.restore_if_empty,
         is_after_first: config

@@ -6,7 +6,8 @@ const ROLES: [Role; 6] =
     [Role::Member, Role::Fetched, Role::Following, Role::Diverged, Role::Promoting, Role::Promoted];
 const DATA: [Data; 6] =
     [Data::None, Data::Unused, Data::Complete, Data::LostWal, Data::LostDatabase, Data::Etcd];
-const OPTIONS: [&str; 11] = [
+const OPTIONS: [&str; 12] = [
+    "existing",
     "was-member",
     "handed-over",
     "repairing",
@@ -28,6 +29,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         replica_of: &source("replica-of"),
         has_join: has("join"),
         force_new_cluster: has("force"),
+        is_existing: has("existing"),
         no_takeover: has("no-takeover"),
         restore_if_empty: has("restore"),
         is_after_first: has("after-first"),
@@ -64,7 +66,9 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
             Step::BeginLog => directory = Directory { was_member, ..with_data(Role::Following) },
             Step::Promote => directory = member(Role::Promoted),
             Step::JoinWithData => directory = member(Role::Member),
-            Step::Found | Step::Join | Step::Resume | Step::Follow | Step::Refuse(_) => return taken,
+            Step::AwaitCluster | Step::Found | Step::Join | Step::Resume | Step::Follow | Step::Refuse(_) => {
+                return taken;
+            }
         }
     }
 }
@@ -81,6 +85,10 @@ fn each_kind_of_start_has_its_steps() {
         (Member, Data::None, "restore backups", NoCluster, "[Search, Restore, Resume]"),
         (Member, Data::None, "join restore backups", Admitted, "[Search, Join]"),
         (Member, Data::None, "join restore backups after-first", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "join existing", NoCluster, "[Search, AwaitCluster]"),
+        (Member, Data::None, "join existing", Admitted, "[Search, Join]"),
+        (Member, Data::None, "join existing restore", NoCluster, "[Search, Restore, AwaitCluster]"),
+        (Member, Data::None, "join existing restore backups", NoCluster, "[Search, Restore, Resume]"),
         (Member, Data::Unused, "join", Admitted, "[Search, Join]"),
         (Member, Data::None, "join", Moved(Vec::new()), "[Search, Fetch, BeginLog, Follow]"),
         (Member, Data::None, "join replica-of", NoCluster, "[Fetch, BeginLog, Follow]"),
@@ -128,6 +136,7 @@ fn every_start_ends_and_none_replaces_the_data_of_a_member() {
                 let taken = steps(role, data, &options, &reply);
                 let is_new = role == Role::Member && matches!(data, Data::None | Data::Unused);
                 let is_allowed = |step: &Step| match step {
+                    Step::Found if options.contains(&"existing") => false,
                     Step::Found | Step::Restore => is_new && reply == Answer::NoCluster,
                     Step::Join => (is_new || options.contains(&"repairing")) && reply == Answer::Admitted,
                     Step::Fetch => is_new || role == Role::Diverged,
