@@ -33,6 +33,11 @@ groups:
     for: 30m
     labels: { severity: error }
     annotations: { summary: "The cluster tolerates no failure, although `--join` names more machines.", description: "Start the other machines, or take them out of `--join`." }
+  - alert: CairnForceFlagSet
+    expr: cairn_problem{name="ForceFlagSet"} == 1
+    for: 5m
+    labels: { severity: warning }
+    annotations: { summary: "A member of a cluster with several members runs with `--force-new-cluster`.", description: "Remove that setting, and restart the member." }
   - alert: CairnElectionsRepeat
     expr: max by (job) (cairn_problem{name="ElectionsRepeat"}) == 1
     labels: { severity: warning }

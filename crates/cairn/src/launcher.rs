@@ -38,7 +38,7 @@ impl<'a> Launcher<'a> {
 
     /// The other machines and liveness probes keep connecting while this one waits.
     fn answer_probes(&self, member: &server::Config) -> Result<(), String> {
-        let ports = &self.ports.as_ref().expect("the ports are open between two steps").listeners.peer;
+        let ports = server::Launcher::peer_listeners(self);
         let (join, ports) =
             bootstrap::applicant(self.config, &member.duties.name, ports, member.peer_tls.clone())?;
         server::answer_probes(&join, ports).map(drop)
@@ -113,6 +113,10 @@ impl server::Launcher for Launcher<'_> {
             Ok(())
         };
         bootstrap::wait(pause).flatten().map_err(StartError::Cluster)
+    }
+
+    fn peer_listeners(&self) -> &[tls::Listener] {
+        &self.ports.as_ref().expect("the ports are open between two steps").listeners.peer
     }
 
     fn wait(&mut self, step: Waiting<'_>) -> Result<(), StartError> {

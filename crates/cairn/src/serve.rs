@@ -198,6 +198,7 @@ fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, Strin
         },
         auth_token: server::AuthToken::parse(&config.auth_token).map_err(|error| error.to_string())?,
         shards: crate::open_files::machine(member.memory_limit).shards(),
+        peer_ports: config.listen_peer_urls.iter().map(|url| url.port).collect(),
         peer_tls: ports.peer_tls.clone(),
         client_cert_auth: ports.client_cert_auth,
         access_log: logging::access::open(&config.access_log, config.access_log_level)?,

@@ -3,6 +3,7 @@
 mod backups;
 mod binary;
 mod dev;
+mod forced;
 mod hosts;
 mod init;
 mod outages;

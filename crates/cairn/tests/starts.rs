@@ -10,7 +10,7 @@ use std::process::Command;
 use tempfile::TempDir;
 use testkit::{Launch, Member, Process, Signal, etcd_binaries, output, wait_until};
 
-const CAIRN: &str = env!("CARGO_BIN_EXE_cairn");
+pub(crate) const CAIRN: &str = env!("CARGO_BIN_EXE_cairn");
 
 /// A working directory, which has the home directory, and the addresses of a member.
 pub(crate) struct Machine {

@@ -54,6 +54,7 @@ problems! {
     MemberDisconnected: Error, "Start it, or make it reachable at its peer URL.";
     VoteWithheld: Error, "Start all other members, or take the step that `cairn status` names.";
     MachinesMissing: Error, "Start the other machines, or take them out of `--join`.";
+    ForceFlagSet: Warning, "Remove that setting, and restart the member.";
     ElectionsRepeat: Warning, "Check the disks, the processors and the round trips.";
     BadLink: Warning, "Check the network, its MTU, and the load of both machines.";
     MemberBehind: Warning, "Check its disk and its network.";

@@ -42,6 +42,8 @@ pub enum StateFile {
     Standbys,
     /// The `--replica-of` with which a replica has joined its cluster.
     FormerSources,
+    /// The peer addresses of the last start, if that had `--force-new-cluster`.
+    Forced,
 }
 
 /// The last field of a JSON object whose file cannot have a second line, because earlier releases would reject that.
@@ -66,6 +68,7 @@ impl StateFile {
             Self::HandedOver => "handed-over",
             Self::Standbys => "standbys",
             Self::FormerSources => "former-sources",
+            Self::Forced => "forced",
         }
     }
 

@@ -294,7 +294,7 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
         }
         record_members(host).await;
         let (text, now) = (damage.to_owned(), host.unix_time());
-        let (is_forced, has_secret) = (host.settings().force_new_cluster, host.settings().secret.is_set());
+        let (is_forced, has_secret) = (host.settings().has_force_flag(), host.settings().secret.is_set());
         let recorded = change_files(host, move |files, _| match is_forced {
             true => Err(Obstacle::ForcedNewCluster),
             false => record_damage(files, has_secret, now, &text).and_then(|()| files.check_replaceable()),

@@ -40,6 +40,9 @@ pub struct DutySettings {
     pub initial_cluster: BTreeMap<String, Vec<String>>,
     /// `--force-new-cluster`: keep what is in the log, and drop all other members.
     pub force_new_cluster: bool,
+    /// That flag is given, but is left over from an earlier start and has been cleared.
+    #[serde(skip)]
+    pub is_force_ignored: bool,
     /// `--initial-election-tick-advance`: a member that starts and is connected to others waits for one heartbeat of a
     /// leader, not for a whole election timeout, before it campaigns.
     #[default(true)]
@@ -129,6 +132,11 @@ pub struct DutySettings {
 }
 
 impl DutySettings {
+    /// Whether `--force-new-cluster` is given. It prevents a repair even if it is ignored, since the repair restarts the process.
+    pub fn has_force_flag(&self) -> bool {
+        self.force_new_cluster || self.is_force_ignored
+    }
+
     /// The number of learners that the cluster may have for a while: a repaired voter returns as one more.
     pub fn learner_limit(&self) -> usize {
         self.max_learners.saturating_add(usize::from(self.auto_repair))

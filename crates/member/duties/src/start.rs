@@ -23,6 +23,8 @@ pub struct Directory {
     pub has_handed_over: bool,
     /// A repair has begun, and the flags let it continue.
     pub is_repairing: bool,
+    /// Its last start had `--force-new-cluster`.
+    pub was_forced: bool,
     /// The `--replica-of` with which it became a member. That flag is ignored while it names no other source.
     pub former_sources: Vec<String>,
 }
@@ -85,7 +87,7 @@ pub struct Flags<'a> {
 /// What the other machines and the backups have answered during this start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// There is no cluster yet, and this machine is one of its founders.
+    /// There is no cluster, and this machine is one of its founders.
     NoCluster,
     /// The same, and there are no backups either.
     NoBackups,
@@ -110,6 +112,8 @@ pub enum Step {
     Restore,
     /// Pause, and begin again: the flags say that the cluster exists, but no machine has it.
     AwaitCluster,
+    /// Ask the members that a forced directory has gained. If one responds, `--force-new-cluster` is left over, and is ignored.
+    AwaitMembers,
     /// Convert the directory of etcd.
     TakeOver,
     /// Fetch a snapshot as a replica.
@@ -192,6 +196,8 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
         (Following, _, Some(Answer::Admitted))                   => Step::JoinWithData,
         (Following, _, Some(Answer::NoCluster))                  => Refuse(ReplicasDirectory),
         (Following, ..)                                          => Step::SearchWithData,
+        (_, Data::Complete, None)
+            if flags.force_new_cluster && directory.was_forced   => Step::AwaitMembers,
         (_, Data::Complete, _)                                   => Step::Resume,
         (Member, _, None | Some(Answer::RepairBlocked))          => Step::Search,
         (Member, _, Some(Answer::NoCluster)) if restores         => Step::Restore,

@@ -19,6 +19,7 @@
 pub(crate) mod first_start;
 mod first_state;
 pub(crate) mod force_new_cluster;
+pub(crate) mod forgotten_force;
 pub(crate) mod log_id;
 pub(crate) mod mismatch;
 pub(crate) mod takeover;
@@ -192,12 +193,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     let new = !dir.has_wal();
 
     let mut closing = Closing(None);
-    let storage = Storage::File(config.backend_path());
-    let opened = catch_unwind(AssertUnwindSafe(|| Backend::open(storage, backend_options(config))));
-    let opened =
-        opened.unwrap_or_else(|_| Err(backend::Error::Corrupt("redb cannot make sense of it".into())));
-    let opened = opened.map_err(|error| if new { error } else { error.for_known_store() });
-    let backend = opened.map_err(StartError::Backend)?;
+    let backend = open_backend(config, new)?;
     closing.0 = Some(backend.clone());
     leave_note(&dir);
     move_record(config);
@@ -212,6 +208,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     if config.duties.force_new_cluster && !new {
         force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
     }
+    forgotten_force::record(config);
     // No leader has written to this log: it is a founder's, or a restored one.
     let is_unused =
         new || !config.duties.force_new_cluster && log_start.1 == Term(1) && log.entries.is_empty();
@@ -232,6 +229,22 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     Ok(Parts { id, cluster_id, backend, machine, shared, wal, ordering, directory_ids, new, remotes, lock })
 }
 
+fn open_backend(config: &Config, new: bool) -> Result<Backend, StartError> {
+    let storage = Storage::File(config.backend_path());
+    let opened = catch_unwind(AssertUnwindSafe(|| Backend::open(storage, backend_options(config))));
+    let opened =
+        opened.unwrap_or_else(|_| Err(backend::Error::Corrupt("redb cannot make sense of it".into())));
+    let opened = opened.map_err(|error| if new { error } else { error.for_known_store() });
+    opened.map_err(StartError::Backend)
+}
+
+/// Reads a member that does not run yet, and applies nothing.
+fn read_stored(config: &Config, backend: &Backend) -> Result<StoredMember, StartError> {
+    let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
+    let stored = startup::recover(&mut files, &config.duties, backend, machine_options(config));
+    stored.map_err(|error| error.into_start_error(config))
+}
+
 /// The position of a replica: `last`, or else the entry that its store has applied.
 fn last_position(wal: &Wal, last: Option<&Entry>, (index, term): (Index, Term)) -> Position {
     let stored = || wal.reader().read(Index(index.0.saturating_sub(1)), index, 0).ok().flatten()?.1.pop();
@@ -241,10 +254,7 @@ fn last_position(wal: &Wal, last: Option<&Entry>, (index, term): (Index, Term)) 
 
 /// The cluster ID, and the state after all entries of the WAL.
 pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<(u64, Machine, Shared), StartError> {
-    let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
-    let stored = startup::recover(&mut files, &config.duties, backend, machine_options(config));
-    let StoredMember { cluster_id, mut machine, shared, log, .. } =
-        stored.map_err(|error| error.into_start_error(config))?;
+    let StoredMember { cluster_id, mut machine, shared, log, .. } = read_stored(config, backend)?;
     force_new_cluster::apply_all(backend, &mut machine, &log.entries)?;
     Ok((cluster_id, machine, shared))
 }

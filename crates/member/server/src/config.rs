@@ -159,6 +159,9 @@ pub struct Config {
     /// The same for a member whose files are not where its settings say.
     #[serde(skip)]
     pub directory_warning: Option<String>,
+    /// The ports of `--listen-peer-urls`, which tell a copy of a member from the original on the same machine.
+    #[serde(skip)]
+    pub peer_ports: Vec<u16>,
     /// `--client-cert-auth`: clients need a certificate, whose common name is a user's.
     #[serde(skip)]
     pub client_cert_auth: bool,

@@ -136,7 +136,7 @@ fn how_to_undo(dir: &DataDir, repair: &LastRepair) -> String {
 pub(crate) fn begin_repair(config: &Config, damage: &str) -> bool {
     let peers = PeerClient::new(&config.peer_tls, &config.duties.secret);
     if config.duties.auto_repair
-        && !config.duties.force_new_cluster
+        && !config.duties.has_force_flag()
         && config.read_record().member == 0
         && let Err(error) = recover_record(config, &peers)
     {

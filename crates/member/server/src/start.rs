@@ -10,7 +10,7 @@ use datadir::{DataDir, StateFile};
 use duties::start::{self, Answer, Data, Directory, Flags, Step};
 use replica::Learned;
 
-use crate::bootstrap::{StartError, mismatch, or_warn, takeover};
+use crate::bootstrap::{StartError, forgotten_force, mismatch, or_warn, takeover};
 use crate::calls::members;
 use crate::config::{ClusterState, Config};
 use crate::replicas::directory;
@@ -53,6 +53,11 @@ pub trait Launcher {
     /// Logs that no machine has the cluster, and pauses.
     fn await_cluster(&mut self, _config: &Config) -> Result<(), StartError> {
         Err(StartError::Cluster("an embedded member cannot wait for its cluster".to_owned()))
+    }
+
+    /// The ports for peers, if they are open yet.
+    fn peer_listeners(&self) -> &[tls::Listener] {
+        &[]
     }
 
     /// Runs a step until it ends, or until the program is told to.
@@ -109,6 +114,12 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::AwaitCluster => {
                 launcher.await_cluster(config)?;
                 answer = None;
+            }
+            Step::AwaitMembers => {
+                let ports = launcher.peer_listeners().iter().filter_map(|port| port.share().ok()?).collect();
+                launcher.wait(Box::pin(forgotten_force::check(config, ports)))?;
+                answer =
+                    Some(if config.duties.is_force_ignored { Answer::Admitted } else { Answer::NoCluster });
             }
             Step::TakeOver => takeover::take_over(config)?,
             Step::Fetch => {
@@ -196,6 +207,7 @@ fn read(config: &Config) -> Result<(Directory, Option<Record>), StartError> {
         role: record.as_ref().map(Record::role).unwrap_or_default(),
         was_member: record.as_ref().is_some_and(|record| record.was_member),
         has_handed_over: dir.has(StateFile::HandedOver)?,
+        was_forced: dir.has(StateFile::Forced)?,
         is_repairing: duties::repair::rejoin::is_repairing(config, &config.duties),
         former_sources,
     };

@@ -49,7 +49,7 @@ pub fn begin(
     now: i64,
     damage: &str,
 ) -> Result<(), NotRepaired> {
-    if !settings.auto_repair || settings.force_new_cluster {
+    if !settings.auto_repair || settings.has_force_flag() {
         return Err(NotRepaired::Disabled);
     }
     record_damage(files, settings.secret.is_set(), now, damage).map_err(|obstacle| {

@@ -6,7 +6,8 @@ const ROLES: [Role; 6] =
     [Role::Member, Role::Fetched, Role::Following, Role::Diverged, Role::Promoting, Role::Promoted];
 const DATA: [Data; 6] =
     [Data::None, Data::Unused, Data::Complete, Data::LostWal, Data::LostDatabase, Data::Etcd];
-const OPTIONS: [&str; 12] = [
+const OPTIONS: [&str; 13] = [
+    "was-forced",
     "existing",
     "was-member",
     "handed-over",
@@ -39,6 +40,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         role,
         was_member: has("was-member"),
         has_handed_over: has("handed-over"),
+        was_forced: has("was-forced"),
         is_repairing: has("repairing"),
         former_sources: source("former-source"),
     };
@@ -58,7 +60,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
                 answer = Some(reply);
             }
             Step::Repair => answer = Some(&Answer::RepairBlocked),
-            Step::Search | Step::SearchWithData => answer = Some(reply),
+            Step::Search | Step::SearchWithData | Step::AwaitMembers => answer = Some(reply),
             Step::Restore if has("backups") => (directory, answer) = (member(Role::Member), None),
             Step::Restore => answer = Some(&Answer::NoBackups),
             Step::TakeOver => directory.data = Data::Complete,
@@ -92,6 +94,9 @@ fn each_kind_of_start_has_its_steps() {
         (Member, Data::Unused, "join", Admitted, "[Search, Join]"),
         (Member, Data::None, "join", Moved(Vec::new()), "[Search, Fetch, BeginLog, Follow]"),
         (Member, Data::None, "join replica-of", NoCluster, "[Fetch, BeginLog, Follow]"),
+        (Member, Complete, "force", Admitted, "[Resume]"),
+        (Member, Complete, "was-forced", Admitted, "[Resume]"),
+        (Member, Complete, "force was-forced", Admitted, "[AwaitMembers, Resume]"),
         (Member, Complete, "join", NoCluster, "[Resume]"),
         (Member, Complete, "repairing", Admitted, "[Repair, Join]"),
         (Member, Complete, "repairing", NoCluster, "[Repair, Resume]"),

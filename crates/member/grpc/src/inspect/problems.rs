@@ -69,6 +69,10 @@ fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found)
     if !overview.is_replica {
         let members = member.cluster().members.len();
         found.add(Kind::MachinesMissing, about_missing_machines(members, member.config().duties.join.len()));
+        if members > 1 && member.config().duties.has_force_flag() {
+            let fact = "This member runs with --force-new-cluster, so a restart while the others are down removes them.";
+            found.0.push(Kind::ForceFlagSet.advise(fact));
+        }
         found.0.extend(member.recent.repeated_elections(members, member.now()));
     }
 }

@@ -1,0 +1,85 @@
+//! A forgotten `--force-new-cluster` loses no writes, and every other use forces.
+#![allow(clippy::unwrap_used)]
+
+use std::process::Command;
+
+use testkit::{Process, TIMEOUT, output, wait_until};
+
+use crate::starts::{CAIRN, Machine};
+
+const FORCED: &str = "$0 $@ --force-new-cluster --auto-promote --auto-replace";
+
+/// A forced member, and those that have joined it with these further flags.
+fn grown<const N: usize>(flags: &str) -> ([Machine; N], Vec<Process>) {
+    let mut machines: [Machine; N] = std::array::from_fn(|at| Machine::new(&format!("m{at}")));
+    drop(machines[0].start("$0 $@"));
+    let mut running = vec![machines[0].start(FORCED)];
+    assert!(!is_reported(&machines[0]));
+    let line = format!("$0 $@ --join={} --cluster-size=1 {flags}", machines[0].member.advertised());
+    for machine in &mut machines[1..] {
+        machine.member.founders.clear();
+        running.push(machine.spawn(CAIRN, &line));
+    }
+    wait_until("all vote", || machines.iter().all(|machine| voters(machine) == N));
+    (machines, running)
+}
+
+fn voters(machine: &Machine) -> usize {
+    machine.cairn("member list").matches(", false").count()
+}
+
+fn is_reported(machine: &Machine) -> bool {
+    machine.cairn("status -w json").contains("ForceFlagSet")
+}
+
+fn assert_forces_at_once(machine: &Machine, line: &str) {
+    let log = machine.start(line).log().concat();
+    assert!(log.contains("forcing restart member") && !log.contains("waiting for the members"), "{log}");
+}
+
+#[test]
+fn a_forgotten_flag_keeps_the_members_and_their_writes() {
+    let ([a, b, _c], mut running) = grown("");
+    for value in ["first", "second"] {
+        assert!(is_reported(&a));
+        running.remove(0);
+        b.put(value);
+        running.insert(0, a.start(FORCED));
+        assert_eq!((a.value(), voters(&a)), (value.to_owned(), 3));
+        assert!(running[0].log().concat().contains("delete m0.etcd/member/forced"));
+    }
+    running.remove(0);
+    for flags in [String::new(), format!("--initial-advertise-peer-urls={}", a.member.advertised())] {
+        let copy = Machine::new("m0");
+        output(Command::new("cp").arg("-R").args([a.path("m0.etcd"), copy.path("m0.etcd")]));
+        assert_forces_at_once(&copy, &format!("{FORCED} {flags}"));
+    }
+    drop(a.start("$0 $@"));
+    assert_forces_at_once(&a, FORCED);
+    // It has gained no member.
+    assert_forces_at_once(&a, FORCED);
+}
+
+#[test]
+fn members_that_all_have_the_flag_find_each_other() {
+    let (machines, running) = grown::<2>("--force-new-cluster");
+    drop(running);
+    let running = machines.each_ref().map(|machine| machine.spawn(CAIRN, FORCED));
+    wait_until("both vote", || voters(&machines[0]) == 2);
+    drop(running);
+    std::fs::remove_file(machines[0].path("m0.etcd/member/forced")).unwrap();
+    assert_forces_at_once(&machines[0], FORCED);
+}
+
+#[test]
+#[ignore = "waits for a minute"]
+fn a_second_loss_is_forced_although_another_cluster_has_the_address() {
+    let ([a, b], running) = grown("");
+    a.put("kept");
+    drop(running);
+    let _stranger = b.start("$0 $@ --data-dir=other");
+    let forced = a.spawn(CAIRN, FORCED);
+    let limit = TIMEOUT + std::time::Duration::from_secs(60);
+    forced.ready_when(limit, || forced.log().concat().contains("forcing restart member")).unwrap();
+    assert_eq!((a.value(), voters(&a)), ("kept".to_owned(), 1));
+}

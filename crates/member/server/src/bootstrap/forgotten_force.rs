@@ -1,0 +1,134 @@
+//! A `--force-new-cluster` that is left over from a recovery.
+//!
+//! To force again would remove the members that have joined since, with the writes that only they have. So a directory whose last
+//! start had the flag too, at the same addresses, first asks its members. A response shows that there is nothing to recover from.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::raftpb::{ConfChange, ConfChangeType};
+use apply::ChangeContext;
+use bytes::Bytes;
+use datadir::StateFile;
+use duties::calls::members::{MEMBERS, decode};
+use futures_util::future::select_all;
+use peer::client;
+use prost::Message as _;
+use raft::EntryKind;
+use serde::{Deserialize, Serialize};
+use tls::Listener;
+use tokio::time::{sleep, timeout};
+
+use super::{Closing, StartError, open_backend, or_warn, read_stored};
+use crate::config::Config;
+
+/// After a power cut, the other machines may still be booting.
+const WAIT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(200);
+
+/// The contents of [`StateFile::Forced`].
+#[derive(Serialize, Deserialize)]
+struct Addresses {
+    urls: Vec<String>,
+    ports: Vec<u16>,
+}
+
+impl Addresses {
+    fn of(config: &Config) -> Self {
+        Addresses { urls: config.duties.peer_urls.clone(), ports: config.peer_ports.clone() }
+    }
+}
+
+/// Records whether this start has the flag. A recovery on a full disk must not fail here.
+pub(super) fn record(config: &Config) {
+    let recorded = match config.duties.has_force_flag() {
+        true => config.dir().write(StateFile::Forced, &Addresses::of(config)),
+        false => config.dir().remove(StateFile::Forced),
+    };
+    or_warn(recorded.map(Some));
+}
+
+/// Clears the flag if another member responds in time.
+pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(), StartError> {
+    let _lock = config.dir().lock()?;
+    let Stored { cluster_id, own, others } = Stored::read(config)?;
+    let forced = or_warn(config.dir().read(StateFile::Forced));
+    if others.is_empty() || forced.is_some_and(|forced| is_copy(config, &forced, &own)) {
+        return Ok(());
+    }
+    let path = config.dir().path(StateFile::Forced);
+    let hint = format!(
+        "remove the flag; to force anyway, stop this member, delete {}, and start it",
+        path.display()
+    );
+    let reason = "--force-new-cluster is still set, and removes them unless one responds within a minute";
+    tracing::warn!(reason, hint, "waiting for the members that have joined since the forced start");
+    // Machines that share their settings may all be waiting here.
+    let waiting = Bytes::from(format!(r#"{{"awaits-members-of":"{cluster_id:x}"}}"#));
+    for port in ports {
+        tokio::spawn(peer::answer_all(port, waiting.clone()));
+    }
+    let requests =
+        others.iter().map(|url| Box::pin(await_response(&config.peer_tls, url, cluster_id, &waiting)));
+    let responder = timeout(WAIT, select_all(requests)).await.map(|((), at, _)| &others[at]);
+    if let Ok(url) = responder {
+        tracing::warn!(url, hint, "ignoring --force-new-cluster, because another member responds");
+        (config.duties.force_new_cluster, config.duties.is_force_ignored) = (false, true);
+    }
+    Ok(())
+}
+
+/// Whether the directory runs at other addresses than `forced`, unless the cluster knows it there as `own`.
+fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
+    let Addresses { urls, ports } = Addresses::of(config);
+    // With --join, a machine that boots before its network cannot detect its address.
+    let is_unknown = !config.duties.join.is_empty() && urls == duties::DutySettings::default().peer_urls;
+    if urls == forced.urls || is_unknown {
+        ports != forced.ports
+    } else {
+        !urls.iter().any(|url| own.contains(url))
+    }
+}
+
+async fn await_response(tls: &tls::Client, url: &str, cluster_id: u64, waiting: &Bytes) {
+    loop {
+        if let Ok(response) = client::send(tls, url, client::get(MEMBERS), REQUEST_TIMEOUT).await
+            && (response.body() == waiting
+                || decode(&response).is_ok_and(|known| known.cluster_id == cluster_id))
+        {
+            return;
+        }
+        sleep(RETRY).await;
+    }
+}
+
+/// The cluster after the last entry of the WAL, with the peer URLs of this member and of all others.
+struct Stored {
+    cluster_id: u64,
+    own: Vec<String>,
+    others: Vec<String>,
+}
+
+impl Stored {
+    /// The entries are not applied, since a leader may yet replace them.
+    fn read(config: &Config) -> Result<Stored, StartError> {
+        let mut closing = Closing(None);
+        let stored = read_stored(config, closing.0.insert(open_backend(config, false)?))?;
+        let cluster = stored.shared.cluster.get();
+        let mut urls =
+            BTreeMap::from_iter(cluster.members.values().map(|one| (one.id, one.peer_urls.clone())));
+        let changes = stored.log.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
+        for change in changes.filter_map(|entry| ConfChange::decode(&*entry.data).ok()) {
+            if change.r#type() == ConfChangeType::ConfChangeRemoveNode {
+                urls.remove(&change.node_id());
+            } else if let Some(ChangeContext { member, .. }) = apply::from_json(change.context()) {
+                urls.entry(change.node_id()).or_default().extend(member.peer_urls);
+            }
+        }
+        let own = urls.remove(&stored.id).unwrap_or_default();
+        let others =
+            urls.into_values().flatten().filter(|url| !config.duties.peer_urls.contains(url)).collect();
+        Ok(Stored { cluster_id: stored.cluster_id, own, others })
+    }
+}
