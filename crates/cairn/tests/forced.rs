@@ -81,5 +81,6 @@ fn a_second_loss_is_forced_although_another_cluster_has_the_address() {
     let forced = a.spawn(CAIRN, FORCED);
     let limit = TIMEOUT + std::time::Duration::from_secs(60);
     forced.ready_when(limit, || forced.log().concat().contains("forcing restart member")).unwrap();
+    assert!(forced.log().concat().contains("no other member has responded"));
     assert_eq!((a.value(), voters(&a)), ("kept".to_owned(), 1));
 }

@@ -116,8 +116,14 @@ fn two_members_are_refused_but_not_a_link_or_the_remains_of_a_failed_start() {
     machine.create(line, "named");
     machine.create("$0 $@", "other");
     let (_, log) = machine.spawn(CAIRN, line).refusal().unwrap();
-    assert!(log.contains("/etcd or /") && log.contains("/a.etcd, and both have a member"), "{log}");
+    assert!(
+        log.contains("/etcd/member or /") && log.contains("/a.etcd/member, and both have a member"),
+        "{log}"
+    );
     assert_eq!(machine.serves("$0 --data-dir ./etcd $@"), ("named".into(), false));
+
+    let warns = || machine.start("$0 $@ --data-dir=new").log().concat().contains("/a.etcd has one");
+    assert_eq!([warns(), warns()], [true, false]);
 
     machine.cairn("migrate export --in-place --data-dir a.etcd");
     assert_eq!(

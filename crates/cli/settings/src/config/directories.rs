@@ -53,10 +53,22 @@ impl Directories {
     pub(super) fn advice(&self, why: &str) -> String {
         format!(
             "This member has its data in {} and its WAL in {}, because {why}. Stop it, and either move the files to where its \
-             settings say, or name these paths there.",
+             settings say, or name these paths there. Any other change of these settings can make it start empty.",
             shown(&self.data),
             shown(self.files().wal())
         )
+    }
+
+    /// The warning for an empty directory beside or above a member of the same name, as after an edit of a misread line. No release
+    /// would use that member with these settings, so it may be unrelated.
+    pub(super) fn overlooked(&self, name: &str, system: &System) -> Option<String> {
+        let default = Self::written("", "", name);
+        let near = [default.map(|path| self.data.join(path)), default];
+        let found = near.iter().find(|dirs| (system.exists)(&dirs.data) && dirs.files().has_member())?;
+        let (own, found) = (shown(&self.data), shown(&found.data));
+        (!self.files().has_member()).then(|| {
+            format!("{own} has no member, but {found} has one; if you mean that, name it in --data-dir")
+        })
     }
 
     fn map(&self, spell: impl Fn(&Path) -> PathBuf) -> Self {
@@ -123,7 +135,7 @@ pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Opt
     };
     for (_, other) in &found {
         if identity(first.member()) != identity(other.member()) {
-            return Err(both("a member", first.root(), other.root()));
+            return Err(both("a member", first.member(), other.member()));
         }
         if other.has_wal() && identity(first.wal()) != identity(other.wal()) {
             return Err(both("a WAL", first.wal(), other.wal()));

@@ -32,7 +32,7 @@ pub(super) struct Container<'a> {
     env: &'a [(String, String)],
     /// Its command is `etcd`, which bypasses Bitnami's script.
     runs_etcd: bool,
-    /// Earlier releases took its command for `etcd`, and so ignored the password.
+    /// Earlier releases took its command for `etcd`, and ignored the password. No directory tells their members from later ones.
     ran_etcd: bool,
     system: &'a System<'a>,
 }
@@ -40,7 +40,8 @@ pub(super) struct Container<'a> {
 impl<'a> Container<'a> {
     /// None outside of the image.
     pub(super) fn of(line: &Line, env: &'a [(String, String)], system: &'a System<'a>) -> Option<Self> {
-        let (runs_etcd, ran_etcd) = (line.program == Program::Etcd, line.misread_as == Some(Program::Etcd));
+        let runs_etcd = line.program == Program::Etcd;
+        let ran_etcd = line.misread_as == Some(Program::Etcd) && !line.words[1].contains("-dir=");
         Some(Self { env, runs_etcd, ran_etcd, system })
             .filter(|container| container.variable(MARKER).is_some())
     }
@@ -87,7 +88,8 @@ impl<'a> Container<'a> {
                 .to_owned());
         }
         // A variable that has had no effect must not lock out the clients of a cluster, also not through a new member.
-        let opens_port = source != Source::File && !given.has("listen-client-urls");
+        let has_port = source == Source::File || given.has("listen-client-urls");
+        let opens_port = !has_port && !self.ran_etcd;
         let password = if self.runs_etcd { None } else { self.password(data_dir, opens_port)? };
         if self.ignores_password() {
             notes.push(Note::new(
@@ -95,7 +97,9 @@ impl<'a> Container<'a> {
                 "ETCD_ROOT_PASSWORD has no effect with the command etcd, as in Bitnami's image",
             ));
         }
-        if source != Source::File && (password.is_some() || self.is_yes(NO_PASSWORD)) {
+        if source != Source::File
+            && (password.is_some() && (has_port || opens_port) || self.is_yes(NO_PASSWORD))
+        {
             for (name, url) in [
                 ("listen-client-urls", "http://0.0.0.0:2379"),
                 ("advertise-client-urls", "http://127.0.0.1:2379"),
@@ -289,9 +293,9 @@ mod tests {
             ("ETCD_ROOT_PASSWORD=hunter2 cairn --data-dir=/var/lib/cairn/data", "hunter2", "0.0.0.0"),
             ("ETCD_ROOT_PASSWORD=hunter2 cairn --data-dir=/var/lib/etcd", "hunter2", "0.0.0.0"),
             (
-                "ETCD_ROOT_PASSWORD=hunter2 cairn --wal-dir=/w/etcd --data-dir=/var/lib/cairn --listen-client-urls=http://10.0.0.1:1",
+                "ETCD_ROOT_PASSWORD=hunter2 cairn --log-outputs=/log/etcd --data-dir=/var/lib/cairn",
                 "hunter2",
-                "10.0.0.1",
+                "localhost",
             ),
             ("ETCD_ROOT_PASSWORD=hunter2 etcd", "", "localhost"),
             ("ETCD_ROOT_PASSWORD=hunter2 /bin/etcd +/default.etcd/member", "", "localhost"),
@@ -299,7 +303,7 @@ mod tests {
             let (config, log) = in_image(words);
             assert_eq!(
                 config.member.root_password,
-                RootPassword::new(password, words.contains("--listen-client-urls")).ok(),
+                RootPassword::new(password, host != "0.0.0.0").ok(),
                 "{words}"
             );
             assert_eq!(config.listen_client_urls[0].host, host, "{words}");

@@ -67,7 +67,9 @@ impl<'a> Reading<'a> {
         let why = format!("releases up to 0.5.0 ignored the first argument, {first}");
         let found = directories::find_member(&places, system).map_err(|both| {
             let used = directories::shown(&earlier.directories.data);
-            Refusal::Flags(format!("{both}. Cairn's {why}, and wrote to {used}; see the changelog of 0.6.0"))
+            Refusal::Flags(format!(
+                "{both}. Cairn's {why}, and may have written to {used}; see the changelog of 0.6.0"
+            ))
         })?;
         if found != Some(places.len() - 1) {
             return today;
@@ -106,6 +108,9 @@ impl<'a> Reading<'a> {
         let image = container.as_ref().map(|container| container.may_use_bitnamis_directory(&given, source));
         let (directories, advice) =
             directories::resolve(&all, home(&today.1), image, system).map_err(Refusal::Flags)?;
+        notes.extend(
+            directories.overlooked(&given.text("name"), system).map(|text| Note::new(Level::Warn, &text)),
+        );
         if directories != all[0] {
             let text = |path: &Path| Value::Text(path.display().to_string());
             given.put("data-dir", text(&directories.data));

@@ -75,6 +75,10 @@ pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(
     if let Ok(url) = responder {
         tracing::warn!(url, hint, "ignoring --force-new-cluster, because another member responds");
         (config.duties.force_new_cluster, config.duties.is_force_ignored) = (false, true);
+    } else {
+        tracing::warn!(
+            "no other member has responded, so all are removed; keep their data, which may have later writes"
+        );
     }
     Ok(())
 }
