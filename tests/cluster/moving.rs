@@ -135,6 +135,23 @@ async fn obstacles_to_a_migration_are_reported_before_it_starts() -> Result<()> 
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn the_check_warns_if_clients_without_a_login_would_be_locked_out() -> Result<()> {
+    for etcd in [Etcd, LaterEtcd] {
+        let cluster = start(plan(&[etcd])).await?;
+        let endpoints = cluster.endpoints(&[0]);
+        let (is_fit, said) = Migration::start(&endpoints, &[])?.ends().await?;
+        ensure!(is_fit && !said.contains("Patroni"), "{said}");
+        ask_for_names(&cluster).await?;
+        let is_served = cluster.client(&[0]).await?.member_list().await.is_ok();
+        let user = format!("--user={}:{}", ROOT.0, ROOT.1);
+        let (is_fit, said) = Migration::start(&endpoints, &[&user])?.ends().await?;
+        ensure!(is_fit && said.contains("Patroni") == is_served, "{said}");
+    }
+    Ok(())
+}
+
 /// The command names a machine, and the operator changes another one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]

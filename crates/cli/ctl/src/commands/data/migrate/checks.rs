@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use Finding::{Fail, Note, Pass};
 use api::cairnpb::OverviewRequest;
-use api::etcdserverpb::{AlarmType, RangeRequest};
+use api::etcdserverpb::{AlarmType, AuthStatusRequest, RangeRequest};
 use futures_util::future::join_all;
 
 use super::members::{Kind, Member, Members};
@@ -59,6 +59,11 @@ pub(super) async fn all(
         // Members do not tell clients whether they have one.
         let advice = "members with a cluster secret refuse etcd: remove it first (docs/migrate-from-etcd.md)";
         print("secret", Note(advice.to_owned()))?;
+    }
+    if to == Kind::Cairn
+        && let Some(finding) = logins(members, &all).await
+    {
+        print("logins", finding)?;
     }
     print("learners", learners(&all))?;
     // An earlier check reports members without an answer.
@@ -182,6 +187,31 @@ async fn alarms(members: &Members) -> Finding {
     }
 }
 
+/// An etcd that serves some calls without a login. Its version shows that; a trial would not, since a client certificate
+/// logs this command in.
+fn lenient_member(all: &[Member]) -> Option<&Member> {
+    let is_lenient = |version| matches!(version, (3, 4, ..42) | (3, 5, ..28) | (3, 6, ..9));
+    etcds(all).find_map(|(version, member)| is_lenient(version).then_some(member))
+}
+
+/// Warns of clients that Cairn will refuse, unless authentication is known to be disabled.
+async fn logins(members: &Members, all: &[Member]) -> Option<Finding> {
+    let old = lenient_member(all)?;
+    // The request becomes an entry of the log, which etcd 3.4 cannot apply.
+    let may_ask =
+        all.iter().all(|member| member.info.is_ok()) && etcds(all).all(|(version, _)| version >= (3, 5, 0));
+    if may_ask && members.ask_one(&old.listed, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled)
+    {
+        return None;
+    }
+    Some(Note(format!(
+        "with authentication, Cairn refuses calls that {} serves without a login: the member list, status, alarms and \
+         leases need a user, and compaction, changing alarms, moving the leader and downgrades need root. Patroni before \
+         3.3.9, 4.0.8 and 4.1.1 is locked out and can demote its primary: upgrade such clients first (docs/differences.md)",
+        old.described()
+    )))
+}
+
 fn learners(all: &[Member]) -> Finding {
     let learners: Vec<String> =
         all.iter().filter(|member| member.listed.is_learner).map(Member::name).collect();
@@ -289,6 +319,15 @@ mod tests {
         assert_eq!(found(&["3.5.16"]), "note");
         assert_eq!(found(&["3.5.29", "3.4.30"]), "against");
         assert_eq!(found(&["3.7.4", "3.8.0-alpha.0"]), "against");
+    }
+
+    #[test]
+    fn only_older_patch_releases_serve_calls_without_a_login() {
+        let found = |all: &[&str]| lenient_member(&members(all)).map(|member| member.listed.id);
+        assert_eq!(found(&["3.4.42", "3.5.28", "3.6.9", "3.7.0"]), None);
+        for old in ["3.4.41", "3.5.0", "3.5.27", "3.6.8"] {
+            assert_eq!(found(&["3.5.28", old]), Some(2), "{old}");
+        }
     }
 
     #[test]
