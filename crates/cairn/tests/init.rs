@@ -79,15 +79,27 @@ fn a_renewal_replaces_only_certificates() {
 #[test]
 fn edits_survive_and_a_new_machine_gets_the_shared_ones() {
     let operator = Operator::after(
-        "cairn init a b typo --backup-url 'file:///a&b $c'; cd cairn-cluster
+        "cairn init a b typo --backup-url 'file:///a&b $c/d'; cd cairn-cluster
         echo OWN=1 >> a/cairn.env; printf 'ETCD_JOIN=a,b\nSHARED=2' >> cluster.env; cairn init c a b --dir .",
     );
     for (host, own) in [("a", "1"), ("c", "")] {
         let line = format!(". cairn-cluster/{host}/cairn.env; echo $OWN,$SHARED $ETCD_JOIN $ETCD_BACKUP_URL");
-        assert_eq!(operator.run(&line).unwrap(), format!("{own},2 a,b,c file:///a&b $c\n"));
+        assert_eq!(operator.run(&line).unwrap(), format!("{own},2 a,b,c file:///a&b $c/d\n"));
     }
     assert!(operator.read("prometheus/prometheus.yml").contains(r#"["a:2381", "b:2381", "c:2381"]"#));
     assert!(operator.read("steps.txt").contains("ReadWritePaths='/a&b $c'"));
+}
+
+#[test]
+fn the_steps_never_put_the_share_into_the_unit() {
+    for (folder, setting) in [
+        ("/srv/share", None),
+        ("/mnt/share/", Some("ReadWritePaths=/mnt")),
+        ("/share", Some("ProtectSystem=full")),
+    ] {
+        let steps = Operator::after(&format!("cairn init a --backup-url file://{folder}")).read("steps.txt");
+        assert_eq!(steps.split_once("# add ").and_then(|(_, rest)| rest.split(' ').next()), setting);
+    }
 }
 
 #[test]

@@ -110,7 +110,7 @@ def configuration_file(site: Site) -> None:
 def wal_elsewhere(site: Site) -> None:
     """The error names the setting, and that helps."""
     machine = new_machine(site)
-    machine.run(f"install -d -o cairn /srv/wal && echo ETCD_WAL_DIR=/srv/wal >> {SETTINGS}")
+    machine.run(f"install -d -o cairn /var/lib/wal && echo ETCD_WAL_DIR=/var/lib/wal >> {SETTINGS}")
     assert machine.attempt(START.text)[0] != 0 and "ReadWritePaths=" in machine.journal()
-    machine.run("SYSTEMD_EDITOR='sed -i /^ReadWritePaths/aReadWritePaths=/srv/wal' systemctl edit --full cairn")
+    machine.run("SYSTEMD_EDITOR='sed -i /^ReadWritePaths/aReadWritePaths=/var/lib/wal' systemctl edit --full cairn")
     machine.execute(START)

@@ -56,7 +56,7 @@ def start(name: str, waits: bool = True, blocks: bool = True) -> None:
     if unit.get("ProtectSystem") == "strict":
         writable = [path.removeprefix("-") for path in state + words_of(text, "ReadWritePaths")]
         mounts += [f"mount --rbind {path} {path}" for path in writable if os.path.exists(path)]
-        mounts += [f"mount -o remount,bind,ro {path}" for path in ("/srv", "/var/lib")]
+        mounts += [f"mount -o remount,bind,ro {path}" for path in ("/srv", "/var/lib") if path not in writable]
     sandbox = ["unshare", "--mount", "sh", "-ec", "\n".join([*mounts, 'exec "$@"']), "sh"]
     notices = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     notices.bind(f"\0{name}")

@@ -520,9 +520,10 @@ async fn delete_singly(single: &SingleDeletes, paths: Vec<Path>) -> (BTreeSet<Pa
 /// Adds the usual cause of EROFS: under systemd, a service sees most directories as read-only.
 fn folder_error(message: String) -> Error {
     Error::Local(match message.contains("Read-only file system") {
-        true => {
-            format!("{message}; under systemd, add the folder to ReadWritePaths= with `systemctl edit cairn`")
-        }
+        true => format!(
+            "{message}; under systemd, add the folder to ReadWritePaths= with `systemctl edit cairn`, \
+             or for a network share the local folder above its mount point"
+        ),
         false => message,
     })
 }

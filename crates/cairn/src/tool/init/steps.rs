@@ -153,11 +153,16 @@ Start the members, wait for them, and connect:
 
     fn prepare_backups(&self) -> String {
         let Some(folder) = self.backup_url.strip_prefix("file://") else { return String::new() };
-        // The unit makes only this folder writable.
-        let is_writable = Path::new(folder).starts_with("/srv/backups");
+        // The unit makes /srv writable. It must not name the share, or the member could not start while that is down.
+        let is_writable = Path::new(folder).starts_with("/srv");
+        let setting = match Path::new(folder).parent().and_then(Path::to_str) {
+            None | Some("/") => "ProtectSystem=full".to_owned(),
+            Some(above) => format!("ReadWritePaths={}", quoted(above)),
+        };
         let folder = quoted(folder);
-        let allow =
-            format!("  sudo systemctl edit cairn     # add ReadWritePaths={folder} under [Service]\n");
+        let allow = format!(
+            "  sudo systemctl edit cairn     # add {setting} under [Service]; name no path on the share\n"
+        );
         format!(
             "On each, mount the same shared folder at {folder}, and let the service write to it:
   sudo install -d -o cairn -g cairn -m 0700 {folder}\n{}",

@@ -495,7 +495,7 @@ async fn errors_name_their_cause() {
     assert!(error.contains("Connection refused"), "{error}");
 
     let error = folder_error(std::io::Error::from_raw_os_error(30).to_string()).to_string();
-    assert!(error.contains("ReadWritePaths="), "{error}");
+    assert!(error.contains("ReadWritePaths=") && error.contains("above its mount point"), "{error}");
 }
 
 #[test]
