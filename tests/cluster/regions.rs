@@ -116,6 +116,19 @@ async fn a_copy_for_a_drill_and_a_missing_standby_block_no_start() -> Result<()>
     follows(&a, &b, "again").await
 }
 
+/// Otherwise an earlier drill would seem to lie within the outage.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_stops_records_that_it_had_a_leader() -> Result<()> {
+    let (regions, [a, _b, _standby]) = Regions::new().await?;
+    let dir = DataDir::new(&regions.directory.path().join("a"), None);
+    let recorded = || dir.read::<serde_json::Value>(StateFile::Standbys).ok()??["had_leader_at"].as_u64();
+    let before = recorded();
+    follows(&a, &a, "later").await?;
+    a.terminate()?;
+    ensure!(recorded() > before);
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn old_members_that_are_emptied_after_a_move_follow_the_cluster() -> Result<()> {
     let (regions, [a, b, standby]) = Regions::new().await?;

@@ -262,6 +262,7 @@ impl Server {
         // After a handover the other members are leaving too.
         if !crate::is_superseded(&member) {
             wait(duties::leadership::hand_over(&*member));
+            wait(duties::identity::note_stop(&*member));
         }
         member.phases.stopping.set();
         join(self.shards.take());

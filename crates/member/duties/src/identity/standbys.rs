@@ -21,7 +21,7 @@ use crate::{Latch, Signing};
 /// How often a member notes that it has a leader.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often it writes that to its disk while a standby is silent, and while all of them report.
+/// How often it writes that to its disk: when a standby has just fallen silent, and at least.
 const STORE_MILLIS: u64 = 5_000;
 const IDLE_STORE_MILLIS: u64 = 600_000;
 
@@ -83,13 +83,17 @@ impl Standbys {
     }
 
     /// Whether the file, which has `stored`, is to be replaced. After a crash, the outage counts from the stored time. That it
-    /// begins too early matters only if a standby was promoted meanwhile, and one that still reports was not.
+    /// begins too early matters only if a standby was promoted meanwhile, and one that still reports was not. A promotion
+    /// makes a standby silent, and most that stay silent are gone, so the interval doubles with each write.
     fn is_due(&self, stored: &Standbys) -> bool {
         let now = self.had_leader_at;
+        let age = now.abs_diff(stored.had_leader_at);
         let has_news = self.outages != stored.outages
             || self.reported.keys().ne(stored.reported.keys())
-            || self.reported.values().any(|at| now.abs_diff(*at) > SILENT_MILLIS);
-        let age = now.abs_diff(stored.had_leader_at);
+            || self
+                .reported
+                .values()
+                .any(|at| (SILENT_MILLIS + 1..=age.saturating_mul(2)).contains(&now.abs_diff(*at)));
         if has_news { age >= STORE_MILLIS } else { age >= IDLE_STORE_MILLIS && !self.reported.is_empty() }
     }
 
@@ -172,6 +176,19 @@ pub async fn note_standby(host: &impl IdentityHost, urls: Vec<String>) -> bool {
     true
 }
 
+/// Records when a member that stops last had a leader. Blocks the calling thread for the write.
+pub async fn note_stop(host: &impl IdentityHost) {
+    let shared = host.shared_identity();
+    let _only_writer = shared.standbys.stored.lock().await;
+    let state = shared.standbys.with(host, |state| state.clone());
+    if state.has_resumed
+        && !state.reported.is_empty()
+        && let Err(error) = shared.dir.write(StateFile::Standbys, &state)
+    {
+        tracing::warn!(%error, "cannot record the time of this stop; check the disk");
+    }
+}
+
 /// Keeps the file up to date, for as long as there are standbys.
 pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
     let standbys = &host.shared_identity().standbys;
@@ -184,8 +201,9 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> Infallible {
     };
     // Apart from the samples, so that a slow disk is no outage.
     let write = async {
+        // A later loss of the leader is written too, once.
+        host.leadership().wait_for_leader().await;
         loop {
-            host.leadership().wait_for_leader().await;
             standbys.store_if(host, Standbys::is_due).await;
             crate::sleep_until_aligned_tick(host, INTERVAL).await;
         }
@@ -294,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_written_often_only_while_a_standby_is_silent() {
+    fn the_file_is_written_often_only_when_a_standby_falls_silent() {
         let (mut state, mut stored) = (with_a_standby(), with_a_standby());
         let mut writes = |seconds: std::ops::RangeInclusive<u64>, reports: bool| -> Vec<u64> {
             let is_written = |second: &u64| {
@@ -312,10 +330,26 @@ mod tests {
             seconds.filter(is_written).collect()
         };
         assert_eq!(writes(1..=1_500, true), [600, 1_200]);
-        assert_eq!(writes(1_501..=1_520, false), [1_507, 1_512, 1_517], "it may have been promoted");
+        assert_eq!(writes(1_501..=1_520, false), [1_507, 1_514], "it may have been promoted");
+        assert_eq!(writes(1_521..=3_600, false), [1_528, 1_556, 1_612, 1_724, 1_948, 2_396, 2_996, 3_596]);
         let forgotten = 1_500 + FORGET_MILLIS / 1_000;
-        assert_eq!(writes(1_521..=forgotten + 3_600, false).last(), Some(&(forgotten + 2)));
+        assert_eq!(writes(3_601..=forgotten + 3_600, false).last(), Some(&forgotten));
         assert!(stored.reported.is_empty());
+    }
+
+    #[test]
+    fn the_loss_of_the_leader_is_written_once() {
+        let mut state = with_a_standby();
+        state.advance(1_000_000, true, u64::MAX);
+        let mut stored = state.clone();
+        state.advance(1_100_000, true, u64::MAX);
+        for (now, is_due) in [(1_101_000, false), (1_105_000, true), (9_000_000, false)] {
+            state.advance(now, false, 4_000);
+            assert_eq!(state.is_due(&stored), is_due, "{now}");
+            if is_due {
+                stored = state.clone();
+            }
+        }
     }
 
     #[test]
