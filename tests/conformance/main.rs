@@ -1,10 +1,11 @@
 //! Sends the same commands and requests to real etcd and to Cairn, and compares every answer.
 //!
-//! There are five parts:
+//! There are six parts:
 //!
 //! - `commands.txt` has etcdctl command lines, whose output and exit codes must be equal.
 //! - Sequences are some hundred random requests each over gRPC. Every field of every answer and error must be equal.
 //! - `json.txt` has requests to the JSON gateway.
+//! - Raw HTTP/1.1 and WebSocket exchanges must have the same headers, chunks and frames.
 //! - The metrics after the same calls must be equal.
 //! - The results of etcd's alerts and dashboards must be equal. This part runs with `--prometheus BINARY`.
 //!
@@ -30,6 +31,7 @@ mod pair;
 mod rules;
 mod sequence;
 mod watching;
+mod wire;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -135,8 +137,9 @@ fn run(options: &Options) -> Result<usize> {
     // All members have the same metrics, and with several members the numbers would differ more.
     if options.commands && pair::members() == 1 {
         json = json::run()?;
-        // The metrics are those of 3.7.
+        // The framing and the metrics are those of 3.7.
         if !pair::reference_is_3_5() {
+            failed += wire::run()?;
             failed += runtime.block_on(metrics::run(&rules))?;
             if let Some(prometheus) = &options.prometheus {
                 failed += runtime.block_on(dashboards::run(prometheus))?;

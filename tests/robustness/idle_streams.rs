@@ -54,7 +54,7 @@ fn idle_http_1_connections_do_not_keep_the_buffers_of_long_messages() -> Result<
         stream.get_mut().write_all(request.as_bytes())?;
         let lines = stream.by_ref().lines().map_while(Result::ok);
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-        ensure!(head[0] == "HTTP/1.1 200 OK" && !head.contains(&"connection: close".to_owned()), "{head:?}");
+        ensure!(head[0] == "HTTP/1.1 200 OK" && !head.contains(&"Connection: close".to_owned()), "{head:?}");
         Ok(stream)
     };
     let _warm: Vec<_> = (0..10).map(|_| connect()).collect::<Result<_>>()?;

@@ -115,7 +115,9 @@ impl MemberAnswer {
                 None => endpoints::answer(&self.0.member, &self.0.probe_metrics, request).await,
             },
         };
-        access.set_headers(origin.as_ref(), response.headers_mut());
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            access.set_headers(origin.as_ref(), response.headers_mut());
+        }
         response
     }
 

@@ -28,16 +28,16 @@ fn browsers_get_the_console_and_nobody_else_notices() {
             let (status, head, _) = ask_with(client, request, headers, "").await;
             assert_eq!(status, expected, "{request} {headers:?}");
             if status == 307 {
-                assert_eq!(header(&head, "location"), "console/");
+                assert_eq!(header(&head, "Location"), "console/");
             }
         }
         let (_, head, page) = ask_with(client, "GET /console/", PAGE, "").await;
         assert!(page.starts_with("<!doctype html>"), "{page}");
         assert!(
-            header(&head, "content-security-policy").starts_with("default-src 'none'; script-src 'self';")
+            header(&head, "Content-Security-Policy").starts_with("default-src 'none'; script-src 'self';")
         );
-        assert_eq!(header(&head, "x-frame-options"), "DENY");
-        let tag = [PAGE[0], ("If-None-Match", header(&head, "etag"))];
+        assert_eq!(header(&head, "X-Frame-Options"), "DENY");
+        let tag = [PAGE[0], ("If-None-Match", header(&head, "Etag"))];
         assert_eq!(ask_with(client, "GET /console/", &tag, "").await.0, 304);
         assert_eq!(ask_with(client, "GET /console/main.js", &tag, "").await.0, 200);
     });

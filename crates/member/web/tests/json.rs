@@ -119,6 +119,19 @@ fn too_long_requests_are_refused() {
     });
 }
 
+/// The limit that `docs/differences.md` states.
+#[test]
+fn a_transaction_may_have_42_levels() {
+    with_ports(async |client, _peer, _stop| {
+        for (levels, expected) in [(42, 200), (43, 400)] {
+            let put = json!({"success": [{"request_put": {"key": "YQ=="}}]});
+            let request = (1..levels).fold(put, |inner, _| json!({"success": [{"request_txn": inner}]}));
+            let (status, text) = ask(client, "POST /v3/kv/txn", &request.to_string()).await;
+            assert_eq!(status, expected, "{text}");
+        }
+    });
+}
+
 /// A stream of requests that stays open, and its answers, line by line.
 struct Stream {
     connection: BufReader<TcpStream>,
@@ -204,7 +217,7 @@ fn a_refused_stream_has_the_status_of_its_error() {
     with_ports(async |client, _peer, _stop| {
         let (status, text) = ask(client, "POST /v3/watch", "{").await;
         assert_eq!(status, 400, "{text}");
-        let error: Value = serde_json::from_str(&text).unwrap();
+        let error: Value = serde_json::from_str(text.split("\r\n").nth(1).expect("a chunk")).unwrap();
         let words = json!({
             "error": {
                 "grpc_code": 3, "http_code": 400, "message": "unexpected EOF", "http_status": "Bad Request", "code": 3
@@ -365,7 +378,7 @@ fn flags_restrict_hosts_and_origins() {
         let ask = async |request: &str, host: &str, origin: &str| {
             let (status, head, body) =
                 ask_with(client, request, &[("Host", host), ("Origin", origin)], "").await;
-            let allowed = "access-control-allow-origin: ";
+            let allowed = "Access-Control-Allow-Origin: ";
             let allowed = head.lines().find_map(|line| line.strip_prefix(allowed)).map(str::to_owned);
             (status, allowed, body)
         };
@@ -445,7 +458,7 @@ fn odd_paths_lead_to_the_clean_one() {
         ] {
             let (status, head, _) = ask_with(client, request, &[("Host", "x")], "{}").await;
             assert_eq!(status, 307, "{request}");
-            let place = head.lines().find_map(|line| line.strip_prefix("location: "));
+            let place = head.lines().find_map(|line| line.strip_prefix("Location: "));
             assert_eq!(place, Some(clean), "{request}");
         }
     });

@@ -156,7 +156,7 @@ fn only_valid_requests_become_sockets() {
 }
 
 #[test]
-fn a_long_response_is_one_message_of_many_fragments() {
+fn a_long_response_is_one_frame() {
     with_ports(async |client, _peer, _stop| {
         let value = "QUJD".repeat(2_500);
         for letter in ('a'..='z').chain('A'..='Z') {
@@ -179,9 +179,9 @@ fn a_long_response_is_one_message_of_many_fragments() {
                 events += 1;
             }
         }
-        // The first frame is text, and not the last of its message.
+        // The first frame is text, and the last of its message.
         let mut raw = Call::begin(client, "kv/range", &[]).await;
         raw.send(request).await;
-        assert_eq!(tokio::io::AsyncReadExt::read_u8(raw.0.get_mut()).await.unwrap(), 0x01);
+        assert_eq!(tokio::io::AsyncReadExt::read_u8(raw.0.get_mut()).await.unwrap(), 0x81);
     });
 }

@@ -57,6 +57,8 @@ pub(crate) async fn serve(
     });
     let mut builder = Builder::new();
     builder.header_read_timeout(None).max_headers(HEADERS).max_buf_size(HEAD).writev(true);
+    // Some clients know the names of headers only as Go spells them.
+    builder.title_case_headers(true);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service).with_upgrades());
     tokio::select! {
         biased;
@@ -64,6 +66,12 @@ pub(crate) async fn serve(
         () = closing => connection.as_mut().graceful_shutdown(),
     }
     connection.await.map_err(io::Error::other)
+}
+
+/// The head that accepts a WebSocket, with the spelling of etcd and RFC 6455, which hyper cannot write. Its length stays the same.
+fn respelled_upgrade(piece: &[u8]) -> Option<String> {
+    let head = str::from_utf8(piece.starts_with(b"HTTP/1.1 101 ").then_some(piece)?).ok()?;
+    Some(head.replace("\r\nSec-Websocket-", "\r\nSec-WebSocket-"))
 }
 
 /// A connection whose first bytes were read already, to find its version of HTTP.
@@ -116,6 +124,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Resumed<S> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.chunk.is_some()
+            && let Some(head) = pieces.first().and_then(|piece| respelled_upgrade(piece))
+        {
+            return Pin::new(&mut self.socket).poll_write(context, head.as_bytes());
+        }
         Pin::new(&mut self.socket).poll_write_vectored(context, pieces)
     }
 

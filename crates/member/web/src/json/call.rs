@@ -4,8 +4,8 @@
 //! So a response is converted in short steps, and only while the socket has room. Its piece of protobuf is kept meanwhile, which
 //! lets the budget see that the client holds memory.
 //!
-//! Over HTTP/1.1 a response is one chunk, which begins with its length. So a response of several steps is converted twice, and the
-//! first pass only counts its text. If it is not in memory as a whole, `grpc` sends it twice.
+//! A response is one chunk of HTTP/1.1 or one frame of a WebSocket, which begin with their length. So a response of several steps is
+//! converted twice, and the first pass only counts its text. If it is not in memory as a whole, `grpc` sends it twice.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -24,6 +24,7 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 
+use crate::json::duplex::LongFrame;
 use crate::json::long::{Converter, LONG};
 use crate::json::routes::Route;
 use crate::json::{admitted, translate};
@@ -75,7 +76,7 @@ pub(super) async fn begin(
     if let Some(memory) = memory {
         extensions.insert(memory);
     }
-    if empty.chunk.is_some() {
+    if empty.is_measured() {
         extensions.insert(WantsPreviews);
     }
     let call = services.call(route.method, metadata, extensions, messages);
@@ -166,8 +167,8 @@ pub(super) struct JsonResponses {
     kind: MessageDescriptor,
     /// For a long response that has begun.
     converter: Option<Converter>,
-    /// None if the response has no chunks, so that nothing is measured.
     pub(super) chunk: Option<LongChunk>,
+    pub(super) frame: Option<LongFrame>,
     measurement: Option<Box<Measurement>>,
     /// The bytes of text of the next response, once it is measured.
     total: Option<usize>,
@@ -197,6 +198,7 @@ impl JsonResponses {
             kind,
             converter: None,
             chunk: request.extensions().get().cloned(),
+            frame: request.extensions().get().cloned(),
             measurement: None,
             total: None,
             refused: None,
@@ -210,6 +212,11 @@ impl JsonResponses {
             client: admitted::client(request),
             deadline: None,
         }
+    }
+
+    /// Whether the transport needs the length of a response first. HTTP/1.0 and HTTP/2 do not.
+    fn is_measured(&self) -> bool {
+        self.chunk.is_some() || self.frame.is_some()
     }
 
     /// The next piece; an error is the last.
@@ -327,7 +334,7 @@ impl JsonResponses {
             else {
                 return Ok(None);
             };
-            let is_unmeasured = self.chunk.is_some() && self.measurement.is_none() && self.total.is_none();
+            let is_unmeasured = self.is_measured() && self.measurement.is_none() && self.total.is_none();
             if is_unmeasured && (buffered + 1..=buffered + self.source.len()).contains(&length) {
                 let start = Some((length, self.buffer.clone(), self.source.clone()));
                 self.measurement = Some(Box::new(Measurement { text: 0, start }));

@@ -1,16 +1,17 @@
-//! Both directions of a WebSocket, for one task. A long message is sent in fragments while it is produced.
+//! Both directions of a WebSocket, for one task. A long message is one frame, which is sent while it is produced.
 //!
-//! The library accepts only whole messages, so this writes the frames of a long one itself (RFC 6455, section 5.4). The
-//! library writes while it reads, to answer pings. So reading pauses during a fragment, and what the library has queued
+//! The library accepts only whole messages, so this writes the frames itself (RFC 6455, section 5.2). The
+//! library writes while it reads, to answer pings. So reading pauses during a frame, and what the library has queued
 //! is flushed before one begins.
 
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Poll, ready};
 
-use bytes::{Buf as _, BufMut as _};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::{SinkExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::io::AsyncWrite as _;
@@ -20,27 +21,41 @@ use crate::json::metered::Metered;
 
 type Stream = WebSocketStream<Metered>;
 
-/// The opcodes of a frame, and the bit that marks the last one of a message.
-const CONTINUATION: u8 = 0;
-const TEXT: u8 = 1;
-const FINAL: u8 = 0x80;
+/// The first byte of a frame that is a whole text message.
+const WHOLE_TEXT: u8 = 0x81;
+
+/// An extension of a call over a WebSocket, by which the body of its response announces a message of several parts.
+#[derive(Clone, Default)]
+pub(super) struct LongFrame(Arc<Mutex<Option<usize>>>);
+
+impl LongFrame {
+    /// Makes the next `length` bytes of the body one message.
+    pub(super) fn begin(&self, length: usize) {
+        *self.0.lock() = Some(length);
+    }
+
+    pub(super) fn take(&self) -> Option<usize> {
+        self.0.lock().take()
+    }
+}
 
 /// A WebSocket that one task reads and writes.
 pub(super) struct Duplex {
     stream: Mutex<Stream>,
-    is_within_frame: AtomicBool,
+    /// The bytes of the open frame that are not written yet.
+    left: AtomicUsize,
     /// Set once the client has sent a close frame or an invalid one. No data may follow the response to that.
     is_closing: AtomicBool,
 }
 
 impl Duplex {
     pub(super) fn new(stream: Stream) -> Duplex {
-        Duplex { stream: Mutex::new(stream), is_within_frame: false.into(), is_closing: false.into() }
+        Duplex { stream: Mutex::new(stream), left: 0.into(), is_closing: false.into() }
     }
 
     /// The next message of the client.
     pub(super) async fn next(&self) -> Option<Result<Message, Error>> {
-        let next = poll_fn(|context| match self.is_within_frame.load(Ordering::Relaxed) {
+        let next = poll_fn(|context| match self.left.load(Ordering::Relaxed) > 0 {
             true => Poll::Pending,
             false => self.stream.lock().poll_next_unpin(context),
         });
@@ -57,30 +72,31 @@ impl Duplex {
         self.stream.lock().get_ref().is_refused()
     }
 
-    /// Sends a part of a text message. A character may be split between two parts.
-    pub(super) async fn send(&self, text: Vec<u8>, is_first: bool, is_last: bool) -> Result<(), Error> {
-        poll_fn(|context| {
-            ready!(self.stream.lock().poll_flush_unpin(context))?;
-            Poll::Ready(match self.is_closing.load(Ordering::Relaxed) {
-                true => Err(Error::AlreadyClosed),
-                false => Ok(()),
-            })
-        })
-        .await?;
-        let frame = frame(&text, is_first, is_last);
-        drop(text);
-        let mut rest = &frame[..];
-        self.is_within_frame.store(true, Ordering::Relaxed);
+    /// Sends a text message, or its next part. The first of several parts comes with the `length` of all.
+    pub(super) async fn send(&self, text: Bytes, length: Option<usize>) -> Result<(), Error> {
+        let mut rest = text;
+        if self.left.load(Ordering::Relaxed) == 0 {
+            poll_fn(|context| self.stream.lock().poll_flush_unpin(context)).await?;
+            if self.is_closing.load(Ordering::Relaxed) {
+                return Err(Error::AlreadyClosed);
+            }
+            let length = length.unwrap_or(rest.len());
+            let head = head(length);
+            self.left.store(head.len() + length, Ordering::Relaxed);
+            rest = [&head, &rest[..]].concat().into();
+        }
+        let left = self.left.load(Ordering::Relaxed).checked_sub(rest.len());
+        let left = left.ok_or_else(|| io::Error::other("a frame does not have its announced length"))?;
         poll_fn(|context| {
             let mut stream = self.stream.lock();
             while !rest.is_empty() {
-                match ready!(Pin::new(stream.get_mut()).poll_write(context, rest))? {
+                match ready!(Pin::new(stream.get_mut()).poll_write(context, &rest))? {
                     0 => return Poll::Ready(Err(Error::Io(io::ErrorKind::WriteZero.into()))),
                     written => rest.advance(written),
                 }
             }
             ready!(Pin::new(stream.get_mut()).poll_flush(context))?;
-            self.is_within_frame.store(false, Ordering::Relaxed);
+            self.left.store(left, Ordering::Relaxed);
             // For the reader, which may have paused.
             context.waker().wake_by_ref();
             Poll::Ready(Ok(()))
@@ -94,21 +110,19 @@ impl Duplex {
     }
 }
 
-/// A frame of a server, which has no mask.
-fn frame(text: &[u8], is_first: bool, is_last: bool) -> Vec<u8> {
-    let mut frame = Vec::with_capacity(10 + text.len());
-    frame.put_u8(if is_first { TEXT } else { CONTINUATION } | if is_last { FINAL } else { 0 });
-    match text.len() {
-        length @ ..126 => frame.put_u8(length as u8),
-        length @ ..0x1_0000 => {
-            frame.put_u8(126);
-            frame.put_u16(length as u16);
+/// The start of a server's frame, which has no mask.
+fn head(length: usize) -> Vec<u8> {
+    let mut head = vec![WHOLE_TEXT];
+    match length {
+        ..126 => head.put_u8(length as u8),
+        126..0x1_0000 => {
+            head.put_u8(126);
+            head.put_u16(length as u16);
         }
-        length => {
-            frame.put_u8(127);
-            frame.put_u64(length as u64);
+        _ => {
+            head.put_u8(127);
+            head.put_u64(length as u64);
         }
     }
-    frame.put_slice(text);
-    frame
+    head
 }

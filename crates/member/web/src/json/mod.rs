@@ -58,7 +58,7 @@ pub(crate) const PREFIX: &str = "/v3/";
 /// The path where a user gets a token.
 pub(crate) const AUTHENTICATE: &str = "/v3/auth/authenticate";
 
-/// A header that etcd's gateway adds to responses.
+/// A header that etcd's gateway adds to successful responses.
 const GRPC_CONTENT_TYPE: (http::HeaderName, HeaderValue) = (
     http::HeaderName::from_static("grpc-metadata-content-type"),
     HeaderValue::from_static("application/grpc"),
@@ -175,24 +175,15 @@ impl Json {
                 Err(status) => return refusal::whole(&status),
             }
         };
-        let mut response = if route.method.kind() != MethodKind::Unary {
-            stream(responses).await
-        } else {
-            one(responses).await
-        };
-        let (name, value) = GRPC_CONTENT_TYPE;
-        response.headers_mut().insert(name, value);
-        response
+        if route.method.kind() == MethodKind::Unary { one(responses).await } else { stream(responses).await }
     }
 }
 
 /// The answer of a method that has one.
 async fn one(mut responses: JsonResponses) -> Response<Body> {
     match responses.next().await {
-        Some(Ok(Piece { text, is_last: true, .. })) => {
-            json(StatusCode::OK, Body::new(Full::new(Bytes::from(text))))
-        }
-        Some(Ok(first)) => json(StatusCode::OK, Body::new(Results::new(Some(first), responses, false))),
+        Some(Ok(Piece { text, is_last: true, .. })) => success(Body::new(Full::new(Bytes::from(text)))),
+        Some(Ok(first)) => success(Body::new(Results::new(Some(first), responses, false))),
         Some(Err(status)) => refusal::whole(&status),
         None => refusal::whole(&Status::internal("a call ended without an answer")),
     }
@@ -203,11 +194,16 @@ async fn one(mut responses: JsonResponses) -> Response<Body> {
 async fn stream(mut responses: JsonResponses) -> Response<Body> {
     match responses.next().await {
         Some(Err(status)) => refusal::of_stream(&status),
-        first => {
-            let first = first.and_then(Result::ok);
-            json(StatusCode::OK, Body::new(Results::new(first, responses, true)))
-        }
+        Some(Ok(first)) => success(Body::new(Results::new(Some(first), responses, true))),
+        // As in etcd, it is chunked and has no type.
+        None => Response::new(Body::new(Results::new(None, responses, true))),
     }
+}
+
+fn success(body: Body) -> Response<Body> {
+    let mut response = json(StatusCode::OK, body);
+    response.headers_mut().extend([GRPC_CONTENT_TYPE]);
+    response
 }
 
 fn json(status: StatusCode, body: Body) -> Response<Body> {

@@ -1,7 +1,9 @@
 //! Errors as JSON.
 
-use http::{Response, StatusCode};
-use http_body_util::Full;
+use http::header::WWW_AUTHENTICATE;
+use http::{HeaderValue, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
 use hyper::body::Bytes;
 use serde::Serialize;
 use tonic::body::Body;
@@ -30,12 +32,17 @@ struct InStream<'a> {
 pub(super) fn whole(status: &Status) -> Response<Body> {
     let (code, message) = (status.code() as i32, status.message());
     let text = serde_json::to_vec(&Whole { error: message, code, message }).unwrap_or_default();
-    super::json(http_status(status.code()), Body::new(Full::new(Bytes::from(text))))
+    let mut response = super::json(http_status(status.code()), Body::new(Full::new(Bytes::from(text))));
+    if status.code() == Code::Unauthenticated {
+        response.headers_mut().extend(HeaderValue::try_from(message).ok().map(|why| (WWW_AUTHENTICATE, why)));
+    }
+    response
 }
 
-/// The answer to a call that failed before its stream began.
+/// The answer to a call that failed before its stream began. It has no length, so that it is a chunk, as in etcd.
 pub(super) fn of_stream(status: &Status) -> Response<Body> {
-    super::json(http_status(status.code()), Body::new(Full::new(Bytes::from(in_stream(status)))))
+    let line = Ok::<_, Status>(Frame::data(Bytes::from(in_stream(status))));
+    super::json(http_status(status.code()), Body::new(StreamBody::new(futures_util::stream::iter([line]))))
 }
 
 /// The last line of a stream that ends in an error.

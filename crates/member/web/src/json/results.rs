@@ -43,9 +43,13 @@ impl Results {
         let (before, after): (&[u8], &[u8]) =
             if self.is_stream { (b"{\"result\":", b"}\n") } else { (b"", b"") };
         if let Some(total) = total
-            && let Some(chunk) = self.responses.as_ref().and_then(|responses| responses.chunk.as_ref())
+            && let Some(responses) = &self.responses
         {
-            chunk.begin(before.len() + total + after.len());
+            if let Some(chunk) = &responses.chunk {
+                chunk.begin(before.len() + total + after.len());
+            } else if let Some(frame) = &responses.frame {
+                frame.begin(before.len() + total + after.trim_ascii_end().len());
+            }
         }
         if !self.is_stream {
             self.responses.take_if(|_| is_last);

@@ -25,7 +25,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::endpoints;
-use crate::json::duplex::Duplex;
+use crate::json::duplex::{Duplex, LongFrame};
 use crate::json::metered::Metered;
 use crate::json::{Json, admitted};
 
@@ -37,9 +37,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The subprotocol before a token: pages can set subprotocols and cookies, but no other header.
 const BEARER: &str = "Bearer";
-
-/// A longer line is sent in fragments of about so many bytes.
-const FRAGMENT: usize = 16 << 10;
 
 /// Whether a request is for a WebSocket.
 pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
@@ -73,8 +70,8 @@ impl WebSocket {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         let answers = response.headers_mut();
-        answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         answers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+        answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         answers.extend(accept_value(key).map(|proof| (SEC_WEBSOCKET_ACCEPT, proof)));
         if protocols(headers).is_some_and(|protocols| protocols.starts_with(BEARER)) {
             answers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
@@ -93,7 +90,7 @@ impl WebSocket {
     }
 
     /// Makes the call and sends its responses, until there are no more or the connection is closed.
-    pub(crate) async fn serve(self, json: &Json, services: &Services) {
+    pub(crate) async fn serve(mut self, json: &Json, services: &Services) {
         let upgraded = match self.upgrade.await {
             Ok(upgraded) => Metered::new(
                 TokioIo::new(upgraded),
@@ -105,9 +102,11 @@ impl WebSocket {
         let socket = Duplex::new(ServerBuilder::new().limits(limits).serve(upgraded));
         let (sender, body) = Channel::new(1);
         let reading = std::pin::pin!(read(&socket, sender));
+        let long = LongFrame::default();
+        self.call.extensions_mut().insert(long.clone());
         let answering = async {
             let response = json.answer(services, &self.call, &mut Some(body)).await;
-            write(response.into_body(), &socket).await;
+            write(response.into_body(), &long, &socket).await;
         };
         match futures_util::future::select(reading, std::pin::pin!(answering)).await {
             futures_util::future::Either::Left(((), _)) => {}
@@ -142,29 +141,18 @@ async fn read(messages: &Duplex, sender: Sender<Bytes, Status>) {
     }
 }
 
-/// Sends each line of a body as a message, and closes the socket.
-async fn write(mut body: Body, socket: &Duplex) {
-    // What was not sent of the current line, and whether that is all of it.
-    let (mut rest, mut is_first) = (Vec::new(), true);
+/// Sends each response of a body as one frame, since some clients parse frame by frame, and closes the socket.
+async fn write(mut body: Body, long: &LongFrame, socket: &Duplex) {
     while let Some(frame) = body.frame().await {
-        // An error cuts a line short, whose message must not be completed.
+        // An error cuts a response short, whose frame must not be completed.
         let Ok(frame) = frame else { return };
-        let Ok(piece) = frame.into_data() else { continue };
-        for part in piece.split_inclusive(|byte| *byte == b'\n') {
-            let is_last = part.ends_with(b"\n");
-            rest.extend_from_slice(if is_last { part.trim_ascii_end() } else { part });
-            let is_due = if is_last { !is_first || !rest.is_empty() } else { rest.len() >= FRAGMENT };
-            if is_due {
-                if socket.send(std::mem::take(&mut rest), is_first, is_last).await.is_err() {
-                    return;
-                }
-                is_first = is_last;
-            }
+        let Ok(mut piece) = frame.into_data() else { continue };
+        piece.truncate(piece.len() - usize::from(piece.ends_with(b"\n")));
+        if socket.send(piece, long.take()).await.is_err() {
+            return;
         }
     }
-    if is_first && rest.is_empty() || socket.send(rest, is_first, true).await.is_ok() {
-        let _ = socket.close().await;
-    }
+    let _ = socket.close().await;
 }
 
 fn refusal(status: StatusCode) -> Response<Body> {
