@@ -139,7 +139,7 @@ async fn obstacles_to_a_migration_are_reported_before_it_starts() -> Result<()> 
 #[ignore = "needs etcd"]
 async fn the_check_warns_if_clients_without_a_login_would_be_locked_out() -> Result<()> {
     for etcd in [Etcd, LaterEtcd] {
-        let cluster = start(plan(&[etcd])).await?;
+        let cluster = start(plan(&[etcd]).flags(&["--bcrypt-cost=4"])).await?;
         let endpoints = cluster.endpoints(&[0]);
         let (is_fit, said) = Migration::start(&endpoints, &[])?.ends().await?;
         ensure!(is_fit && !said.contains("Patroni"), "{said}");
