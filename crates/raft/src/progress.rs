@@ -27,6 +27,7 @@ pub(crate) enum Flow {
         waiting: bool,
         /// An append for this place was sent, and may still be on its way.
         sent: bool,
+        search: Option<Search>,
     },
     /// Without waiting for responses, as much as the window holds.
     Replicate {
@@ -41,6 +42,16 @@ pub(crate) enum Flow {
         /// Ticks since the last step was taken.
         ticks: u64,
     },
+}
+
+/// The search on disk for the last entry before `next` that can match. It goes back in steps that double, and then bisects.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Search {
+    /// The follower has no higher term before `next`.
+    term: Term,
+    /// This entry has no higher term, or the disk has dropped it.
+    low: Index,
+    step: u64,
 }
 
 /// Appends that are not acknowledged.
@@ -113,7 +124,7 @@ impl Progress {
         Progress {
             matched: Index(0),
             next: next.max(Index(1)),
-            flow: Flow::Probe { waiting: false, sent: false },
+            flow: Flow::Probe { waiting: false, sent: false, search: None },
             snapshot: Index(0),
             commit_sent: Index(0),
             announced: Announced::default(),
@@ -159,8 +170,9 @@ impl Progress {
         }
     }
 
-    /// Takes the rejection of an append after `prev`; `hint` may match. False if the rejection is old.
-    pub(crate) fn reject(&mut self, prev: Index, hint: Index) -> bool {
+    /// Takes the rejection of an append after `prev`; `hint` may match, unless its term is above `term`, which is 0 if
+    /// unknown. False if the rejection is old.
+    pub(crate) fn reject(&mut self, prev: Index, hint: Index, term: Term) -> bool {
         match self.flow {
             Flow::Replicate { .. } if prev > self.matched => {
                 self.probe();
@@ -170,13 +182,35 @@ impl Progress {
                 // The follower rejects an index that it has acknowledged. It would reject the same append again and
                 // again, so the next one waits for a heartbeat.
                 let waiting = prev == self.matched;
+                let search = (term > Term(0)).then_some(Search { term, low: self.matched, step: 0 });
                 self.next = prev.min(hint.next()).max(self.matched.next());
                 self.commit_sent = self.commit_sent.min(self.next.prev());
-                self.flow = Flow::Probe { waiting, sent: false };
+                self.flow = Flow::Probe { waiting, sent: false, search };
                 true
             }
             _ => false,
         }
+    }
+
+    /// The entry after which the disk is to be read.
+    pub(crate) fn next_read(&self) -> Index {
+        let high = self.next.prev();
+        let Flow::Probe { search: Some(search), .. } = &self.flow else { return high };
+        Index(high.0 - search.step.min((high.0 - search.low.0) / 2))
+    }
+
+    /// Takes the term at [`Progress::next_read`], if the disk has it. True if the next append follows that entry.
+    pub(crate) fn narrow(&mut self, term: Option<Term>) -> bool {
+        let index = self.next_read();
+        if let Flow::Probe { search: Some(search), .. } = &mut self.flow {
+            // Planted: probe-entry-by-entry.
+            if index > search.low && term > Some(search.term) && !crate::planted::is("probe-entry-by-entry") {
+                (self.next, search.step) = (index, search.step.saturating_mul(2).max(1));
+            } else {
+                search.low = index;
+            }
+        }
+        self.next.prev() == index
     }
 
     pub(crate) fn replicate(&mut self) {
@@ -188,7 +222,7 @@ impl Progress {
     pub(crate) fn probe(&mut self) {
         self.next = self.matched.next();
         self.commit_sent = self.commit_sent.min(self.matched);
-        self.flow = Flow::Probe { waiting: false, sent: false };
+        self.flow = Flow::Probe { waiting: false, sent: false, search: None };
     }
 
     /// Forgets all acknowledgements. The next append finds out where the member's log ends.
@@ -212,13 +246,13 @@ impl Progress {
     /// The sender of a snapshot at `index` says that it arrived. The append after the next heartbeat will show.
     pub(crate) fn snapshot_arrived(&mut self, index: Index) {
         self.next = self.matched.max(index).next();
-        self.flow = Flow::Probe { waiting: true, sent: false };
+        self.flow = Flow::Probe { waiting: true, sent: false, search: None };
     }
 
     /// The snapshot was lost. The next attempt waits for a heartbeat's response.
     pub(crate) fn snapshot_lost(&mut self) {
         self.probe();
-        self.flow = Flow::Probe { waiting: true, sent: false };
+        self.flow = Flow::Probe { waiting: true, sent: false, search: None };
     }
 
     /// Makes the append after `next - 1`, and notes that it is sent. A repeated probe leaves the entries out.
@@ -226,7 +260,7 @@ impl Progress {
         let prev_index = self.next.prev();
         self.commit_sent = commit;
         match &mut self.flow {
-            Flow::Probe { waiting, sent } => {
+            Flow::Probe { waiting, sent, .. } => {
                 *waiting = true;
                 if std::mem::replace(sent, true) {
                     entries.clear();

@@ -3,6 +3,7 @@
 
 mod against_models;
 mod deferred_appends;
+mod diverged_logs;
 mod forged_messages;
 mod golden;
 mod heartbeats;

@@ -46,9 +46,9 @@ impl Leader {
                         progress.await_snapshot(log.applied());
                         state.out.snapshots_wanted.push(*id);
                     } else if progress.active && progress.has_room(window) && progress.reading.is_none() {
-                        progress.reading = Some(prev_index);
-                        let (upto, bytes) = (log.begin(), limits.append_bytes);
-                        state.out.log_reads.push(LogRead { to: *id, after: prev_index, upto, bytes });
+                        let (after, upto, bytes) = (progress.next_read(), log.begin(), limits.append_bytes);
+                        progress.reading = Some(after);
+                        state.out.log_reads.push(LogRead { to: *id, after, upto, bytes });
                     }
                     break;
                 };
@@ -106,12 +106,12 @@ impl Leader {
             Body::AppendResponse { index, reject: Some(Rejection { hint, hint_term }) } => {
                 progress.active = true;
                 // The follower has `hint_term` there, so this log can match only at entries with that term or a lower
-                // one.
+                // one. If memory has none, the search continues on disk.
                 let hint = match hint_term.0 {
                     0 => hint,
                     _ => state.log.last_not_above(hint, hint_term).0,
                 };
-                progress.reject(index, hint);
+                progress.reject(index, hint, hint_term);
             }
             Body::HeartbeatResponse { context } => {
                 let beat = Beat::decode(&context);
@@ -162,7 +162,10 @@ impl Leader {
             return;
         }
         // The follower may need other entries by now.
-        if progress.next.prev() != prev.0 || known || !progress.has_room(window) {
+        if progress.next_read() != prev.0 || known || !progress.has_room(window) {
+            return;
+        }
+        if !progress.narrow((!entries.is_empty()).then_some(prev.1)) {
             return;
         }
         if entries.is_empty() {

@@ -1,7 +1,7 @@
 //! A run in which links and disks are slow for good, and the timeouts are as etcd advises for that.
 //!
 //! After some faults, every kind of request must complete at every member. A member that lags must then fill its link, and be
-//! sent little more than it lacks.
+//! sent little more than it lacks. So must a former leader whose log has diverged.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,6 +13,7 @@ use api::etcdserverpb::{
 };
 use api::v3lockpb::LockRequest;
 use bytes::Bytes;
+use duties::leadership;
 use service::{cluster, leases, locks};
 
 use super::Plan;
@@ -75,6 +76,7 @@ pub(crate) fn run(seed: u64) -> Checked {
     world.clients_stopped = true;
     world.verifier().check_linearizability()?;
     under_one_leader(&mut world, catch_up)?;
+    under_one_leader(&mut world, diverge)?;
     world.run_for(20 * SECOND)?;
     world.verifier().check_final_state()
 }
@@ -145,23 +147,64 @@ pub(super) async fn request_each_kind(thread: &Thread<'_>, lease: i64) -> Result
     send(ClientRequest::Revoke(LeaseRevokeRequest { id: lease })).await
 }
 
+fn applied(world: &World, machine: usize) -> u64 {
+    world.slots[machine].member().map_or(0, |member| member.applied_index())
+}
+
 fn catch_up(world: &mut World, leader: usize) -> Late {
     let late = (leader + 1) % world.env.plan.members;
-    let applied = |world: &World, at: usize| world.slots[at].member().map_or(0, |one| one.applied_index());
     world.run_for(3 * SECOND)?;
     world.env.network.link(leader, late).cut = true;
+    let is_committed = write_missed(world, leader)?;
+    world.env.network.heal();
+    if is_committed { rejoin(world, leader, late) } else { Ok(Some("the others do not commit".to_owned())) }
+}
+
+/// The leader is cut off with uncommitted entries. The others write, and change their leader again, so that the last one does
+/// not know where the logs part.
+fn diverge(world: &mut World, old: usize) -> Late {
+    let others: Vec<_> = (0..world.env.plan.members).filter(|machine| *machine != old).collect();
+    world.run_for(3 * SECOND)?;
+    for &other in &others {
+        world.env.network.link(old, other).cut = true;
+        world.env.network.link(other, old).cut = true;
+    }
+    for _ in 0..=world.env.random.below(2 * MISSED_VALUES) {
+        world.send_as_admin(old, ClientRequest::Put(PutRequest { key: "lost".into(), ..Default::default() }));
+    }
+    let leader = |world: &mut World| world.leadership().map(|(at, _)| at).filter(|at| *at != old);
+    run_until(world, 60 * SECOND, |world| leader(world).is_some())?;
+    let first = leader(world).ok_or_else(|| Violation("the others elect no leader".to_owned()))?;
+    let is_committed = write_missed(world, first)?;
+    let successor = others.iter().rfind(|at| **at != first).and_then(|at| world.slots[*at].identity.as_ref());
+    if let Some(id) = successor.map(|identity| identity.id) {
+        run_until(world, 30 * SECOND, |world| {
+            others.iter().all(|at| applied(world, *at) >= applied(world, first))
+        })?;
+        world.run_as_admin(first, async move |thread| leadership::start_transfer(thread, id));
+    }
+    world.run_for(3 * SECOND)?;
+    world.env.network.heal();
+    if let Some(last) = world.leadership().filter(|_| is_committed)
+        && let Some(late) = rejoin(world, last.0, old)?
+    {
+        ensure!(world.leadership() != Some(last), "as a former leader, {late}{}", world.describe_members());
+    }
+    Ok(None)
+}
+
+/// False if the values are not committed.
+fn write_missed(world: &mut World, leader: usize) -> Result<bool, Violation> {
     let (before, value) = (applied(world, leader), Bytes::from(vec![1; VALUE_BYTES as usize]));
     for _ in 0..MISSED_VALUES {
         let put = PutRequest { key: "missed".into(), value: value.clone(), ..PutRequest::default() };
         world.send_as_admin(leader, ClientRequest::Put(put));
     }
-    let is_committed =
-        run_until(world, 30 * SECOND, |world| applied(world, leader) >= before + MISSED_VALUES)?;
-    world.env.network.heal();
-    if !is_committed {
-        return Ok(Some("the others do not commit".to_owned()));
-    }
+    run_until(world, 30 * SECOND, |world| applied(world, leader) >= before + MISSED_VALUES)
+}
 
+/// Judges the return of a member that has missed those values.
+fn rejoin(world: &mut World, leader: usize, late: usize) -> Late {
     let (goal, lacks) = (applied(world, leader), MISSED_VALUES * VALUE_BYTES);
     let line = world.env.network.link(leader, late).line;
     // A tick is at least a round trip. The leader needs some of both to find the end of the member's log.

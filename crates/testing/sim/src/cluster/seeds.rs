@@ -91,6 +91,7 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("hasty-elections", "slow-disks", "the election timer runs while a vote is being written"),
     ("late-round-ignored", "distance", "only the last read round counts, so a slow member completes no read"),
     ("heartbeat-resets-window", "distance", "a response to a heartbeat has all entries from the WAL sent again"),
+    ("probe-entry-by-entry", "distance", "a former leader is sent an append for each entry that it has lost"),
     ("commit-beyond-match", "storm", "heartbeats carry a commit index beyond the match"),
     ("truncate-on-old-append", "storm", "5.3: an old append cuts the log"),
     ("range-without-round", "storm", "a linearizable range is read without a read round"),
