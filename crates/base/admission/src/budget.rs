@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use serde::Deserialize;
 
-use crate::connection::{ALLOWANCE, Allowance, Arrivals, Connection, SMALL};
+use crate::connection::{ALLOWANCE, Allowance, Arrivals, Connection, SMALL, Windows};
 use crate::gauge::Gauge;
 use crate::limit::Shares;
 use crate::pool::{Grant, Pool, Usage, Waiting};
@@ -274,16 +274,17 @@ impl Budget {
 
     /// The same for one connection.
     pub fn window_of(&self, connection: &Connection) -> usize {
-        self.stream_window().max(connection.wide_window())
+        self.stream_window().max(connection.windows().initial)
     }
 
-    /// Sets the final window of a connection, after its first request that was longer than [`Budget::stream_window`]. A wider
-    /// one saves round trips, but fewer requests can wait: about 170 of a distant client. It never shrinks again, since Go's
-    /// `net/http` can send a frame after it has acknowledged a smaller window, and h2 would reset that stream.
+    /// Sets the final windows of a connection, after its first request that was longer than [`Budget::stream_window`]. Distance
+    /// widens only streams that are being read, so that as many requests can wait as of a near client. No window shrinks again,
+    /// since Go's `net/http` can send a frame after it has acknowledged a smaller one, and h2 would reset that stream.
     pub fn settle_window(&self, connection: &Connection, is_distant: bool) {
-        let wide = self.0.limit.load(Relaxed) / if is_distant { 512 } else { 4096 };
+        let share = |divisor: usize| (self.0.limit.load(Relaxed) / divisor).min(WIDE_STREAM_WINDOW);
         // Requests that wait have reserved only the present window.
-        connection.widen_once(if connection.held(Queue) == 0 { wide.min(WIDE_STREAM_WINDOW) } else { 0 });
+        let initial = if connection.held(Queue) == 0 { share(4096) } else { 0 };
+        connection.widen_once(Windows { initial, reading: if is_distant { share(512) } else { initial } });
     }
 
     /// The progress of the long requests of all connections.

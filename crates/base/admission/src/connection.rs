@@ -31,9 +31,18 @@ struct Account {
     lists: AtomicUsize,
     received: AtomicU64,
     arrivals: Arrivals,
-    wide_window: OnceLock<usize>,
+    windows: OnceLock<Windows>,
     is_blocked: AtomicBool,
     unblocked: Notify,
+}
+
+/// The bytes to which the window of a stream may grow.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Windows {
+    /// From its start, and so while it waits for memory.
+    pub initial: usize,
+    /// Once it is being read.
+    pub reading: usize,
 }
 
 /// The progress of long requests.
@@ -119,13 +128,13 @@ impl Connection {
         &self.0.arrivals
     }
 
-    pub(crate) fn widen_once(&self, bytes: usize) {
-        self.0.wide_window.get_or_init(|| bytes);
+    pub(crate) fn widen_once(&self, windows: Windows) {
+        self.0.windows.get_or_init(|| windows);
     }
 
-    /// The bytes to which the window of its streams may grow; 0 at first.
-    pub fn wide_window(&self) -> usize {
-        self.0.wide_window.get().copied().unwrap_or(0)
+    /// The windows of its streams; 0 at first.
+    pub fn windows(&self) -> Windows {
+        self.0.windows.get().copied().unwrap_or_default()
     }
 
     /// Records a write to the socket, which is blocked if the socket had no room.

@@ -45,7 +45,7 @@ mod stream_buffer;
 mod tests;
 
 pub use budget::{Budget, CALL_BYTES, Class, Client, Mode, Overloaded, Permit, Resource, WIDE_STREAM_WINDOW};
-pub use connection::{Arrivals, Connection, OpenList, SMALL};
+pub use connection::{Arrivals, Connection, OpenList, SMALL, Windows};
 pub use limit::{MemoryLimit, Shares, parse_size, system_limit};
 pub use machine::Machine;
 pub use pace::PACED_KEYS;

@@ -91,7 +91,8 @@ async fn room_once_blocked(
         // What one request finds holds for all, since reading it lets the uploads advance a little.
         awaited.stops.fetch_add(has_stopped.into(), Relaxed);
         own.long_stops.fetch_add((ticks == BLOCKED_TICKS).into(), Relaxed);
-        if own.long_stops.load(Relaxed) > long_stops {
+        // h2 would let a client use the credit of a stream before it is granted.
+        if own.long_stops.load(Relaxed) > long_stops || body.buffered() > budget.window_of(connection) {
             return budget.charge(Resource::Queue, &client, bytes);
         }
         if awaited.stops.load(Relaxed) > stops

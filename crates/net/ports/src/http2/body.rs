@@ -2,6 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
@@ -10,6 +11,8 @@ use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
+
+use super::credit::{Credit, Owed};
 
 /// The body of a request over any version of HTTP.
 pub struct RequestBody {
@@ -21,7 +24,7 @@ pub struct RequestBody {
 enum Rest {
     Nothing,
     /// With what is left of its `content-length`.
-    Http2(RecvStream, Option<u64>),
+    Http2(RecvStream, Option<u64>, Option<Owed>),
     Http1(Box<Incoming>),
 }
 
@@ -41,7 +44,7 @@ impl RequestBody {
 
     /// The bytes that occupy the window of its stream.
     pub(crate) fn buffered(&mut self) -> usize {
-        if let Rest::Http2(stream, _) = &mut self.rest { stream.flow_control().used_capacity() } else { 0 }
+        if let Rest::Http2(stream, ..) = &mut self.rest { stream.flow_control().used_capacity() } else { 0 }
     }
 
     /// Makes data that were read the next to be read again.
@@ -54,7 +57,7 @@ impl RequestBody {
         RequestBody { first: Bytes::new(), rest: Rest::Http1(Box::new(body)) }
     }
 
-    pub(super) fn http2(mut stream: RecvStream, headers: &HeaderMap) -> RequestBody {
+    pub(super) fn http2(mut stream: RecvStream, headers: &HeaderMap, credit: &Arc<Credit>) -> RequestBody {
         let mut next = || match poll_data(&mut stream, &mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(Ok(data))) => data,
             // The next poll returns an error again.
@@ -65,7 +68,8 @@ impl RequestBody {
             return RequestBody { first, rest: Rest::Nothing };
         }
         let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-        let rest = Rest::Http2(stream, length.map(|length| length.saturating_sub(first.len() as u64)));
+        let left = length.map(|length| length.saturating_sub(first.len() as u64));
+        let rest = Rest::Http2(stream, left, Some(Owed::new(credit)));
         RequestBody { first, rest }
     }
 }
@@ -83,9 +87,10 @@ impl http_body::Body for RequestBody {
         }
         match &mut self.rest {
             Rest::Nothing => Poll::Ready(None),
-            Rest::Http2(stream, left) => Poll::Ready(ready!(poll_data(stream, context)).map(|data| {
+            Rest::Http2(stream, left, owed) => Poll::Ready(ready!(poll_data(stream, context)).map(|data| {
                 let data = data.map_err(io::Error::other)?;
                 *left = left.map(|left| left.saturating_sub(data.len() as u64));
+                owed.take_if(|owed| owed.grant_after(data.len(), stream));
                 Ok(Frame::data(data))
             })),
             Rest::Http1(body) => Pin::new(&mut **body).poll_frame(context).map_err(io::Error::other),
@@ -96,7 +101,7 @@ impl http_body::Body for RequestBody {
         self.first.is_empty()
             && match &self.rest {
                 Rest::Nothing => true,
-                Rest::Http2(stream, _) => stream.is_end_stream(),
+                Rest::Http2(stream, ..) => stream.is_end_stream(),
                 Rest::Http1(body) => body.is_end_stream(),
             }
     }
@@ -104,7 +109,7 @@ impl http_body::Body for RequestBody {
     fn size_hint(&self) -> SizeHint {
         let left = match &self.rest {
             Rest::Nothing => Some(0),
-            Rest::Http2(_, left) => *left,
+            Rest::Http2(_, left, _) => *left,
             Rest::Http1(body) => return body.size_hint(),
         };
         left.map_or_else(SizeHint::default, |left| {

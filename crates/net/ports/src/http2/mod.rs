@@ -10,9 +10,11 @@
 //! | `streams`, `wakers` | run the requests of a connection, with their deadlines |
 //! | `head`, `body` | the parts of a request; equal heads are shared |
 //! | `response` | sends a response as the windows allow, and counts it while the client does not read |
+//! | `credit` | widens the window of a stream that is being read |
 //! | `keepalive` | pings a silent client |
 
 mod body;
+mod credit;
 mod head;
 mod keepalive;
 mod response;
@@ -27,7 +29,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use admission::{Resource, WIDE_STREAM_WINDOW};
+use admission::{Resource, WIDE_STREAM_WINDOW, Windows};
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::has_budget_remaining;
@@ -40,6 +42,7 @@ pub(crate) use head::head_bytes;
 use crate::Http2;
 use crate::handler::{Client, Protocols, RequestHandler};
 use crate::http_limits::CONNECTION_WINDOW;
+use credit::{Credit, Crediting};
 use keepalive::Keepalive;
 use streams::Streams;
 
@@ -66,13 +69,16 @@ pub(crate) async fn serve(
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut stream_window = answer.budget().map_or(WIDE_STREAM_WINDOW, |budget| budget.stream_window());
-    let handshake = Box::pin(settings.builder(stream_window).handshake(&mut socket));
+    let credit = Arc::new(Credit::default());
+    let handshake =
+        Box::pin(settings.builder(stream_window).handshake(Crediting::new(&mut socket, Arc::clone(&credit))));
     let mut connection = handshake.await.map_err(io::Error::other)?;
     let mut keepalive =
         connection.ping_pong().and_then(|pings| Keepalive::new(pings, &settings, &client.connection));
     let (account, mut window) = (client.connection.clone(), CONNECTION_WINDOW);
     let (mut closing, mut unconfirmed, mut received_at_goaway) = (pin!(closing.fuse()), None, None);
-    let (mut streams, mut requests) = (Streams::new(answer, client, protocols), VecDeque::new());
+    let (mut streams, mut requests) =
+        (Streams::new(answer, client, protocols, Arc::clone(&credit)), VecDeque::new());
     // Ready with false once the connection has ended, and with true if it has more to do.
     let mut turn = |context: &mut Context<'_>| {
         if closing.as_mut().poll(context).is_ready() {
@@ -91,9 +97,10 @@ pub(crate) async fn serve(
                 let Some(request) = next else { return Poll::Ready(Ok(false)) };
                 requests.push_back(request.map_err(io::Error::other)?);
             }
-            let wide = account.wide_window();
+            let Windows { initial, reading: wide } = account.windows();
             // This fails until the client has acknowledged the first settings.
             if wide > stream_window && connection.set_initial_window_size(wide as u32).is_ok() {
+                credit.withhold(wide.saturating_sub(initial.max(stream_window)));
                 stream_window = wide;
                 // The next turn sends it.
                 context.waker().wake_by_ref();

@@ -19,6 +19,7 @@ use tokio::time::{Sleep, sleep};
 use tonic::body::Body;
 
 use super::RequestBody;
+use super::credit::Credit;
 use super::head::Heads;
 use super::response::{self, Backlog, Sender};
 use super::wakers::{SlotWaker, Woken};
@@ -41,6 +42,7 @@ pub(super) struct Streams<A, F> {
     answer: A,
     client: Arc<Client>,
     protocols: Protocols,
+    credit: Arc<Credit>,
     slots: Vec<Slot<F>>,
     free: Vec<usize>,
     cells: Vec<Cell<F>>,
@@ -72,13 +74,14 @@ enum Phase<F> {
 }
 
 impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
-    pub(super) fn new(answer: A, client: Arc<Client>, protocols: Protocols) -> Self {
+    pub(super) fn new(answer: A, client: Arc<Client>, protocols: Protocols, credit: Arc<Credit>) -> Self {
         Streams {
             backlog: Backlog::new(answer.budget(), client.connection.clone()),
             heads: Heads::default(),
             answer,
             client,
             protocols,
+            credit,
             slots: Vec::new(),
             free: Vec::new(),
             cells: Vec::new(),
@@ -136,7 +139,7 @@ impl<A: RequestHandler, F: Future<Output = Reply>> Streams<A, F> {
         call: impl Fn(&A, &Client, GrpcRequest) -> F,
     ) {
         let ((parts, body), is_backlogged) = (request.into_parts(), self.backlog.is_full());
-        let body = RequestBody::http2(body, &parts.headers);
+        let body = RequestBody::http2(body, &parts.headers, &self.credit);
         let phase = if !calls::is_grpc(&parts.headers) || self.protocols == Protocols::Http {
             if is_backlogged {
                 return respond.send_reset(Reason::REFUSED_STREAM);

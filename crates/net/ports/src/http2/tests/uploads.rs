@@ -128,12 +128,13 @@ async fn a_client_that_stops_sending_causes_no_refusal_for_another() {
 
 #[tokio::test(start_paused = true)]
 async fn the_first_long_request_settles_the_window_and_it_never_shrinks() {
-    // The limit in MiB, the first requests with their link, and the window in KiB.
-    for (limit, count, link, window) in [
-        (512, 1, Link::Direct(1), 256),
-        (512, 1, Link::Direct(2), 1024),
-        (512, 20, Link::Direct(2), 256),
-        (8192, 1, Link::Direct(1), 2048),
+    // The limit in MiB, the first requests with their link, and the windows of an unread and a read stream in KiB.
+    for (limit, count, link, window, wide) in [
+        (512, 1, Link::Direct(1), 256, 256),
+        (512, 1, Link::Direct(2), 256, 1024),
+        (512, 20, Link::Direct(2), 256, 1024),
+        (2048, 1, Link::Direct(2), 512, 4096),
+        (8192, 1, Link::Direct(1), 2048, 2048),
     ] {
         let budget = Budget::new(Mode::Enforce, Some(limit * MIB), 1);
         let mut clients = [client_of(&budget).await];
@@ -144,5 +145,52 @@ async fn the_first_long_request_settles_the_window_and_it_never_shrinks() {
         unread.reserve_capacity(1 << 30);
         sleep(SECOND).await;
         assert_eq!(unread.capacity() >> 10, window, "{count} requests at {limit} MiB");
+        let (_response, mut read) = begin(&mut clients[0], "/upload");
+        read.send_data(VALUE.slice(..64 << 10), false).unwrap();
+        read.reserve_capacity(1 << 30);
+        sleep(SECOND).await;
+        assert_eq!(read.capacity() >> 10, wide - 64, "{count} requests at {limit} MiB");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn as_many_requests_of_a_distant_client_can_wait_as_of_a_near_one() {
+    for first in [Link::Direct(1), Link::Direct(10)] {
+        // 3.3 MiB are free: enough for 30 windows of 64 KiB, but not of 256 KiB.
+        let mut clients = [client_of(&budget_with(82 * MIB)).await];
+        assert_eq!(burst(&mut clients, 1, first).await, (1, 0));
+        assert_eq!(burst(&mut clients, 30, Link::Direct(1)).await, (30, 0));
+    }
+}
+
+/// The pipe is shorter than a frame, so the credit must find its place between partial writes.
+#[tokio::test(start_paused = true)]
+async fn streams_continue_in_both_directions_while_their_windows_widen() {
+    for pipe in [101, 4_099] {
+        let (near, far) = tokio::io::duplex(pipe);
+        start(far, &budget_with(0), Http2::default());
+        let (mut client, connection) = h2::client::handshake(near).await.unwrap();
+        tokio::spawn(connection);
+        let echoes = [0, 10, 15, 20].map(|pause| {
+            let (response, mut stream) = begin(&mut client, "/stream");
+            tokio::spawn(async move {
+                let (mut body, mut echoed) = (response.await.unwrap().into_body(), Vec::new());
+                for end in (1..=100).map(|piece| piece * 10_000) {
+                    sleep(Duration::from_millis(pause)).await;
+                    stream.send_data(VALUE.slice(echoed.len()..end), false).unwrap();
+                    while echoed.len() < end {
+                        let data = body.data().await.unwrap().unwrap();
+                        body.flow_control().release_capacity(data.len()).unwrap();
+                        echoed.extend_from_slice(&data);
+                    }
+                }
+                assert!(VALUE.starts_with(&echoed));
+            })
+        });
+        assert_eq!(burst(&mut [client], 1, Link::Direct(10)).await, (1, 0));
+        tokio::time::timeout(100 * SECOND, futures_util::future::try_join_all(echoes))
+            .await
+            .unwrap()
+            .unwrap();
     }
 }

@@ -1,0 +1,140 @@
+//! Widens the window of single streams.
+//!
+//! **Problem.** A distant client needs a wide window for a long request, but each request that waits for memory fills its
+//! window. h2 has one size for all streams of a connection.
+//!
+//! **Idea.** h2 gets the wide size, and this layer below it withholds a part of that, the *credit*, from h2's SETTINGS frame. A
+//! stream that is being read gets the credit in a WINDOW_UPDATE. From then on, the client and h2 agree on its window.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+
+use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::frames::{Frames, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE};
+
+const INITIAL_WINDOW_SIZE: u8 = 4;
+
+/// A stream is being read after so many bytes. A request reads fewer before it waits, and the narrowest window has more.
+const READ_BYTES: usize = 2 * MAX_FRAME_SIZE;
+
+/// The credit of the streams of a connection.
+#[derive(Default)]
+pub(super) struct Credit {
+    bytes: OnceLock<u32>,
+    /// The frames that are to be sent.
+    updates: Mutex<Vec<u8>>,
+    writer: AtomicWaker,
+}
+
+impl Credit {
+    /// Withholds so many bytes from the window size that h2 sends next, which must be its last.
+    pub(super) fn withhold(&self, bytes: usize) {
+        if bytes > 0 {
+            self.bytes.get_or_init(|| bytes as u32);
+        }
+    }
+}
+
+/// The credit that a stream has not received yet.
+pub(super) struct Owed {
+    credit: Arc<Credit>,
+    read: usize,
+}
+
+impl Owed {
+    pub(super) fn new(credit: &Arc<Credit>) -> Owed {
+        Owed { credit: Arc::clone(credit), read: 0 }
+    }
+
+    /// Counts bytes that were read from the stream. True if that has granted the credit.
+    pub(super) fn grant_after(&mut self, bytes: usize, stream: &h2::RecvStream) -> bool {
+        self.read = self.read.saturating_add(bytes);
+        let credit = self.credit.bytes.get().filter(|_| self.read >= READ_BYTES && !stream.is_end_stream());
+        let Some(credit) = credit else { return false };
+        let [id, credit] = [stream.stream_id().as_u32(), *credit].map(u32::to_be_bytes);
+        self.credit.updates.lock().extend([0, 0, 4, WINDOW_UPDATE, 0].iter().chain(&id).chain(&credit));
+        self.credit.writer.wake();
+        true
+    }
+}
+
+/// The socket below h2.
+pub(super) struct Crediting<T> {
+    inner: T,
+    credit: Arc<Credit>,
+    frames: Frames,
+    /// Whether the SETTINGS frame has passed.
+    is_withheld: bool,
+    /// These bytes precede h2's next ones.
+    unsent: Vec<u8>,
+}
+
+impl<T: AsyncWrite + Unpin> Crediting<T> {
+    pub(super) fn new(inner: T, credit: Arc<Credit>) -> Self {
+        Self { inner, credit, frames: Frames::default(), is_withheld: false, unsent: Vec::new() }
+    }
+
+    fn poll_unsent(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.unsent.is_empty() {
+            match ready!(Pin::new(&mut self.inner).poll_write(context, &self.unsent))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.unsent = self.unsent.split_off(written),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for Crediting<T> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_read(context, buffer)
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for Crediting<T> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        ready!(this.poll_unsent(context))?;
+        let Some(credit) = this.credit.bytes.get().filter(|_| !this.is_withheld) else {
+            let written = ready!(Pin::new(&mut this.inner).poll_write(context, bytes))?;
+            this.frames.scan(&bytes[..written], |_, _| ());
+            return Poll::Ready(Ok(written));
+        };
+        // No write is partial meanwhile, so the frame comes in one piece.
+        this.unsent = bytes.to_vec();
+        this.frames.scan(bytes, |head, payload| {
+            if let (SETTINGS, [0, INITIAL_WINDOW_SIZE, size @ ..]) = (head.kind, &mut this.unsent[payload])
+                && let Some(size) = size.first_chunk_mut()
+            {
+                *size = (u32::from_be_bytes(*size) - credit).to_be_bytes();
+                this.is_withheld = true;
+            }
+        });
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    /// h2 flushes whenever its task is polled, and only after whole frames and header blocks.
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if this.is_withheld && this.frames.is_between() {
+            this.credit.writer.register(context.waker());
+            this.unsent.append(&mut this.credit.updates.lock());
+        }
+        ready!(this.poll_unsent(context))?;
+        Pin::new(&mut this.inner).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_unsent(context))?;
+        Pin::new(&mut self.inner).poll_shutdown(context)
+    }
+}
