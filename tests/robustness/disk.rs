@@ -18,6 +18,9 @@ use crate::support::get;
 /// The report of a copy that was given up before the disk was full.
 const STOPPED: &str = "No space left on device: stopped writing";
 
+/// Its end, if the size was known.
+const FORESEEN: &str = "since at least";
+
 /// A file system that is visible to this test only.
 struct Disk {
     holder: Child,
@@ -199,7 +202,7 @@ async fn a_disk_without_space_is_reported_and_keeps_its_files() -> Result<()> {
     std::fs::copy(data.join("member/snap/db"), &backup)?;
     disk.fill(1 << 10)?;
 
-    let is_told = |words: &str| words.contains(STOPPED);
+    let is_told = |words: &str| words.contains(STOPPED) && words.contains(FORESEEN);
     let (status, log) = Server::refusal(&data, &[])?;
     ensure!(status.code() == Some(1) && is_told(&log), "{status}: {log}");
     let restore = || {
@@ -210,8 +213,13 @@ async fn a_disk_without_space_is_reported_and_keeps_its_files() -> Result<()> {
     let words = String::from_utf8(restore()?.stderr)?;
     ensure!(is_told(&words) && !restored.exists(), "{words}");
 
-    disk.empty()?;
+    // The data fit, but the WAL would have little room.
+    disk.fill(12 << 10)?;
+    let (status, log) = Server::refusal(&data, &[])?;
+    ensure!(status.code() == Some(1) && is_told(&log), "{status}: {log}");
     ensure!(restore()?.status.success());
+
+    disk.fill(24 << 10)?;
     all_there(&stopped.start_with(tests::binary())?, 1, 100).await
 }
 
@@ -326,12 +334,29 @@ async fn a_member_without_room_for_its_snapshot_is_reported_and_recovers() -> Re
         let is_report = |line: &str| line.contains("cannot be sent a snapshot") && line.contains(STOPPED);
         let reported =
             wait_for("the reason", async || status().filter(|page| page.lines().any(is_report))).await;
-        reported.with_context(|| cluster.log_tails())?;
+        let page = reported.with_context(|| cluster.log_tails())?;
+        ensure!(page.contains(FORESEEN) == (of_learner == none), "{page}");
         disk.empty()?;
         wait_for("the report ends", async || status().filter(|page| !page.contains("a snapshot"))).await?;
         cluster.ready().await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_replica_refuses_a_snapshot_in_advance_until_it_fits() -> Result<()> {
+    let disk = Disk::small(6 << 10)?;
+    let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+    let replica = cluster.expect_replica(&[0])?;
+    put_mib(&cluster, 8).await?;
+    cluster.set_data_directory(replica, &disk.path().join("data"));
+    cluster.start_member(replica)?;
+    cluster.ended(replica).await?;
+    logs(&cluster, replica, FORESEEN).await?;
+    disk.run(&["mount", "-o", "remount,size=16m"])?;
+    cluster.restart(replica).await?;
+    cluster.wait_for_same_data(&[0, replica]).await.map(drop)
 }
 
 /// The disk has space for the first segment of the log, but not for a second one.
@@ -458,8 +483,8 @@ async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader() -> Re
 #[ignore = "needs root"]
 async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
     const KEYS: usize = 16;
-    // 64,000,000 bytes for the log, and some.
-    let disk = Disk::small(70 << 10)?;
+    // Too small for the log to be preallocated.
+    let disk = Disk::small(9 << 10)?;
     let old = Cluster::start(Plan::of(1)).await?;
     let mut client = old.client(&[0]).await?;
     for number in 0..KEYS {
@@ -487,7 +512,7 @@ async fn a_snapshot_is_installed_once_there_is_space() -> Result<()> {
     cluster.client(&[0]).await?.put("meanwhile", "v", None).await?;
     assert!(cluster.running().contains(&joining), "{}", cluster.log_tails());
 
-    disk.run(&["mount", "-o", "remount,size=90m"])?;
+    disk.run(&["mount", "-o", "remount,size=29m"])?;
     let (mut client, id) = (cluster.client(&[0]).await?, cluster.id(joining));
     wait_for("it has caught up", async || client.member_promote(id).await.ok()).await?;
     cluster.wait_for_same_data(&[0, joining]).await?;
@@ -624,12 +649,53 @@ async fn a_member_whose_directory_cannot_be_replaced_is_not_removed_for_a_repair
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_segment_that_cannot_be_reserved_leaves_the_free_space_to_the_database() -> Result<()> {
-    let disk = Disk::usual()?;
-    disk.fill(40 << 10)?;
+    // A segment has 61 MiB.
+    for free_mib in [40, 62] {
+        let disk =
+            Disk::mount(r#"truncate -s 100M "$2" && mkfs.ext4 -q -F -m 0 "$2" && mount -o loop "$2" "$1""#)?;
+        disk.fill(free_mib << 10)?;
+        let server = Server::start(&disk.path().join("data"), &[])?;
+        server.client().await?.put("k0000", vec![b'v'; 1 << 20], None).await?;
+        server.client().await?.defragment().await?;
+        all_there(&server, 1, 1 << 20).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_defragmentation_is_refused_in_advance_only_if_its_live_data_cannot_fit() -> Result<()> {
+    let disk = Disk::small(150 << 10)?;
     let server = Server::start(&disk.path().join("data"), &[])?;
-    server.client().await?.put("k0000", vec![b'v'; 1 << 20], None).await?;
-    server.client().await?.defragment().await?;
-    all_there(&server, 1, 1 << 20).await
+    let mut client = server.client().await?;
+    let mut revision = 0;
+    for number in 0..20 {
+        let put = client.put(format!("k{}", number % 10), vec![b'v'; 1 << 20], None).await?;
+        revision = put.header().context("a header")?.revision();
+    }
+    client.defragment().await?;
+    client.compact(revision, Some(CompactionOptions::new().with_physical())).await?;
+    // 10 MiB are live, and 16 MiB stay free.
+    disk.fill(25 << 10)?;
+    let refused = client.defragment().await.err().context("it is refused")?.to_string();
+    ensure!(refused.contains(FORESEEN), "{refused}");
+    disk.fill(30 << 10)?;
+    client.defragment().await?;
+    ensure!(client.status().await?.db_size() < 15 << 20);
+    Ok(())
+}
+
+/// The file is longer than the free space, but most of its pages are free.
+#[tokio::test]
+#[ignore = "needs etcd, root"]
+async fn a_takeover_needs_no_room_for_free_pages() -> Result<()> {
+    let disk = Disk::small(250 << 10)?;
+    let etcd = Server::start_etcd(&disk.path().join("data"), &[])?;
+    etcd.client().await?.put("k0000", vec![b'v'; 100], None).await?;
+    let (stopped, _) = etcd.terminate()?;
+    std::fs::File::options().write(true).open(disk.path().join("data/member/snap/db"))?.set_len(64 << 20)?;
+    disk.fill(20 << 10)?;
+    all_there(&stopped.start_with(tests::binary())?, 1, 100).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

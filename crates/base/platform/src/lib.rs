@@ -26,7 +26,7 @@ pub use linux::*;
 #[cfg(not(target_os = "linux"))]
 pub use portable::*;
 use rustix::io::Errno;
-pub use space::{SpaceGuard, free_bytes, spare_root_blocks};
+pub use space::{SpaceGuard, free_bytes, may_compress, spare_root_blocks};
 
 /// How a file will be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,9 +74,13 @@ pub fn sync_data(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     unless_throwaway(sync)
 }
 
-/// Makes a file at least `size` bytes long, with zeros, and reserves the space where the system can.
+/// Makes a file at least `size` bytes long, with zeros, and reserves the space where the system can. Fails with
+/// [`io::ErrorKind::StorageFull`] if that would leave less than twice [`SpaceGuard::RESERVE`].
 pub fn preallocate(file: &File, size: u64) -> io::Result<()> {
-    unless_throwaway(|| allocate(file, size))
+    unless_throwaway(|| match space::room(file) {
+        Some(free) if free < size + 2 * SpaceGuard::RESERVE => Err(Errno::NOSPC.into()),
+        _ => allocate(file, size),
+    })
 }
 
 /// Whether a failed read means that the bytes are lost. A bad sector is `EIO` or `ENODATA`; file systems report a failed

@@ -58,12 +58,6 @@ pub fn is_cached(file: &File, part: Range<u64>) -> bool {
     is_hole || (0..16).all(|sample| has(part.start + (part.end - part.start) / 16 * sample))
 }
 
-/// False if the files in this directory certainly occupy their length.
-pub fn may_compress(directory: &Path) -> bool {
-    const EXT4_AND_XFS: [u32; 2] = [0xef53, 0x5846_5342];
-    !File::open(directory).is_ok_and(|directory| EXT4_AND_XFS.contains(&file_system(&directory)))
-}
-
 fn file_system(file: &File) -> u32 {
     fs::fstatfs(file).map_or(0, |found| found.f_type as u32)
 }

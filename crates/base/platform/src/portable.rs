@@ -77,11 +77,6 @@ pub fn send_sealed_file(_: &UnixDatagram, _: &[u8]) -> io::Result<()> {
     Err(only_on_linux("sealed files"))
 }
 
-/// False if the files in this directory certainly occupy their length.
-pub fn may_compress(_directory: &Path) -> bool {
-    true
-}
-
 /// The name of this machine; empty if it is not known.
 pub fn hostname() -> String {
     let output = Command::new("uname").arg("-n").output();

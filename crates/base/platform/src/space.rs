@@ -1,7 +1,7 @@
 //! Stops the writing of a large file before its disk is full, since a member exits if one of its own writes finds no space.
 //!
 //! The length of a file does not predict the space that it occupies: the file system may compress it. So the free space is
-//! measured while the file grows.
+//! measured while the file grows. Only where nothing is compressed does a known length stop the file before it begins.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -26,12 +26,28 @@ pub fn free_bytes(path: &Path) -> Option<u64> {
     available(rustix::fs::statvfs(path))
 }
 
+/// False if the files in this directory certainly occupy their length.
+pub fn may_compress(directory: &Path) -> bool {
+    !File::open(directory).is_ok_and(|directory| occupies_length(&directory))
+}
+
+fn occupies_length(file: &File) -> bool {
+    const EXT4_XFS_AND_TMPFS: [i128; 3] = [0xEF53, 0x5846_5342, 0x0102_1994];
+    rustix::fs::fstatfs(file).is_ok_and(|disk| EXT4_XFS_AND_TMPFS.contains(&disk.f_type.into()))
+}
+
+fn stopped(free: u64, detail: &str) -> io::Error {
+    let why =
+        format!("No space left on device: stopped writing with {free} bytes of free disk space{detail}");
+    io::Error::new(io::ErrorKind::StorageFull, why)
+}
+
 fn available(disk: rustix::io::Result<StatVfs>) -> Option<u64> {
     disk.ok().filter(|disk| disk.f_blocks > 0).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// The bytes by which `file` may grow. Only on ext4 do root's blocks count: Btrfs reports unusable ones in the same way.
-fn room(file: &File) -> Option<u64> {
+pub(crate) fn room(file: &File) -> Option<u64> {
     let is_ext4 = || rustix::fs::fstatfs(file).is_ok_and(|disk| disk.f_type == 0xEF53);
     available(rustix::fs::fstatvfs(file).map(|mut disk| {
         if !SPARES_ROOT_BLOCKS.load(Ordering::Relaxed) && rustix::process::geteuid().is_root() && is_ext4() {
@@ -71,6 +87,18 @@ impl SpaceGuard {
         &self.file
     }
 
+    /// Fails with [`io::ErrorKind::StorageFull`] if so many more bytes on this disk would certainly reach the reserve. Pass a
+    /// lower bound, never an estimate.
+    pub fn check_room(&self, bytes: u64) -> io::Result<()> {
+        let needed = self.reserve.saturating_add(if occupies_length(&self.file) { bytes } else { 0 });
+        match room(&self.file) {
+            Some(free) if free < needed => {
+                Err(stopped(free, &format!(", since at least {needed} are needed")))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Fails with [`io::ErrorKind::StorageFull`] if a write of so many bytes could reach the reserve.
     pub fn admit(&mut self, bytes: usize) -> io::Result<()> {
         let bytes = bytes as u64;
@@ -78,9 +106,7 @@ impl SpaceGuard {
             let free = room(&self.file).unwrap_or(u64::MAX);
             self.credit = free.saturating_sub(self.reserve + self.unsynced).min(STEP.max(bytes));
             if self.credit < bytes && self.unsynced == 0 {
-                let why =
-                    format!("No space left on device: stopped writing with {free} bytes of free disk space");
-                return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+                return Err(stopped(free, ""));
             } else if self.credit < bytes {
                 // Until the sync, a file system may count these bytes in full, or not at all.
                 self.file.sync_data()?;

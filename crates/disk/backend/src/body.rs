@@ -9,7 +9,7 @@ use crate::open::{self, Opened};
 use crate::pace::{self, Pace};
 use crate::tables::{
     CONF_STATE, CONSISTENT_INDEX, Consistent, ROWS, Row, RowKey, STORAGE_VERSION, TERM, Table, TableOp,
-    position,
+    position, row_bytes,
 };
 use bytes::Bytes;
 use redb::{Database, ReadableDatabase as _, ReadableTableMetadata as _};
@@ -142,6 +142,17 @@ impl Sink for Reader {
             }
         }
         if self.chunk.is_full(self.options.draft_bytes()) { self.send() } else { Ok(()) }
+    }
+}
+
+/// Counts the bytes that the rows of a body occupy in a store.
+pub(crate) struct RowBytes(pub(crate) u64);
+
+impl Sink for RowBytes {
+    fn put(&mut self, bucket: &[u8], _: &[u8], value: &[u8]) -> Result<(), Error> {
+        pace::worked(value.len());
+        self.0 += if bucket == ROW_BUCKET.as_bytes() { row_bytes(value.len()) } else { 0 };
+        Ok(())
     }
 }
 

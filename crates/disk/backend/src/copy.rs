@@ -218,6 +218,8 @@ impl StoreFile<'_> {
         failpoints::failure("defragOpenFileError").map_or(Ok(()), |error| Err(Error::Storage(error)))?;
         failpoints::failure("defragdbFail").map_or(Ok(()), |error| Err(Error::Storage(error)))?;
         failpoints::hit("defragBeforeCopy");
+        let live = self.0.shared.live.load(Ordering::Relaxed);
+        self.check_room_with(|dir| SpaceGuard::leaving(dir, reserve.unwrap_or(0)), live)?;
         self.read_ahead()?;
         let source = self.start_noting()?;
         // A conversion is always compared, so all of it is of one commit.

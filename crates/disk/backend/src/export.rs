@@ -28,6 +28,7 @@ pub(crate) const TOMBSTONE_MARK: u8 = b't';
 pub struct Export {
     durable: Arc<Durable>,
     consistent: Consistent,
+    live: u64,
     health: Arc<Health>,
 }
 
@@ -47,7 +48,8 @@ impl Backend {
         // The position is read from the same transaction as the state.
         let mut consistent = self.shared.health.guard(|| open::position(durable.transaction()))?;
         consistent.conf_state = newest.flatten().or(consistent.conf_state);
-        Ok(Export { durable, consistent, health: self.shared.health.clone() })
+        let live = self.shared.health.guard(|| open::live(durable.transaction()))?.bytes;
+        Ok(Export { durable, consistent, live, health: self.shared.health.clone() })
     }
 
     /// Notes that a receiver has accepted a snapshot of this store: see [`Export::write_pairs`].
@@ -60,6 +62,11 @@ impl Export {
     /// The position in the log of exactly this state.
     pub fn consistent(&self) -> &Consistent {
         &self.consistent
+    }
+
+    /// The least that this state occupies without compression, in a store or in a bbolt file.
+    pub fn live_bytes(&self) -> u64 {
+        self.live
     }
 
     /// The key of the last row.

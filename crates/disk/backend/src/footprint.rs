@@ -1,8 +1,10 @@
-//! Estimates the size of a copy of a store, for warnings and schedules. Only [`platform::SpaceGuard`] stops a copy.
+//! The size of a copy of a store. Estimates are for warnings and schedules; only a lower bound refuses a copy.
 
+use crate::error::{Error, io_failed};
 use crate::scrub::read_own;
 use crate::tables::{LIVE_BYTES, SAVED_BYTES};
 use crate::{StoreFile, open};
+use platform::SpaceGuard;
 use std::fs::File;
 use std::path::Path;
 
@@ -15,6 +17,30 @@ impl StoreFile<'_> {
     /// The size of the live data.
     pub fn footprint(&self) -> Footprint {
         Footprint { live: self.0.size_in_use(), saved: self.saved_bytes() }
+    }
+
+    /// Checks the room for a received state with these [live bytes](crate::Export::live_bytes).
+    ///
+    /// # Errors
+    /// [`Error::Storage`] if it certainly cannot fit beside this store.
+    pub fn check_room(&self, live: u64) -> Result<(), Error> {
+        self.check_room_with(SpaceGuard::new, live)
+    }
+
+    pub(crate) fn check_room_with(
+        &self,
+        guard: impl FnOnce(File) -> SpaceGuard,
+        live: u64,
+    ) -> Result<(), Error> {
+        // Compression may shrink the data by any factor.
+        let Some(path) = self.0.shared.path.as_ref().filter(|_| !self.0.shared.options.compresses) else {
+            return Ok(());
+        };
+        let room = path
+            .parent()
+            .and_then(|dir| File::open(dir).ok())
+            .map_or(Ok(()), |dir| guard(dir).check_room(live));
+        room.map_err(|error| io_failed("cannot write a copy beside", path, &error))
     }
 }
 

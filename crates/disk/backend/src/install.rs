@@ -15,7 +15,7 @@
 //! applying entries and compaction; defragmentations and other installs are excluded here.
 
 use crate::backend::{Shared, Writer};
-use crate::body::{Body, fill, read_bolt};
+use crate::body::{Body, RowBytes, fill, read_bolt};
 use crate::buffer::Generation;
 use crate::error::{Error, failed, io_failed};
 use crate::flush::{Commit, Live, Packing};
@@ -121,6 +121,7 @@ impl Backend {
         at: Consistent,
         target: Target<'a>,
     ) -> Result<Incoming<'a>, Error> {
+        self.check_room_for_bolt(&mut body)?;
         self.receive_as(&mut |sink| read_bolt(&mut body, sink), Some(&at), at.clone(), target)
     }
 
@@ -144,7 +145,17 @@ impl Backend {
     /// # Errors
     /// As those of [`Backend::receive`].
     pub fn receive_anew(&self, mut body: impl Read + Seek) -> Result<Incoming<'static>, Error> {
+        self.check_room_for_bolt(&mut body)?;
         self.receive_as(&mut |sink| read_bolt(&mut body, sink), None, Consistent::default(), Target::Beside)
+    }
+
+    /// The length of a bbolt file includes its free pages. So if that does not fit, its rows are counted.
+    fn check_room_for_bolt(&self, mut body: impl Read + Seek) -> Result<(), Error> {
+        self.file().check_room(body.seek(io::SeekFrom::End(0)).unwrap_or(0)).or_else(|_| {
+            let mut rows = RowBytes(0);
+            read_bolt(body, &mut rows)?;
+            self.file().check_room(rows.0)
+        })
     }
 
     fn receive_as<'a>(

@@ -297,9 +297,13 @@ fn own(reads: &ReadTransaction, key: &str) -> Result<Option<Vec<u8>>, Error> {
 /// Reads the position and the count of live bytes.
 pub(crate) fn read_position(database: &Database) -> Result<(Consistent, Live), Error> {
     let reads = database.begin_read().map_err(failed)?;
-    let count = |name| number(name, own(&reads, name)?.as_deref());
-    let live = Live { bytes: count(LIVE_BYTES)?, saved: count(SAVED_BYTES)? };
-    Ok((position(&reads)?, live))
+    Ok((position(&reads)?, live(&reads)?))
+}
+
+/// The size of the live data of a transaction's state.
+pub(crate) fn live(reads: &ReadTransaction) -> Result<Live, Error> {
+    let count = |name| number(name, own(reads, name)?.as_deref());
+    Ok(Live { bytes: count(LIVE_BYTES)?, saved: count(SAVED_BYTES)? })
 }
 
 /// Decodes a number as etcd stores it. A missing one is 0.

@@ -511,7 +511,7 @@ fn write_and_sync(file: &dyn DiskFile, bytes: &[u8], offset: u64) -> Result<(), 
     file.sync_data().map_err(|e| ("sync", e))
 }
 
-/// Creates the file for the next segment and reserves its space. On a full disk the segment grows as it is
+/// Creates the file for the next segment and reserves its space. On a nearly full disk the segment grows as it is
 /// written.
 fn make_next(disk: &dyn Disk, dir: &Path, size: u64) -> Result<Box<dyn DiskFile>, WalError> {
     let path = dir.join(NEXT);

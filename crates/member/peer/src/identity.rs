@@ -12,6 +12,8 @@ pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// Ours: the checksum (CRC-32C, hexadecimal) of the database that follows a snapshot message.
 pub(crate) const DATABASE_CRC: HeaderName = HeaderName::from_static("x-cairn-database-crc32c");
+/// Ours: [`Database::live_bytes`](crate::Database::live_bytes).
+pub(crate) const DATABASE_LIVE: HeaderName = HeaderName::from_static("x-cairn-database-live");
 /// Ours: tells a Cairn member from an etcd member.
 pub(crate) const CAIRN: HeaderName = HeaderName::from_static("x-cairn-version");
 /// Ours: the sender accepts databases at [`SNAPSHOT_PAIRS`](crate::paths::SNAPSHOT_PAIRS).

@@ -312,7 +312,7 @@ fn an_incomplete_database_is_not_taken() {
     let (send, pieces) = tokio::sync::mpsc::channel(2);
     send.try_send(Ok(data.clone().into())).unwrap();
     send.try_send(Err("the disk failed".to_owned())).unwrap();
-    let failed = Database { bytes: 3_000_000, is_pairs: false, pieces };
+    let failed = Database { bytes: 3_000_000, live_bytes: 0, is_pairs: false, pieces };
     for (at, database) in [short, long, failed].into_iter().enumerate() {
         one.peers.send_snapshot(snapshot(1, 2, 4), database);
         let sent = one.record.once("the verdict", |seen| seen.sent.len() > at).sent[at];
@@ -333,7 +333,7 @@ fn pairs_need_no_file_and_end_only_if_they_are_complete() {
         let (send, pieces) = tokio::sync::mpsc::channel(2);
         send.try_send(Ok(data.clone().into())).unwrap();
         let bytes = data.len() as u64 + u64::from(!is_complete);
-        one.peers.send_snapshot(snapshot(1, 2, 4), Database { bytes, is_pairs: true, pieces });
+        one.peers.send_snapshot(snapshot(1, 2, 4), Database { bytes, live_bytes: 0, is_pairs: true, pieces });
         let (mut body, receipt) =
             two.record.once("its start", |seen| !seen.arriving.is_empty()).arriving.remove(0);
         drop(send);
@@ -352,7 +352,8 @@ fn a_transfer_may_be_slow_but_its_receipt_may_not() {
     let (one, two) = pair();
     for (at, is_taken) in [true, false].into_iter().enumerate() {
         let (send, pieces) = tokio::sync::mpsc::channel(5);
-        one.peers.send_snapshot(snapshot(1, 2, 4), Database { bytes: 5, is_pairs: true, pieces });
+        one.peers
+            .send_snapshot(snapshot(1, 2, 4), Database { bytes: 5, live_bytes: 0, is_pairs: true, pieces });
         let (body, receipt) =
             two.record.once("its start", |seen| !seen.arriving.is_empty()).arriving.remove(0);
         for _ in 0..5 {

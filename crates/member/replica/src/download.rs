@@ -2,14 +2,13 @@
 
 use std::io;
 
-use bytes::Bytes;
 use raft::SnapshotMeta;
 
 use crate::host::{Error, Link};
 use crate::series::Series;
 use crate::upstream::LONGEST_LIMIT;
 use crate::window::Backlog;
-use crate::wire::{Call, NextPiece, Reason, Refusal, Request, Response};
+use crate::wire::{Call, NextPiece, Piece, Reason, Refusal, Request, Response};
 
 /// Fetches a snapshot from `url` for the replica of `request`, which has `revision`, and gives its bytes to `store`. They
 /// are a backup, or have Cairn's own format. At most `window_bytes` of them are requested ahead.
@@ -21,7 +20,7 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
     url: &str,
     (request, revision): (Request, i64),
     window_bytes: usize,
-    mut store: impl FnMut(&SnapshotMeta, Bytes) -> Stored,
+    mut store: impl FnMut(&SnapshotMeta, Piece) -> Stored,
 ) -> Result<SnapshotMeta, Error> {
     let malformed = || Error::Failed("its snapshot is malformed".to_owned());
     let (mut series, mut next) =
@@ -58,7 +57,7 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
             )));
         }
         next.offset += piece.bytes.len() as u64;
-        series.drive(store(&meta, piece.bytes)).await.map_err(|error| Error::Disk(error.to_string()))?;
+        series.drive(store(&meta, piece.clone())).await.map_err(|error| Error::Disk(error.to_string()))?;
         if next.offset >= piece.length {
             return Ok(meta);
         }

@@ -343,6 +343,9 @@ pub struct Piece {
     /// The bytes at the requested offset.
     #[prost(bytes = "bytes", tag = "5")]
     pub bytes: Bytes,
+    /// The least that the state occupies without compression; 0 from a source up to 0.5.0.
+    #[prost(uint64, tag = "6")]
+    pub live_bytes: u64,
 }
 
 /// Why a source does not serve a call.

@@ -115,6 +115,11 @@ impl StateSnapshot {
         &self.meta
     }
 
+    /// See [`Export::live_bytes`].
+    pub fn live_bytes(&self) -> u64 {
+        self.export.live_bytes()
+    }
+
     /// The current revision of this state.
     ///
     /// # Errors

@@ -97,7 +97,7 @@ async fn write(
     progress("writing", 0, size);
     let taken = snapshot::take(&replay.backend).map_err(Error::local)?;
     taken
-        .write_to(BufWriter::new(guard(file, scratch)?))
+        .write_to(BufWriter::new(guard(file, scratch, taken.live_bytes())?))
         .map_err(cannot_write(scratch))?
         .flush()
         .map_err(cannot_write(scratch))?;
@@ -114,7 +114,7 @@ async fn download(
     room: Room<'_>,
     progress: Progress<'_>,
 ) -> Result<(), Error> {
-    let mut space = guard(file, dir)?;
+    let mut space = guard(file, dir, full.size)?;
     let mut to = BufWriter::new(SteppedFile::new(file));
     let mut steps = room.steps();
     let is_compressed = full.stored.as_ref().is_some_and(|stored| stored.size < full.size);
@@ -131,8 +131,10 @@ async fn download(
     to.flush().map_err(cannot_write(dir))
 }
 
-fn guard(file: &File, dir: &Path) -> Result<SpaceGuard, Error> {
-    file.try_clone().map(SpaceGuard::new).map_err(cannot_write(dir))
+/// The guard of a file that will have at least so many bytes.
+fn guard(file: &File, dir: &Path, bytes: u64) -> Result<SpaceGuard, Error> {
+    let guard = file.try_clone().map(SpaceGuard::new);
+    guard.and_then(|guard| guard.check_room(bytes).map(|()| guard)).map_err(cannot_write(dir))
 }
 
 pub(crate) fn cannot_write<E: std::fmt::Display>(path: &Path) -> impl FnOnce(E) -> Error {

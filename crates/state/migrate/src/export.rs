@@ -154,14 +154,14 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     let snapshots = new.snapshots();
     new.disk().create_dir(&snapshots).map_err(Error::io("create", &snapshots))?;
     let database = new.etcd_database();
-    let file = taken.write_to(BufWriter::new(create(&database)?))?;
+    let file = taken.write_to(BufWriter::new(create(&database, taken.live_bytes())?))?;
     let file = file.into_inner().map_err(|error| Error::Io("write", database.clone(), error.into_error()))?;
     file.file().sync_all().map_err(Error::io("sync", &database))?;
     progress(Phase::Reading, total, total);
 
     let (name, bytes) = etcd::write_snapshot(&Snapshot { meta: meta.clone(), data: taken.members()?.into() });
     let path = snapshots.join(name);
-    let mut file = create(&path)?;
+    let mut file = create(&path, bytes.len() as u64)?;
     file.write_all(&bytes).and_then(|()| file.file().sync_all()).map_err(Error::io("write", &path))?;
     log::write(new.wal(), &recovered.metadata, &meta, &recovered.hard_state, recovered.entries.iter())?;
     drop(held);
@@ -175,8 +175,8 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     })
 }
 
-/// Creates a file that only its owner can read.
-pub(crate) fn create(path: &Path) -> Result<SpaceGuard, Error> {
+/// Creates a file that only its owner can read, for at least so many bytes.
+pub(crate) fn create(path: &Path, bytes: u64) -> Result<SpaceGuard, Error> {
     OpenOptions::new()
         .read(true)
         .write(true)
@@ -184,5 +184,6 @@ pub(crate) fn create(path: &Path) -> Result<SpaceGuard, Error> {
         .mode(0o600)
         .open(path)
         .map(SpaceGuard::new)
+        .and_then(|guard| guard.check_room(bytes).map(|()| guard))
         .map_err(Error::io("create", path))
 }

@@ -1,10 +1,12 @@
 //! Reads the log of the old member and writes that of the new one.
 
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use api::etcdserverpb::Metadata;
+use platform::SpaceGuard;
 use prost::Message as _;
 use raft::{Entry, HardState, Index, SnapshotMeta};
 use wal::{Disk, DiskFile, Guard, RealDisk, Recovered, Wal, WalError};
@@ -27,15 +29,20 @@ pub(crate) fn ids(dir: &Path, metadata: &[u8]) -> Result<(u64, u64), Error> {
     Ok((metadata.node_id(), metadata.cluster_id()))
 }
 
-/// Writes a log that begins behind the state `meta`, with the following entries and the hard state.
+/// Writes a log that begins behind the state `meta`, with the following entries and the hard state. It fails unless
+/// [`SpaceGuard::RESERVE`] stays free for the next writes of the member.
 pub(crate) fn write<'a>(
     dir: &Path,
     metadata: &[u8],
     meta: &SnapshotMeta,
     hard_state: &HardState,
     entries: impl Iterator<Item = &'a Entry>,
-) -> Result<(), WalError> {
+) -> Result<(), Error> {
     let mut wal = Wal::bootstrap(Arc::new(RealDisk), dir, metadata, wal::Options::default(), None, &[])?;
+    let space = SpaceGuard::leaving(File::open(dir).map_err(Error::io("open", dir))?, SpaceGuard::RESERVE);
+    // A batch is smaller than the reserve.
+    let check_room = || space.check_room(0).map_err(Error::io("write", dir));
+    check_room()?;
     // The commit index on disk may be older than the state.
     let hard_state = HardState { commit: hard_state.commit.max(meta.index), ..*hard_state };
     if meta.index > Index(0) {
@@ -47,12 +54,14 @@ pub(crate) fn write<'a>(
         bytes += entry.size();
         if bytes >= BATCH {
             wal.sync()?;
+            check_room()?;
             bytes = 0;
         }
     }
     wal.append(Some(&hard_state), &[])?;
     wal.allow_truncation()?;
-    wal.sync()
+    wal.sync()?;
+    check_room()
 }
 
 /// A disk that ignores the repairs of the log. They are not read back.

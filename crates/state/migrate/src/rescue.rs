@@ -36,7 +36,8 @@ pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result
     // redb writes to a file that it opens. This one may be the only copy, and on a failing disk.
     let copy = scratch.join("cairn.redb");
     let mut original = File::open(database).map_err(Error::io("open", database))?;
-    io::copy(&mut original, &mut create(&copy)?).map_err(Error::io("copy", database))?;
+    let length = original.metadata().map_err(Error::io("look at", database))?.len();
+    io::copy(&mut original, &mut create(&copy, length)?).map_err(Error::io("copy", database))?;
 
     let snapshot = scratch.join("snapshot.db");
     // redb panics at some damaged pages.
@@ -64,7 +65,10 @@ pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result
 fn write_snapshot(database: &Path, snapshot: &Path) -> Result<(Index, i64), Error> {
     let backend = Backend::open(Storage::File(database.to_owned()), backend::Options::sequential())?;
     let state = apply::snapshot::take(&backend)?;
-    state.write_to(BufWriter::new(create(snapshot)?))?.flush().map_err(Error::io("write", snapshot))?;
+    state
+        .write_to(BufWriter::new(create(snapshot, state.live_bytes())?))?
+        .flush()
+        .map_err(Error::io("write", snapshot))?;
     Ok((state.meta().index, state.revision()?))
 }
 

@@ -12,6 +12,8 @@ const AHEAD: usize = 8;
 /// verified, and an error otherwise.
 #[derive(Debug)]
 pub struct Arriving {
+    /// [`Database::live_bytes`](crate::Database::live_bytes), or 0: etcd and earlier releases do not announce them.
+    pub live_bytes: u64,
     pieces: mpsc::Receiver<Option<Bytes>>,
     /// The rest of the current piece; `None` at the end.
     rest: Option<Bytes>,
@@ -23,9 +25,9 @@ pub struct Delivery(mpsc::Sender<Option<Bytes>>);
 
 impl Delivery {
     /// Begins a transfer.
-    pub fn begin() -> (Delivery, Arriving) {
+    pub fn begin(live_bytes: u64) -> (Delivery, Arriving) {
         let (sender, pieces) = mpsc::channel(AHEAD);
-        (Delivery(sender), Arriving { pieces, rest: Some(Bytes::new()) })
+        (Delivery(sender), Arriving { live_bytes, pieces, rest: Some(Bytes::new()) })
     }
 
     /// Waits until the reader has room for a piece.

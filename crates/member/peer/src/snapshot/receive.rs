@@ -67,6 +67,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
     // Earlier releases send it before the database.
     let checksum = checksum_in(request.headers()).map_err(|error| bad(&error.to_string()))?;
     let is_pairs = request.uri().path() == paths::SNAPSHOT_PAIRS;
+    let live_bytes = identity::text(request.headers(), &identity::DATABASE_LIVE).parse().unwrap_or(0);
     let seal = request.extensions().get::<Signed>().and_then(Signed::seal);
     let mut source = Source::new(request.into_body(), hub.settings.read_timeout);
     source.seal = seal;
@@ -78,7 +79,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
         hub.refused(from, &why);
         bad(&why)
     })?;
-    let result = store(hub, message, index, is_pairs, checksum, &mut source).await;
+    let result = store(hub, message, index, is_pairs, checksum, live_bytes, &mut source).await;
     hub.events.transfer_ended(hub.settings.id, result.clone().map_err(|(_, why)| why));
     if result.is_err() {
         tokio::spawn(async move {
@@ -96,6 +97,7 @@ async fn store(
     index: u64,
     is_pairs: bool,
     checksum: Option<u32>,
+    live_bytes: u64,
     source: &mut Source<Incoming>,
 ) -> Result<(), Refusal> {
     let from = message.from.0;
@@ -113,7 +115,7 @@ async fn store(
     };
     let (receipt, mut answer) = Receipt::new();
     let (bytes, syncing) = if is_pairs {
-        let (delivery, body) = Delivery::begin();
+        let (delivery, body) = Delivery::begin(live_bytes);
         hub.events.receive_pairs(message, body, receipt);
         // A conversion that has given up knows why.
         let cause = |error| answer.try_recv().ok().and_then(Result::err).map_or(error, io::Error::other);
@@ -121,7 +123,8 @@ async fn store(
         delivery.finish().await;
         delivered
     } else {
-        let saved = save(&hub.settings.snapshot_dir, index, checksum, source).await.map_err(failed)?;
+        let saved =
+            save(&hub.settings.snapshot_dir, index, checksum, live_bytes, source).await.map_err(failed)?;
         hub.events.receive_snapshot(message, saved.file, receipt);
         (saved.bytes, saved.syncing)
     };
@@ -245,9 +248,10 @@ async fn save(
     directory: &Path,
     index: u64,
     checksum: Option<u32>,
+    live_bytes: u64,
     source: &mut Source<Incoming>,
 ) -> io::Result<Saved> {
-    let (delivery, body) = Delivery::begin();
+    let (delivery, body) = Delivery::begin(live_bytes);
     let (done, mut written) = oneshot::channel();
     let directory = directory.to_owned();
     std::thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
@@ -279,6 +283,7 @@ fn write_file(directory: &Path, index: u64, body: &mut Arriving) -> io::Result<S
     let number = TRANSFERS.fetch_add(1, Ordering::Relaxed);
     let temporary = Temporary(directory.join(format!("{index:016x}.{number}{PARTIAL}")));
     let mut writer = BufWriter::with_capacity(PIECE, SpaceGuard::new(fs::File::create_new(&temporary.0)?));
+    writer.get_ref().check_room(body.live_bytes)?;
     let (mut bytes, mut syncing) = (0, Duration::ZERO);
     while let copied @ 1.. = io::copy(&mut body.take(SYNC_EVERY), &mut writer)? {
         writer.flush()?;

@@ -33,6 +33,8 @@ const RECEIPT_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Database {
     /// Its size.
     pub bytes: u64,
+    /// The least that it occupies once it is stored without compression.
+    pub live_bytes: u64,
     /// Whether it has Cairn's own format, for [`Events::receive_pairs`](crate::Events::receive_pairs).
     pub is_pairs: bool,
     /// Its pieces in their order. An error, or too few bytes before the end, ends the transfer.
@@ -95,7 +97,7 @@ async fn post(
 ) -> Result<(Verdict, u64), String> {
     const LONGEST: usize = 64 << 10;
     let settings = &hub.settings;
-    let Database { bytes: length, is_pairs, pieces } = database;
+    let Database { bytes: length, live_bytes, is_pairs, pieces } = database;
     // etcd would install any bytes at its own path.
     let path = if is_pairs { paths::SNAPSHOT_PAIRS } else { paths::SNAPSHOT };
     let mut head = BytesMut::new();
@@ -107,6 +109,7 @@ async fn post(
     let mut headers = hub.introduction(message.to.0);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(TRAILER, HeaderValue::from_name(DATABASE_CRC));
+    headers.insert(identity::DATABASE_LIVE, HeaderValue::from(live_bytes));
     // Without it, a member of 0.4.0 fills its disk with a database that does not fit.
     headers.insert("x-cairn-database-size", HeaderValue::from(length));
     let limits = (settings.dial_timeout, settings.write_timeout + super::patience(length));

@@ -259,5 +259,5 @@ pub fn database(data: &[u8]) -> Database {
     let pieces: Vec<_> = data.chunks(100_000).map(<[u8]>::to_vec).collect();
     let (send, receive) = mpsc::channel(pieces.len().max(1));
     pieces.into_iter().for_each(|piece| send.try_send(Ok(piece.into())).unwrap());
-    Database { bytes: data.len() as u64, is_pairs: false, pieces: receive }
+    Database { bytes: data.len() as u64, live_bytes: 0, is_pairs: false, pieces: receive }
 }

@@ -10,7 +10,7 @@ use backend::{Backend, Incoming, PAIRS_MAGIC, Target};
 use peer::{Arriving, Delivery};
 use raft::SnapshotMeta;
 use replica::Error;
-use replica::wire::Request;
+use replica::wire::{Piece, Request};
 
 use super::link;
 use crate::config::Config;
@@ -24,15 +24,16 @@ pub(super) async fn fetch(
     backend: &Backend,
     scratch: PathBuf,
 ) -> Result<(SnapshotMeta, Incoming<'static>), Error> {
-    let (delivery, body) = Delivery::begin();
+    let (delivery, body) = Delivery::begin(0);
     let mut waiting = Some((backend.clone(), body, scratch));
     let mut converting = None;
-    let store = |meta: &SnapshotMeta, bytes| {
-        if let Some((backend, body, scratch)) = waiting.take() {
+    let store = |meta: &SnapshotMeta, piece: Piece| {
+        if let Some((backend, mut body, scratch)) = waiting.take() {
+            body.live_bytes = piece.live_bytes;
             let meta = meta.clone();
             converting = Some(spawn::blocking(move || convert(&backend, body, &meta, &scratch)));
         }
-        delivery.send(bytes)
+        delivery.send(piece.bytes)
     };
     let downloaded =
         replica::download(&link::of(config), url, replica, memory::shares(config).log, store).await;
@@ -58,6 +59,7 @@ fn convert(
     meta: &SnapshotMeta,
     scratch: &Path,
 ) -> Result<Incoming<'static>, Error> {
+    backend.file().check_room(body.live_bytes).map_err(|error| Error::Disk(error.to_string()))?;
     let mut start = [0; PAIRS_MAGIC.len()];
     body.read_exact(&mut start).map_err(damaged)?;
     let mut body = start.as_slice().chain(body);

@@ -94,8 +94,9 @@ impl Transfer {
             }
         }
         // It is sent before the first bytes.
-        if let Ok(Begun { meta, revision, bytes: length }) = self.begun.try_recv() {
-            self.outline = Piece { meta: meta.encode().into(), revision, length, ..self.outline.clone() };
+        if let Ok(Begun { meta, revision, bytes: length, live_bytes }) = self.begun.try_recv() {
+            self.outline =
+                Piece { meta: meta.encode().into(), revision, length, live_bytes, ..self.outline.clone() };
         }
         self.offset += bytes.len() as u64;
         Ok(Piece { bytes: bytes.into(), ..self.outline.clone() })

@@ -51,6 +51,7 @@ pub(crate) struct Begun {
     pub(crate) revision: i64,
     /// The bytes of all pieces.
     pub(crate) bytes: u64,
+    pub(crate) live_bytes: u64,
 }
 
 /// The reason why there is no complete backup.
@@ -146,7 +147,7 @@ fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(B
     let revision = taken.revision().map_err(|error| words(&error))?;
     let digest = (format == Format::Bolt).then(Hasher::start).transpose().map_err(|error| words(&error))?;
     let bytes = size + digest.as_ref().map_or(0, |_| digest::LENGTH as u64);
-    begun(Begun { meta: taken.meta().clone(), revision, bytes });
+    begun(Begun { meta: taken.meta().clone(), revision, bytes, live_bytes: taken.live_bytes() });
     tracing::info!("total-bytes" = size, "storage-version" = version, "sending database snapshot to client");
     let mut remaining = size;
     let piece = |bytes: Bytes, remaining| Ok(Piece { bytes, remaining, version: version.clone() });

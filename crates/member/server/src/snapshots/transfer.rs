@@ -64,7 +64,8 @@ pub(crate) fn send(member: &Member, message: Message) {
     let Some(state) = member.snapshots.begin_transfer(member, &message) else { return };
     let (channel, pieces) = mpsc::channel(AHEAD);
     let is_pairs = matches!(state.layout, Layout::Pairs(_));
-    let database = Database { bytes: state.layout.size(), is_pairs, pieces };
+    let database =
+        Database { bytes: state.layout.size(), live_bytes: state.view.live_bytes(), is_pairs, pieces };
     let pace = member.backend().pace();
     let sender = member.this().as_ref().map(Arc::downgrade).unwrap_or_default();
     // Without a thread the database ends early, which fails the transfer.
@@ -130,6 +131,7 @@ fn convert(
     body: &mut Arriving,
     snapshot: &Snapshot,
 ) -> Result<Prepared<'static>, SnapshotError> {
+    member.backend().file().check_room(body.live_bytes).map_err(apply::Failure::Backend)?;
     member.metrics().snapshot_installs.inc();
     let incoming = snapshot::receive_pairs(member.backend(), body, snapshot.into(), Target::Beside);
     let prepared = incoming.and_then(|incoming| snapshot::load(incoming, snapshot.meta.clone()));

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use api::cairnpb::Replica;
 use apply::{Lineage, Succession};
-use bytes::Bytes;
 use clock::Clock;
 use duties::Latch;
 use prost::Message as _;
@@ -202,6 +201,7 @@ impl Host for Process {
             meta: meta.encode().into(),
             revision: index.cast_signed(),
             length,
+            live_bytes: length,
             bytes: bytes.into(),
         })
     }
@@ -238,7 +238,7 @@ impl ReplicaHost for Process {
     async fn install(&self, url: &str, request: Request) -> Result<Position, Error> {
         let revision = self.applied.get().cast_signed();
         let mut offset = 0;
-        let store = |_: &raft::SnapshotMeta, bytes: Bytes| {
+        let store = |_: &raft::SnapshotMeta, Piece { bytes, .. }| {
             self.world.require(usize::from(bytes[0]) == offset % 251, || {
                 format!("replica {} gets a piece of another incarnation, or out of order", self.number)
             });
