@@ -25,7 +25,6 @@ mod ticks;
 mod transfer;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::Leadership;
@@ -33,6 +32,7 @@ use parking_lot::Mutex;
 use raft::{Body, Message, NodeId};
 use tokio::sync::watch;
 
+pub use self::fitness::stall;
 use self::lost_entries::RecoveryFailure;
 pub use self::placement::Placement;
 pub use self::stall::WalWait;
@@ -50,7 +50,6 @@ pub struct LeaderState {
     /// The times of the last heartbeats, by receiver.
     heartbeats: Mutex<BTreeMap<NodeId, Duration>>,
     stalled: watch::Sender<bool>,
-    declines: AtomicBool,
     recovery_failure: watch::Sender<Option<RecoveryFailure>>,
     /// For how long the WAL has waited for its disk.
     pub wal_wait: WalWait,
@@ -89,11 +88,6 @@ impl LeaderState {
     /// events, and its clients are better served by another member.
     pub fn is_stalled(&self) -> bool {
         *self.stalled.borrow()
-    }
-
-    /// True while no peer can connect to this member, or the disk of its database hangs.
-    fn declines(&self) -> bool {
-        self.declines.load(Ordering::Relaxed)
     }
 
     /// Sets [`LeaderState::is_stalled`], for a replica, which has no [`Ticker`].

@@ -123,7 +123,7 @@ fn run_raft<H: Host>(host: &H, node: &mut Node) {
     }
     engine.status.set_voting(node.raft());
     engine.status.set_alone(node.votes_alone());
-    engine.status.set_stall(node.stall());
+    engine.status.set_apply_stall(node.apply_stall);
     loop {
         let ready = node.ready();
         // Before any other thread or member can learn of a commit, or of another voter.

@@ -19,6 +19,7 @@ use crate::node::Node;
 use crate::proposal::{Answer, MAX_SHARDS, RequestId};
 use crate::queue::Queue;
 use crate::raft_status::RaftStatus;
+use crate::stall::{Stall, Waits};
 
 /// The pipeline of one member: the queues between its steps. The steps are functions with a [`crate::Host`].
 pub struct Engine {
@@ -162,6 +163,17 @@ impl Engine {
     /// Raft's term, leader and indexes.
     pub fn status(&self) -> &RaftStatus {
         &self.status
+    }
+
+    /// Publishes the waits that the host has measured. Call it before each [`crate::tick`].
+    pub fn set_waits(&self, waits: Waits) {
+        *self.status.waits.lock() = waits;
+        self.inbox.set_waits(waits);
+    }
+
+    /// The consequences of these waits for this member.
+    pub fn judge(&self, waits: Waits) -> Stall {
+        waits.judge(self.election_ticks, self.status.is_leader(), self.status.is_alone())
     }
 
     /// Raft's inputs. Call [`crate::drive`] after adding one.

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use raft::{Body, ConfChangeV2, Entry, Index, Message, NodeId, PersistId, Proposal, Raft, ReadId};
 
 use crate::error::Error;
+use crate::stall::Waits;
 
 /// The default of [`crate::Settings::inbox_bytes`].
 pub(crate) const MAX_WAITING_BYTES: usize = 128 << 20;
@@ -19,10 +20,8 @@ pub type Call = Box<dyn FnOnce(&mut Raft) + Send>;
 pub struct Inputs {
     /// The process has not run for an election timeout or more: [`Raft::stalled`].
     pub stalled: bool,
-    /// Whether the other members cannot connect to this one, if that has changed.
-    pub unreachable: Option<bool>,
-    /// The latest [`crate::Host::shard_stall`].
-    pub shard_stall: Option<u64>,
+    /// The waits at the latest tick. The node counts those for the WAL and for applying itself.
+    pub waits: Option<Waits>,
     /// How far the log is applied, each time with the configuration changes that were among the last entries, except for
     /// those that the machine refused.
     pub applied: Vec<(Vec<ConfChangeV2>, Index)>,
@@ -182,14 +181,9 @@ impl Inbox {
         }
     }
 
-    /// Adds whether the other members cannot connect to this one. It then avoids the leadership.
-    pub fn set_unreachable(&self, unreachable: bool) {
-        self.add(|inputs| inputs.unreachable = Some(unreachable));
-    }
-
-    /// Adds the result of [`crate::Host::shard_stall`].
-    pub fn set_shard_stall(&self, ticks: u64) {
-        self.add(|inputs| inputs.shard_stall = Some(ticks));
+    /// Adds the waits at a tick.
+    pub fn set_waits(&self, waits: Waits) {
+        self.add(|inputs| inputs.waits = Some(waits));
     }
 
     /// Asks for a transfer of leadership.

@@ -19,9 +19,6 @@ const REVOKES_PER_TICK: usize = 2_000;
 /// The most checkpoints proposed in one tick, all in one entry (etcd's number).
 const CHECKPOINTS_PER_TICK: usize = 1_000;
 
-/// The stall from which leases stop aging. It is well below the shortest TTL, and one tick alone may be a coincidence.
-const STALL_TICKS: u64 = 2;
-
 /// The number of leases that may be revoked while `gap` entries are committed and not applied. Clients are refused at
 /// [`MAX_GAP`], which revocations alone must not reach.
 fn revokes(gap: u64) -> usize {
@@ -35,14 +32,12 @@ const _: () = assert!(REVOKES_PER_TICK as u64 <= MAX_GAP / 2);
 /// checkpoints of others. Call [`crate::drive`] afterwards.
 pub fn tick<H: Host>(host: &H, stalled: bool) {
     let engine = host.engine();
-    engine.inbox.set_shard_stall(host.shard_stall());
     engine.inbox.tick(1, stalled);
     lost_leader::tick(host);
-    // A leader that cannot renew leases must not expire them. Their clock stops without its ticks.
-    if !engine.status.is_leader() || engine.status.stall() >= STALL_TICKS {
+    if !engine.status.is_leader() {
         return;
     }
-    let now = host.now();
+    let (now, stall) = (host.now(), engine.judge(engine.status.waits()));
     let limit = match engine.shared.cluster.get().lineage.fence {
         // It would refuse the revocations.
         Some(_) => 0,
@@ -50,11 +45,13 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     };
     // The end of a lease deletes its keys, whatever their permissions are.
     let caller = internal_caller(&engine.shared.auth);
-    let may_checkpoint = may_checkpoint(host);
+    let may_checkpoint = may_checkpoint(host) && !stall.skips_checkpoints;
     let mut lessor = engine.shared.lessor.lock();
     // Bound to this term: if another member leads by then, it knows of renewals that this one does not, and this one's
     // knowledge must not end a lease.
     let term = engine.primary_term();
+    // Planted: waits-count.
+    lessor.note_wait(now, if planted::is("waits-count") { 0 } else { stall.lease_delay });
     lessor.note_backlog(now, engine.status.committed(), engine.status.applied());
     let mut proposals: Vec<Proposal> = lessor
         .expired(now, limit)

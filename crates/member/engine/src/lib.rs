@@ -60,7 +60,7 @@
 //!
 //! - A leader whose disk does not answer for an election timeout transfers its leadership to a member whose disk is known
 //!   to be faster. If all disks are slow there is none, and it stays.
-//! - A member declines the leadership while it cannot apply entries, or while the others cannot connect to it.
+//! - A member declines the leadership while it cannot apply entries, or while the others cannot connect to it ([`Stall`]).
 //! - Proposals of other members wait while no leader accepts them.
 //! - A member that is far behind in applying delays its acknowledgements, and then takes no entries ([`Node::limit_backlog`]).
 //! - The only voter leads at once when it starts.
@@ -108,6 +108,7 @@ mod queue;
 mod raft_status;
 mod reads;
 mod shard;
+mod stall;
 mod waiter;
 
 pub use apply_queue::{ApplyQueue, apply_waiting, run_apply_thread};
@@ -127,4 +128,5 @@ pub use proposal::{Answer, Applying, MAX_SHARDS, RequestId, internal_caller, int
 pub use queue::Queue;
 pub use raft_status::{Leadership, RaftStatus};
 pub use shard::Shard;
+pub use stall::{Stall, Waits};
 pub use waiter::Waiter;

@@ -6,13 +6,10 @@ use std::time::Duration;
 use raft::{Body, Config, Entry, Error, Index, Message, NodeId, PersistId, Proposal, Raft, Ready, Restored};
 
 use crate::inbox::Inputs;
+use crate::stall::{Stall, Waits};
 
 /// The limit of proposals that are held for other members.
 const MAX_HELD_BYTES: usize = 16 << 20;
-
-/// Election timeouts of a [stall](crate::RaftStatus::stall) after which a leader offers its place to the others. These
-/// decline after one, so the leadership moves only to a member that has none.
-const MAX_STALL: u64 = 3;
 
 /// [`Raft`], and what a member adds to it: see "What a node adds to a raft" in the description of this crate.
 #[derive(Debug)]
@@ -36,9 +33,8 @@ pub struct Node {
     /// The last acknowledgement of entries, while the backlog delays it.
     pub(crate) withheld: Option<Message>,
     /// Ticks for which entries have waited to be applied while none was.
-    apply_stall: u64,
-    shard_stall: u64,
-    is_unreachable: bool,
+    pub(crate) apply_stall: u64,
+    waits: Waits,
     /// Set until this index is applied: the last committed configuration change that was in the log at the start. Before
     /// that, this member does not know whether it is the only voter.
     starts_at: Option<Index>,
@@ -88,8 +84,7 @@ impl Node {
             max_backlog: None,
             withheld: None,
             apply_stall: 0,
-            shard_stall: 0,
-            is_unreachable: false,
+            waits: Waits::default(),
             starts_at: Some(starts_at),
             held: Vec::new(),
             held_bytes: 0,
@@ -136,9 +131,10 @@ impl Node {
         &self.raft
     }
 
-    /// See [`crate::RaftStatus::stall`].
-    pub(crate) fn stall(&self) -> u64 {
-        self.apply_stall.max(self.shard_stall)
+    fn stall(&self) -> Stall {
+        let wal = self.unsynced.front().map_or(0, |(_, since)| self.now - since);
+        let waits = Waits { wal, apply: self.apply_stall, ..self.waits };
+        waits.judge(self.election_ticks, self.raft.leader() == Some(self.id), self.votes_alone())
     }
 
     /// True if this member is the only voter.
@@ -164,12 +160,8 @@ impl Node {
             let done = self.backlog.partition_point(|(last, _)| *last <= index);
             self.backlog_bytes -= self.backlog.drain(..done).map(|(_, bytes)| bytes).sum::<usize>();
         }
-        self.is_unreachable = inputs.unreachable.unwrap_or(self.is_unreachable);
-        self.shard_stall = inputs.shard_stall.unwrap_or(self.shard_stall);
-        // The leader renews all leases, for which it must apply its log, run its shards and be reachable.
-        let leads = self.raft.leader() == Some(self.id);
-        let limit = self.election_ticks * if leads { MAX_STALL } else { 1 };
-        self.raft.decline_leadership(self.is_unreachable || self.stall() >= limit);
+        self.waits = inputs.waits.unwrap_or(self.waits);
+        self.raft.decline_leadership(self.stall().declines);
         if let Some(id) = inputs.persisted {
             let durable = self.unsynced.partition_point(|(write, _)| *write <= id);
             self.unsynced.drain(..durable);
@@ -217,7 +209,7 @@ impl Node {
         self.apply_stall += u64::from(self.applied < self.handed);
         self.raft.tick();
         // A leader whose disk does not answer delays the whole cluster, unless all disks are as slow.
-        if self.unsynced.front().is_some_and(|(_, since)| self.now - since >= self.election_ticks) {
+        if self.stall().wal_hangs {
             self.raft.hand_over();
         }
     }

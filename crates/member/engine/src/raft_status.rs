@@ -2,6 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
+
+use crate::stall::Waits;
+
 /// The leader of a term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
@@ -30,7 +34,8 @@ pub struct RaftStatus {
     disputed: AtomicU64,
     leader_changes: AtomicU64,
     pending: AtomicU64,
-    stall: AtomicU64,
+    apply_stall: AtomicU64,
+    pub(crate) waits: Mutex<Waits>,
 }
 
 impl RaftStatus {
@@ -69,14 +74,13 @@ impl RaftStatus {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// Ticks for which this member could not have renewed a lease: committed entries have waited while none was applied, or a shard
-    /// was blocked.
-    pub fn stall(&self) -> u64 {
-        self.stall.load(Ordering::Relaxed)
+    /// The waits at the last tick, with the present one for applying.
+    pub fn waits(&self) -> Waits {
+        Waits { apply: self.apply_stall.load(Ordering::Relaxed), ..*self.waits.lock() }
     }
 
-    pub(crate) fn set_stall(&self, ticks: u64) {
-        self.stall.store(ticks, Ordering::Relaxed);
+    pub(crate) fn set_apply_stall(&self, ticks: u64) {
+        self.apply_stall.store(ticks, Ordering::Relaxed);
     }
 
     pub(crate) fn leadership(&self) -> Leadership {

@@ -1,5 +1,7 @@
 //! The order of what a node is told and returns, slow disks, and proposals that wait for a leader.
 
+use engine::Waits;
+
 use super::*;
 
 #[test]
@@ -101,7 +103,7 @@ fn a_leader_with_a_blocked_shard_transfers_after_three_election_timeouts() {
     persisted(&mut node, 2);
     applied(&mut node, 1, &[]);
     for (ticks, transfer) in [(29, None), (30, Some(1))] {
-        tell(&mut node, |inbox| inbox.set_shard_stall(ticks));
+        tell(&mut node, |inbox| inbox.set_waits(Waits { shard: ticks, ..Waits::default() }));
         assert_eq!(transfers_at(&mut node), transfer);
     }
 }
@@ -112,7 +114,7 @@ fn an_unreachable_leader_transfers_at_once() {
     persisted(&mut node, 2);
     applied(&mut node, 1, &[]);
     assert_eq!(transfers_at(&mut node), None);
-    tell(&mut node, |inbox| inbox.set_unreachable(true));
+    tell(&mut node, |inbox| inbox.set_waits(Waits { unreachable: 10, ..Waits::default() }));
     assert_eq!(transfers_at(&mut node), Some(1));
 }
 

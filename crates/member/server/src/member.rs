@@ -273,8 +273,7 @@ impl Member {
 
     /// The time that the write-ahead log has waited for its disk, if that is longer than an election timeout.
     pub fn disk_silence(&self) -> Option<Duration> {
-        Some(self.leadership.wal_wait.waits(self.now()))
-            .filter(|waited| *waited > self.config.duties.election_timeout)
+        duties::leadership::stall(self).wal_hangs.then(|| self.leadership.wal_wait.waits(self.now()))
     }
 
     /// The damage that this member has found in its data.

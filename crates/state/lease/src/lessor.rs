@@ -3,7 +3,7 @@
 //! Invariants:
 //! - only a primary has deadlines, and every deadline is at least the granted (or checkpointed) time after
 //!   the last renewal;
-//! - a primary has exactly one valid slot per lease in its expiry queue, never later than the deadline;
+//! - a primary has exactly one valid slot per lease in its expiry queue, never later than its expiry;
 //! - a key is attached to at most one lease, provided that the caller uses [`Lessor::move_key`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::backlog::Backlog;
 use crate::clock::Clock;
+use crate::delays::Delays;
 use crate::key_lists::Changes;
 use crate::lease::{Error, Lease, LeaseId, Stored, TimeToLive};
 use crate::schedule::{Schedule, Slot};
@@ -122,8 +123,15 @@ impl IntoIterator for Keys {
 struct Primary {
     clock: Clock,
     backlog: Backlog,
+    delays: Delays,
     expiries: Schedule,
     checkpoints: Schedule,
+}
+
+impl Primary {
+    fn has_expired(&self, lease: &Lease, now: Duration) -> bool {
+        lease.deadline <= self.backlog.horizon(now) && self.delays.expiry(lease) <= now
+    }
 }
 
 /// All leases of a cluster on one member; see the crate's documentation.
@@ -294,6 +302,7 @@ impl Lessor {
         let mut primary = Primary {
             clock: Clock::new(self.config.longest_gap, now),
             backlog: Backlog::default(),
+            delays: Delays::new(now),
             expiries: Schedule::default(),
             checkpoints: Schedule::default(),
         };
@@ -348,7 +357,7 @@ impl Lessor {
         let primary = self.primary.as_mut().filter(|_| same).ok_or(Error::NotPrimary)?;
         let lease = self.leases.get_mut(&id).ok_or(Error::NotFound)?;
         let now = primary.clock.read(now);
-        if lease.deadline <= primary.backlog.horizon(now) {
+        if primary.has_expired(lease, now) {
             return Err(Error::Expired);
         }
         // Also if the checkpoint has to be cleared first, which may take longer than the lease has left. A promotion may
@@ -374,7 +383,7 @@ impl Lessor {
     pub fn defer_expiry(&mut self, id: LeaseId, now: Duration) {
         let (Some(primary), Some(lease)) = (&self.primary, self.leases.get_mut(&id)) else { return };
         let now = primary.clock.read(now);
-        if lease.deadline > primary.backlog.horizon(now) {
+        if !primary.has_expired(lease, now) {
             lease.deadline = lease.deadline.max(now.saturating_add(lease.full_span()));
         }
     }
@@ -384,6 +393,14 @@ impl Lessor {
     pub fn note_backlog(&mut self, now: Duration, committed: u64, applied: u64) {
         if let Some(primary) = &mut self.primary {
             primary.backlog.tick(primary.clock.tick(now), committed, applied);
+        }
+    }
+
+    /// Records the ticks for which renewals may have been waiting for a blocked thread. Call it at every tick, before
+    /// [`Lessor::expired`] and with the same time.
+    pub fn note_wait(&mut self, now: Duration, ticks: u64) {
+        if let Some(primary) = &mut self.primary {
+            primary.delays.tick(primary.clock.tick(now), ticks);
         }
     }
 
@@ -401,8 +418,9 @@ impl Lessor {
             let Some(lease) = self.leases.get(&id).filter(|lease| lease.generation == generation) else {
                 continue; // The lease was revoked.
             };
-            let at = if lease.deadline > now {
-                lease.deadline // The lease was renewed.
+            let expiry = primary.delays.expiry(lease);
+            let at = if expiry > now {
+                expiry // The lease was renewed or delayed.
             } else {
                 expired.push(id);
                 now.saturating_add(self.config.revoke_retry)
@@ -430,7 +448,7 @@ impl Lessor {
                 continue; // The lease was renewed.
             }
             lease.checkpoint_queued = false;
-            let left = lease.deadline.saturating_sub(now);
+            let left = primary.delays.expiry(lease).saturating_sub(now);
             if left.is_zero() {
                 continue; // The lease has expired.
             }
@@ -452,13 +470,11 @@ impl Lessor {
     /// Empty on a member that is not the primary.
     pub fn last_checkpoints(&mut self, now: Duration) -> Vec<(LeaseId, i64)> {
         let disabled = self.config.checkpoint_interval.is_none() || planted::is("short-leases-begin-anew");
-        if self.primary.is_none() || disabled {
-            return Vec::new();
-        }
-        let now = self.read_clock(now);
+        let Some(primary) = self.primary.as_ref().filter(|_| !disabled) else { return Vec::new() };
+        let now = primary.clock.read(now);
         let noted = self.leases.iter_mut().filter_map(|(&id, lease)| {
             // The revocation of an expired lease may be lost now, so it gets the minimum.
-            let left = lease.deadline.saturating_sub(now).max(MIN_CHECKPOINT_PACE);
+            let left = primary.delays.expiry(lease).saturating_sub(now).max(MIN_CHECKPOINT_PACE);
             checkpoint(lease, left).map(|remaining_ttl| (id, remaining_ttl))
         });
         noted.collect()
@@ -469,6 +485,7 @@ impl Lessor {
         let Some(primary) = &mut self.primary else { return Vec::new() };
         primary.clock.advance(by);
         let now = primary.clock.read(now);
+        primary.delays = Delays::new(now);
         self.leases.iter().filter(|(_, lease)| lease.deadline <= now).map(|(&id, _)| id).collect()
     }
 
@@ -510,10 +527,8 @@ impl Lessor {
     /// [`Error::NotFound`], [`Error::NotPrimary`].
     pub fn time_to_live(&self, id: LeaseId, now: Duration) -> Result<TimeToLive, Error> {
         let lease = self.leases.get(&id).ok_or(Error::NotFound)?;
-        if self.primary.is_none() {
-            return Err(Error::NotPrimary);
-        }
-        let remaining = lease.deadline.saturating_sub(self.read_clock(now)).as_secs();
+        let primary = self.primary.as_ref().ok_or(Error::NotPrimary)?;
+        let remaining = primary.delays.expiry(lease).saturating_sub(primary.clock.read(now)).as_secs();
         Ok(TimeToLive { remaining: i64::try_from(remaining).unwrap_or(i64::MAX), granted: lease.ttl })
     }
 

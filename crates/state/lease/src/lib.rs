@@ -30,7 +30,8 @@
 //! A primary can be paused: its process is stopped, or its machine is suspended or migrated. The pause does not count
 //! against leases, because no client could renew one ([`Config::longest_gap`]). If another member has become the leader
 //! meanwhile, that member's deadlines apply. Nor does a lease expire while its renewal may be waiting for a long entry
-//! to be applied ([`Lessor::note_backlog`]).
+//! to be applied ([`Lessor::note_backlog`]). If threads of the primary are blocked, a lease is late by the longest such wait
+//! since its last renewal ([`Lessor::note_wait`]).
 //!
 //! ```text
 //!   ttl 900 s                       state in the log         a new primary gives it
@@ -56,6 +57,7 @@
 
 mod backlog;
 mod clock;
+mod delays;
 mod key_lists;
 mod lease;
 mod lessor;

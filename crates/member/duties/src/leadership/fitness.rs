@@ -1,17 +1,9 @@
-//! Checks at each tick whether this member can be reached by its peers, whether its database's disk responds, and whether it keeps
-//! up with its leader.
+//! Measures the waits of this member at each tick, and reports their consequences, which `engine` decides.
 
-use std::sync::atomic::Ordering;
+use engine::{Stall, Waits};
 
 use crate::MembershipHost;
 use crate::waits::{self, Work};
-
-/// Election timeouts after which a member that waits for a disk counts as stalled. Requests time out at about this point.
-const DISK_STALL: u64 = 5;
-
-/// The same if no disk is known to be the cause. A very large request blocks all members alike, and their clients would
-/// gain nothing by moving.
-const OTHER_STALL: u64 = 30;
 
 /// Election timeouts after which it is logged that no peer can connect. A slow name server delays them for less.
 const UNREACHABLE_WARNING: u64 = 15;
@@ -21,6 +13,7 @@ const UNREACHABLE_WARNING: u64 = 15;
 pub(crate) struct Fitness {
     unreachable_ticks: u64,
     commit: CommitWait,
+    database_hangs: bool,
 }
 
 /// The commit of the database that is in progress, and the ticks for which it has been.
@@ -40,36 +33,36 @@ impl CommitWait {
 }
 
 impl Fitness {
-    pub(crate) fn tick(&mut self, host: &impl MembershipHost) {
-        let (is_unreachable, disk_hangs) = (self.check_reachability(host), self.check_commit(host));
-        let declines = is_unreachable || disk_hangs;
-        if host.leadership().declines.swap(declines, Ordering::Relaxed) != declines {
-            host.engine().inbox().set_unreachable(declines);
-        }
-        check_stall(host);
-        let stall = host
-            .leadership()
-            .stalled
-            .borrow()
-            .then_some("it cannot write or apply entries, or read its database");
-        let stall = disk_hangs.then_some("the disk of the database does not respond").or(stall);
-        waits::report(host, Work::Apply, stall.as_ref().map(|stall| stall as _));
-    }
-
-    /// True if the database's disk hangs in a sync. Entries are still applied to the write buffer, but a leader would stop
-    /// renewing leases once that is full.
-    fn check_commit(&mut self, host: &impl MembershipHost) -> bool {
-        let limit = DISK_STALL * host.settings().election_ticks();
-        let ticks = self.commit.tick(host.engine().backend().commit_in_progress());
-        if ticks == limit {
+    pub(crate) fn tick(&mut self, host: &impl MembershipHost, shard: u64) {
+        let backend = host.engine().backend();
+        host.engine().set_waits(Waits {
+            shard,
+            database: self.commit.tick(backend.commit_in_progress()),
+            unreachable: self.check_reachability(host),
+            is_buffer_full: !backend.has_room(),
+            ..Waits::default()
+        });
+        let Stall { wal_hangs, database_hangs, refuses, .. } = stall(host);
+        host.leadership().wal_wait.report(host.now(), wal_hangs);
+        if !std::mem::replace(&mut self.database_hangs, database_hangs) && database_hangs {
             tracing::error!("the disk of the database does not answer; the member declines the leadership");
         }
-        ticks >= limit
+        if host.leadership().stalled.send_if_modified(|was| std::mem::replace(was, refuses) != refuses) {
+            match refuses {
+                true => tracing::error!(
+                    "the member cannot write or apply entries; it refuses requests that require a leader"
+                ),
+                false => tracing::info!("the member writes and applies entries again"),
+            }
+        }
+        let cause = refuses.then_some("it cannot write or apply entries, or read its database");
+        let cause = database_hangs.then_some("the disk of the database does not respond").or(cause);
+        waits::report(host, Work::Apply, cause.as_ref().map(|cause| cause as _));
     }
 
     /// A member with a stale peer URL works through the connections that it opens itself. But followers could not forward
-    /// lease renewals to it, so it must not lead.
-    fn check_reachability(&mut self, host: &impl MembershipHost) -> bool {
+    /// lease renewals to it, so it must not lead. Returns the ticks for which that has been so.
+    fn check_reachability(&mut self, host: &impl MembershipHost) -> u64 {
         let limit = host.settings().election_ticks();
         let before = self.unreachable_ticks;
         self.unreachable_ticks = if host.is_unreachable() { before + 1 } else { 0 };
@@ -82,30 +75,16 @@ impl Fitness {
                  `cairn member update`"
             );
         }
-        self.unreachable_ticks >= limit
+        self.unreachable_ticks
     }
 }
 
-fn check_stall(host: &impl MembershipHost) {
+/// The consequences of this member's waits. That of the WAL is measured now.
+pub fn stall(host: &impl MembershipHost) -> Stall {
     let settings = host.settings();
-    let wal_wait =
-        host.leadership().wal_wait.waits(host.now()).div_duration_f64(settings.election_timeout) as u64;
-    let apply_wait = host.raft().stall() / settings.election_ticks();
-    let is_stalled =
-        is_stalled(wal_wait, apply_wait, !host.engine().backend().has_room()) && !host.raft().is_alone();
-    if host.leadership().stalled.send_if_modified(|was| std::mem::replace(was, is_stalled) != is_stalled) {
-        match is_stalled {
-            true => tracing::error!(
-                "the member cannot write or apply entries; it refuses requests that require a leader"
-            ),
-            false => tracing::info!("the member writes and applies entries again"),
-        }
-    }
-}
-
-/// The waits are in election timeouts. The write buffer is full if the store's disk does not keep up.
-fn is_stalled(wal_wait: u64, apply_wait: u64, is_buffer_full: bool) -> bool {
-    wal_wait >= DISK_STALL || apply_wait >= if is_buffer_full { DISK_STALL } else { OTHER_STALL }
+    let timeouts = host.leadership().wal_wait.waits(host.now()).div_duration_f64(settings.election_timeout);
+    let wal = (timeouts * settings.election_ticks() as f64) as u64;
+    host.engine().judge(Waits { wal, ..host.raft().waits() })
 }
 
 #[cfg(test)]
@@ -117,14 +96,5 @@ mod tests {
         let mut wait = CommitWait::default();
         let commits = [None, None, Some(1), Some(3), Some(5), Some(5), Some(5), None];
         assert_eq!(commits.map(|commit| wait.tick(commit)), [0, 0, 0, 0, 0, 1, 2, 0]);
-    }
-
-    #[test]
-    fn a_hanging_disk_is_a_stall_and_a_slow_disk_or_a_large_request_is_not() {
-        assert!(is_stalled(5, 0, false), "the WAL's disk hangs");
-        assert!(is_stalled(0, 5, true), "the store's disk hangs in a write");
-        assert!(is_stalled(0, 30, false), "the store's disk hangs in a read");
-        assert!(!is_stalled(4, 4, true));
-        assert!(!is_stalled(0, 29, false));
     }
 }

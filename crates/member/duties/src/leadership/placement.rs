@@ -70,15 +70,12 @@ pub(crate) fn report(host: &impl RepairHost) -> Report {
     let is_damaged = host.damage().is_some()
         || raft.is_recovering()
         || alarmed_members(host, AlarmType::Corrupt).contains(&host.id());
-    let is_blocked = state.declines()
-        || raft.stall() >= host.settings().election_ticks()
-        || state.wal_wait.waits(host.now()) >= host.settings().election_timeout;
     let mut others = host.cluster().voters();
     others.retain(|id| *id != host.id() && (raft.is_leader() || host.connected_for(*id).is_some()));
     let (_, syncs) = *state.placement.syncs.lock();
     Report {
         member: host.id(),
-        is_fit: is_serving && !is_damaged && !is_blocked,
+        is_fit: is_serving && !is_damaged && !super::stall(host).is_unfit,
         applied: raft.applied(),
         sync: syncs.into_iter().flatten().min().map_or(0, micros),
         round_trips: others.into_iter().filter_map(|id| Some((id, micros(host.round_trip(id)?)))).collect(),

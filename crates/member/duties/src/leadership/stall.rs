@@ -40,10 +40,10 @@ impl WalWait {
         }
     }
 
-    /// Logs once that it has waited for longer than `limit`.
-    pub(super) fn report(&self, now: Duration, limit: Duration) {
+    /// Logs once that it has waited too long, if it `hangs`.
+    pub(super) fn report(&self, now: Duration, hangs: bool) {
         let waited = self.waits(now);
-        if waited > limit && !self.is_reported.swap(true, Ordering::Relaxed) {
+        if hangs && !self.is_reported.swap(true, Ordering::Relaxed) {
             tracing::error!(waited = ?waited, "the disk of the write-ahead log does not answer");
         }
     }
@@ -63,9 +63,9 @@ mod tests {
         assert_eq!(stall.waits(7 * second), Duration::ZERO);
         stall.begin(7 * second);
         assert_eq!(stall.waits(7 * second), Duration::ZERO);
-        stall.report(8 * second, 2 * second);
+        stall.report(8 * second, false);
         assert!(!stall.is_reported.load(Ordering::Relaxed));
-        stall.report(10 * second, 2 * second);
+        stall.report(10 * second, true);
         assert!(stall.is_reported.load(Ordering::Relaxed));
     }
 }

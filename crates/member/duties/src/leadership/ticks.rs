@@ -43,17 +43,16 @@ impl Ticker {
     pub fn tick_without_raft(&mut self, host: &(impl MembershipHost + engine::Host)) {
         self.last = Clock::now(host);
         engine::tick(host, false);
-        host.leadership().wal_wait.report(self.last, host.settings().election_timeout);
+        host.leadership().wal_wait.report(self.last, super::stall(host).wal_hangs);
     }
 
     /// Gives a tick to Raft and to the leases, and checks this member's fitness to lead. Call [`engine::drive`] afterwards.
     pub fn tick(&mut self, host: &(impl MembershipHost + engine::Host)) {
         let (now, settings) = (Clock::now(host), host.settings());
         let elapsed = now - std::mem::replace(&mut self.last, now);
+        self.fitness.tick(host, host.shard_stall());
         engine::tick(host, elapsed > settings.heartbeat + settings.election_timeout);
         self.may_advance = self.may_advance && settings.initial_election_tick_advance && !advance_clock(host);
-        host.leadership().wal_wait.report(now, settings.election_timeout);
-        self.fitness.tick(host);
         self.preferred.tick(host);
         super::placement::tick(host);
     }
