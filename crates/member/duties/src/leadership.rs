@@ -79,6 +79,13 @@ impl LeaderState {
         let _ = self.leader.subscribe().wait_for(|leader| *leader != 0).await;
     }
 
+    /// Completes when there is another leader than at this call.
+    pub fn next_leader(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut leader = self.leader.subscribe();
+        let known = *leader.borrow();
+        async move { _ = leader.wait_for(|leader| ![0, known].contains(leader)).await }
+    }
+
     /// Waits until there is no leader.
     pub async fn wait_for_no_leader(&self) {
         let _ = self.leader.subscribe().wait_for(|leader| *leader == 0).await;

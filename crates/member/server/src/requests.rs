@@ -114,6 +114,10 @@ impl Consensus for Member {
         self.linearize()
     }
 
+    fn next_leader(&self) -> impl Future<Output = ()> + Send {
+        self.leadership.next_leader()
+    }
+
     async fn renew_at_leader(
         &self,
         ids: &[i64],

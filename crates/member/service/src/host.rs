@@ -42,6 +42,9 @@ pub trait Consensus {
     /// Runs a read round (ReadIndex): completes when all entries that were committed before this call are applied here.
     fn read_index(&self) -> impl Future<Output = Result<(), engine::Error>> + Send;
 
+    /// Completes when there is another leader than at this call.
+    fn next_leader(&self) -> impl Future<Output = ()> + Send;
+
     /// Makes one attempt to have the leader call [`crate::renewals::renew_as_leader`]. None if it should be retried.
     fn renew_at_leader(
         &self,

@@ -222,8 +222,8 @@ pub async fn leaders_time_to_live(
 
 /// Makes an `attempt`, with its time limit, and returns the first response. None if all have failed, or at the time `until`.
 ///
-/// After an election timeout there may be another leader, so another attempt begins. The earlier ones go on, since they may
-/// only be slow.
+/// Another attempt begins as soon as there is another leader, and after each election timeout. The earlier ones go on, since they
+/// may only be slow.
 pub(crate) async fn ask_leader<T, F: Future<Output = Option<T>>>(
     host: &impl ServiceHost,
     until: Duration,
@@ -231,10 +231,21 @@ pub(crate) async fn ask_leader<T, F: Future<Output = Option<T>>>(
 ) -> Option<T> {
     let mut attempts = FuturesUnordered::new();
     while let Some(left) = until.checked_sub(host.now()).filter(|left| !left.is_zero()) {
+        let next_leader = host.next_leader();
+        let replaced = async {
+            next_leader.await;
+            // Planted: former-leader-awaited.
+            if planted::is("former-leader-awaited") {
+                std::future::pending::<()>().await;
+            }
+            None
+        };
         attempts.push(attempt(left));
         let wait = left.min(host.service().settings.election_timeout);
-        match clock::timeout(host, wait, attempts.next()).await.flatten() {
-            Some(None) if !attempts.is_empty() => host.sleep(RETRY_INTERVAL).await,
+        match clock::timeout(host, wait, clock::race(attempts.next(), replaced)).await.flatten() {
+            Some(None) if !attempts.is_empty() => {
+                _ = clock::timeout(host, RETRY_INTERVAL, host.next_leader()).await
+            }
             Some(response) => return response,
             None => {}
         }

@@ -87,8 +87,10 @@ pub async fn forward(host: &impl ServiceHost) {
 async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
     let ids: Vec<i64> = batch.iter().flat_map(|waiting| waiting.ids.iter().copied()).collect();
     let (ids, until) = (&ids[..], host.now() + host.service().settings.request_timeout);
+    let is_abandoned = || batch.iter().all(|one| one.sender.is_closed());
     let attempt = |limit| async move {
         match host.status().is_leader() {
+            _ if is_abandoned() => None,
             true => renew_as_leader(host, ids, None).await.ok(),
             false if host.status().completes_quorum() => renew_beside_round(host, ids, limit).await,
             false => host.renew_at_leader(ids, None, limit).await,
@@ -97,8 +99,8 @@ async fn forward_batch(host: &impl ServiceHost, batch: Vec<QueuedRenewals>) {
     let renewed = loop {
         match ask_leader(host, until, attempt).await {
             Some(renewed) => break renewed,
-            None if host.now() > until || batch.iter().all(|one| one.sender.is_closed()) => return,
-            None => host.sleep(RETRY_INTERVAL).await,
+            None if host.now() > until || is_abandoned() => return,
+            None => _ = clock::timeout(host, RETRY_INTERVAL, host.next_leader()).await,
         }
     };
     assert_eq!(renewed.len(), ids.len(), "each lease has a result");

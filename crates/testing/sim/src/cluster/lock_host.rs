@@ -103,6 +103,7 @@ delegate!(Consensus {
     fn submit_entry(&self, ignores_timeout: bool, encode: impl FnOnce(RequestId) -> Result<Proposal, Error>)
         -> Result<oneshot::Receiver<Answer>, Error>;
     fn read_index(&self) -> impl Future<Output = Result<(), Error>> + Send;
+    fn next_leader(&self) -> impl Future<Output = ()> + Send;
     fn renew_at_leader(&self, ids: &[i64], confirms: Option<u64>, limit: Duration)
         -> impl Future<Output = Option<Vec<Renewed>>> + Send;
     fn time_to_live_at_leader(&self, request: LeaseTimeToLiveRequest, limit: Duration)

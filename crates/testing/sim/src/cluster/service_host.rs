@@ -68,6 +68,10 @@ impl Consensus for Thread<'_> {
         self.linearize()
     }
 
+    fn next_leader(&self) -> impl Future<Output = ()> + Send {
+        self.member.duties.leadership.next_leader()
+    }
+
     fn renew_at_leader(
         &self,
         ids: &[i64],
