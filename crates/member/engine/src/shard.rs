@@ -34,8 +34,11 @@ const MAX_POSTPONED_BYTES: usize = 32 << 20;
 /// The time between two searches for requests that have waited too long.
 const LATE_LOOK: Duration = Duration::from_secs(1);
 
-/// How long a request may wait whose late result still matters. One that a change of leader has lost has none.
+/// How long a request may wait whose late result still matters.
 const LONGEST_WAIT: Duration = Duration::from_secs(60 * 60);
+
+/// The same in request timeouts, if it was probably lost. A former leader that resumes may still pass it on.
+const LOST_WAIT: u32 = 4;
 
 type Table<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
@@ -52,6 +55,8 @@ struct Local<A, R> {
     /// Requests that wait for a leader, and their approximate size.
     postponed: Vec<RequestId>,
     postponed_bytes: usize,
+    /// Requests that were sent before this time were probably lost: their leader was, or a later request is applied.
+    lost_before: Duration,
     reads: Reads<R>,
     hub: Hub,
     woken: Vec<StreamId>,
@@ -85,6 +90,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             waiters: Table::default(),
             postponed: Vec::new(),
             postponed_bytes: 0,
+            lost_before: Duration::ZERO,
             reads: Reads::default(),
             hub,
             woken: Vec::new(),
@@ -155,6 +161,9 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
                 local.postpone(id);
             } else if let Some(waiter) = local.waiters.remove(&id) {
                 // No waiter is left if the client has disconnected.
+                if let (Answer::Applied(_, Some(_)), Some(sent)) = (&answer, waiter.sent) {
+                    local.lost_before = local.lost_before.max(sent);
+                }
                 waiter.answer.complete(answer);
             }
         }
@@ -235,7 +244,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         // Without Raft the host repeats lost rounds itself, and no change of leader reveals a lost proposal.
         let (repeat_after, longest_wait) = match host.engine().node {
             Some(_) => (REPEAT_AFTER, LONGEST_WAIT),
-            None => (Duration::MAX, 4 * limit),
+            None => (Duration::MAX, LOST_WAIT * limit),
         };
         local.ask_again(now, false, repeat_after);
         // Progress notifications have the current revision.
@@ -249,7 +258,11 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         local.swept = now;
         local.waiters.retain(|_, waiter| !waiter.answer.is_cancelled());
         let late = local.waiters.extract_if(|_, waiter| {
-            let limit = if waiter.answer.ignores_request_timeout() { longest_wait } else { limit };
+            let limit = match waiter.answer.ignores_request_timeout() {
+                true if waiter.sent.is_some_and(|sent| sent < local.lost_before) => LOST_WAIT * limit,
+                true => longest_wait,
+                false => limit,
+            };
             now.saturating_sub(waiter.since) > limit
         });
         for (_, waiter) in late {
@@ -403,13 +416,23 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
 
     /// Ends requests that went to a leader which was lost later: their outcome is unknown.
     fn tell_lost(&mut self, before: Duration) {
-        let is_lost = |waiter: &Pending<A>| waiter.sent.is_some_and(|sent| sent < before);
-        for (_, waiter) in self.waiters.extract_if(|_, waiter| is_lost(waiter)) {
+        self.lost_before = self.lost_before.max(before);
+        let ended = self.waiters.extract_if(|_, waiter| {
+            let is_lost = waiter.sent.is_some_and(|sent| sent < before);
+            // Planted: late-write-ignored.
+            if is_lost && waiter.answer.ignores_request_timeout() && !planted::is("late-write-ignored") {
+                waiter.answer.report_lost();
+                return false;
+            }
+            is_lost
+        });
+        for (_, waiter) in ended {
             waiter.answer.complete(Answer::Failed(Error::TimeoutLeaderFail));
         }
     }
 
-    /// Proposes postponed requests again, and repeats the read round if it has failed or is as old as `repeat_after`.
+    /// Proposes postponed requests again, unless their callers have gone. Repeats the read round if it has failed or is as old as
+    /// `repeat_after`.
     fn ask_again(&mut self, now: Duration, leader_changed: bool, repeat_after: Duration) {
         let again = self.reads.repeat(now, repeat_after);
         // Planted: proposed-twice.
@@ -419,11 +442,12 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
         let postponed = !self.postponed.is_empty();
         self.postponed_bytes = 0;
         for id in self.postponed.drain(..) {
-            let waiter = self.waiters.get_mut(&id).filter(|waiter| !waiter.answer.is_cancelled());
-            self.outbox.extend(waiter.map(|waiter| {
+            if let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.answer.is_abandoned()) {
                 waiter.sent = Some(now);
-                waiter.proposal.clone()
-            }));
+                self.outbox.push(waiter.proposal.clone());
+            } else if let Some(waiter) = self.waiters.remove(&id) {
+                waiter.answer.complete(Answer::Failed(Error::NoLeader));
+            }
         }
         if again || postponed {
             self.schedule();

@@ -8,6 +8,14 @@ pub trait Waiter<T> {
     /// True if the client has disconnected.
     fn is_cancelled(&self) -> bool;
 
+    /// True if the caller has gone, although a task may still wait for the result. A proposal that is in no log is then dropped.
+    fn is_abandoned(&self) -> bool {
+        self.is_cancelled()
+    }
+
+    /// The proposal was probably lost with a leader. For a waiter that ignores the request timeout, and so goes on waiting.
+    fn report_lost(&self) {}
+
     /// True if the result matters however late it is: somebody must undo the request if nobody waits for it any more.
     fn ignores_request_timeout(&self) -> bool {
         false

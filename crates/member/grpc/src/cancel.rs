@@ -1,7 +1,7 @@
 //! Lets a call continue after it is canceled, once `service` has said that it must finish.
 //!
 //! An entry stays in the log when its call is canceled, so a long write keeps its turn and its memory until it is applied. Otherwise
-//! clients with short deadlines could fill the log.
+//! clients with short deadlines could fill the log. A write that is in no log yet is dropped ([`service::CallerLink`]).
 
 use futures_util::future::BoxFuture;
 

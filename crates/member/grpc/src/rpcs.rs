@@ -22,7 +22,8 @@ use crate::{
 /// Calls a function of `service` that continues after its call is canceled, if it says that it must finish.
 macro_rules! to_the_end {
     ($member:expr, $call:expr, $record:expr, $function:path, $request:expr) => {{
-        let (member, call, request) = (Arc::clone($member), $call.clone(), $request);
+        let (member, mut call, request) = (Arc::clone($member), $call.clone(), $request);
+        let _caller = call.link.insert(service::CallerLink::default()).guard();
         let work = Box::pin(async move { $function(&*member, &call, request).await });
         cancel::to_the_end(work, || $record.details().must_finish).await
     }};

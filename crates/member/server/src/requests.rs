@@ -16,7 +16,7 @@ use service::leases::LeaseError;
 use service::locks::LockHost;
 use service::renewals::Renewed;
 use service::watches::HubStream;
-use service::{Consensus, RequestEvent, Service, ServiceHost, ServiceSettings};
+use service::{Consensus, RequestEvent, Service, ServiceHost, ServiceSettings, Wait};
 use tokio::sync::oneshot;
 use watch::{Frame, Hub, StreamId};
 
@@ -101,13 +101,13 @@ impl Consensus for Member {
 
     fn submit_entry(
         &self,
-        ignores_timeout: bool,
+        wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
     ) -> Result<oneshot::Receiver<Answer>, Error> {
         if self.config().switches.as_ref().is_some_and(|dev| dev.is_killed.load(Ordering::Acquire)) {
             return Err(Error::Stopped);
         }
-        Shard::with(|shard| shard.propose(ignores_timeout, encode))
+        Shard::with(|shard| shard.propose(wait, encode))
     }
 
     fn read_index(&self) -> impl Future<Output = Result<(), Error>> + Send {

@@ -9,12 +9,13 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use auth::{Identity, Readable};
-use engine::{Answer, Error, Mail, RequestId, Waiter};
+use engine::{Answer, Error, Mail, RequestId};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::ReentrantMutex;
 use raft::Proposal;
 use service::watches::WatchRights;
+use service::{TaskWaiter, Wait};
 use tokio::sync::oneshot;
 use watch::{Frame, Hub, StreamId};
 
@@ -32,30 +33,9 @@ const SWEEP: Duration = Duration::from_millis(100);
 /// The result of a read round.
 type Confirmed = Result<(), Error>;
 
-/// A task of this thread that waits for a result.
-struct Task<T> {
-    result: oneshot::Sender<T>,
-    ignores_request_timeout: bool,
-}
-
-impl<T> Waiter<T> for Task<T> {
-    fn complete(self, news: T) {
-        // The receiver is gone if the client has disconnected.
-        let _ = self.result.send(news);
-    }
-
-    fn is_cancelled(&self) -> bool {
-        self.result.is_closed()
-    }
-
-    fn ignores_request_timeout(&self) -> bool {
-        self.ignores_request_timeout
-    }
-}
-
 pub(crate) struct Shard {
     member: Arc<Member>,
-    pipeline: engine::Shard<Task<Answer>, Task<Confirmed>>,
+    pipeline: engine::Shard<TaskWaiter<Answer>, TaskWaiter<Confirmed>>,
     watch_rights: RefCell<WatchRights>,
     /// [`crate::is_superseded`] at the last sweep. Watch streams then end, so that their clients turn to the new cluster.
     is_superseded: Cell<bool>,
@@ -145,22 +125,21 @@ impl Shard {
         .await;
     }
 
-    /// Proposes an encoded request. The answer arrives once it is applied. If `ignores_request_timeout`, the time limit of requests does
-    /// not end the wait.
+    /// Proposes an encoded request. The answer arrives once it is applied.
     pub(crate) fn propose(
         &self,
-        ignores_request_timeout: bool,
+        wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
     ) -> Result<oneshot::Receiver<Answer>, Error> {
-        let (result, receiver) = oneshot::channel();
-        self.pipeline.propose(&*self.member, Task { result, ignores_request_timeout }, encode)?;
+        let (waiter, receiver) = TaskWaiter::new(wait);
+        self.pipeline.propose(&*self.member, waiter, encode)?;
         Ok(receiver)
     }
 
     /// Joins the next read round of this thread.
     pub(crate) fn read(&self) -> oneshot::Receiver<Confirmed> {
-        let (result, receiver) = oneshot::channel();
-        self.pipeline.read(&*self.member, Task { result, ignores_request_timeout: false });
+        let (waiter, receiver) = TaskWaiter::new(Wait::default());
+        self.pipeline.read(&*self.member, waiter);
         receiver
     }
 

@@ -11,9 +11,9 @@ use auth::Identity;
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
-use crate::RequestEvent;
 use crate::flow::RequestMemory;
 use crate::operations::KeyOperation;
+use crate::{CallerLink, RequestEvent};
 
 /// What a transport knows about an RPC besides its messages.
 #[derive(Clone)]
@@ -25,6 +25,8 @@ pub struct Call {
     /// When the client stops waiting, on the host's clock. The transport cancels the call then by dropping its future,
     /// unless [`CallDetails::must_finish`] is set.
     pub deadline: Option<Duration>,
+    /// Set if the call may continue after it is canceled.
+    pub link: Option<CallerLink>,
     /// None for calls that are not recorded.
     pub observer: Option<Arc<dyn CallObserver>>,
     /// The memory of a long request. A write keeps it until it is applied.
@@ -102,6 +104,7 @@ impl Call {
             method,
             credentials,
             deadline: None,
+            link: None,
             observer: None,
             memory: None,
             wants_previews: false,

@@ -12,7 +12,7 @@ use prost::Message as _;
 use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
 use tokio::sync::oneshot;
 
-use crate::{Call, Error, RequestEvent, ServiceHost, access, header};
+use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, header};
 
 /// The result of applying a command. It is the same on every member.
 pub type Outcome = Result<Reply, Rejection>;
@@ -35,7 +35,7 @@ pub async fn propose(
     command: impl Command,
     mode: ProposalMode,
 ) -> Result<Outcome, engine::Error> {
-    propose_entry(host, caller, command, mode, &mut Arc::default()).await
+    propose_entry(host, caller, command, mode, None, &mut Arc::default()).await
 }
 
 /// Proposes a command that needs no user, such as an alarm or a lease checkpoint.
@@ -60,7 +60,7 @@ pub async fn propose_change(
         ChangeKind::UpdateNode => ConfChangeType::ConfChangeUpdateNode,
         ChangeKind::AddLearnerNode => ConfChangeType::ConfChangeAddLearnerNode,
     };
-    let answer = host.submit_entry(false, |id| {
+    let answer = host.submit_entry(Wait::default(), |id| {
         let (node_id, context) = (Some(change.node.0), (!context.is_empty()).then(|| context.into()));
         let data = ConfChange { id: Some(id.0), r#type: Some(kind.into()), node_id, context }.encode_to_vec();
         Ok(Proposal { id: id.0, kind: EntryKind::ConfChange, data: data.into(), only_in })
@@ -96,22 +96,24 @@ pub(crate) async fn execute<C: Command>(
     let began = host.now();
     let caller = access::caller(host, call)?;
     let mut entry = Arc::default();
-    let outcome = propose_entry(host, &caller, command, ProposalMode::Normal, &mut entry).await;
+    let outcome =
+        propose_entry(host, &caller, command, ProposalMode::Normal, call.link.as_ref(), &mut entry).await;
     let reply = outcome.map_err(Error::from).and_then(|outcome| Ok(outcome?.read_short()?));
     call.observe(&RequestEvent::Executed { op: C::OP, entry: &entry, began, reply: reply.as_ref() });
     reply.map(|reply| (header(host, reply.revision), reply.body))
 }
 
-/// As [`propose`]. Leaves the encoded command in `entry`, for logs and traces.
-async fn propose_entry<C: Command>(
+/// As [`propose`]. Leaves the encoded command in `entry`, for logs and traces. The command enters no log once `link` is abandoned.
+pub(crate) async fn propose_entry<C: Command>(
     host: &impl ServiceHost,
     caller: &Caller,
     command: C,
     mode: ProposalMode,
+    link: Option<&CallerLink>,
     entry: &mut Arc<[u8]>,
 ) -> Result<Outcome, engine::Error> {
     let began = host.now();
-    let submitted = submit(host, caller, &command, mode, entry);
+    let submitted = submit(host, caller, &command, mode, link, entry);
     // A large value is not kept twice.
     drop(command);
     let outcome = match submitted {
@@ -129,13 +131,18 @@ fn submit(
     caller: &Caller,
     command: &impl Command,
     mode: ProposalMode,
+    link: Option<&CallerLink>,
     entry: &mut Arc<[u8]>,
 ) -> Result<oneshot::Receiver<Answer>, engine::Error> {
     if host.status().committed().saturating_sub(host.status().applied()) > MAX_GAP {
         host.observe(&RequestEvent::ProposalFailed);
         return Err(engine::Error::TooManyRequests);
     }
-    host.submit_entry(mode == ProposalMode::UntilKnown, |id| {
+    if link.is_some_and(CallerLink::is_abandoned) {
+        return Err(engine::Error::Timeout);
+    }
+    let wait = Wait { caller: link.cloned(), ignores_timeout: mode == ProposalMode::UntilKnown };
+    host.submit_entry(wait, |id| {
         // Planted: stale-token-writes.
         let is_planted = planted::is("stale-token-writes") && caller.revision != 0;
         let auth_revision = if is_planted { u64::MAX } else { caller.revision };

@@ -22,7 +22,7 @@ use crate::quota::QuotaExceptions;
 use crate::range::Selection;
 use crate::renewals::{Clearings, ForwardedRenewals, Renewed};
 use crate::tenants::Meters;
-use crate::{AuthToken, Error};
+use crate::{AuthToken, Error, Wait};
 
 /// The way to the replicated log and to the leader.
 pub trait Consensus {
@@ -30,12 +30,12 @@ pub trait Consensus {
     fn status(&self) -> &RaftStatus;
 
     /// Appends the entry that `encode` makes for a new request ID. The receiver completes when the entry is applied here, or has
-    /// failed. With `ignores_timeout` it waits until the outcome is known, however long that takes.
+    /// failed.
     ///
     /// Entries that one thread submits without yielding enter the log in that order.
     fn submit_entry(
         &self,
-        ignores_timeout: bool,
+        wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, engine::Error>,
     ) -> Result<oneshot::Receiver<Answer>, engine::Error>;
 

@@ -64,6 +64,7 @@ pub mod renewals;
 pub mod tenants;
 mod tokens;
 pub mod users;
+mod waiter;
 pub mod watches;
 
 pub use call::{Call, CallDetails, CallObserver, Credentials};
@@ -73,3 +74,4 @@ pub use host::{
     BlockingJob, Consensus, ReadSteps, RequestEvent, Service, ServiceHost, ServiceSettings, header,
 };
 pub use tokens::{AuthToken, AuthTokenError};
+pub use waiter::{CallerLink, TaskWaiter, Wait};

@@ -4,6 +4,7 @@
 //! revision of the key, which grows with each holder.
 
 pub mod election;
+mod places;
 mod queue;
 mod session;
 mod txn;
@@ -15,8 +16,8 @@ use bytes::Bytes;
 
 use crate::watches::HubStream;
 use crate::{Call, Error, ServiceHost, flow};
+pub(crate) use places::Places;
 use queue::LockWaiter;
-pub(crate) use queue::Places;
 use session::Session;
 
 /// What locks need besides: watches, and tasks that outlive a canceled call.
@@ -37,10 +38,10 @@ pub async fn lock(
     call: &Call,
     request: LockRequest,
 ) -> Result<LockResponse, Error> {
-    let _memory = flow::admit_waiter(&**host, call)?;
+    let memory = flow::admit_waiter(&**host, call)?;
     let session = Session::open(host, call)?;
     let lease = session.lease(request.lease).await?;
-    let mut waiter = LockWaiter::join(session, &request.name, lease, &Bytes::new()).await?;
+    let mut waiter = LockWaiter::join(session, memory, &request.name, lease, &Bytes::new()).await?;
     let header = waiter.wait().await?;
     Ok(LockResponse { header, key: waiter.key.clone() })
 }

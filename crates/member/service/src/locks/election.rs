@@ -27,10 +27,10 @@ pub async fn campaign(
     call: &Call,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Error> {
-    let _memory = flow::admit_waiter(&**host, call)?;
+    let memory = flow::admit_waiter(&**host, call)?;
     let (session, CampaignRequest { name, lease, value }) = (Session::open(host, call)?, request);
     let lease = session.lease(lease).await?;
-    let mut waiter = LockWaiter::join(session, &name, lease, &value).await?;
+    let mut waiter = LockWaiter::join(session, memory, &name, lease, &value).await?;
     waiter.wait().await?;
     let leader = LeaderKey { name, key: waiter.key.clone(), rev: waiter.revision, lease };
     Ok(CampaignResponse { header: waiter.header, leader: Some(leader) })

@@ -3,40 +3,23 @@
 //! A waiter watches the key that was created last before its own, and no other, so a release wakes one waiter. It watches
 //! its own key too: when its lease expires, it has lost its place.
 //!
-//! # Canceled calls
-//!
-//! The key of a client that waits no more must go, or it would block a free lock. But a session may ask twice, here or
-//! at another member, and both calls find the same key. So each call that joins the queue writes the key, and a call that is
-//! canceled deletes it only if it is unchanged since ([`Places`]). No call deletes a key once another has returned with it:
-//!
-//! | a call finds that the session's key | it |
-//! |---|---|
-//! | does not exist | creates it, and deletes it when it is canceled |
-//! | waits behind an older one | writes it again, so that the earlier call does not delete it, but this one does |
-//! | is the oldest | writes it again and has the lock; from now on no call deletes it |
-//!
-//! A member that stops ends the calls that wait, and runs until their keys are deleted ([`Places::released`]).
+//! A canceled call is dropped, so it begins no further write. Only a write that may be in a log outlives it, for [`super::places`].
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
+use admission::StreamBuffer;
 use api::etcdserverpb::request_op::Request as Operation;
 use api::etcdserverpb::watch_create_request::FilterType;
 use api::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest};
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::sync::watch::{Receiver, Sender};
 
+use super::places::Claim;
 use super::session::{Session, nested, next_frame};
 use super::{LockHost, txn};
-use crate::Error;
+use crate::{CallerLink, Error};
 
-/// The time before the release of a place is retried.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A client in the queue below a name.
+/// A client in the queue below a name. If this is dropped before it has the lock, its place is released.
 pub(super) struct LockWaiter<H: LockHost> {
     session: Session<H>,
     name: Bytes,
@@ -46,15 +29,14 @@ pub(super) struct LockWaiter<H: LockHost> {
     pub(super) revision: i64,
     /// The header of the transaction that wrote the key.
     pub(super) header: Option<ResponseHeader>,
-    /// Whether dropping this releases the place in the queue.
-    is_waiting: bool,
+    /// The key was written while it was the oldest, so no other member deletes it.
+    is_protected: bool,
     /// The key was created in an empty queue, so no other call can wait with it.
     was_free: bool,
-    unreleased: Unreleased,
+    /// That of its last successful write.
+    claim: Claim<H>,
+    memory: Arc<StreamBuffer>,
 }
-
-/// A stop waits until all of these are dropped.
-type Unreleased = Receiver<()>;
 
 /// The key for a lease below a name. It is the one of etcd's client library, whose locks are in the same queue.
 fn key(name: &Bytes, lease: i64) -> Bytes {
@@ -65,72 +47,97 @@ impl<H: LockHost> LockWaiter<H> {
     /// Joins the queue at its end, or with the key that the session has there already.
     pub(super) async fn join(
         session: Session<H>,
+        memory: StreamBuffer,
         name: &Bytes,
         lease: i64,
         value: &Bytes,
     ) -> Result<Self, Error> {
-        let host = Arc::clone(&session.host);
-        // A client may cancel its call or time out while the key is being written. The task continues, so that the place is released.
-        let joined = session.detach(Self::take_place(session.clone(), name.clone(), lease, value.clone()));
-        match clock::timeout(&*host, host.service().settings.request_timeout, joined).await {
-            Some(joined) => joined.map_err(|_| Error::Interrupted)?,
-            None => Err(nested(engine::Error::Timeout)),
-        }
+        let (host, key) = (Arc::clone(&session.host), key(name, lease));
+        let mut waiter = Self {
+            claim: Claim::new(&session, &key),
+            session,
+            name: name.clone(),
+            key,
+            revision: 0,
+            header: None,
+            is_protected: false,
+            was_free: false,
+            memory: Arc::new(memory),
+        };
+        let limit = host.service().settings.request_timeout;
+        let joined = clock::timeout(&*host, limit, waiter.take_place(lease, value)).await;
+        joined.ok_or_else(|| nested(engine::Error::Timeout))?.map(|()| waiter)
     }
 
-    async fn take_place(session: Session<H>, name: Bytes, lease: i64, value: Bytes) -> Result<Self, Error> {
-        let (key, unreleased) = (key(&name, lease), session.places().unreleased.subscribe());
+    async fn take_place(&mut self, lease: i64, value: &Bytes) -> Result<(), Error> {
+        let (name, key) = (self.name.clone(), self.key.clone());
         loop {
             let create = TxnRequest {
                 compare: vec![txn::created_at(&key, 0)],
-                success: vec![txn::put(&key, &value, lease), txn::count(&name)],
+                success: vec![txn::put(&key, value, lease), txn::count(&name)],
                 failure: vec![txn::get(&key), txn::one(Operation::RequestRange(txn::oldest(&name)))],
             };
-            let mut created = session.write(create).await?;
-            let was_free = created.succeeded && txn::read_at(&mut created, 1)?.count == 1;
-            let of = |header, revision, is_waiting| Self {
-                session: session.clone(),
-                name: name.clone(),
-                key: key.clone(),
-                revision,
-                header,
-                is_waiting,
-                was_free,
-                unreleased: unreleased.clone(),
-            };
+            let mut created = self.write(create, None, false).await?;
             if created.succeeded {
-                let revision = txn::revision(created.header.as_ref());
-                session.places().take(&key, revision, revision);
-                return Ok(of(created.header, revision, true));
+                (self.header, self.revision) = (created.header, txn::revision(created.header.as_ref()));
+                self.was_free = txn::read_at(&mut created, 1)?.count == 1;
+                return Ok(());
             }
             let (own, oldest) = (one(&mut created, 0)?, one(&mut created, 1)?);
-            let is_waiting = own.key != oldest.key;
+            let is_oldest = own.key == oldest.key;
             let join = TxnRequest {
                 // As long as the oldest key exists, this one has the lock or it has not.
                 compare: vec![
                     txn::created_at(&key, own.create_revision),
                     txn::created_at(&oldest.key, oldest.create_revision),
                 ],
-                success: vec![txn::put(&key, &value, lease)],
+                success: vec![txn::put(&key, value, lease)],
                 failure: Vec::new(),
             };
-            let joined = session.write(join).await?;
+            let joined = self.write(join, Some(own.create_revision), is_oldest).await?;
             if joined.succeeded {
-                if is_waiting {
-                    let written = txn::revision(joined.header.as_ref());
-                    session.places().take(&key, own.create_revision, written);
-                }
-                return Ok(of(joined.header, own.create_revision, is_waiting));
+                (self.header, self.revision, self.is_protected) =
+                    (joined.header, own.create_revision, is_oldest);
+                return Ok(());
             }
         }
     }
 
+    /// Creates the key, or writes the one that was `created` earlier. A task waits for the outcome within the call's memory, and
+    /// releases the place if the call has ended by then.
+    async fn write(
+        &mut self,
+        request: TxnRequest,
+        created: Option<i64>,
+        is_oldest: bool,
+    ) -> Result<TxnResponse, Error> {
+        let (mut claim, memory) = (Claim::new(&self.session, &self.key), Arc::clone(&self.memory));
+        let link = CallerLink::default();
+        let (_caller, task_link) = (link.guard(), link.clone());
+        let outcome = self.session.detach(async move {
+            let _memory = memory;
+            let response = claim.session.write(request, &task_link).await?;
+            if response.succeeded {
+                let written = txn::revision(response.header.as_ref());
+                claim.take(created.unwrap_or(written), (!is_oldest).then_some(written));
+            }
+            Ok((response, claim))
+        });
+        let lost = async {
+            link.lost().await;
+            Ok(Err(nested(engine::Error::TimeoutLeaderFail)))
+        };
+        let (response, claim) = clock::race(outcome, lost).await.map_err(|_| Error::Interrupted)??;
+        if response.succeeded {
+            self.claim = claim;
+        }
+        Ok(response)
+    }
+
     /// Waits until every older key is deleted, and returns the header of the transaction that found no other.
-    ///
-    /// If this is dropped before, its place is released.
     pub(super) async fn wait(&mut self) -> Result<Option<ResponseHeader>, Error> {
         if self.was_free {
-            self.leave();
+            self.claim.keep();
             return Ok(self.header);
         }
         loop {
@@ -142,31 +149,30 @@ impl<H: LockHost> LockWaiter<H> {
             let mut seen = self.session.txn(read).await?;
             let own = txn::read_at(&mut seen, 0)?.kvs.pop();
             let Some(own) = own.filter(|own| own.create_revision == self.revision) else {
-                self.leave();
+                self.claim.keep();
                 return Err(Error::SessionExpired);
             };
             let Some(before) = txn::read_at(&mut seen, 1)?.kvs.pop() else {
-                if self.is_waiting && !self.session.places().keep(&self.key, self.revision, own.mod_revision)
-                {
+                if !self.is_protected && !self.claim.controls(own.mod_revision) {
                     // A call at another member has the same key. It must not delete the key when it is canceled, and it may
-                    // have returned with the lock already. So no call may delete the key as it is written here.
+                    // have returned with the lock already. After any further write, neither member deletes it.
                     let write = TxnRequest {
                         compare: vec![txn::modified_at(&self.key, own.mod_revision)],
                         success: vec![txn::touch(&self.key)],
                         failure: Vec::new(),
                     };
-                    self.session.write(write).await?;
-                    self.leave();
+                    self.write(write, Some(self.revision), true).await?;
+                    self.is_protected = true;
                     continue;
                 }
-                self.leave();
+                self.claim.keep();
                 return Ok(seen.header);
             };
             let now = txn::revision(seen.header.as_ref());
             self.wait_for_delete([before.key, self.key.clone()], now).await?;
             // Planted: lock-after-any-release.
             if planted::is("lock-after-any-release") {
-                self.leave();
+                self.claim.keep();
                 return Ok(seen.header);
             }
         }
@@ -188,95 +194,6 @@ impl<H: LockHost> LockWaiter<H> {
                 return Ok(());
             }
         }
-    }
-
-    /// Ends the wait. Returns the revision at which the key may be deleted, if no other call at this member waits with it.
-    fn leave(&mut self) -> Option<i64> {
-        let was_waiting = std::mem::take(&mut self.is_waiting);
-        was_waiting.then(|| self.session.places().leave(&self.key, self.revision)).flatten()
-    }
-}
-
-impl<H: LockHost> Drop for LockWaiter<H> {
-    /// Deletes the key of a client that waits no longer, so that the next one gets its turn.
-    fn drop(&mut self) {
-        let Some(revision) = self.leave() else { return };
-        self.session.host.spawn(release(
-            self.session.clone(),
-            self.key.clone(),
-            revision,
-            self.unreleased.clone(),
-        ));
-    }
-}
-
-/// Deletes a key unless it was written after `revision`.
-async fn release(session: Session<impl LockHost>, key: Bytes, revision: i64, _unreleased: Unreleased) {
-    // There may be no quorum for a while, or all writes may be refused. Deleting it twice does no harm.
-    loop {
-        if !session.refuses_writes() {
-            match session.release(&key, revision).await {
-                Ok(()) | Err(Error::Member(engine::Error::Stopped)) => return,
-                Err(error) => tracing::debug!(%error, "failed to release a place in a queue"),
-            }
-        }
-        session.host.sleep(RETRY_INTERVAL).await;
-    }
-}
-
-/// The places in queues with which calls at this member wait.
-#[derive(Default)]
-pub(crate) struct Places {
-    /// By their keys and the revisions at which these were created.
-    waiting: Mutex<BTreeMap<(Bytes, i64), Place>>,
-    unreleased: Sender<()>,
-}
-
-struct Place {
-    /// The calls that wait with it.
-    calls: usize,
-    /// Where the last of them has written the key. None once a call has returned with the lock.
-    written: Option<i64>,
-}
-
-impl Places {
-    /// Returns once no call waits, and the keys of canceled ones are deleted.
-    pub(super) async fn released(&self) {
-        self.unreleased.closed().await;
-    }
-
-    /// A call has written a key at `written`, and waits with it.
-    fn take(&self, key: &Bytes, created: i64, written: i64) {
-        let mut places = self.waiting.lock();
-        let place =
-            places.entry((key.clone(), created)).or_insert(Place { calls: 0, written: Some(written) });
-        place.calls += 1;
-        place.written = place.written.max(Some(written));
-    }
-
-    /// A call is about to return with the lock, and has seen that the key was last written at `written`. From now on, no call
-    /// of this member deletes it. False if one of another member might.
-    fn keep(&self, key: &Bytes, created: i64, written: i64) -> bool {
-        let mut places = self.waiting.lock();
-        let Some(place) = places.get_mut(&(key.clone(), created)) else { return false };
-        let is_ours = place.written.is_none_or(|ours| ours == written);
-        if is_ours {
-            place.written = None;
-        }
-        is_ours
-    }
-
-    /// A call waits no more. If it was the last and no call has got the lock, the key is to be deleted if it is as it was at
-    /// the returned revision.
-    fn leave(&self, key: &Bytes, created: i64) -> Option<i64> {
-        let mut places = self.waiting.lock();
-        let id = (key.clone(), created);
-        let place = places.get_mut(&id)?;
-        place.calls -= 1;
-        if place.calls > 0 {
-            return None;
-        }
-        places.remove(&id).and_then(|place| place.written)
     }
 }
 
@@ -305,21 +222,6 @@ pub(super) async fn remove(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_last_call_that_waits_gives_the_place_back_unless_one_has_the_lock() {
-        let (places, key) = (Places::default(), Bytes::from("lock/1"));
-        places.take(&key, 5, 5);
-        places.take(&key, 5, 7);
-        assert_eq!(places.leave(&key, 5), None, "the other still waits");
-        assert_eq!(places.leave(&key, 5), Some(7));
-        places.take(&key, 9, 9);
-        places.take(&key, 9, 10);
-        assert!(!places.keep(&key, 9, 11), "another member has written it");
-        assert!(places.keep(&key, 9, 10));
-        assert_eq!((places.leave(&key, 9), places.leave(&key, 9)), (None, None), "the session has the lock");
-        assert!(places.waiting.lock().is_empty());
-    }
 
     #[test]
     fn keys_are_named_as_by_etcds_clients() {

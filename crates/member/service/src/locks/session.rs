@@ -17,12 +17,12 @@ use tokio::sync::oneshot;
 use watch::Frame;
 
 use super::{LockHost, Places, txn};
-use crate::consensus::{ProposalMode, propose};
+use crate::consensus::{ProposalMode, propose_entry};
 use crate::kv::{self, KvReply};
 use crate::operations::{self, KeyOperation, TxnOperations};
 use crate::range::Selection;
 use crate::watches::{self, HubStream};
-use crate::{Call, Error, access, header, leases, quota, range};
+use crate::{Call, CallerLink, Error, access, header, leases, quota, range};
 
 /// The time to live of a new session's lease, in seconds (etcd's number).
 const SESSION_TTL: i64 = 60;
@@ -101,33 +101,25 @@ impl<H: LockHost> Session<H> {
         }
     }
 
-    /// Takes or renews a place in a queue. This waits for the outcome however long it takes: a key that is created after its client
-    /// got an error must be deleted.
-    pub(super) async fn write(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
+    /// Takes or renews a place in a queue. Once that may be in a log, this waits for the outcome even without a caller: a key that is
+    /// created after its client got an error must be deleted.
+    pub(super) async fn write(&self, request: TxnRequest, link: &CallerLink) -> Result<TxnResponse, Error> {
         let host = &*self.host;
         apply::check::txn(&request, host.service().settings.max_txn_ops).map_err(nested)?;
         quota::check(host, apply::quota::txn_cost(&request)).await.map_err(nested)?;
         loop {
             let caller = access::caller(host, &self.call).map_err(nested)?;
-            match self.propose(&caller, &request, ProposalMode::UntilKnown).await {
+            match self.propose(&caller, &request, ProposalMode::UntilKnown, Some(link)).await {
                 Err(error) if error.is_old_auth_revision() => {}
                 response => return response.map_err(nested),
             }
         }
     }
 
-    /// Deletes `key` if it is unchanged since `revision`. The member does so with its own permissions, since the client may have lost
-    /// its permissions.
-    pub(super) async fn release(&self, key: &Bytes, revision: i64) -> Result<(), Error> {
-        // Planted: canceled-call-unlocks.
-        let unchanged = (!planted::is("canceled-call-unlocks")).then(|| txn::modified_at(key, revision));
-        let request = TxnRequest {
-            compare: unchanged.into_iter().collect(),
-            success: vec![txn::delete(key)],
-            failure: Vec::new(),
-        };
+    /// Deletes the key of a canceled call. The member does so with its own permissions, since the client may have lost its permissions.
+    pub(super) async fn release(&self, request: TxnRequest) -> Result<(), Error> {
         let caller = engine::internal_caller(&self.host.shared().auth);
-        self.propose(&caller, &request, ProposalMode::Normal).await.map(drop)
+        self.propose(&caller, &request, ProposalMode::Normal, None).await.map(drop)
     }
 
     /// Whether a `CORRUPT` alarm or a fence stops all writes.
@@ -141,8 +133,10 @@ impl<H: LockHost> Session<H> {
         caller: &Caller,
         request: &TxnRequest,
         mode: ProposalMode,
+        link: Option<&CallerLink>,
     ) -> Result<TxnResponse, Error> {
-        let reply = propose(&*self.host, caller, request.clone(), mode).await??;
+        let reply =
+            propose_entry(&*self.host, caller, request.clone(), mode, link, &mut Arc::default()).await??;
         let header = header(&*self.host, reply.revision);
         self.finish_txn(request, KvReply { header, body: reply.body, permit: None })
     }

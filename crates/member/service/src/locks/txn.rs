@@ -31,6 +31,15 @@ pub(crate) fn modified_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
+/// Compares the number of writes of `key` since it was created.
+pub(crate) fn has_version(key: &Bytes, version: i64) -> Compare {
+    Compare {
+        target: CompareTarget::Version.into(),
+        target_union: Some(TargetUnion::Version(version)),
+        ..created_at(key, 0)
+    }
+}
+
 pub(crate) fn get(key: &Bytes) -> RequestOp {
     one(Operation::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() }))
 }

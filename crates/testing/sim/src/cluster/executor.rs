@@ -10,10 +10,11 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use clock::Clock;
-use engine::{Error, Waiter};
+use engine::Error;
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
+use service::{TaskWaiter, Wait};
 use tokio::sync::oneshot;
 
 use super::event::{Event, MemberEvent, ThreadName};
@@ -99,26 +100,6 @@ impl<'a> Executor<'a> {
     }
 }
 
-/// A task that waits in a shard for a proposal or a read round.
-pub(crate) struct TaskWaiter<T> {
-    pub(crate) sender: oneshot::Sender<T>,
-    pub(crate) ignores_timeout: bool,
-}
-
-impl<T> Waiter<T> for TaskWaiter<T> {
-    fn complete(self, result: T) {
-        let _ = self.sender.send(result);
-    }
-
-    fn is_cancelled(&self) -> bool {
-        self.sender.is_closed()
-    }
-
-    fn ignores_request_timeout(&self) -> bool {
-        self.ignores_timeout
-    }
-}
-
 impl Clock for Thread<'_> {
     fn now(&self) -> Duration {
         engine::Host::now(self)
@@ -158,8 +139,8 @@ impl Thread<'_> {
 
     /// Waits for the next read round.
     pub(crate) fn linearize(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        let (sender, confirmed) = oneshot::channel();
-        self.shard().shard.read(self, TaskWaiter { sender, ignores_timeout: false });
+        let (waiter, confirmed) = TaskWaiter::new(Wait::default());
+        self.shard().shard.read(self, waiter);
         async move { confirmed.await.unwrap_or(Err(Error::Stopped)) }
     }
 

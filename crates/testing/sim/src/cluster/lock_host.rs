@@ -18,7 +18,7 @@ use service::leases::LeaseError;
 use service::locks::LockHost;
 use service::renewals::Renewed;
 use service::watches::HubStream;
-use service::{Consensus, Service, ServiceHost};
+use service::{Consensus, Service, ServiceHost, Wait};
 use tokio::sync::oneshot;
 use watch::{Frame, Hub, StreamId};
 
@@ -100,7 +100,7 @@ delegate!(Clock {
 
 delegate!(Consensus {
     fn status(&self) -> &RaftStatus;
-    fn submit_entry(&self, ignores_timeout: bool, encode: impl FnOnce(RequestId) -> Result<Proposal, Error>)
+    fn submit_entry(&self, wait: Wait, encode: impl FnOnce(RequestId) -> Result<Proposal, Error>)
         -> Result<oneshot::Receiver<Answer>, Error>;
     fn read_index(&self) -> impl Future<Output = Result<(), Error>> + Send;
     fn next_leader(&self) -> impl Future<Output = ()> + Send;

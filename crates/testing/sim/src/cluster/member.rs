@@ -20,6 +20,7 @@ use duties::startup::{self, DataDirectory, FirstLog, StartupError, StoredMember}
 use engine::{Engine, Flusher, LogWriter, Mail, Parts, RequestId, Settings, Shard};
 use peer::AppendBatcher;
 use raft::{Index, Persist, SnapshotMeta};
+use service::TaskWaiter;
 use service::watches::WatchRights;
 use wal::{LogReader, Wal};
 use watch::Hub;
@@ -28,7 +29,7 @@ use super::checks::{LogMirror, Violation, ensure};
 use super::duty_host::{self, DutyState};
 use super::env::Env;
 use super::event::ProcessId;
-use super::executor::{TaskQueue, TaskWaiter};
+use super::executor::TaskQueue;
 use super::pending::WakeFlag;
 use super::plan::{Fault, Plan, Time};
 use crate::Random;

@@ -10,10 +10,9 @@ use futures_util::future::{LocalBoxFuture, OptionFuture};
 use raft::Proposal;
 use service::leases::{LeaseError, time_to_live_as_leader};
 use service::renewals::{self, Renewed};
-use service::{AuthToken, Consensus, Service, ServiceHost, ServiceSettings};
+use service::{AuthToken, Consensus, Service, ServiceHost, ServiceSettings, TaskWaiter, Wait};
 use tokio::sync::oneshot;
 
-use super::executor::TaskWaiter;
 use super::plan::Plan;
 use super::sim_thread::Thread;
 
@@ -53,11 +52,11 @@ impl Consensus for Thread<'_> {
 
     fn submit_entry(
         &self,
-        ignores_timeout: bool,
+        wait: Wait,
         encode: impl FnOnce(RequestId) -> Result<Proposal, Error>,
     ) -> Result<oneshot::Receiver<Answer>, Error> {
-        let (sender, answer) = oneshot::channel();
-        self.shard().shard.propose(self, TaskWaiter { sender, ignores_timeout }, |id| {
+        let (waiter, answer) = TaskWaiter::new(wait);
+        self.shard().shard.propose(self, waiter, |id| {
             self.member.proposed.borrow_mut().insert(id);
             encode(id)
         })?;

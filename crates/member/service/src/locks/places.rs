@@ -1,0 +1,178 @@
+//! Deletes the key of a client that waits no more, which would otherwise block a free lock.
+//!
+//! A session may ask twice, here or at another member, and both calls find the same key. So each call writes the key before it
+//! returns. When the last call at this member is canceled and none has returned, the key is deleted if that shows that no other
+//! member's call has the lock either:
+//!
+//! - it is unchanged since a call of this member created it, or wrote it behind an older key; or
+//! - all its versions were written by this member's calls.
+//!
+//! A member that stops ends the calls that wait, and runs until their keys are deleted ([`Places::released`]).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::etcdserverpb::TxnRequest;
+use api::etcdserverpb::request_op::Request as Operation;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::watch::{Receiver, Sender};
+
+use super::session::Session;
+use super::{LockHost, txn};
+use crate::Error;
+
+/// The time before the release of a place is retried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The places in queues that this member's calls use.
+#[derive(Default)]
+pub(crate) struct Places {
+    /// By key, each with the number of its claims.
+    claimed: Mutex<BTreeMap<Bytes, (usize, Place)>>,
+    unreleased: Sender<()>,
+}
+
+impl Places {
+    /// Returns once no call waits, and the keys of canceled ones are deleted.
+    pub(super) async fn released(&self) {
+        self.unreleased.closed().await;
+    }
+}
+
+/// What this member's calls have done with a key since it was last created. Their shards report writes in any order.
+#[derive(Clone, Copy, Default)]
+struct Place {
+    created: i64,
+    /// The claims that have written it, and wait.
+    waiting: usize,
+    versions: i64,
+    /// The last write that gave no call the lock. 0 if there was none since a deletion began.
+    queued_at: i64,
+    /// A call has returned with it.
+    is_kept: bool,
+}
+
+impl Place {
+    fn take(&mut self, created: i64, queued_at: i64) {
+        if created > self.created {
+            *self = Place { created, ..Place::default() };
+        }
+        if created == self.created {
+            self.waiting += 1;
+            self.versions += 1;
+            self.queued_at = self.queued_at.max(queued_at);
+        }
+    }
+
+    /// Returns the place if it is to be deleted.
+    fn leave(&mut self, created: i64) -> Option<Place> {
+        if created != self.created {
+            return None;
+        }
+        self.waiting -= 1;
+        (self.waiting == 0 && !self.is_kept)
+            .then(|| Place { queued_at: std::mem::take(&mut self.queued_at), ..*self })
+    }
+
+    fn deletion(self, key: &Bytes) -> TxnRequest {
+        let delete = |compare, failure| TxnRequest { compare, success: vec![txn::delete(key)], failure };
+        // Planted: canceled-call-unlocks.
+        if planted::is("canceled-call-unlocks") {
+            return delete(Vec::new(), Vec::new());
+        }
+        // Planted: retry-keeps-the-key.
+        let versions = if planted::is("retry-keeps-the-key") { 0 } else { self.versions };
+        let is_ours = vec![txn::created_at(key, self.created), txn::has_version(key, versions)];
+        let otherwise = txn::one(Operation::RequestTxn(delete(is_ours, Vec::new())));
+        delete(vec![txn::modified_at(key, self.queued_at)], vec![otherwise])
+    }
+}
+
+/// One write of a key, from before its proposal until its call ends. Dropping the last one that has succeeded releases the place.
+pub(super) struct Claim<H: LockHost> {
+    pub(super) session: Session<H>,
+    key: Bytes,
+    /// Where the key was created, once the write has succeeded.
+    created: Option<i64>,
+    /// A stop waits until all of these are dropped.
+    _unreleased: Receiver<()>,
+}
+
+impl<H: LockHost> Claim<H> {
+    pub(super) fn new(session: &Session<H>, key: &Bytes) -> Self {
+        session.places().claimed.lock().entry(key.clone()).or_default().0 += 1;
+        let _unreleased = session.places().unreleased.subscribe();
+        Claim { session: session.clone(), key: key.clone(), created: None, _unreleased }
+    }
+
+    fn with_place<T>(&self, act: impl FnOnce(&mut Place) -> T) -> T {
+        act(&mut self.session.places().claimed.lock().get_mut(&self.key).expect("it has a claim").1)
+    }
+
+    /// The write has succeeded. `queued_at` is its revision, unless it has rewritten the oldest key.
+    pub(super) fn take(&mut self, created: i64, queued_at: Option<i64>) {
+        self.created = Some(created);
+        self.with_place(|place| place.take(created, queued_at.unwrap_or(0)));
+    }
+
+    /// Whether only this member could delete the key as it was written at `revision`, and has not begun to.
+    pub(super) fn controls(&self, revision: i64) -> bool {
+        self.with_place(|place| place.is_kept || place.queued_at == revision)
+    }
+
+    /// From now on, no call of this member deletes the key.
+    pub(super) fn keep(&self) {
+        self.with_place(|place| place.is_kept |= Some(place.created) == self.created);
+    }
+
+    async fn release(self, place: Place) {
+        // There may be no quorum for a while, or all writes may be refused. Deleting it twice does no harm.
+        loop {
+            if !self.session.refuses_writes() {
+                match self.session.release(place.deletion(&self.key)).await {
+                    Ok(()) | Err(Error::Member(engine::Error::Stopped)) => return,
+                    Err(error) => tracing::debug!(%error, "failed to release a place in a queue"),
+                }
+            }
+            self.session.host.sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+impl<H: LockHost> Drop for Claim<H> {
+    fn drop(&mut self) {
+        if let Some(place) = self.created.and_then(|created| self.with_place(|place| place.leave(created))) {
+            self.session.host.spawn(Claim::new(&self.session, &self.key).release(place));
+        }
+        let mut claimed = self.session.places().claimed.lock();
+        match claimed.get_mut(&self.key) {
+            Some((claims @ 2.., _)) => *claims -= 1,
+            _ => _ = claimed.remove(&self.key),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_call_that_waits_gives_the_place_back_unless_one_has_the_lock() {
+        let place = &mut Place::default();
+        let leave = |place: &mut Place, created| place.leave(created).map(|it| (it.queued_at, it.versions));
+        place.take(5, 7);
+        place.take(5, 5);
+        assert_eq!(leave(place, 5), None, "the other still waits");
+        assert_eq!(leave(place, 5), Some((7, 2)));
+        place.take(5, 0);
+        assert_eq!(leave(place, 5), Some((0, 3)), "a retry has overtaken the deletion");
+        place.take(9, 9);
+        place.take(5, 6);
+        assert_eq!(leave(place, 5), None, "that key is gone");
+        place.is_kept = true;
+        assert_eq!(leave(place, 9), None, "the session has the lock");
+        place.take(9, 10);
+        assert_eq!(leave(place, 9), None, "also if an earlier write is reported later");
+    }
+}

@@ -1,0 +1,89 @@
+//! Tasks that wait in a shard, and how one that outlives its caller learns that the caller has gone.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use engine::Waiter;
+use tokio::sync::{Notify, oneshot};
+
+/// Connects a caller with work that its cancellation does not drop.
+#[derive(Clone, Default)]
+pub struct CallerLink(Arc<Link>);
+
+#[derive(Default)]
+struct Link {
+    is_abandoned: AtomicBool,
+    lost: Notify,
+}
+
+impl CallerLink {
+    /// For the caller. Once this is dropped, the work adds nothing to the log.
+    pub fn guard(&self) -> impl Drop + Send + use<> {
+        struct Guard(Arc<Link>);
+
+        impl Drop for Guard {
+            fn drop(&mut self) {
+                // Planted: abandoned-write-proposed.
+                self.0.is_abandoned.store(!planted::is("abandoned-write-proposed"), Ordering::Relaxed);
+            }
+        }
+
+        Guard(Arc::clone(&self.0))
+    }
+
+    /// Whether the caller has gone.
+    pub fn is_abandoned(&self) -> bool {
+        self.0.is_abandoned.load(Ordering::Relaxed)
+    }
+
+    /// Completes after [`Waiter::report_lost`].
+    pub(crate) async fn lost(&self) {
+        self.0.lost.notified().await;
+    }
+}
+
+/// How a task waits. By default it ends with its caller, or at the request timeout.
+#[derive(Default)]
+pub struct Wait {
+    pub(crate) caller: Option<CallerLink>,
+    pub(crate) ignores_timeout: bool,
+}
+
+/// A task that waits in a shard for a proposal or a read round.
+pub struct TaskWaiter<T> {
+    sender: oneshot::Sender<T>,
+    wait: Wait,
+}
+
+impl<T> TaskWaiter<T> {
+    /// A waiter, and the receiver of its result.
+    pub fn new(wait: Wait) -> (Self, oneshot::Receiver<T>) {
+        let (sender, receiver) = oneshot::channel();
+        (TaskWaiter { sender, wait }, receiver)
+    }
+}
+
+impl<T> Waiter<T> for TaskWaiter<T> {
+    fn complete(self, result: T) {
+        // The receiver is gone if the client has disconnected.
+        let _ = self.sender.send(result);
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.is_cancelled() || self.wait.caller.as_ref().is_some_and(CallerLink::is_abandoned)
+    }
+
+    fn ignores_request_timeout(&self) -> bool {
+        self.wait.ignores_timeout
+    }
+
+    fn report_lost(&self) {
+        if let Some(caller) = &self.wait.caller {
+            caller.0.lost.notify_one();
+        }
+    }
+}
