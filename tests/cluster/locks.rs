@@ -164,6 +164,37 @@ async fn etcdctl_waits_for_a_lock_in_the_same_queue() -> Result<()> {
     pass_on_a_lock(true).await
 }
 
+/// A long put also continues after its call, to keep its memory until it is applied.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_are_canceled_without_a_quorum_write_nothing() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(2).quick_elections()).await?;
+    let mut client = cluster.client(&[0]).await?;
+    let lease = wait_for("a lease", async || client.lease_grant(DAY, None).await.ok()).await?.id();
+    cluster.kill(1)?;
+    wait_for("no leader", async || cluster.status(0).await.filter(|status| status.leader() == 0)).await?;
+    let mut calls = tokio::task::JoinSet::new();
+    for is_put in [false, false, true] {
+        let mut session = Session { client: client.clone(), lease };
+        calls.spawn(async move {
+            match is_put {
+                true => _ = session.client.put(LOCK, vec![0; 1 << 20], None).await,
+                false => _ = session.lock().await,
+            }
+        });
+    }
+    wait_for("all requests are proposed", async || {
+        metric(&cluster, 0, "etcd_server_proposals_pending").ok().filter(|pending| *pending >= calls.len())
+    })
+    .await?;
+    calls.shutdown().await;
+    // On the same connection, so the member sees the cancellations first.
+    client.status().await?;
+    cluster.restart(1).await?;
+    let later = wait_for("a later write", async || client.delete("none", None).await.ok()).await?;
+    assert_eq!(later.header().map(|header| header.revision()), Some(1));
+    Ok(())
+}
+
 /// The member of the holder and of one waiting session is killed.
 async fn pass_on_a_lock(with_etcdctl: bool) -> Result<()> {
     let dev = Dev::start()?;
