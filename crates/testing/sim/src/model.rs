@@ -172,6 +172,8 @@ impl Model {
             match &op.request {
                 Some(Request::RequestPut(put)) => self.put(put, sub),
                 Some(Request::RequestDeleteRange(delete)) => self.delete(delete, sub),
+                // Only as the sole operation of a branch, so no write precedes its comparisons.
+                Some(Request::RequestTxn(nested)) => self.txn(nested, sub),
                 _ => {}
             }
         }

@@ -112,6 +112,21 @@ fn locks_and_elections_have_one_holder() {
 }
 
 #[test]
+fn a_client_that_gives_up_leaves_no_lock_and_no_work() {
+    run_scenario("abandoned", 1..7);
+}
+
+#[test]
+fn blocked_shards_delay_a_lease_by_one_wait() {
+    run_scenario("blocked-shards", 1..7);
+}
+
+#[test]
+fn a_forwarded_renewal_goes_to_a_new_leader_at_once() {
+    run_scenario("forwarded-renewals", 1..5);
+}
+
+#[test]
 fn no_floor_falls_and_no_client_reads_below_its_own() {
     let (mut all, mut wrong) = (sim::cluster::FloorCounts::default(), Vec::new());
     let sample = Sample::of(1..7);

@@ -52,6 +52,8 @@ pub(crate) struct Env {
     pub(crate) sync_delay: Vec<Time>,
     /// Added to each run of entries that is applied, by machine.
     pub(crate) apply_delay: Vec<Time>,
+    /// Each shard is blocked for up to so long, again and again, as by reads of the database.
+    pub(crate) shard_wait: Time,
     /// `repair.json`, by machine.
     pub(crate) records: Vec<RecordFile>,
     /// The bodies with which processes without a running member respond on their peer ports, by machine.
@@ -94,6 +96,7 @@ impl Env {
             sync_time: vec![0; machines],
             sync_delay: vec![0; machines],
             apply_delay: vec![0; machines],
+            shard_wait: 0,
             records: (0..machines).map(|_| RecordFile::default()).collect(),
             placeholders: BTreeMap::new(),
             headers: BTreeMap::new(),

@@ -35,6 +35,16 @@ impl Task {
         Task(Box::new(start))
     }
 
+    /// A task that cannot fail.
+    pub(crate) fn of(work: impl AsyncFnOnce(&Thread<'_>) + 'static) -> Task {
+        Task::new(move |thread| {
+            Box::pin(async move {
+                work(thread).await;
+                Ok(())
+            })
+        })
+    }
+
     /// A task that sends a value to another task.
     fn send<T: 'static>(sender: oneshot::Sender<T>, value: T) -> Task {
         Task::new(move |_| {

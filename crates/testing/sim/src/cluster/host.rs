@@ -159,6 +159,11 @@ impl Host for Thread<'_> {
         duties::leadership::explain_timeout(self, since)
     }
 
+    fn shard_stall(&self) -> u64 {
+        let blocked = self.member.shards.iter().map(|shard| &shard.blocked);
+        blocked.filter_map(|ticks| ticks.replace(ticks.get().map(|ticks| ticks + 1))).max().unwrap_or(0)
+    }
+
     /// Lets other threads run here, at random.
     fn pause(&self, before: Pause) {
         self.check_lease_clocks();

@@ -132,7 +132,7 @@ impl World {
     }
 
     /// The term of the leader, once it has started the clocks of leases.
-    fn primary_term(&self) -> Option<u64> {
+    pub(super) fn primary_term(&self) -> Option<u64> {
         let member = self.slots[self.leader()?].member()?;
         member.shared().lessor.lock().is_primary().then(|| member.engine.status().term())
     }

@@ -58,12 +58,14 @@ pub(crate) fn run(seed: u64) -> Checked {
         ],
         authentication: random.one_in(2),
         watchers: 1,
+        shards: 1 + random.below(8) as usize,
         ..Plan::quiet(seed, [1, 3, 3, 5][random.below(4) as usize])
     };
     let mut world = World::with_plan(plan, seed);
     world.begin();
     world.env.queue.at(5 * SECOND, Event::Fault);
     let (mut lease, lag) = (0, random.below(2) * random.below(200 * MILLISECOND));
+    world.env.shard_wait = random.below(2) * random.below(100 * MILLISECOND);
     while world.env.now() < 30 * SECOND {
         world.run_for(random.below(600 * MILLISECOND))?;
         // Calls at this member learn late what calls of the same session have done elsewhere.
@@ -73,6 +75,7 @@ pub(crate) fn run(seed: u64) -> Checked {
     }
 
     world.faults().end();
+    world.env.shard_wait = 0;
     world.run_for(20 * SECOND)?;
     let before = world.env.released.len();
     for lease in lease + 1..lease + 10 {
@@ -115,7 +118,7 @@ impl Session {
     }
 
     fn key(self) -> Bytes {
-        [&self.name(), api::undo::lock_suffix(self.lease).as_bytes()].concat().into()
+        key_of(&self.name(), self.lease)
     }
 
     async fn begin(self, thread: &Thread<'_>) -> Result<(), Error> {
@@ -158,8 +161,12 @@ impl Session {
             true => env.random.below(10 * MILLISECOND),
             false => env.random.below(2 * SECOND),
         });
-        let Some(acquired) =
-            clock::timeout(thread, Duration::from_micros(limit), self.acquire(thread, &host)).await
+        let Some(acquired) = clock::timeout(
+            thread,
+            Duration::from_micros(limit),
+            acquire(thread, &host, &self.name(), self.lease),
+        )
+        .await
         else {
             if self.is_calm {
                 Clock::sleep(thread, Duration::from_secs(1)).await;
@@ -197,25 +204,33 @@ impl Session {
             .await
             .map(drop)
     }
+}
 
-    /// Returns the revision at which the holder's key was created.
-    async fn acquire(self, thread: &Thread<'_>, host: &Arc<LockMember>) -> Result<i64, Error> {
-        let (name, lease, key) = (self.name(), self.lease, self.key());
-        let held_at = if name == LOCK {
-            let call = admit_root(thread, Method::Lock).await?;
-            let response = locks::lock(host, &call, LockRequest { name: LOCK, lease }).await?;
-            response.header.unwrap_or_default().revision
-        } else {
-            let call = admit_root(thread, Method::Campaign).await?;
-            let request = CampaignRequest { name: ELECTION, lease, value: Bytes::new() };
-            let created = election::campaign(host, &call, request).await?.leader.unwrap_or_default().rev;
-            // The header is that of the write, which may be long before the election.
-            thread.env(|env| last_revision_of(&env.checks, &key, created))
-        };
-        check(thread, |env| check_holder(&env.checks, &name, &key, held_at));
-        Ok(thread
-            .env(|env| env.checks.version_before(&key, held_at + 1).map_or(0, |pair| pair.create_revision)))
-    }
+pub(super) fn key_of(name: &Bytes, lease: i64) -> Bytes {
+    [name, api::undo::lock_suffix(lease).as_bytes()].concat().into()
+}
+
+/// Locks with an even lease, and campaigns with an odd one. Returns the revision at which the holder's key was created.
+pub(super) async fn acquire(
+    thread: &Thread<'_>,
+    host: &Arc<LockMember>,
+    name: &Bytes,
+    lease: i64,
+) -> Result<i64, Error> {
+    let key = key_of(name, lease);
+    let held_at = if lease % 2 == 0 {
+        let call = admit_root(thread, Method::Lock).await?;
+        let response = locks::lock(host, &call, LockRequest { name: name.clone(), lease }).await?;
+        response.header.unwrap_or_default().revision
+    } else {
+        let call = admit_root(thread, Method::Campaign).await?;
+        let request = CampaignRequest { name: name.clone(), lease, value: Bytes::new() };
+        let created = election::campaign(host, &call, request).await?.leader.unwrap_or_default().rev;
+        // The header is that of the write, which may be long before the election.
+        thread.env(|env| last_revision_of(&env.checks, &key, created))
+    };
+    check(thread, |env| check_holder(&env.checks, name, &key, held_at));
+    Ok(thread.env(|env| env.checks.version_before(&key, held_at + 1).map_or(0, |pair| pair.create_revision)))
 }
 
 /// Follows the leaders of the election.
@@ -252,18 +267,18 @@ async fn read_leader(thread: &Thread<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-async fn pause(thread: &Thread<'_>, below: Time) {
+pub(super) async fn pause(thread: &Thread<'_>, below: Time) {
     Clock::sleep(thread, Duration::from_micros(thread.env(|env| env.random.below(below)))).await;
 }
 
-fn check(thread: &Thread<'_>, invariant: impl FnOnce(&mut Env) -> Result<(), Violation>) {
+pub(super) fn check(thread: &Thread<'_>, invariant: impl FnOnce(&mut Env) -> Result<(), Violation>) {
     thread.env(|env| {
         let checked = invariant(env);
         env.check(checked);
     });
 }
 
-fn current<'a>(checks: &'a Checks, key: &Bytes) -> Option<&'a KeyValue> {
+pub(super) fn current<'a>(checks: &'a Checks, key: &Bytes) -> Option<&'a KeyValue> {
     checks.version_before(key, i64::MAX)
 }
 
@@ -275,7 +290,7 @@ fn last_revision_of(checks: &Checks, key: &Bytes, created: i64) -> i64 {
 }
 
 /// At this revision, `key` is the oldest one below `name`.
-fn check_holder(checks: &Checks, name: &Bytes, key: &Bytes, revision: i64) -> Checked {
+pub(super) fn check_holder(checks: &Checks, name: &Bytes, key: &Bytes, revision: i64) -> Checked {
     let keys = checks.versions.keys().filter(|key| key.starts_with(name));
     let oldest = keys
         .filter_map(|key| checks.version_before(key, revision + 1))

@@ -133,6 +133,8 @@ pub(crate) struct ShardThread {
     pub(crate) mail: RefCell<Mail>,
     pub(crate) watch_rights: RefCell<WatchRights>,
     pub(crate) tasks: TaskQueue,
+    /// While the thread is blocked: the ticks that have found it so.
+    pub(crate) blocked: Cell<Option<u64>>,
     pub(crate) woken: Arc<WakeFlag>,
     pub(crate) waker: Waker,
 }
@@ -375,6 +377,7 @@ impl Member {
                 mail: RefCell::default(),
                 watch_rights: RefCell::default(),
                 tasks: TaskQueue::default(),
+                blocked: Cell::new(None),
                 waker: Waker::from(Arc::clone(&woken)),
                 woken,
             }

@@ -72,6 +72,8 @@
 //! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
 //! | `restores` | a run of its own: machines with `--restore-if-empty` lose all disks, and start in any order |
 //! | `locks` | a run of its own: clients of a lock and an election |
+//! | `late_leases` | runs of their own: leases beside blocked shards, and renewals during an election |
+//! | `abandoned` | a run of its own: clients of locks that time out, retry and give up |
 //! | `quotas` | a run of its own: the limits of tenants, the early removal of history, and the alarm NOSPACE |
 //! | `tenants` | a run of its own, and part of some runs of `repairs` and `backups`: kept history, and tenants that compact and read it |
 //! | `seeds` | many seeds, and planted bugs |
@@ -87,6 +89,7 @@
 //! Known, and as in etcd: of two members of which one is removed and stops before the other has heard that the removal is committed, the
 //! other waits for ever.
 
+mod abandoned;
 mod applicants;
 mod authentication;
 mod backups;
@@ -104,6 +107,7 @@ mod healing;
 mod histories;
 mod host;
 mod joining;
+mod late_leases;
 mod late_members;
 mod leader_changes;
 mod lease_clients;
@@ -145,7 +149,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 31] = [
+const SCENARIOS: [(&str, Scenario); 34] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("distance", distance::run),
     ("bad-links", bad_links::run),
@@ -169,6 +173,9 @@ const SCENARIOS: [(&str, Scenario); 31] = [
     ("wrong-hashes", bad_disks::wrong_hashes),
     ("backups", backups::run),
     ("locks", locks::run),
+    ("abandoned", abandoned::run),
+    ("blocked-shards", late_leases::block_shards),
+    ("forwarded-renewals", late_leases::follow_the_leader),
     ("tenants", |seed| tenants::run(seed).map(drop)),
     ("quotas", quotas::run),
     ("operator", operator::mistakes),

@@ -114,6 +114,11 @@ impl Member {
                 return Ok(());
             }
             MemberEvent::Sweep(shard) => {
+                if let wait @ 1.. = thread.env(|env| env.shard_wait) {
+                    self.shards[shard].blocked.set(Some(0));
+                    thread.sleep_randomly(wait);
+                    self.shards[shard].blocked.set(None);
+                }
                 self.shards[shard].shard.sweep(thread, thread.env(|env| env.plan.request_timeout()));
                 let (auth, mut rights) = (&self.shared().auth, self.shards[shard].watch_rights.borrow_mut());
                 rights.begin_round(auth);

@@ -29,12 +29,7 @@ impl World {
 
     /// Has a member run one of its duties for the administrator.
     pub(crate) fn run_as_admin(&mut self, machine: usize, work: impl AsyncFnOnce(&Thread<'_>) + 'static) {
-        let task = Task::new(move |thread| {
-            Box::pin(async move {
-                work(thread).await;
-                Ok(())
-            })
-        });
+        let task = Task::of(work);
         let delay = 100 + self.env.random.below(2 * MILLISECOND);
         let event = MemberEvent::Spawn(self.env.random.below(self.env.plan.shards as u64) as usize, task);
         self.env.queue.after(delay, Event::Member(self.env.process_on(machine), event));
