@@ -16,6 +16,9 @@ use crate::note::{Level, Note};
 /// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member then.
 const WRONG_FLAG: u8 = 2;
 
+const UNRELATED: &str =
+    "If that member is unrelated, write the flag with a space in place of `=`; see the changelog of 0.6.0.";
+
 /// The settings of a start, before they are checked.
 pub(super) struct Reading<'a> {
     pub given: Given,
@@ -67,15 +70,13 @@ impl<'a> Reading<'a> {
         let why = format!("releases up to 0.5.0 ignored the first argument, {first}");
         let found = directories::find_member(&places, system).map_err(|both| {
             let used = directories::shown(&earlier.directories.data);
-            Refusal::Flags(format!(
-                "{both}. Cairn's {why}, and may have written to {used}; see the changelog of 0.6.0"
-            ))
+            Refusal::Flags(format!("{both}. Cairn's {why}, and may have written to {used}. {UNRELATED}"))
         })?;
         if found != Some(places.len() - 1) {
             return today;
         }
         *notes = earlier_notes;
-        let mut advice = earlier.directories.advice(&why);
+        let mut advice = format!("{} {UNRELATED}", earlier.directories.advice(&why));
         if earlier.container.as_ref().is_some_and(Container::ignores_password) {
             advice += " Until then ETCD_ROOT_PASSWORD has no effect, so first give clients the password, or remove the variable.";
         }

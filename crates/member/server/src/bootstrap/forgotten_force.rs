@@ -54,7 +54,13 @@ pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(
     let _lock = config.dir().lock()?;
     let Stored { cluster_id, own, others } = Stored::read(config)?;
     let forced = or_warn(config.dir().read(StateFile::Forced));
-    if others.is_empty() || forced.is_some_and(|forced| is_copy(config, &forced, &own)) {
+    if others.is_empty() {
+        return Ok(());
+    }
+    if forced.is_some_and(|forced| is_copy(config, &forced, &own)) {
+        tracing::warn!(
+            "the peer addresses differ from those of the last forced start, so this counts as a copy and is forced"
+        );
         return Ok(());
     }
     let path = config.dir().path(StateFile::Forced);
