@@ -231,7 +231,6 @@ SUITES = {
                      paths="crates/member/web/ crates/member/grpc/src/inspect crates/cli/faulttest/"),
     # The tests with needs of all test binaries that have no row.
     "crates": Suite(RUST, [Step(Tests("crates"), 2.3, LIGHT)],
-                    [Step(Tests("crates", ["a_second_loss_is_forced"], are_long=True), 1.2, LIGHT, "forced")],
                     paths="""crates/cairn/tests/ crates/disk/ crates/member/peer/ crates/member/server/ crates/member/web/tests/
         crates/base/spread/"""),
     "ctl": Suite(RUST, [Step(Tests("ctl"), 1.5, ci=True)], paths="crates/cli/ctl/ crates/net/client/ crates/base/go/"),

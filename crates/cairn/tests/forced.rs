@@ -72,7 +72,7 @@ fn members_that_all_have_the_flag_find_each_other() {
 }
 
 #[test]
-#[ignore = "waits for a minute"]
+#[ignore = "needs time"]
 fn a_second_loss_is_forced_although_another_cluster_has_the_address() {
     let ([a, b], running) = grown("");
     a.put("kept");
