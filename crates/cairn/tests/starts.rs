@@ -101,6 +101,7 @@ fn only_such_a_member_keeps_a_line_that_is_invalid_or_an_ignored_password() {
         machine.spawn(CAIRN, line).refusal().unwrap();
     }
     machine.create("$0 $@", "kept");
+    assert!(machine.start(invalid[1]).log().concat().contains("Remove that argument"));
     for line in
         invalid.into_iter().chain(["CAIRN_IMAGE=1 ETCD_ROOT_PASSWORD=word $0 --data-dir=$PWD/etcd $@"])
     {

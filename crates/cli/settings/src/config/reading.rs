@@ -68,15 +68,20 @@ impl<'a> Reading<'a> {
         places.push(earlier.directories.clone());
         let first = line.words[1].split('=').next().unwrap_or_default();
         let why = format!("releases up to 0.5.0 ignored the first argument, {first}");
+        let used = directories::shown(&earlier.directories.data);
         let found = directories::find_member(&places, system).map_err(|both| {
-            let used = directories::shown(&earlier.directories.data);
             Refusal::Flags(format!("{both}. Cairn's {why}, and may have written to {used}. {UNRELATED}"))
         })?;
         if found != Some(places.len() - 1) {
             return today;
         }
         *notes = earlier_notes;
-        let mut advice = format!("{} {UNRELATED}", earlier.directories.advice(&why));
+        let mut advice = match today {
+            Ok(_) => format!("{} {UNRELATED}", earlier.directories.advice(&why)),
+            Err(_) => format!(
+                "This member's line is invalid, but {why}. Remove that argument; the data stays in {used}."
+            ),
+        };
         if earlier.container.as_ref().is_some_and(Container::ignores_password) {
             advice += " Until then ETCD_ROOT_PASSWORD has no effect, so first give clients the password, or remove the variable.";
         }
