@@ -4,7 +4,7 @@
 //! So files are written and read at the pace of the calling thread: see [`backend::pace`].
 
 use std::ffi::OsString;
-use std::fs::{DirBuilder, File};
+use std::fs::{DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -90,6 +90,26 @@ fn fill(
     file.sync_all().map_err(words)
 }
 
+/// The finished files and the folders in `dir` whose names are `from` or later.
+///
+/// # Errors
+/// Any call fails, unless its entry was removed meanwhile. Pruning deletes the objects of a manifest that a listing omits.
+pub(crate) fn entries(dir: &Path, from: &str) -> io::Result<Vec<(String, Metadata)>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.as_str() >= from && !name.contains('#') {
+            match entry.path().metadata() {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                metadata => found.push((name, metadata?)),
+            }
+        }
+    }
+    found.sort_by(|(one, _), (other, _)| one.cmp(other));
+    Ok(found)
+}
+
 /// Reads the next step of a file. It is empty at the end.
 pub(crate) fn read_step(file: &File, disk: &Disk) -> io::Result<Bytes> {
     let mut step = Vec::with_capacity(STEP);
@@ -167,6 +187,24 @@ mod tests {
         assert_eq!(names(&dir.path().join("full")), ["one.db", "one.db#1"]);
         remove_unfinished(dir.path()).unwrap();
         assert_eq!(names(&dir.path().join("full")), ["one.db"]);
+    }
+
+    #[tokio::test]
+    async fn a_listing_omits_only_what_is_gone_or_unfinished() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = crate::Objects::open(&format!("file://{}", dir.path().display()), &tls::Client::default())
+            .unwrap();
+        assert!(root.list("log").await.unwrap().is_empty());
+        for name in ["log/a", "log/c", "log/d#1"] {
+            root.put(name, vec![1]).await.unwrap();
+        }
+        let link =
+            |to: &str, name| std::os::unix::fs::symlink(to, dir.path().join("log").join(name)).unwrap();
+        link("gone", "e");
+        let listed = root.list_after("log", "b").await.unwrap();
+        assert_eq!(Vec::from_iter(listed.iter().map(|one| (&*one.name, one.size))), [("log/c", 1)]);
+        link("a/unreadable", "f");
+        assert!(root.list("log").await.unwrap_err().to_string().contains("Not a directory"));
     }
 
     #[test]

@@ -12,6 +12,8 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -379,13 +381,29 @@ impl Objects {
         }
     }
 
-    /// The objects in a folder and below it, in the order of their names.
+    /// The objects in a folder, in the order of their names.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<Object>, Error> {
         self.list_after(folder, "").await
     }
 
     /// Those of them whose names within the folder sort after `after`.
     pub(crate) async fn list_after(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error> {
+        if let Some(dir) = &self.dir {
+            let (dir, after) = (dir.join(folder), after.to_owned());
+            let found =
+                match on_disk_thread(move || folder::entries(&dir, &after)).await.map_err(Error::local)? {
+                    Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+                    found => found.map_err(file_error).map_err(Error::store("list", folder))?,
+                };
+            let files = found.into_iter().filter(|(_, file)| file.is_file());
+            return Ok(files
+                .map(|(name, file)| Object {
+                    name: format!("{folder}/{name}"),
+                    size: file.len(),
+                    written: file.mtime(),
+                })
+                .collect());
+        }
         let (path, offset) = (self.path(folder), self.path(&format!("{folder}/{after}")));
         let listing = match after {
             "" => self.store.list(Some(&path)),
@@ -411,9 +429,13 @@ impl Objects {
     /// The folders in this one.
     pub(crate) async fn folders(&self) -> Result<Vec<String>, Error> {
         if let Some(dir) = &self.dir {
-            // The library treats a missing folder as empty, and does not name the cause if it cannot read one.
             let words = |error| Error::Local(format!("cannot read {}: {error}", dir.display()));
-            std::fs::read_dir(dir).map_err(words)?;
+            let dir = dir.clone();
+            let found = on_disk_thread(move || folder::entries(&dir, ""))
+                .await
+                .map_err(Error::local)?
+                .map_err(words)?;
+            return Ok(found.into_iter().filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name).collect());
         }
         let found = match self.store.list_with_delimiter(Some(&self.prefix)).await {
             Err(StoreError::NotFound { .. }) => return Ok(Vec::new()),
@@ -546,7 +568,11 @@ fn file_pieces(file: File) -> impl Stream<Item = Result<Bytes, StoreError>> {
         let (step, open) = on_disk_thread(move || (folder::read_step(&file, &disk), (disk, file))).await?;
         step.map(|step| (!step.is_empty()).then_some((step, open)))
     });
-    steps.map_err(|error| StoreError::Generic { store: "folder", source: error.into() })
+    steps.map_err(file_error)
+}
+
+fn file_error(error: std::io::Error) -> StoreError {
+    StoreError::Generic { store: "folder", source: error.into() }
 }
 
 /// Runs `work` on a thread that may wait for the disk, at the pace of the calling thread.
