@@ -204,7 +204,12 @@ fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
         return "it is before the first backup".to_owned();
     }
     if time > last.time {
-        return format!("the backups end at {}; omit --at for the newest state", time_text(last.time));
+        // The newest state may have the operator's mistake a few seconds from now.
+        return format!(
+            "the backups end at {}; for that state, pass revision {} in place of the time",
+            time_text(last.time),
+            last.revision
+        );
     }
     let before = spans.iter().filter(|span| span.until < time).max_by_key(|span| span.until);
     let after = spans.iter().filter(|span| span.from > time).min_by_key(|span| span.from);

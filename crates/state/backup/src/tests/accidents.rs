@@ -91,7 +91,12 @@ fn every_entry_revision_and_second_is_restored_across_leader_changes() {
             );
         }
         assert!(scene.refusal(Until::Time(from.time - 9)).await.contains("before the first backup"));
-        assert!(scene.refusal(Until::Time(to.time + 9)).await.contains("the backups end at"));
+        let exact = format!(
+            "the backups end at {}; for that state, pass revision {} ",
+            crate::time_text(to.time),
+            to.revision
+        );
+        assert!(scene.refusal(Until::Time(to.time + 9)).await.contains(&exact));
         let verified =
             crate::verify(archive, (None, true), scratch().path(), &mut |_, _, _| {}).await.unwrap();
         assert!(
