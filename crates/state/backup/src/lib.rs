@@ -39,7 +39,7 @@
 //! | `search`, `times` | from a request to a route of objects |
 //! | `replay`, `extract`, `verify` | from a route to a snapshot, to keys, or to a verdict |
 //! | `room` | how a drill stays within the memory and the disk of its member |
-//! | `prune`, `retention`, `schedule` | what is deleted, and when backups are due |
+//! | `prune`, `retention`, `pruning`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal` | the objects and their formats |
 //! | `predecessor` | what a new cluster finds of an earlier one |
@@ -66,6 +66,7 @@ mod planted;
 mod predecessor;
 mod proxy;
 mod prune;
+mod pruning;
 mod replay;
 mod retention;
 mod room;

@@ -44,8 +44,6 @@ pub(crate) struct Surveys {
     inventory_due: Duration,
     /// The unusable objects, each as of the last listing that included it.
     pub(crate) defects: Defects,
-    /// Whether the next pruning run lists all increments too, to find those without a manifest.
-    pub(crate) is_sweep_due: bool,
 }
 
 impl Surveys {
@@ -101,7 +99,6 @@ impl Surveys {
         self.audit_due = now + AUDITS.max(AUDIT_PER_NAME * names as u32);
         if from == 0 {
             self.inventory_due = now + INVENTORY_PER_NAME * catalog.objects.len() as u32;
-            self.is_sweep_due = true;
         }
         self.defects.retain(|name, _| is_before(name, from));
         self.defects.extend(timeline.into_iter().flat_map(|timeline| catalog.known_defects(timeline)));

@@ -22,6 +22,7 @@ use crate::manifest::{Full, Manifest};
 use crate::members;
 use crate::planted::{Fault, is_planted};
 use crate::prune::{Surplus, delete_manifests};
+use crate::pruning::{Next, Pruning};
 use crate::retention::Retention;
 use crate::schedule::Schedule;
 use crate::seal::Key;
@@ -55,17 +56,8 @@ pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// How often the manifest is published while a backlog is written.
 const PROGRESS: Duration = Duration::from_secs(2);
 
-/// After so many failed writes in a row the folder may be full, so the retention is applied.
-const MAY_BE_FULL: u64 = 3;
-
 /// The longest backoff after failures.
 pub(crate) const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
-
-/// When pruning is repeated after a refusal. It reads a full backup, and a bucket may lock its objects for weeks.
-const PRUNE_RETRY: Duration = Duration::from_secs(3_600);
-
-/// When pruning is repeated without a new full backup, since backups also expire while nothing is written.
-const PRUNE_IDLE: Duration = Duration::from_secs(6 * 3_600);
 
 /// How long after losing its leadership a stopping member still writes the last increment of its term.
 const LATE_INCREMENT: Duration = Duration::from_secs(30);
@@ -154,14 +146,7 @@ struct Tenure {
     full_at: i64,
     /// Whether a full backup was uploaded, and no manifest lists it yet.
     has_new_full: bool,
-    /// When pruning is due: after a new full backup or repeated failures to write, and some time after the last run.
-    prune_due: Option<Duration>,
-    /// Whether the last round has read the folder, confirmed the leadership and checked for other writers.
-    knows_folder: bool,
-    /// Whether the bucket has refused a deletion since the last full backup.
-    keeps_objects: bool,
-    /// An object that pruning could not delete. While that stays so, it is no use to read the growing folder again.
-    undeleted: Option<String>,
+    pruning: Pruning,
 }
 
 struct Writer<'a, S> {
@@ -278,7 +263,7 @@ impl<S: Source> Writer<'_, S> {
 
     async fn try_round(&mut self) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
-        self.tenure.knows_folder = false;
+        self.tenure.pruning.knows_folder(false);
         let mut catalog = None;
         if self.needs_survey().await? {
             catalog = Some(Catalog::of_manifests(archive, &mut self.tenure.cache).await?);
@@ -291,7 +276,7 @@ impl<S: Source> Writer<'_, S> {
         if let Some(catalog) = &mut catalog {
             self.survey(catalog).await?;
         }
-        self.tenure.knows_folder = true;
+        self.tenure.pruning.knows_folder(true);
         let is_flush = !self.control.state.lock().flushes.is_empty();
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
         let is_first = session.published.is_none();
@@ -311,12 +296,12 @@ impl<S: Source> Writer<'_, S> {
         }
         if std::mem::take(&mut self.tenure.has_new_full) {
             source.completed(Job::Full);
-            self.tenure.prune_due = Some(Duration::ZERO);
+            self.tenure.pruning.full_published();
         }
         if let Some((session, catalog)) = self.tenure.session.as_ref().zip(catalog) {
-            if !self.tenure.keeps_objects {
+            if self.tenure.pruning.can_delete() {
                 let removed = delete_manifests(archive, &catalog, &session.replaced(&catalog)).await;
-                self.tenure.keeps_objects = removed.refused.is_some();
+                self.tenure.pruning.manifests_deleted(&removed);
             }
             self.tenure.surveys.record(catalog, session.published.clone(), source.elapsed());
         }
@@ -352,8 +337,8 @@ impl<S: Source> Writer<'_, S> {
             let session = Session::begin(source, archive, catalog, self.is_forced).await?;
             self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
             self.control.state.lock().status.drilled = session.manifest.as_ref().and_then(|one| one.drilled);
+            self.tenure.pruning = Pruning::new(source.elapsed(), session.settled_at);
             self.tenure.session = Some(session);
-            self.tenure.prune_due = Some(source.elapsed() + PRUNE_IDLE);
         }
         let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
         let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
@@ -432,7 +417,7 @@ impl<S: Source> Writer<'_, S> {
                 *reported = session.manifest.as_ref().filter(|_| is_readable).cloned().map(Arc::new);
             }
             // The next survey need not download it. Without deletions, that survey may be weeks away.
-            if !self.tenure.keeps_objects {
+            if self.tenure.pruning.can_delete() {
                 self.tenure.cache.extend(session.published.clone().zip(Some(Arc::new(published))));
             }
         }
@@ -451,6 +436,9 @@ impl<S: Source> Writer<'_, S> {
             .surveys
             .audit(self.archive, catalog, (own.as_ref(), first), self.source.elapsed())
             .await?;
+        if catalog.listed_from == 0 {
+            self.tenure.pruning.inventory_taken();
+        }
         self.tenure.ranges = own.map(|own| own.ranges(&self.tenure.surveys.defects)).unwrap_or_default();
         let damaged = self.control.state.lock().damaged.clone();
         if let Some(name) = damaged.filter(|name| catalog.objects.contains_key(name)) {
@@ -578,36 +566,29 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
-    /// Makes pruning due if writes keep failing. In a conflict, the backups may be the other cluster's.
+    /// In a conflict, the backups may be the other cluster's.
     fn make_room_after(&mut self, failures: u64) {
-        if failures >= MAY_BE_FULL && self.tenure.knows_folder {
-            let Status { conflicts, retention_error, .. } = self.control.status();
-            if conflicts.is_empty() && retention_error.is_none() {
-                self.tenure.prune_due = Some(Duration::ZERO);
-            }
+        if self.control.state.lock().status.conflicts.is_empty() {
+            self.tenure.pruning.writes_failed(failures);
         }
     }
 
     async fn prune_if_due(&mut self) {
-        let settled =
-            self.tenure.session.as_ref().filter(|session| self.source.elapsed() >= session.settled_at);
-        let Some(writer) = settled.and_then(|session| session.last_writer) else {
+        let Some(writer) = self.tenure.session.as_ref().and_then(|session| session.last_writer) else {
             return;
         };
-        if !self.tenure.knows_folder || self.tenure.prune_due.is_none_or(|due| self.source.elapsed() < due) {
-            return;
-        }
         let Writer { source, archive, plan, attempts, .. } = *self;
-        // One object that is on hold must not keep all others for ever, so each sweep tries them.
-        if let Some(name) = &self.tenure.undeleted
-            && !self.tenure.surveys.is_sweep_due
-            && archive.objects.delete(name).await.is_err()
-        {
-            self.tenure.prune_due = Some(source.elapsed() + PRUNE_RETRY);
-            return;
-        }
-        self.tenure.surveys.is_sweep_due |= self.tenure.undeleted.take().is_some();
-        let (cache, sweeps) = (self.tenure.cache.clone(), self.tenure.surveys.is_sweep_due);
+        let sweeps = loop {
+            match self.tenure.pruning.next(source.elapsed()) {
+                Next::Wait => return,
+                Next::Probe(name) => {
+                    let is_deleted = archive.objects.delete(name).await.is_ok();
+                    self.tenure.pruning.probed(is_deleted, source.elapsed());
+                }
+                next => break next == Next::Sweep,
+            }
+        };
+        let cache = self.tenure.cache.clone();
         let pruning = async move {
             let surplus = Surplus::of_leader(archive, writer, plan.retention, cache, sweeps).await?;
             for error in &surplus.damage {
@@ -627,15 +608,8 @@ impl<S: Source> Writer<'_, S> {
             self.tenure.rounds.retry_at = Duration::ZERO;
             self.tenure.fulls.retry_at = Duration::ZERO;
         }
-        if let Ok(removed) = &pruned {
-            self.tenure.undeleted.clone_from(&removed.kept);
-            self.tenure.surveys.is_sweep_due = false;
-        }
-        let retry = if pruned.is_ok() { PRUNE_RETRY } else { LONGEST_BACKOFF };
+        self.tenure.pruning.ended(pruned.as_ref().ok(), source.elapsed());
         let refused = pruned.map_or_else(Some, |removed| removed.refused);
-        self.tenure.keeps_objects = refused.is_some();
-        self.tenure.prune_due =
-            Some(self.source.elapsed() + if refused.is_some() { retry } else { PRUNE_IDLE });
         self.control.state.lock().status.retention_error = refused.as_ref().map(Error::to_string);
         match refused {
             None => source.completed(Job::Pruning),
