@@ -222,6 +222,11 @@ groups:
     for: 5m
     labels: { severity: warning }
     annotations: { summary: "The cluster began without the data of older backups.", description: "Restore or retire the timeline that `cairn status` names." }
+  - alert: CairnRestoreWouldFail
+    expr: max by (job) (cairn_problem{name="RestoreWouldFail"}) == 1
+    for: 5m
+    labels: { severity: warning }
+    annotations: { summary: "After a loss of all disks, the cluster would not restore itself.", description: "Move or retire the other backups that `cairn status` names." }
 - name: cairn-replicas
   rules:
   - alert: CairnTwoWritableSides

@@ -56,9 +56,11 @@ pub(crate) fn find(
         from_srv(config, &Resolver::system()).map(Found::Cluster)
     } else {
         let members = config.initial_members(&config.initial_cluster)?;
+        // A single member has no other to join.
+        let restores = config.member.restore_if_empty && members.len() == 1;
         Ok(Found::Cluster(Bootstrap {
             members,
-            state: config.member.cluster_state,
+            state: if restores { ClusterState::New } else { config.member.cluster_state },
             initial_cluster: config.initial_cluster.clone(),
             token: config.member.cluster_token.clone(),
             server_name: None,
@@ -98,7 +100,12 @@ pub(crate) fn applicant(
         addresses: url::strings(&config.join.addresses),
         founders: config.join.founders,
         token: config.member.cluster_token.clone(),
-        restore_if_empty: config.member.restore_if_empty,
+        restores_from: config
+            .member
+            .backup
+            .as_ref()
+            .filter(|_| config.member.restore_if_empty)
+            .map(server::Backups::store),
         peer_urls: url::strings(&config.advertise_peer_urls),
         tls: peer_tls,
         secret: config.member.duties.secret.clone(),

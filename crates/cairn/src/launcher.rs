@@ -104,7 +104,7 @@ impl server::Launcher for Launcher<'_> {
     }
 
     fn await_cluster(&mut self, member: &server::Config) -> Result<(), StartError> {
-        let reason = "no machine of --join has its data, and --initial-cluster-state=existing forbids an empty one. Mount the \
+        let reason = "no machine has its data, and --initial-cluster-state=existing forbids an empty one. Mount the \
                       disks or restore a backup; to create a cluster, remove that flag";
         tracing::warn!(reason, "waiting for the cluster");
         let pause = async {

@@ -23,7 +23,6 @@ mod restore;
 mod staging;
 mod status;
 mod stopped;
-pub(crate) mod store;
 pub(crate) mod temporary;
 
 pub use defragment::defragment;

@@ -1,15 +1,9 @@
-//! `--restore-if-empty`: what `cairn restore` does without flags, within a starting process.
-//!
-//! No operator reads the result before clients do. So a doubt that the command leaves to its operator is an error here.
+//! `--restore-if-empty`: restores the state that [`backup::Store::unattended`] chooses, within a starting process.
 
-use api::limits::TXN_STACK_BYTES;
-use backup::{Archive, Until, time_text, unix_time};
-use ctl::{Failure, Relatives};
-use server::{Compression, Config};
-use tokio::runtime::Builder;
-use tokio::sync::oneshot;
+use backup::{Store, described, time_text, unix_time};
+use ctl::Failure;
+use server::{Compression, Config, EmptyMachine};
 
-use super::store::{Store, described};
 use super::{Error, Restore, Staging};
 
 /// Restores the newest state as a cluster of this one member. False if there are no backups.
@@ -17,27 +11,16 @@ use super::{Error, Restore, Staging};
 /// # Errors
 /// Why nothing was restored.
 pub(crate) async fn restore(member: Config) -> Result<bool, String> {
-    let (done, result) = oneshot::channel();
-    let run = move || Builder::new_current_thread().enable_all().build()?.block_on(attempt(&member));
-    // The work blocks, and needs the stack of the thread that applies entries.
-    let thread = std::thread::Builder::new().name("restore".to_owned()).stack_size(TXN_STACK_BYTES);
-    thread
-        .spawn(move || drop(done.send(run())))
-        .map_err(|error| format!("cannot start a thread: {error}"))?;
-    // A server's `--key-file` is that of TLS.
-    let reason =
-        |failure: Failure| failure.message.unwrap_or_default().replace("--key-file", "--backup-key-file");
-    result.await.map_err(|_| "the restore panicked")?.map_err(reason)
+    let restored = backup::on_thread(async move || Ok(attempt(&member).await)).await;
+    restored.map_err(|error| error.to_string())?.map_err(|failure| failure.message.unwrap_or_default())
 }
 
 async fn attempt(member: &Config) -> Result<bool, Failure> {
-    let backups = member.backup.clone().expect("the flag is refused without --backup-url");
+    let backups = member.backup.as_ref().expect("the flag is refused without --backup-url");
     let report = |reason: &str| tracing::info!(reason, "waiting for the restore");
-    let store = Store { root: backups.to, keys: backups.keys, cluster: String::new(), report };
-    if !backup::has_backups(&store.root).await? {
-        return Ok(false);
-    }
-    let archive = select(&store).await?;
+    let (store, machine) = (Store { report, ..backups.store() }, EmptyMachine::new(member));
+    let Some(chosen) = store.unattended(&machine).await? else { return Ok(false) };
+    let choice = &chosen.choice;
     let scratch = Staging::scratch(&member.data_dir)?;
     let mut options = Restore {
         snapshot: scratch.path().join("snapshot.db"),
@@ -52,10 +35,12 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     };
     set_aside_unused(member)?;
     super::check_free(&options)?;
-    report(&format!("reading the backups of cluster {:x}", archive.cluster));
-    let wanted = Until::Newest.into();
-    let found = backup::save(&archive, wanted, scratch.path(), &options.snapshot, &mut |_, _, _| {}).await?;
-    let found = store.note(&archive, found, wanted).await;
+    report(&format!("reading the backups of cluster {:x}", choice.archive.cluster));
+    let found =
+        backup::save(&choice.archive, choice.wanted, scratch.path(), &options.snapshot, &mut |_, _, _| {})
+            .await?;
+    store.confirm(&chosen, &machine).await?;
+    let found = choice.note(found);
     report(&format!("writing {}", described(found.moment)));
     options.continue_from(&found, backup::default_bump(found.moment.revision, found.highest_revision));
     let restored = super::restore(&options, &mut |_, _, _| {})?;
@@ -67,32 +52,6 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
         "restored the newest backup; any later writes are lost"
     );
     Ok(true)
-}
-
-/// The cluster whose newest state is beyond doubt the one to continue.
-async fn select(store: &Store) -> Result<Archive, Failure> {
-    let archive = store.settled(Until::Newest.into()).await?;
-    let explain =
-        |seconds| (store.report)(&format!("checking for up to {seconds} s that the cluster has stopped"));
-    if backup::is_written(&archive, explain).await? {
-        return Err(Failure::from(format!(
-            "cluster {:x} is running, and writes to this --backup-url. Join it, stop it, or use another URL",
-            archive.cluster
-        )));
-    }
-    let found = backup::find(&archive, Until::Newest.into()).await?;
-    if found.moment.revision <= 1
-        && let Some(other) = Relatives::load(&store.root, &store.keys, store.report)
-            .await
-            .alternative(archive.cluster, found.timeline)
-    {
-        return Err(Failure::from(format!(
-            "the newest backup is of a cluster that never had a key; --timeline {} selects {}",
-            other.timeline,
-            described(other.end)
-        )));
-    }
-    Ok(archive)
 }
 
 /// Moves away what an interrupted first start has left. It is kept, since a database that cannot be opened looks the same.

@@ -13,8 +13,8 @@ use std::pin::Pin;
 use api::human_size;
 use api::limits::TXN_STACK_BYTES;
 use backup::{
-    Archive, Id, Keys, Moment, Objects, Removed, RestorePoint, Retention, Route, Surplus, Until, Wanted,
-    time_text, unix_time,
+    Archive, Choice, Id, Keys, Moment, Objects, Removed, RestorePoint, Retention, Route, Store, Surplus,
+    Until, Wanted, described, time_text, unix_time,
 };
 use ctl::{Call, Command, Failure, Run};
 use go::flags::{Flag, Kind, flag, switch, text};
@@ -25,7 +25,6 @@ use super::commands::{COMPRESSION, NEW_MEMBER};
 use super::confirm::{DRY_RUN, YES, confirm};
 use super::progress::Line;
 use super::restore;
-use crate::offline::store::{Store, described};
 use crate::offline::{self, Staging, temporary};
 
 /// Where the backups are.
@@ -164,13 +163,13 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     if !is_dry_run {
         offline::check_free(&options)?;
     }
-    let store = Store::of(call)?;
+    let store = store(call)?;
     if is_dry_run {
         return block_on(async || {
-            let archive = store.settled(wanted).await?;
-            let found = backup::find(&archive, wanted).await?;
-            let found = store.note(&archive, found, wanted).await;
-            let (state, cluster, from) = (described(found.moment), archive.cluster, objects(&found.route));
+            let choice = store.choose(wanted).await?;
+            let found = choice.note(backup::find(&choice.archive, wanted).await?);
+            let (state, cluster, from) =
+                (described(found.moment), choice.archive.cluster, objects(&found.route));
             Ok(format!("would restore {state}, of cluster {cluster:x} from {from}\n"))
         });
     }
@@ -178,10 +177,10 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let scratch = Staging::scratch(&options.data_dir)?;
     options.snapshot = scratch.path().join("snapshot.db");
     let (source, found) = block_on(async || {
-        let archive = store.settled(wanted).await?;
-        let found = save_to(&store, &archive, wanted, scratch.path(), &options.snapshot).await?;
-        eprintln!("restoring cluster {:x} from {}", archive.cluster, objects(&found.route));
-        Ok((archive.cluster, found))
+        let choice = store.choose(wanted).await?;
+        let found = save_to(&choice, scratch.path(), &options.snapshot).await?;
+        eprintln!("restoring cluster {:x} from {}", choice.archive.cluster, objects(&found.route));
+        Ok((choice.archive.cluster, found))
     })?;
     options.token = restore::token(call, &options, source);
     let Moment { index, revision: reached, .. } = found.moment;
@@ -227,9 +226,8 @@ fn save(call: &Call) -> Result<String, Failure> {
             (scratch, PathBuf::from(to))
         }
     };
-    let (wanted, store) = (wanted(call)?, Store::of(call)?);
-    let found =
-        block_on(async || save_to(&store, &store.settled(wanted).await?, wanted, scratch.path(), &to).await)?;
+    let (wanted, store) = (wanted(call)?, store(call)?);
+    let found = block_on(async || save_to(&store.choose(wanted).await?, scratch.path(), &to).await)?;
     if argument(call)? == "-" {
         io::copy(&mut File::open(&to)?, &mut io::stdout()).and_then(|_| io::stdout().flush())?;
         eprintln!("the snapshot has {}", described(found.moment));
@@ -238,13 +236,7 @@ fn save(call: &Call) -> Result<String, Failure> {
     Ok(format!("{} has {}\n", to.display(), described(found.moment)))
 }
 
-async fn save_to(
-    store: &Store,
-    archive: &Archive,
-    wanted: Wanted,
-    scratch: &Path,
-    file: &Path,
-) -> Result<RestorePoint, Failure> {
+async fn save_to(choice: &Choice, scratch: &Path, file: &Path) -> Result<RestorePoint, Failure> {
     let mut line = Line::new();
     let mut progress = |what: &str, done, total| {
         if (what, done) == (backup::DECOMPRESSING, 0) {
@@ -252,16 +244,16 @@ async fn save_to(
         }
         line.draw(what, done, total);
     };
-    let found = backup::save(archive, wanted, scratch, file, &mut progress).await?;
+    let found = backup::save(&choice.archive, choice.wanted, scratch, file, &mut progress).await?;
     drop(line);
-    Ok(store.note(archive, found, wanted).await)
+    Ok(choice.note(found))
 }
 
 fn verify(call: &Call) -> Result<String, Failure> {
-    let (scope, store) = ((timeline(call)?, call.flags.is_set("all")), Store::of(call)?);
+    let (scope, store) = ((timeline(call)?, call.flags.is_set("all")), store(call)?);
     let scratch = temporary::directory()?;
     let verified = block_on(async || {
-        let (archive, mut line) = (store.one(call).await?, Line::new());
+        let (archive, mut line) = (archive(&store, call).await?, Line::new());
         Ok(backup::verify(&archive, scope, scratch.path(), &mut |what, done, total| {
             line.draw(what, done, total)
         })
@@ -283,9 +275,9 @@ fn prune(call: &Call) -> Result<String, Failure> {
         return Err(Failure::args(why));
     }
     let retention: Retention = keep.parse()?;
-    let (timeline, store) = (timeline(call)?, Store::of(call)?);
+    let (timeline, store) = (timeline(call)?, store(call)?);
     block_on(async || {
-        let archive = store.one(call).await?;
+        let archive = archive(&store, call).await?;
         let surplus = Surplus::of(&archive, timeline, retention).await?;
         for damage in &surplus.damage {
             eprintln!("{damage}; it does not count as a kept backup");
@@ -295,9 +287,9 @@ fn prune(call: &Call) -> Result<String, Failure> {
 }
 
 fn delete(call: &Call) -> Result<String, Failure> {
-    let (name, store) = (argument(call)?, Store::of(call)?);
+    let (name, store) = (argument(call)?, store(call)?);
     block_on(async || {
-        let archive = store.one(call).await?;
+        let archive = archive(&store, call).await?;
         let surplus = Surplus::named(&archive, name).await?;
         let (lost, damage) = (lost(&surplus), surplus.damage.join("; "));
         if !lost.is_empty() && !damage.is_empty() && !call.flags.is_set("force") {
@@ -334,12 +326,12 @@ fn lost(surplus: &Surplus) -> String {
 }
 
 fn retire(call: &Call) -> Result<String, Failure> {
-    let (timeline, store): (Id, _) = (argument(call)?.parse().map_err(Failure::args)?, Store::of(call)?);
+    let (timeline, store): (Id, _) = (argument(call)?.parse().map_err(Failure::args)?, store(call)?);
     let wanted = Wanted { timeline: Some(timeline), until: Until::Newest };
     let explain = |seconds: i64| {
         eprintln!("waiting {seconds} s to see whether the cluster of this timeline is running")
     };
-    block_on(async || Ok(backup::retire(&store.with(wanted).await?, timeline, explain).await?))?;
+    block_on(async || Ok(backup::retire(&store.archive(wanted).await?, timeline, explain).await?))?;
     Ok(format!("retired timeline {timeline}; its backups can still be restored with --timeline {timeline}\n"))
 }
 
@@ -370,31 +362,28 @@ fn each(what: &str, names: &[String]) -> String {
     names.iter().map(|name| format!("{what} {name}\n")).collect()
 }
 
-impl Store {
-    fn of(call: &Call) -> Result<Store, Failure> {
-        let url = match (arguments(call)?.1, call.flags.text(spelling(call, &["backup-url", "url"])?)) {
-            (Some(url), "") | (None, url) => or_variable(url, "ETCD_BACKUP_URL"),
-            _ => return Err(Failure::args(format!("{} accepts one URL", call.full_name()))),
-        };
-        if url.is_empty() {
-            let why = "pass the URL of the backups, such as file:///srv/backups or s3://bucket/path, or set ETCD_BACKUP_URL";
-            return Err(Failure::args(why));
-        }
-        let keys = Keys::read(&or_variable(call.flags.text("key-file"), "ETCD_BACKUP_KEY_FILE"))?;
-        let root = Objects::open(&url, &tls::Client::default())?;
-        root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
-        Ok(Store {
-            root,
-            keys,
-            cluster: call.flags.text("cluster").to_owned(),
-            report: |text| eprintln!("{text}"),
-        })
+fn store(call: &Call) -> Result<Store, Failure> {
+    let url = match (arguments(call)?.1, call.flags.text(spelling(call, &["backup-url", "url"])?)) {
+        (Some(url), "") | (None, url) => or_variable(url, "ETCD_BACKUP_URL"),
+        _ => return Err(Failure::args(format!("{} accepts one URL", call.full_name()))),
+    };
+    if url.is_empty() {
+        let why = "pass the URL of the backups, such as file:///srv/backups or s3://bucket/path, or set ETCD_BACKUP_URL";
+        return Err(Failure::args(why));
     }
+    let keys = Keys::read(&or_variable(call.flags.text("key-file"), "ETCD_BACKUP_KEY_FILE"))?;
+    let root = Objects::open(&url, &tls::Client::default())?;
+    root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
+    let id = |named| {
+        u64::from_str_radix(named, 16).map_err(|_| Failure::args(format!("{named:?} is not a cluster ID")))
+    };
+    let cluster = Some(call.flags.text("cluster")).filter(|named| !named.is_empty()).map(id).transpose()?;
+    Ok(Store { root, keys, cluster, report: |text| eprintln!("{text}") })
+}
 
-    /// The one cluster that the command is about.
-    async fn one(&self, call: &Call) -> Result<Archive, Failure> {
-        self.with(Wanted { timeline: timeline(call)?, until: Until::Newest }).await
-    }
+/// The one cluster that the command is about.
+async fn archive(store: &Store, call: &Call) -> Result<Archive, Failure> {
+    Ok(store.archive(Wanted { timeline: timeline(call)?, until: Until::Newest }).await?)
 }
 
 /// A command's own argument, if its usage has one, and the URL, which may stand before or after it.

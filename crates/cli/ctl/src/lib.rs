@@ -35,5 +35,4 @@ pub use commands::data::backup_now::BACKUP_NOW;
 pub use commands::data::migrate::{MIGRATE_CLUSTER, MIGRATE_FINISH};
 pub use commands::etcdctl::ETCDCTL;
 pub use commands::etcdctl::completion::{arg, described};
-pub use reading::relatives::{Relative, Relatives};
 pub use tree::{CLIENTS, parse, perform, with_etcdctl};

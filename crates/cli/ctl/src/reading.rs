@@ -1,8 +1,7 @@
-//! Selects and reads keys, revisions and backups.
+//! Selects and reads keys and revisions.
 
 pub(crate) mod moment;
 pub(crate) mod pages;
-pub(crate) mod relatives;
 pub(crate) mod roots;
 pub(crate) mod scope;
 pub(crate) mod tenants;

@@ -255,6 +255,7 @@ impl DataDir {
             || name == Replacement::Create.building()
             // Earlier releases keep the files of a member there when it becomes a replica.
             || name.starts_with("member.handed-over-")
+            || name.starts_with(StateFile::RestoreHeld.name())
             || [record, &record.with_extension("new")].contains(&Path::new(name))
     }
 

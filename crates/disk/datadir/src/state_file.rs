@@ -44,6 +44,8 @@ pub enum StateFile {
     FormerSources,
     /// The peer addresses of the last start, if that had `--force-new-cluster`.
     Forced,
+    /// Why `--restore-if-empty` waits for an operator. It is beside `member`, which does not exist yet.
+    RestoreHeld,
 }
 
 /// The last field of a JSON object whose file cannot have a second line, because earlier releases would reject that.
@@ -69,6 +71,7 @@ impl StateFile {
             Self::Standbys => "standbys",
             Self::FormerSources => "former-sources",
             Self::Forced => "forced",
+            Self::RestoreHeld => "restore-held",
         }
     }
 
@@ -105,7 +108,11 @@ impl DataDir {
     }
 
     fn directory_of(&self, file: StateFile) -> &Path {
-        if file == StateFile::RepairInProgress { &self.root } else { &self.member }
+        if matches!(file, StateFile::RepairInProgress | StateFile::RestoreHeld) {
+            &self.root
+        } else {
+            &self.member
+        }
     }
 
     /// Whether a state file exists.

@@ -34,6 +34,16 @@ pub fn connected_peers(host: &impl MembershipHost) -> Vec<u64> {
     host.cluster().members.keys().copied().filter(is_connected).collect()
 }
 
+/// See [`backup::Source::members`].
+pub fn members(host: &impl MembershipHost) -> Vec<backup::Member> {
+    let cluster = host.cluster();
+    cluster
+        .members
+        .values()
+        .map(|one| backup::Member { name: one.name.clone(), peer_urls: one.peer_urls.clone() })
+        .collect()
+}
+
 /// See [`backup::Source::should_register`].
 pub async fn should_register(host: &impl MembershipHost, id: u64) -> bool {
     let cluster = host.cluster();

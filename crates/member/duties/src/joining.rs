@@ -30,5 +30,5 @@ pub use repair::{
     ALARM_AFTER, Condition, Grant, MIN_VOTERS, RepairError, RepairRequest, continue_repairs, grant_repair,
     too_few_voters, undamaged_voter,
 };
-pub use search::{ClusterToJoin, find_cluster, request_repair};
-pub(crate) use search::{PROBE_INTERVAL, probe};
+pub(crate) use search::PROBE_INTERVAL;
+pub use search::{ClusterToJoin, find_cluster, probe, request_repair};

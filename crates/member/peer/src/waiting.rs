@@ -19,12 +19,12 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// The delay after a failure to accept.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Answers every request with status 503 and the same JSON text, for as long as the runtime lives.
-pub async fn answer_all(listener: Listener, text: Bytes) {
+/// Answers every request with status 503 and a JSON text, for as long as the runtime lives.
+pub async fn answer_all(listener: Listener, text: impl Fn() -> Bytes) {
     let Ok(listening) = listener.listen() else { return };
     loop {
         match listening.accept().await {
-            Ok(incoming) => drop(tokio::spawn(timeout(LIMIT, answer(incoming, text.clone())))),
+            Ok(incoming) => drop(tokio::spawn(timeout(LIMIT, answer(incoming, text())))),
             // Most likely there are no file descriptors left.
             Err(_) => sleep(RETRY).await,
         }

@@ -236,6 +236,13 @@ pub struct Backups {
     pub log_bytes: u64,
 }
 
+impl Backups {
+    /// The backups of all clusters at the URL.
+    pub fn store(&self) -> backup::Store {
+        backup::Store { root: self.to.clone(), keys: self.keys.clone(), cluster: None, report: |_| () }
+    }
+}
+
 /// One of etcd's feature gates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Feature {

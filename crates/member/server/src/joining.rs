@@ -4,15 +4,20 @@
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
 
 use apply::Member as Other;
 use duties::joining::{Applicant, ClusterToJoin, Probe};
 use duties::membership::ids::cluster_id;
 use tls::Listener;
+use tokio::sync::watch;
 
 use crate::bootstrap::first_start::founders;
 use crate::config::ClusterState;
 use crate::duty_host::PeerClient;
+
+/// How often a waiting machine checks whether it sees backups.
+const BACKUPS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How a machine without data finds its cluster.
 #[derive(Clone, Debug)]
@@ -25,8 +30,8 @@ pub struct JoinConfig {
     pub founders: usize,
     /// `--initial-cluster-token`.
     pub token: String,
-    /// `--restore-if-empty`.
-    pub restore_if_empty: bool,
+    /// The backups, with `--restore-if-empty`.
+    pub restores_from: Option<backup::Store>,
     /// Where other members reach this one, if it is at none of the addresses.
     pub peer_urls: Vec<String>,
     /// How to connect to other members.
@@ -88,13 +93,32 @@ pub fn answer_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Ap
         addresses: config.addresses.clone(),
         founders: config.founders,
         token: config.token.clone(),
-        restore_if_empty: config.restore_if_empty,
+        restore_if_empty: config.restores_from.is_some(),
+        objection: config.restores_from.as_ref().map(|_| "has not read the backups yet".to_owned()),
     };
-    let answer = apply::to_json(&applicant);
+    let (update, answer) = watch::channel(applicant.clone());
     for listener in listeners {
-        tokio::spawn(peer::answer_all(listener, answer.clone()));
+        let answer = answer.clone();
+        tokio::spawn(peer::answer_all(listener, move || apply::to_json(&*answer.borrow())));
+    }
+    if let Some(store) = config.restores_from.clone().filter(|_| config.addresses.len() > 1) {
+        tokio::spawn(watch_backups(store, update));
     }
     Ok(applicant)
+}
+
+/// Keeps [`Applicant::objection`] current. A store that hangs delays nothing else.
+async fn watch_backups(store: backup::Store, applicant: watch::Sender<Applicant>) {
+    loop {
+        let store = store.clone();
+        let objection = match backup::on_thread(async move || store.has_backups().await).await {
+            Ok(has_backups) => has_backups.then_some("sees backups"),
+            // Anyone can read the response, so it omits the error.
+            Err(_) => Some("cannot read the backups"),
+        };
+        applicant.send_modify(|applicant| applicant.objection = objection.map(str::to_owned));
+        tokio::time::sleep(BACKUPS_INTERVAL).await;
+    }
 }
 
 /// The members as `--initial-cluster` would name them. Some have no name yet.

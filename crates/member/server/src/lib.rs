@@ -52,6 +52,7 @@ mod compaction;
 mod config;
 pub mod controls;
 mod duty_host;
+mod empty_machine;
 mod flush_thread;
 mod host;
 mod jobs;
@@ -78,6 +79,7 @@ mod tests;
 mod waits;
 mod watching;
 
+pub use crate::empty_machine::EmptyMachine;
 pub use crate::joining::{InitialCluster, JoinConfig, Joined, answer_probes, find_cluster};
 pub use crate::moments::revision_at;
 pub use access::root::{RootPassword, password_advice};

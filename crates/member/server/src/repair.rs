@@ -179,7 +179,9 @@ pub async fn rejoin(
     let name = &config.duties.name;
     let process = crate::run::random();
     for listener in listeners {
-        tokio::spawn(peer::answer_all(listener, apply::to_json(&Condition { process, is_damaged: true })));
+        tokio::spawn(peer::answer_all(listener, move || {
+            apply::to_json(&Condition { process, is_damaged: true })
+        }));
     }
     let (dir, peers) = (config.dir(), PeerClient::new(&config.peer_tls, &config.duties.secret));
     let (record, is_empty) = (config.read_record(), !dir.has_wal() && !dir.database().exists());

@@ -97,6 +97,10 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
         let step = start::next_step(&found, Flags { is_existing, ..flags(config) }, answer.as_ref());
         let replica = || record.clone().expect("only a replica takes this step");
         launcher.begin(step);
+        if matches!(step, Step::Found | Step::Join | Step::Resume | Step::Follow) {
+            // An operator has decided, or the machine has found its cluster.
+            let _ = config.dir().remove(StateFile::RestoreHeld);
+        }
         match step {
             Step::Repair => {
                 answer = Some(launcher.repair(config)?);

@@ -163,7 +163,8 @@ impl Catalog {
         Ok(())
     }
 
-    async fn of_names(archive: &Archive) -> Result<Catalog, Error> {
+    /// Lists the manifests and the markers, and reads none.
+    pub(crate) async fn of_names(archive: &Archive) -> Result<Catalog, Error> {
         let file =
             |object: Object| (object.name.rsplit('/').next().unwrap_or_default().to_owned(), object.written);
         let markers: BTreeMap<_, _> = archive.objects.list(PUBLISHED).await?.into_iter().map(file).collect();

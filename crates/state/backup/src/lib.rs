@@ -36,8 +36,10 @@
 //! | `attempts` | why a job waits after a process has died during it |
 //! | `source`, `control` | what the writer needs from its member, and what it offers |
 //! | `catalog`, `timeline` | what a folder contains, and in which order |
+//! | `choice`, `relatives` | which of the clusters at a URL a request means |
+//! | `unattended`, `liveness` | what a starting machine may restore, and whether a cluster still runs |
 //! | `search`, `times` | from a request to a route of objects |
-//! | `replay`, `extract`, `verify` | from a route to a snapshot, to keys, or to a verdict |
+//! | `replay`, `extract`, `verify`, `thread` | from a route to a snapshot, to keys, or to a verdict |
 //! | `room` | how a drill stays within the memory and the disk of its member |
 //! | `prune`, `retention`, `pruning`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
 //! | `origin` | what a restored member knows about its state |
@@ -48,6 +50,7 @@
 mod archive;
 mod attempts;
 mod catalog;
+mod choice;
 mod codec;
 mod control;
 mod drill;
@@ -58,6 +61,7 @@ mod failing_store;
 mod folder;
 mod http;
 mod increment;
+mod liveness;
 mod manifest;
 mod members;
 mod objects;
@@ -67,6 +71,7 @@ mod predecessor;
 mod proxy;
 mod prune;
 mod pruning;
+mod relatives;
 mod replay;
 mod retention;
 mod room;
@@ -77,34 +82,38 @@ mod segments;
 mod session;
 mod source;
 mod survey;
+mod thread;
 mod timeline;
 mod times;
+mod unattended;
 mod verify;
 mod writer;
 
 pub use archive::{Archive, Taken};
 pub use attempts::Job;
 pub use catalog::Catalog;
+pub use choice::{Choice, Doubt, Store, described};
 pub use control::{Control, Status};
 pub use error::Error;
 pub use extract::get;
 #[cfg(any(test, feature = "simulated"))]
 pub use failing_store::{FailingStore, Usage};
-pub use manifest::{Full, Id, Manifest, Parent, Part, Stored};
+pub use manifest::{Full, Id, Manifest, Member, Parent, Part, Stored};
 pub use moments::{Moment, Moments, time_text, unix_time};
 pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
-pub use predecessor::{has_backups, is_written, unrestored};
+pub use predecessor::unrestored;
 pub use prune::{Removed, Surplus, retire};
 pub use replay::{DECOMPRESSING, Progress, rehearse, save};
 pub use retention::Retention;
 pub use room::{Room, drill_memory};
 pub use schedule::{Schedule, seconds};
 pub use seal::Keys;
-pub use search::{RestorePoint, Until, Wanted, find, settle};
-pub use session::IDLE_HEARTBEAT;
+pub use search::{RestorePoint, Until, Wanted, find};
 pub use source::{Beginning, Source};
+pub use thread::on_thread;
 pub use timeline::{Route, Target, Timeline};
+pub use unattended::{EmptyMachine, Unattended};
 pub use verify::{Verified, verify};
 pub use writer::{Plan, run};
 

@@ -11,7 +11,7 @@
 //! manifest would look like an older state. If a manifest is deleted before its marker has arrived, a tombstone with the suffix
 //! `.deleted` cancels the marker. A note `published/OBJECT.damaged` records that a full backup or an increment was found damaged,
 //! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest. A note
-//! `published/recheck-CAUSE` makes a running leader read the folder.
+//! `published/recheck-CAUSE` makes a running leader read the folder and respond: see `liveness`.
 //!
 //! The first release wrote no timeline, writer and sequence number. It numbered *histories* instead, and it still reads manifests
 //! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.
@@ -88,6 +88,16 @@ pub struct Parent {
     pub index: u64,
     /// The revision after that entry.
     pub revision: i64,
+}
+
+/// A member of the cluster that has written a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Its name; empty until it has started.
+    pub name: String,
+    /// Where other members reach it.
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
 }
 
 /// How an object is stored.
@@ -221,6 +231,9 @@ pub struct Manifest {
     /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent up to release 0.4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) uptime: Option<i64>,
+    /// The members when it was written. Absent up to release 0.5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) members: Vec<Member>,
 }
 
 /// An object that a manifest lists: its name, and how it is stored.
@@ -245,6 +258,7 @@ impl Manifest {
             closed: false,
             displaced_at: None,
             uptime: None,
+            members: Vec::new(),
         }
     }
 

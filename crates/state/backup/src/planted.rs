@@ -25,6 +25,14 @@ pub(crate) enum Fault {
     VerifiesOnlyNewest,
     /// `get` converts values to text.
     GetsValuesAsText,
+    /// An unattended restore begins an empty cluster wherever it sees no backups.
+    TrustsEmptyFolder,
+    /// It takes a cluster that writes no backups for lost.
+    TrustsSilentWriter,
+    /// It restores a cluster of other machines as soon as that stops.
+    ForgetsRunningCluster,
+    /// It waits for the manifest of a dead leader's last increment.
+    AwaitsDeadLeader,
 }
 
 #[cfg(test)]

@@ -1,52 +1,14 @@
-//! What a cluster that is about to begin, or has begun empty, needs to know about the backups that were there before it.
+//! Warns a cluster that has begun empty of the backups that were there before it.
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
 use crate::error::Error;
-use crate::manifest::{FULLS, Id, LOGS};
+use crate::liveness::await_sign;
+use crate::manifest::Id;
 use crate::objects::Objects;
-use crate::prune::is_written_again;
 use crate::seal::Keys;
 use crate::search::HEARTBEAT;
-use crate::session::IDLE_HEARTBEAT;
-use crate::timeline::Timeline;
-use crate::{time_text, unix_time};
-
-/// Whether any cluster has a backup below this folder.
-///
-/// # Errors
-/// The folder cannot be read, or has only the remains of backups.
-pub async fn has_backups(root: &Objects) -> Result<bool, Error> {
-    for archive in Archive::all(root, &Keys::default()).await? {
-        let catalog = Catalog::of_manifests(&archive, &mut Cache::new()).await?;
-        let has = async |folder| archive.objects.list(folder).await.map(|objects| !objects.is_empty());
-        if !catalog.names.is_empty() {
-            return Ok(true);
-        }
-        if has(FULLS).await? || has(LOGS).await? {
-            return Err(Error::NotCovered(format!(
-                "the folder {:016x} has backups, but no manifest",
-                archive.cluster
-            )));
-        }
-    }
-    Ok(false)
-}
-
-/// Whether a running cluster writes these backups. `on_wait` is called with the most seconds that this takes, if it has to wait.
-///
-/// # Errors
-/// The bucket failed.
-pub async fn is_written(archive: &Archive, on_wait: impl FnOnce(i64)) -> Result<bool, Error> {
-    let before = Catalog::of_manifests(archive, &mut Cache::new()).await?;
-    let may_run = |timeline: &Timeline| {
-        let is_recent = unix_time() - before.written_at(timeline) < IDLE_HEARTBEAT + HEARTBEAT;
-        timeline.is_latest && !timeline.newest().closed && is_recent
-    };
-    let Some(timeline) = before.timelines().into_iter().rfind(may_run) else { return Ok(false) };
-    on_wait(HEARTBEAT);
-    is_written_again(archive, &timeline.end.name).await
-}
+use crate::time_text;
 
 /// A warning if the timeline `own` of `cluster` does not continue the last one that had ended before it. Revisions show that: a
 /// timeline that only follows a gap begins at no lower revision than its predecessor's last.
@@ -72,18 +34,16 @@ pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<
             timelines =
                 timelines.into_iter().take_while(|one| one.id != own).filter(|one| !one.is_latest).collect();
         } else if !knows_beginning
-            || timelines.iter().any(|one| catalog.written_at(one) > begin.time)
-            || is_written(&archive, drop).await?
+            || timelines.iter().any(|one| one.last().time > begin.time)
+            || await_sign(&archive, catalog, || ()).await?.is_some()
         {
             // That cluster only shares the URL.
             continue;
         }
         let ahead = timelines.iter().filter(|one| one.last().revision > begin.revision);
-        older.extend(
-            ahead.map(|one| (catalog.written_at(one), archive.cluster, one.id, one.last(), one.is_retired)),
-        );
+        older.extend(ahead.map(|one| (one.last().time, archive.cluster, one.id, one.last(), one.is_retired)));
     }
-    let Some((_, other, id, end, false)) = older.into_iter().max_by_key(|(written, ..)| *written) else {
+    let Some((_, other, id, end, false)) = older.into_iter().max_by_key(|(time, ..)| *time) else {
         return Ok(None);
     };
     let dismiss = match other == cluster {

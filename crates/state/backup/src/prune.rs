@@ -17,6 +17,7 @@ use crate::catalog::{
     Cache, Catalog, DAMAGED, DELETED, Entry, NO_INCREMENTS, RECHECK, RETIRED, damage_note, parse_beginning,
 };
 use crate::error::Error;
+use crate::liveness::is_written_again;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, first_index};
 use crate::planted::{Fault, is_planted};
 use crate::retention::{Dated, Retention};
@@ -456,19 +457,4 @@ pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Res
         archive.objects.put(&format!("{PUBLISHED}/{}{RETIRED}", name.file), Vec::new()).await?;
     }
     Ok(())
-}
-
-/// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.
-pub(crate) async fn is_written_again(archive: &Archive, end: &Name) -> Result<bool, Error> {
-    // An idle leader publishes in its next round only if it is asked to.
-    archive.request_recheck(&format!("{}-after-{}", end.writer, end.sequence)).await;
-    let mut cache = Cache::new();
-    for _ in 0..HEARTBEAT {
-        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-        let catalog = Catalog::of_manifests(archive, &mut cache).await?;
-        if catalog.entries.iter().any(|entry| entry.name.timeline == end.timeline && entry.follows(end)) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

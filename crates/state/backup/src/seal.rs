@@ -73,9 +73,12 @@ impl Keys {
         if let Some(id) = id.filter(|_| masters.is_empty()) {
             let given: Vec<String> = self.0.iter().map(Key::id).collect();
             let given = match given.is_empty() {
-                true => "pass its file with --key-file".to_owned(),
+                true => "pass its file with --key-file, or to a server with --backup-key-file".to_owned(),
                 false => {
-                    format!("--key-file has {} (spaces in the file are part of the key)", given.join(", "))
+                    format!(
+                        "--key-file or --backup-key-file has {} (spaces in the file are part of the key)",
+                        given.join(", ")
+                    )
                 }
             };
             return Err(Error::Key(format!("{name} is encrypted with the key {id}; {given}")));
@@ -239,7 +242,10 @@ impl Opener {
             return Ok(Stage::Plain);
         }
         if self.masters.is_empty() {
-            return Err(Error::Key(format!("{} is encrypted; pass the key with --key-file", self.name)));
+            return Err(Error::Key(format!(
+                "{} is encrypted; pass the key with --key-file, or to a server with --backup-key-file",
+                self.name
+            )));
         }
         let keys = self.masters.iter().map(|key| key.of_object(&self.waiting[MAGIC.len()..HEAD]));
         let keys = keys.collect::<Result<_, _>>()?;

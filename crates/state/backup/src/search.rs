@@ -87,7 +87,11 @@ pub async fn find(archive: &Archive, wanted: Wanted) -> Result<RestorePoint, Err
 ///
 /// # Errors
 /// The bucket failed.
-pub async fn settle(archive: &Archive, wanted: Wanted, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
+pub(crate) async fn settle(
+    archive: &Archive,
+    wanted: Wanted,
+    on_wait: impl FnOnce(i64),
+) -> Result<(), Error> {
     if wanted.timeline.is_some() {
         return Ok(());
     }

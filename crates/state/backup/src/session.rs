@@ -13,6 +13,7 @@ use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, beginning_note};
 use crate::error::Error;
 use crate::increment::{Increment, Outline};
+use crate::liveness;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, Parent};
 use crate::search::HEARTBEAT;
 use crate::source::{Source, continues, fingerprint, read_log};
@@ -27,7 +28,7 @@ pub(crate) const READ: usize = 512 << 10;
 const INCREMENT: usize = 6 << 20;
 
 /// An idle leader publishes its manifest after so many seconds. The alert rules allow twice as many.
-pub const IDLE_HEARTBEAT: i64 = 300;
+pub(crate) const IDLE_HEARTBEAT: i64 = 300;
 
 /// What one leader writes in one term.
 pub(crate) struct Session {
@@ -59,6 +60,8 @@ pub(crate) struct Session {
     rests_until: Duration,
     /// How often moments were lost since this was last reset.
     pub(crate) gaps: u64,
+    /// The requests for a sign of life to which it has responded by a note.
+    responded: Option<usize>,
     /// Whether the member is stopping.
     pub(crate) is_closed: bool,
 }
@@ -120,6 +123,7 @@ impl Session {
             published: None,
             rests_until: Duration::ZERO,
             gaps: 0,
+            responded: None,
             is_closed: false,
         };
         if let Some(own) = own.filter(|_| !is_forced) {
@@ -153,6 +157,17 @@ impl Session {
         let replaced = timelines.last().map(|timeline| timeline.id.to_string());
         tracing::info!(life = %session.timeline, replaced, "backups begin a new timeline of the cluster");
         Ok(session)
+    }
+
+    /// Shows that this leader runs, if no manifest will. A failure does not keep it from making room in a full folder.
+    pub(crate) async fn respond(&mut self, source: &impl Source, archive: &Archive, catalog: &Catalog) {
+        let requests = catalog.requests();
+        if self.manifest.is_none()
+            && self.responded != Some(requests)
+            && liveness::respond(archive, self.writer, requests, &source.members()).await.is_ok()
+        {
+            self.responded = Some(requests);
+        }
     }
 
     /// Counts the time since the last round. More than a backoff and a slow round means that the process was paused.
@@ -314,6 +329,7 @@ impl Session {
         manifest.spans.retain(|known| spans.iter().all(|span| span.from != known.from));
         manifest.spans.extend(spans);
         manifest.member = format!("{:x}", source.id());
+        manifest.members = source.members();
         env!("CARGO_PKG_VERSION").clone_into(&mut manifest.version);
         (manifest.history, manifest.parent, manifest.drilled) = (self.history, self.parent, drilled);
         manifest.uptime = Some(self.uptime.as_secs() as i64);

@@ -8,7 +8,7 @@ use raft::{Entry, EntryKind, Index, Term};
 use crate::archive::{Archive, Taken};
 use crate::attempts::Job;
 use crate::error::Error;
-use crate::manifest::{Manifest, Parent, digest};
+use crate::manifest::{Manifest, Member, Parent, digest};
 use crate::timeline::Route;
 use crate::writer::TICK;
 
@@ -19,6 +19,11 @@ pub trait Source: Send + Sync {
 
     /// The ids of the other members that are connected.
     fn peers(&self) -> Vec<u64>;
+
+    /// All members, if it knows them.
+    fn members(&self) -> Vec<Member> {
+        Vec::new()
+    }
 
     /// Whether another member can lead, responds, and runs a release that registers in the folder.
     fn should_register(&self, _member: u64) -> impl Future<Output = bool> {

@@ -107,7 +107,7 @@ struct Backoff {
 }
 
 impl Backoff {
-    fn record<T>(&mut self, result: &Result<T, Error>, now: Duration) {
+    fn record<T>(&mut self, result: &Result<T, Error>, now: Duration, longest: Duration) {
         match result {
             Ok(_) if self.failures == 0 => {}
             Ok(_) => {
@@ -119,7 +119,7 @@ impl Backoff {
                 if self.failures == 0 {
                     tracing::warn!(%error, "cannot write a backup; retrying with backoff");
                 }
-                self.retry_at = now + (TICK * (1 << self.failures.min(10))).min(LONGEST_BACKOFF);
+                self.retry_at = now + (TICK * (1 << self.failures.min(10))).min(longest);
                 self.failures += 1;
                 self.error = Some(error.to_string());
             }
@@ -247,7 +247,8 @@ impl<S: Source> Writer<'_, S> {
         self.control.state.lock().progressed_at = None;
         self.tenure.round_due = (if result.is_ok() { began + self.plan.increments } else { began }, logged);
         if self.source.leading_term() == self.tenure.term {
-            self.tenure.rounds.record(&result, self.source.elapsed());
+            // Readers take a leader that misses a round for stopped.
+            self.tenure.rounds.record(&result, self.source.elapsed(), Plan::INCREMENTS.0);
             self.make_room_after(self.tenure.rounds.failures);
         }
         self.report();
@@ -349,6 +350,7 @@ impl<S: Source> Writer<'_, S> {
             self.audit(catalog).await?;
         }
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        session.respond(source, archive, catalog).await;
         let conflicts = session.meet_others(source, catalog).await?;
         let known = std::mem::replace(&mut self.control.state.lock().status.conflicts, conflicts.clone());
         for other in conflicts.into_iter().filter(|other| !known.contains(other)) {
@@ -503,7 +505,7 @@ impl<S: Source> Writer<'_, S> {
         // A request may have arrived since the urgency was determined.
         let urgency = if waiting.is_empty() { urgency } else { Urgency::Requested };
         let Some(uploaded) = self.upload_full(urgency).await.transpose() else { return };
-        self.tenure.fulls.record(&uploaded, self.source.elapsed());
+        self.tenure.fulls.record(&uploaded, self.source.elapsed(), LONGEST_BACKOFF);
         self.make_room_after(self.tenure.fulls.failures);
         let result = match uploaded {
             Ok(full) => {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ctl::{Call, Failure};
 use serde_json::{Value, json};
 
-use super::{Store, argument, block_on, described, wanted};
+use super::{argument, block_on, described, store, wanted};
 use crate::tool::print::Format;
 
 pub(super) fn get(call: &Call) -> Result<String, Failure> {
@@ -22,11 +22,11 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     }
     let bytes = go::text::bytes(key);
     let range = if is_set("prefix") { KeyRange::prefix(&bytes) } else { KeyRange::Key(bytes) };
-    let (wanted, store) = (wanted(call)?, Store::of(call)?);
+    let (wanted, store) = (wanted(call)?, store(call)?);
     let (cluster, state, pairs) = block_on(async || {
-        let archive = store.settled(wanted).await?;
-        let (found, pairs) = backup::get(&archive, wanted, &range).await?;
-        Ok((archive.cluster, store.note(&archive, found, wanted).await.moment, pairs))
+        let choice = store.choose(wanted).await?;
+        let (found, pairs) = backup::get(&choice.archive, wanted, &range).await?;
+        Ok((choice.archive.cluster, choice.note(found).moment, pairs))
     })?;
     eprintln!("{}", described(state));
     let Some(first) = pairs.first() else { return Err(Failure::from(format!("there was no key {key:?}"))) };

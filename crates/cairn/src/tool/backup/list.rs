@@ -5,11 +5,11 @@ use backup::{Catalog, Full, Manifest, Moment, Timeline, time_text};
 use ctl::{Call, Failure, table};
 use serde_json::{Value, json};
 
-use super::{Store, block_on};
+use super::{block_on, store};
 use crate::tool::print::Format;
 
 pub(super) fn list(call: &Call) -> Result<String, Failure> {
-    let (format, store) = (Format::parse(call.flags.text("write-out"))?, Store::of(call)?);
+    let (format, store) = (Format::parse(call.flags.text("write-out"))?, store(call)?);
     let clusters = block_on(async || {
         let mut clusters = Vec::new();
         for archive in store.all().await? {

@@ -12,9 +12,9 @@
 //! bootstraps once more could break it. But then another machine has data, and either answers or is missing; and nobody
 //! bootstraps while an address does not answer. So the first start needs all machines, and a quorum is enough from then on.
 //!
-//! With `--restore-if-empty`, the machine at the first address goes first, and only it reads the backups. If it restores one, it
-//! serves alone and the others join it. If there is none, it bootstraps, and the other founders do so once they see that. Two
-//! machines that both read the backups could find different things.
+//! With `--restore-if-empty`, the machine at the first address goes first, and only it restores: two machines could find
+//! different states. It then serves alone, and the others join it. If no machine sees backups, it bootstraps, and the other
+//! founders do so once they see that.
 //!
 //! One case is left, as in etcd: a disk that is lost between the founder's first vote and the moment when all founders know
 //! that the cluster serves.
@@ -86,6 +86,9 @@ pub struct Applicant {
     /// `--restore-if-empty`.
     #[serde(default)]
     pub restore_if_empty: bool,
+    /// With that flag, why this machine cannot confirm that there are no backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub objection: Option<String>,
 }
 
 impl Applicant {
@@ -259,6 +262,7 @@ mod tests {
                 founders: self.founders,
                 token: "t".to_owned(),
                 restore_if_empty: false,
+                objection: None,
             }
         }
 

@@ -18,7 +18,7 @@ use crate::calls::{self, Signing, Transport, members};
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Asks who is at an address.
-pub(crate) async fn probe(network: &impl Transport, url: &str) -> Probe {
+pub async fn probe(network: &impl Transport, url: &str) -> Probe {
     match network.send(url, client::get(members::MEMBERS), Signing::Unsigned, PROBE_TIMEOUT).await {
         Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
             let former = members::moved_to(&response).map(Probe::FormerMember);

@@ -73,7 +73,8 @@ pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(
     // Machines that share their settings may all be waiting here.
     let waiting = Bytes::from(format!(r#"{{"awaits-members-of":"{cluster_id:x}"}}"#));
     for port in ports {
-        tokio::spawn(peer::answer_all(port, waiting.clone()));
+        let waiting = waiting.clone();
+        tokio::spawn(peer::answer_all(port, move || waiting.clone()));
     }
     let requests =
         others.iter().map(|url| Box::pin(await_response(&config.peer_tls, url, cluster_id, &waiting)));

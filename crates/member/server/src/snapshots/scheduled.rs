@@ -37,15 +37,19 @@ pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
 /// How long a stopping member waits for an increment once it has closed its connections, or if the last round has failed.
 const LAST_INCREMENT: Duration = Duration::from_secs(5);
 
-/// The first and the longest interval between checks for the backups of an earlier cluster.
-const OLDER_BACKUPS: (Duration, Duration) = (Duration::from_secs(25), Duration::from_secs(600));
+/// The intervals between checks of the other clusters' backups: the first, the longest with a warning, and the longest without.
+const OTHER_BACKUPS: [Duration; 3] =
+    [Duration::from_secs(25), Duration::from_secs(600), Duration::from_secs(3_600)];
+
+type Warning = parking_lot::Mutex<Option<String>>;
 
 /// What the member shares with its backup thread.
 #[derive(Default)]
 pub struct ScheduledBackups {
     pub(crate) control: Control,
     pub(crate) confirmations: Confirmations,
-    unrestored: parking_lot::Mutex<Option<String>>,
+    unrestored: Warning,
+    forecast: Warning,
 }
 
 impl ScheduledBackups {
@@ -57,6 +61,11 @@ impl ScheduledBackups {
     /// The leader's warning that the cluster has begun empty beside older backups.
     pub fn unrestored(&self) -> Option<String> {
         self.status().timeline.and(self.unrestored.lock().clone())
+    }
+
+    /// The leader's warning that `--restore-if-empty` would not bring this cluster back.
+    pub fn forecast(&self) -> Option<String> {
+        self.status().timeline.and(self.forecast.lock().clone())
     }
 }
 
@@ -98,7 +107,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
             biased;
             () = &mut writing => return,
             () = control.finishing() => {}
-            () = warn_of_older_backups(member, backups), if state.is_none() => {}
+            () = check_other_backups(member, backups, state.is_none()) => {}
         }
         if timeout(LAST_INCREMENT, writing).await.is_err() {
             let revision = control.status().newest.map(|newest| newest.revision);
@@ -112,29 +121,38 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     Ok(())
 }
 
-/// Looks for older backups once this member has written its own, and with backoff for as long as it finds some. Never returns.
-async fn warn_of_older_backups(member: &Member, backups: &Backups) {
-    let shared = &member.scheduled_backups;
-    let (mut pause, longest) = OLDER_BACKUPS;
-    loop {
+/// Keeps the warnings about other clusters' backups current, once this member has written its own. Never returns.
+async fn check_other_backups(member: &Member, backups: &Backups, mut may_lack_older: bool) {
+    let (shared, cluster, restores) =
+        (&member.scheduled_backups, member.cluster_id(), member.config().restore_if_empty);
+    let [mut pause, with_warning, without] = OTHER_BACKUPS;
+    let update = |warning: &Warning, found: Option<String>, message| {
+        if let (None, Some(advice)) = (std::mem::replace(&mut *warning.lock(), found.clone()), found) {
+            tracing::warn!(advice, "{message}");
+        }
+    };
+    while may_lack_older || restores {
         let backup::Status { timeline: Some(own), newest: Some(_), .. } = shared.status() else {
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
         // The writer reports a bucket that fails.
-        if let Ok(found) = backup::unrestored(&backups.to, member.cluster_id(), own).await {
-            let known = std::mem::replace(&mut *shared.unrestored.lock(), found.clone());
-            match found {
-                Some(advice) if known.is_none() => {
-                    tracing::warn!(advice, "a new cluster runs beside older backups")
-                }
-                None => return std::future::pending().await,
-                Some(_) => {}
-            }
+        if restores && let Ok(found) = backups.store().forecast(cluster, own).await {
+            update(&shared.forecast, found, "the next unattended restore would fail");
         }
+        if may_lack_older && let Ok(found) = backup::unrestored(&backups.to, cluster, own).await {
+            may_lack_older = found.is_some();
+            update(&shared.unrestored, found, "a new cluster runs beside older backups");
+        }
+        pause = pause.min(if may_lack_older || shared.forecast.lock().is_some() {
+            with_warning
+        } else {
+            without
+        });
         tokio::time::sleep(pause).await;
-        pause = longest.min(2 * pause);
+        pause *= 2;
     }
+    std::future::pending().await
 }
 
 /// Writes an increment before the member gives up its leadership, since the other members may be stopping too.
@@ -232,6 +250,10 @@ impl Source for ThisMember {
 
     fn peers(&self) -> Vec<u64> {
         backups::connected_peers(&*self.member)
+    }
+
+    fn members(&self) -> Vec<backup::Member> {
+        backups::members(&*self.member)
     }
 
     async fn should_register(&self, member: u64) -> bool {

@@ -601,13 +601,15 @@ fn a_fresh_copy_does_not_win_before_the_original_writes_again() {
             process.control.back_up().await.unwrap();
             wait(3).await;
             process.control.flush().await.unwrap();
-            crate::settle(&scene.archive, before.into(), |_| panic!("the copy does not have this time"))
-                .await
-                .unwrap();
+            crate::search::settle(&scene.archive, before.into(), |_| {
+                panic!("the copy does not have this time")
+            })
+            .await
+            .unwrap();
             let until =
                 [Until::Newest, Until::Time(copy.time() - 1), Until::Revision(copy.last().revision)][kind];
             let mut has_waited = false;
-            crate::settle(&scene.archive, until.into(), |_| has_waited = true).await.unwrap();
+            crate::search::settle(&scene.archive, until.into(), |_| has_waited = true).await.unwrap();
             let is_refused =
                 matches!(crate::find(&scene.archive, until.into()).await, Err(Error::Ambiguous(_)));
             assert_eq!((has_waited, is_refused), (!has_stopped, !has_stopped), "{until:?}");

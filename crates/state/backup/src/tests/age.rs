@@ -294,13 +294,19 @@ fn an_idle_original_responds_to_a_copy_within_one_round() {
 fn an_idle_cluster_is_told_from_a_dead_one() {
     simulate(async || {
         let mut scene = Scene::new("1h", "5");
+        let responds = async |archive: &Archive| {
+            crate::liveness::await_sign(archive, &Catalog::load(archive).await.unwrap(), || ())
+                .await
+                .unwrap()
+                .is_some()
+        };
         scene.busy(5).await;
         for _ in 0..3 {
             scene.idle(130).await;
-            assert!(crate::is_written(&scene.archive, drop).await.unwrap());
+            assert!(responds(&scene.archive).await);
         }
         scene.processes.clear();
-        assert!(!crate::is_written(&scene.archive, drop).await.unwrap());
+        assert!(!responds(&scene.archive).await);
     });
 }
 
@@ -312,8 +318,6 @@ fn a_cluster_with_another_id_is_a_predecessor_only_while_the_first_backup_shows_
         scene.busy(2).await;
         scene.processes.clear();
         let (root, new) = (Objects::of(scene.bucket.store.clone()), Cluster::new(5, 1, scene.bucket.began));
-        // The bucket dates its objects by the real clock.
-        new.set_clock(0, crate::unix_time() + 10 - new.time());
         scene.idle(5).await;
         let process = new.start(0, &Archive::of(&root, CLUSTER + 1, Keys::default()), &scene.plan);
         for (seconds, warns) in [(30, true), (300, false)] {

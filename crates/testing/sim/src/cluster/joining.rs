@@ -104,6 +104,7 @@ impl JoinDriver<'_> {
             founders: joining.founders,
             token: String::new(),
             restore_if_empty: joining.has_backups.is_some(),
+            objection: None,
         };
         let restores = self.world.next_step(machine, Some(&Answer::NoCluster)) == Step::Restore;
         self.begin_search(machine, Some(apply::to_json(&applicant)), async move |host| {

@@ -1,17 +1,14 @@
 //! `undo --backup-url`: reads the wanted state from scheduled backups instead of the cluster's history.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 
-use ::backup::{Archive, Id, Keys, Objects, RestorePoint, Until, Wanted};
+use ::backup::{Doubt, Error, Id, Keys, Objects, RestorePoint, Store, Until, Wanted};
 use api::KeyRange;
 use api::cairnpb::Difference;
 use api::etcdserverpb::RangeRequest;
-use api::limits::TXN_STACK_BYTES;
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use go::text;
-use tokio::sync::oneshot;
 
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
@@ -21,7 +18,6 @@ use crate::connection::cluster::Cluster;
 use crate::connection::landmark::{self, Landmark};
 use crate::connection::link::failure;
 use crate::reading::moment::{self, Moment, Typed};
-use crate::reading::relatives::Relatives;
 
 /// A range of keys as a backup has it.
 pub(super) struct Backup {
@@ -70,15 +66,18 @@ impl Backup {
         let is_secret =
             url.splitn(3, ':').nth(2).is_some_and(|rest| rest.contains('@')) || url.contains("%40");
         let wanted = Wanted { timeline, until };
-        let mut source = Source { url: url.clone(), key_file: key_file.clone(), cluster: id };
-        if named.is_empty() {
-            source.follow(wanted).await;
-        }
-        let id = source.cluster;
-        let named = if id == cluster.id { named.to_owned() } else { format!("{id:x}") };
         let place = if is_secret { String::new() } else { format!(" at {url}") };
-        eprintln!("Reading the backups of cluster {id:x}{place}");
-        let (found, pairs) = source.read_on_thread(wanted, range).await?;
+        let source = Source {
+            url: url.clone(),
+            key_file: key_file.clone(),
+            place,
+            cluster: id,
+            is_named: !named.is_empty(),
+        };
+        let read = ::backup::on_thread(async move || source.read(wanted, &range).await).await;
+        let (id, found, pairs) =
+            read.map_err(|why| Failure::new(ERROR, format!("nothing was done: {why}")))?;
+        let named = if id == cluster.id { named.to_owned() } else { format!("{id:x}") };
         let (revision, timeline) = (found.moment.revision, found.timeline.to_string());
         match moment {
             Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
@@ -176,71 +175,54 @@ impl Backup {
 struct Source {
     url: String,
     key_file: String,
+    /// The URL for a message.
+    place: String,
     cluster: u64,
+    is_named: bool,
 }
 
 impl Source {
-    /// Changes to the ID that the cluster had before a restore, if only that has the wanted state.
-    async fn follow(&mut self, wanted: Wanted) {
-        // Reading reports these errors.
-        let Ok(root) = Objects::open(&self.url, &tls::Client::default()) else { return };
-        let Ok(keys) = Keys::read(&self.key_file) else { return };
-        let own = self.cluster;
-        let having = Relatives::load(&root, &keys, |text| eprintln!("{text}")).await.having(own, wanted);
-        if having.is_empty() || having.contains(&own) {
-            return;
-        }
-        let all = Relatives::settled(&root, &keys, own, |text| eprintln!("{text}")).await;
-        match all.follow(own, wanted).filter(|_| all.successor(own) == Some(own)) {
-            Some(earlier) => {
-                eprintln!("This state is from before a restore, when the cluster had the ID {earlier:x}.");
-                self.cluster = earlier;
-            }
-            None => having
-                .iter()
-                .for_each(|id| eprintln!("A related cluster has this moment: --backup-cluster {id:x}")),
-        }
-    }
-
-    /// Runs [`Source::read`] on a thread with the stack that the replay of deeply nested transactions needs.
-    async fn read_on_thread(
-        self,
-        wanted: Wanted,
-        range: KeyRange,
-    ) -> Result<(RestorePoint, Vec<KeyValue>), Failure> {
-        let (sender, result) = oneshot::channel();
-        std::thread::Builder::new().stack_size(TXN_STACK_BYTES).spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let read =
-                runtime.map_err(Box::from).and_then(|runtime| runtime.block_on(self.read(wanted, &range)));
-            let _ = sender.send(read.map_err(|error| error.to_string()));
-        })?;
-        let result = result.await.unwrap_or_else(|_| Err("reading the backups has failed".to_owned()));
-        result.map_err(|why| Failure::new(ERROR, format!("nothing was done: {why}")))
-    }
-
-    /// The keys of `range` in the wanted state. What the operator may not expect about that state is printed.
+    /// The cluster's ID in the wanted state, that state, and its keys in `range`. What the operator may not expect is printed.
     async fn read(
         &self,
         wanted: Wanted,
         range: &KeyRange,
-    ) -> Result<(RestorePoint, Vec<KeyValue>), Box<dyn Error>> {
+    ) -> Result<(u64, RestorePoint, Vec<KeyValue>), Error> {
         let (root, keys) = (Objects::open(&self.url, &tls::Client::default())?, Keys::read(&self.key_file)?);
         root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
-        let archive =
-            Archive::all(&root, &keys).await?.into_iter().find(|archive| archive.cluster == self.cluster);
-        let archive = archive.ok_or_else(|| {
-            format!("there are no backups of cluster {:x}; --backup-cluster selects another", self.cluster)
-        })?;
-        let (found, pairs) = ::backup::get(&archive, wanted, range).await?;
-        found.avoided.iter().for_each(|damage| eprintln!("{damage}; other objects lead to the same state"));
-        if !found.is_latest_timeline {
-            eprintln!("This state is of the earlier timeline {} of the cluster.", found.timeline);
+        let (store, mut id) =
+            (Store { root, keys, cluster: None, report: |text| eprintln!("{text}") }, self.cluster);
+        if !self.is_named {
+            match store.id_with(id, wanted).await {
+                Ok(found) => id = found,
+                Err(others) => others
+                    .iter()
+                    .for_each(|id| eprintln!("A related cluster has this moment: --backup-cluster {id:x}")),
+            }
         }
-        let full = &found.route.full;
-        if archive.has_keys() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {
-            eprintln!("{} is not encrypted, so the key does not authenticate it.", full.name);
+        if id != self.cluster {
+            eprintln!("This state is from before a restore, when the cluster had the ID {id:x}.");
         }
-        Ok((found, pairs))
+        eprintln!("Reading the backups of cluster {id:x}{}", self.place);
+        let choice =
+            Store { cluster: Some(id), ..store }.choose(wanted).await.map_err(|error| match error {
+                Error::NotCovered(why) => {
+                    Error::NotCovered(format!("{why} of cluster {id:x}; --backup-cluster selects another"))
+                }
+                error => error,
+            })?;
+        let (found, pairs) = ::backup::get(&choice.archive, wanted, range).await?;
+        for doubt in choice.doubts(&found) {
+            match doubt {
+                Doubt::Earlier(_, timeline) | Doubt::Retired(_, timeline) => {
+                    eprintln!("This state is of the earlier timeline {timeline} of the cluster.")
+                }
+                Doubt::Unencrypted(name) => {
+                    eprintln!("{name} is not encrypted, so the key does not authenticate it.")
+                }
+                doubt => eprintln!("{doubt}"),
+            }
+        }
+        Ok((id, found, pairs))
     }
 }

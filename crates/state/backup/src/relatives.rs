@@ -1,85 +1,74 @@
 //! The timelines of all clusters at one URL. A restore with other members changes the cluster ID, so one cluster may have several.
+//!
+//! Only the contents of manifests count here. Copying the backups changes the times of their files.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use backup::{Archive, Catalog, Id, Keys, Moment, Objects, Until, Wanted, unix_time};
+use moments::Moment;
 
-/// Within so many seconds, a running leader writes its next manifest.
-const HEARTBEAT: i64 = 25;
+use crate::archive::Archive;
+use crate::catalog::Catalog;
+use crate::manifest::Id;
+use crate::search::{HEARTBEAT, Until, Wanted};
+use crate::session::IDLE_HEARTBEAT;
 
 /// One timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Relative {
+pub(crate) struct Relative {
     /// The ID of its cluster.
-    pub cluster: u64,
+    pub(crate) cluster: u64,
     /// Its own ID.
-    pub timeline: Id,
+    pub(crate) timeline: Id,
     /// Its first state.
     begin: Moment,
     /// Its last state.
-    pub end: Moment,
+    pub(crate) end: Moment,
     /// The timeline that it was restored from.
     parent: Option<Id>,
-    /// When it was last written, by the bucket's clock.
-    written: i64,
     /// True if it was retired, or written at the same time as another timeline.
     may_be_copy: bool,
 }
 
 /// All timelines, the oldest of each cluster first.
-pub struct Relatives {
+pub(crate) struct Relatives {
     timelines: Vec<Relative>,
     /// Includes timelines that have no backup yet.
-    pub highest_revision: i64,
+    pub(crate) highest_revision: i64,
     /// The highest Raft term in any backup.
-    pub highest_term: u64,
+    pub(crate) highest_term: u64,
 }
 
 impl Relatives {
-    /// Backups of other clusters that cannot be read are reported, but prevent no restore.
-    pub async fn load(root: &Objects, keys: &Keys, report: fn(&str)) -> Relatives {
-        let report = |error: &backup::Error| {
-            report(&format!("cannot read the backups of all clusters at this URL: {error}"))
-        };
+    pub(crate) fn of(clusters: &[(Archive, Catalog)]) -> Relatives {
         let (mut all, mut highest_revision, mut highest_term) = (Vec::new(), 0, 0);
-        for archive in Archive::all(root, keys).await.inspect_err(report).unwrap_or_default() {
-            let catalog = Catalog::load(&archive).await.inspect_err(report).unwrap_or_default();
+        for (archive, catalog) in clusters {
             highest_revision = catalog.highest_revision().max(highest_revision);
             highest_term = catalog.highest_term().max(highest_term);
             all.extend(catalog.timelines().iter().map(|timeline| Relative {
                 cluster: archive.cluster,
                 timeline: timeline.id,
-                begin: timeline.manifests().next().unwrap_or(timeline.newest()).full.moment(),
+                begin: timeline.extent().0,
                 end: timeline.last(),
                 parent: timeline.newest().parent.map(|parent| parent.timeline),
-                written: catalog.written_at(timeline),
                 may_be_copy: timeline.is_retired || timeline.has_rival,
             }));
         }
         Relatives { timelines: all, highest_revision, highest_term }
     }
 
-    /// As [`Relatives::load`]. A copy of `cluster` that has just started looks like its successor until the original writes again,
-    /// so this waits for that.
-    pub async fn settled(root: &Objects, keys: &Keys, cluster: u64, report: fn(&str)) -> Relatives {
-        let all = Relatives::load(root, keys, report).await;
-        let Some(successor) = all.successor(cluster) else { return all };
-        let earlier = all.related(cluster).filter(|one| one.cluster != successor);
+    /// A copy that has just started looks like the `successor` until the original writes again. It does so by this time.
+    pub(crate) fn settled_at(&self, successor: u64) -> i64 {
         // An idle original writes again when the copy begins its backups.
-        let began = all.related(cluster).map(|one| one.begin.time).max().unwrap_or(0);
-        let expected = |one: &Relative| began.clamp(one.written, one.written + backup::IDLE_HEARTBEAT);
-        let written = earlier.map(expected).max().unwrap_or(0);
-        let left @ 1.. = (written + HEARTBEAT - unix_time()).min(HEARTBEAT) else { return all };
-        report(&format!(
-            "cluster {successor:x} was just restored; waiting {left} s to see whether the original is running"
-        ));
-        tokio::time::sleep(Duration::from_secs(left.unsigned_abs())).await;
-        Relatives::load(root, keys, report).await
+        let began = self.related(successor).map(|one| one.begin.time).max().unwrap_or(0);
+        let earlier = self.related(successor).filter(|one| one.cluster != successor);
+        earlier
+            .map(|one| began.clamp(one.end.time, one.end.time + IDLE_HEARTBEAT) + HEARTBEAT)
+            .max()
+            .unwrap_or(0)
     }
 
     /// The IDs that restores connect with this one, and itself.
-    pub fn family(&self, cluster: u64) -> BTreeSet<u64> {
+    pub(crate) fn family(&self, cluster: u64) -> BTreeSet<u64> {
         let mut family = BTreeSet::from([cluster]);
         let is_parent = |parent: &Relative, child: &Relative| child.parent == Some(parent.timeline);
         while let Some(next) = self.timelines.iter().find(|one| {
@@ -98,18 +87,16 @@ impl Relatives {
     }
 
     /// The ID under which a cluster lives on: that of the restore which began after all its other IDs had stopped writing.
-    pub fn successor(&self, cluster: u64) -> Option<u64> {
-        let has_ended =
-            |old: &Relative, new: &Relative| old.end.time <= new.begin.time && old.written <= new.written;
+    pub(crate) fn successor(&self, cluster: u64) -> Option<u64> {
         let is_last = |new: &&Relative| {
-            self.related(cluster).all(|old| old.cluster == new.cluster || has_ended(old, new))
+            self.related(cluster).all(|old| old.cluster == new.cluster || old.end.time <= new.begin.time)
         };
         let restored = self.related(cluster).filter(|one| one.parent.is_some() && !one.may_be_copy);
         only(restored.filter(is_last).map(|one| one.cluster).collect())
     }
 
     /// The IDs of a cluster that have the wanted timeline or moment.
-    pub fn having(&self, cluster: u64, wanted: Wanted) -> BTreeSet<u64> {
+    pub(crate) fn having(&self, cluster: u64, wanted: Wanted) -> BTreeSet<u64> {
         let has = |one: &&Relative| match (wanted.timeline, wanted.until) {
             (Some(timeline), _) => one.timeline == timeline,
             (None, Until::Revision(revision)) => (one.begin.revision..=one.end.revision).contains(&revision),
@@ -120,14 +107,14 @@ impl Relatives {
     }
 
     /// The ID that has the wanted state, or else the successor. None if the operator must choose.
-    pub fn follow(&self, cluster: u64, wanted: Wanted) -> Option<u64> {
+    pub(crate) fn follow(&self, cluster: u64, wanted: Wanted) -> Option<u64> {
         let successor = self.successor(cluster)?;
         let having = self.having(cluster, wanted);
         if having.is_empty() { Some(successor) } else { only(having) }
     }
 
     /// The newest state with data, apart from the timeline `found`, among the clusters that restores connect with `cluster`.
-    pub fn alternative(&self, cluster: u64, found: Id) -> Option<Relative> {
+    pub(crate) fn alternative(&self, cluster: u64, found: Id) -> Option<Relative> {
         let family = self.family(cluster);
         let is_candidate = |one: &&Relative| {
             family.contains(&one.cluster)
@@ -135,7 +122,7 @@ impl Relatives {
                 && one.end.revision > 1
                 && !one.may_be_copy
         };
-        self.timelines.iter().filter(is_candidate).max_by_key(|one| (one.written, one.end.revision)).copied()
+        self.timelines.iter().filter(is_candidate).max_by_key(|one| (one.end.time, one.end.revision)).copied()
     }
 }
 
@@ -153,15 +140,7 @@ mod tests {
     fn span(cluster: u64, parent: Option<u64>, begin: i64, end: i64) -> Relative {
         let id = |number: u64| number.to_string().parse::<Id>().unwrap();
         let [begin, end] = [begin, end].map(|time| Moment { time, index: 9, revision: time });
-        Relative {
-            cluster,
-            timeline: id(cluster),
-            begin,
-            end,
-            parent: parent.map(id),
-            written: end.time,
-            may_be_copy: false,
-        }
+        Relative { cluster, timeline: id(cluster), begin, end, parent: parent.map(id), may_be_copy: false }
     }
 
     #[test]
@@ -190,9 +169,8 @@ mod tests {
             cluster,
             timeline: id(number),
             begin: Moment::default(),
-            end: Moment { time: 0, index: 9, revision },
+            end: Moment { time: number.cast_signed(), index: 9, revision },
             parent: parent.map(id),
-            written: number.cast_signed(),
             may_be_copy: number == 6,
         };
         // Restored under another ID, twice started empty, a cluster that has nothing to do with it, and a retired copy.

@@ -1,0 +1,87 @@
+//! This machine, as `--restore-if-empty` needs to know it: its peers, and what it has seen during earlier starts.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+
+use backup::{Error, Member};
+use datadir::StateFile;
+use duties::joining::{Probe, probe};
+use serde::{Deserialize, Serialize};
+
+use crate::config::Config;
+use crate::duty_host::PeerClient;
+
+/// A machine that has found no cluster to join.
+pub struct EmptyMachine<'a> {
+    config: &'a Config,
+    peers: PeerClient<'a>,
+}
+
+/// The contents of [`StateFile::RestoreHeld`].
+#[derive(Serialize, Deserialize)]
+struct Held {
+    store: String,
+    reason: String,
+}
+
+impl EmptyMachine<'_> {
+    /// The machine with these settings, which name the founders that its search has found.
+    pub fn new(config: &Config) -> EmptyMachine<'_> {
+        EmptyMachine { config, peers: PeerClient::new(&config.peer_tls, &config.duties.secret) }
+    }
+
+    fn store(&self) -> String {
+        self.config.backup.as_ref().map(|backups| format!("{:?}", backups.to)).unwrap_or_default()
+    }
+}
+
+impl backup::EmptyMachine for EmptyMachine<'_> {
+    fn replaces(&self, member: &Member) -> bool {
+        let own = &self.config.duties;
+        own.initial_cluster.contains_key(&member.name)
+            || own.peer_urls.iter().chain(&own.join).any(|url| member.peer_urls.contains(url))
+    }
+
+    async fn cluster_at(&self, url: &str) -> Option<u64> {
+        let Probe::Member(known) = probe(&self.peers, url).await else { return None };
+        Some(known.cluster_id)
+    }
+
+    async fn objection(&self) -> Option<String> {
+        for url in self.config.duties.join.iter().skip(1) {
+            let objection = match probe(&self.peers, url).await {
+                Probe::Applicant(other) => other.objection,
+                Probe::Member(known) if !known.has_served() => None,
+                _ => Some("no longer responds as a machine without data".to_owned()),
+            };
+            if let Some(why) = objection {
+                return Some(format!(
+                    "this machine sees no backups, but {url} {why}. Check --backup-url and its mount on both"
+                ));
+            }
+        }
+        None
+    }
+
+    fn hold(&self, reason: &str) -> Result<(), Error> {
+        let (dir, held) = (self.config.dir(), Held { store: self.store(), reason: reason.to_owned() });
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(dir.root());
+        created
+            .and_then(|()| Ok(dir.write(StateFile::RestoreHeld, &held)?))
+            .map_err(|error| Error::Local(format!("{reason}; {error}")))
+    }
+
+    fn check_not_held(&self) -> Result<(), Error> {
+        let dir = self.config.dir();
+        let reason = match dir.read::<Held>(StateFile::RestoreHeld) {
+            Ok(Some(held)) if held.store == self.store() => held.reason,
+            Ok(_) => return Ok(()),
+            Err(error) => error.to_string(),
+        };
+        Err(Error::Local(format!(
+            "{reason}. A restore here could make a second cluster. Join or follow that one, or use another --backup-url. Only if it is \
+             lost for good, delete {}",
+            dir.path(StateFile::RestoreHeld).display()
+        )))
+    }
+}

@@ -1,0 +1,298 @@
+//! Chooses the state for `--restore-if-empty`. No operator reads the result before clients do, so it has three properties:
+//!
+//! 1. **It is never empty by accident.** An empty cluster needs a store that accepts a write, and in which no machine sees backups.
+//! 2. **It never makes a second cluster** beside one that responds, or that this machine has seen running on other machines.
+//! 3. **No crash makes it wait without end.** What a dead leader has not published is left out.
+//!
+//! `tests/losses.rs` checks them.
+
+use futures_util::future::{join_all, try_join_all};
+use moments::unix_time;
+
+use crate::archive::Archive;
+use crate::catalog::{Cache, Catalog, parse_beginning};
+use crate::choice::{Choice, Store, described};
+use crate::error::Error;
+use crate::liveness;
+use crate::manifest::{FULLS, Id, LOGS, Member, cluster_folder};
+use crate::planted::{Fault, is_planted};
+use crate::relatives::Relatives;
+use crate::search::{HEARTBEAT, Until, Wanted, choose};
+use crate::session::IDLE_HEARTBEAT;
+
+/// The object by which a machine shows that it can write backups.
+const WRITE_TEST: &str = "write-test";
+
+/// A machine that starts without data.
+pub trait EmptyMachine {
+    /// Whether it, or another machine of its `--join`, has the name or a peer URL of this member.
+    fn replaces(&self, member: &Member) -> bool;
+
+    /// The cluster of the member that responds at a peer URL.
+    fn cluster_at(&self, url: &str) -> impl Future<Output = Option<u64>>;
+
+    /// Why another machine of `--join` does not agree that there are no backups.
+    fn objection(&self) -> impl Future<Output = Option<String>>;
+
+    /// Records durably that it restores nothing from this store, for this reason, until an operator decides.
+    fn hold(&self, reason: &str) -> Result<(), Error>;
+
+    /// Fails if there is such a record.
+    fn check_not_held(&self) -> Result<(), Error>;
+}
+
+/// The state that an unattended restore continues.
+pub struct Unattended {
+    /// The state.
+    pub choice: Choice,
+    /// What the store had when it was chosen.
+    seen: Vec<(Archive, Catalog)>,
+}
+
+impl Store {
+    /// The last published state of a cluster that has stopped. None if an empty cluster may begin.
+    ///
+    /// # Errors
+    /// Why the machine must wait.
+    pub async fn unattended(&self, machine: &impl EmptyMachine) -> Result<Option<Unattended>, Error> {
+        machine.check_not_held()?;
+        let seen = self.read().await?;
+        check_silent(&seen, machine).await?;
+        self.check_stopped(&seen, machine).await?;
+        let choice = self.last_published(&seen).await?;
+        if choice.is_none() && !is_planted(Fault::TrustsEmptyFolder) {
+            self.root.put(WRITE_TEST, WRITE_TEST.into()).await.map_err(|error| {
+                Error::Local(format!(
+                    "there are no backups, and none could be written, as if a share were not mounted: {error}"
+                ))
+            })?;
+            // Not every bucket allows deletions.
+            let _ = self.root.delete(WRITE_TEST).await;
+            machine.objection().await.map_or(Ok(()), |why| Err(Error::Local(why)))?;
+        }
+        self.check_unchanged(&seen, machine).await?;
+        for (archive, _) in &seen {
+            log_left_out(archive).await?;
+        }
+        Ok(choice.map(|choice| Unattended { choice, seen }))
+    }
+
+    /// Checks that the cluster has not returned while its state was restored.
+    ///
+    /// # Errors
+    /// It has, or the bucket failed.
+    pub async fn confirm(&self, chosen: &Unattended, machine: &impl EmptyMachine) -> Result<(), Error> {
+        self.check_unchanged(&chosen.seen, machine).await
+    }
+
+    /// Whether any cluster has published a backup here.
+    ///
+    /// # Errors
+    /// The folder cannot be read, or has only the remains of backups.
+    pub async fn has_backups(&self) -> Result<bool, Error> {
+        for archive in self.all().await? {
+            if has_published(&archive, &Catalog::of_names(&archive).await?).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Why an unattended restore would not continue the timeline `own` of `cluster`, if all its disks were lost now.
+    ///
+    /// # Errors
+    /// The bucket failed.
+    pub async fn forecast(&self, cluster: u64, own: Id) -> Result<Option<String>, Error> {
+        let all = self.read().await?;
+        let outcome = match self.last_published(&all).await {
+            Ok(Some(Choice { archive, wanted: Wanted { timeline: Some(other), .. }, .. }))
+                if other != own =>
+            {
+                format!("restore timeline {other} of cluster {:x} instead of this one", archive.cluster)
+            }
+            Ok(_) => return Ok(None),
+            Err(Error::Ambiguous(why) | Error::NotCovered(why)) => {
+                // The rest is advice for the command.
+                format!("wait for an operator: {}", why.split(';').next().unwrap_or_default())
+            }
+            Err(error) => return Err(error),
+        };
+        let others = all.iter().map(|(archive, _)| archive.cluster).filter(|other| *other != cluster);
+        let advice = match Vec::from_iter(others.map(cluster_folder)).join(", ").as_str() {
+            "" => "Find the other timeline with `cairn backup list`, and retire it if it is not needed"
+                .to_owned(),
+            others => format!(
+                "Give this cluster a --backup-url of its own, or move these folders out of it: {others}"
+            ),
+        };
+        Ok(Some(format!("If all disks were lost, --restore-if-empty would {outcome}. {advice}.")))
+    }
+
+    /// The manifests of all clusters. Any of them may have the newest state, so each must be readable.
+    async fn read(&self) -> Result<Vec<(Archive, Catalog)>, Error> {
+        let mut all = Vec::new();
+        for archive in self.all().await? {
+            let catalog = Catalog::of_manifests(&archive, &mut Cache::new()).await?;
+            all.push((archive, catalog));
+        }
+        Ok(all)
+    }
+
+    async fn last_published(&self, all: &[(Archive, Catalog)]) -> Result<Option<Choice>, Error> {
+        let (mut published, relatives) = (Vec::new(), Relatives::of(all));
+        for (archive, catalog) in all {
+            if has_published(archive, catalog).await? {
+                published.push(archive.clone());
+            }
+        }
+        if published.is_empty() {
+            return Ok(None);
+        }
+        let archive = self.among(published, &relatives, Until::Newest.into()).await?;
+        let (_, catalog) =
+            all.iter().find(|(one, _)| one.cluster == archive.cluster).expect("it is one of these");
+        if let Some((_, why)) = catalog.broken_heads().next() {
+            return Err(Error::NotCovered(format!(
+                "the newest state is unknown, because {why}; --at selects an earlier one"
+            )));
+        }
+        let timelines = catalog.timelines();
+        let timeline = choose(catalog, &timelines, Until::Newest.into())?;
+        if timeline.last().revision <= 1
+            && let Some(other) = relatives.alternative(archive.cluster, timeline.id)
+        {
+            return Err(Error::Ambiguous(format!(
+                "the newest backup is of a cluster that never had a key; --timeline {} selects {}",
+                other.timeline,
+                described(other.end)
+            )));
+        }
+        let until = if is_planted(Fault::AwaitsDeadLeader) {
+            Until::Newest
+        } else {
+            Until::Entry(timeline.last().index)
+        };
+        Ok(Some(Choice {
+            archive,
+            wanted: Wanted { timeline: Some(timeline.id), until },
+            relatives,
+            report: self.report,
+        }))
+    }
+
+    /// Asks for a sign of life under each ID, unless a restore has replaced it and even an idle leader would have written since.
+    async fn check_stopped(
+        &self,
+        all: &[(Archive, Catalog)],
+        machine: &impl EmptyMachine,
+    ) -> Result<(), Error> {
+        let relatives = Relatives::of(all);
+        let is_replaced = |id, catalog: &Catalog| {
+            relatives.successor(id).is_some_and(|new| new != id)
+                && catalog.latest().all(|old| old.last().time + IDLE_HEARTBEAT + HEARTBEAT < unix_time())
+        };
+        let explain =
+            || (self.report)(&format!("checking for up to {HEARTBEAT} s that the cluster has stopped"));
+        let open = all.iter().filter(|(archive, catalog)| {
+            catalog.awaits_first_backup() || !is_replaced(archive.cluster, catalog)
+        });
+        let checks = open.map(async |(archive, before)| {
+            let now = liveness::await_sign(archive, before, explain).await?;
+            check_unwritten(archive, before, now.as_ref().unwrap_or(before), machine).await
+        });
+        try_join_all(checks).await.map(drop)
+    }
+
+    async fn check_unchanged(
+        &self,
+        seen: &[(Archive, Catalog)],
+        machine: &impl EmptyMachine,
+    ) -> Result<(), Error> {
+        let all = self.read().await?;
+        for (archive, now) in &all {
+            let before =
+                seen.iter().find(|(one, _)| one.cluster == archive.cluster).map(|(_, before)| before);
+            check_unwritten(archive, before.unwrap_or(&Catalog::default()), now, machine).await?;
+        }
+        check_silent(&all, machine).await
+    }
+}
+
+/// False if the cluster was lost before its first manifest. Pruning removes the note of the beginning right after that manifest, so
+/// objects without either have lost theirs.
+async fn has_published(archive: &Archive, catalog: &Catalog) -> Result<bool, Error> {
+    let is_beginning = catalog.markers.keys().any(|file| matches!(parse_beginning(file), Some((_, ""))));
+    let has = async |folder| archive.objects.list(folder).await.map(|objects| !objects.is_empty());
+    if catalog.names.is_empty() && !is_beginning && (has(FULLS).await? || has(LOGS).await?) {
+        return Err(Error::NotCovered(format!(
+            "the folder {:016x} has backups, but no manifest",
+            archive.cluster
+        )));
+    }
+    Ok(!catalog.names.is_empty())
+}
+
+/// Fails if a member responds at its peer URL. That also finds a cluster without a leader, and one that cannot reach the store.
+async fn check_silent(all: &[(Archive, Catalog)], machine: &impl EmptyMachine) -> Result<(), Error> {
+    for (archive, catalog) in all.iter().filter(|_| !is_planted(Fault::TrustsSilentWriter)) {
+        let is_beginning = catalog.awaits_first_backup();
+        let counts = |file: &str| is_beginning || catalog.written.contains_key(file);
+        for members in liveness::members(archive, catalog, counts).await? {
+            let urls = Vec::from_iter(members.iter().flat_map(|member| &member.peer_urls));
+            let found = join_all(urls.iter().map(|url| machine.cluster_at(url))).await;
+            if let Some(at) = found.iter().position(|found| *found == Some(archive.cluster)) {
+                return refuse(archive, &members, &format!("responds at {}", urls[at]), machine);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a leader has written between two listings.
+async fn check_unwritten(
+    archive: &Archive,
+    before: &Catalog,
+    now: &Catalog,
+    machine: &impl EmptyMachine,
+) -> Result<(), Error> {
+    let known = before.signs_of_life();
+    if now.signs_of_life().is_subset(&known) {
+        return Ok(());
+    }
+    let members = liveness::members(archive, now, |file| !known.contains(file)).await?.concat();
+    refuse(archive, &members, "writes to this --backup-url", machine)
+}
+
+/// A cluster on other machines may only be restarting when it is silent later. One that this machine replaces is gone then.
+fn refuse(
+    archive: &Archive,
+    members: &[Member],
+    sign: &str,
+    machine: &impl EmptyMachine,
+) -> Result<(), Error> {
+    let id = archive.cluster;
+    // Manifests of release 0.5 and earlier name no members.
+    if !members.is_empty()
+        && !members.iter().any(|member| machine.replaces(member))
+        && !is_planted(Fault::ForgetsRunningCluster)
+    {
+        let named =
+            Vec::from_iter(members.iter().map(|one| format!("{} at {}", one.name, one.peer_urls.join(","))));
+        machine
+            .hold(&format!("cluster {id:x} is running on other machines, or was: {}", named.join("; ")))?;
+        machine.check_not_held()?;
+    }
+    Err(Error::Local(format!("cluster {id:x} is running, and {sign}. Join it, stop it, or use another URL")))
+}
+
+async fn log_left_out(archive: &Archive) -> Result<(), Error> {
+    let (catalog, folder) = (Catalog::load(archive).await?, cluster_folder(archive.cluster));
+    if catalog.awaits_first_backup() {
+        let revision = catalog.highest_revision();
+        tracing::warn!(folder, revision, "leaving out a timeline that was lost before its first backup");
+    }
+    for (name, _) in catalog.latest().filter_map(|timeline| catalog.unlisted(&timeline)) {
+        tracing::warn!(folder, name, "leaving out an increment that no manifest lists");
+    }
+    Ok(())
+}
