@@ -5,6 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use etcd_client::{Client, ConnectOptions};
@@ -249,19 +250,78 @@ async fn a_missing_bucket_and_lost_manifests_do_not_count_as_empty() -> Result<(
 }
 
 #[tokio::test]
-async fn the_backups_of_a_running_cluster_or_of_two_are_not_restored() -> Result<()> {
-    let site = Site::new(&["a", "b"])?;
+async fn a_machine_that_has_seen_the_cluster_elsewhere_waits_for_an_operator() -> Result<()> {
+    let site = Site::new(&["a", "b", "c"])?;
     let a = site.serve(0, &[])?;
     site.swap(0, "a").await?;
-    let b = site.launch(1, &[FLAG]).spawn()?;
-    logs(&b, "that the cluster has stopped").await?;
-    site.swap(0, "a").await?;
-    logs(&b, "is running, and writes to this --backup-url").await?;
-    drop(b);
+    logs(&site.launch(1, &[FLAG]).spawn()?, "is running on other machines").await?;
+    // A pod that starts before the one which it replaces has stopped.
+    let pod = site.launch(2, &[FLAG, "--name=a"]).spawn()?;
+    logs(&pod, "is running, and responds at").await?;
     site.lose(0, &a)?;
+    pod.ready()?;
+    assert_eq!(site.swap(2, "c").await?.0, "a");
+    site.lose(2, &pod)?;
 
+    let b = site.launch(1, &[FLAG]).spawn()?;
+    site.status(1, "could make a second cluster").await?;
+    cairn(&["restore", &site.url(), &site.flag("data-dir", "b")]);
+    b.ready()?;
+    assert_eq!(site.swap(1, "b").await?.0, "c");
+    assert!(!site.path("b/restore-held").exists());
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_empty_cluster_needs_a_writable_store_in_which_no_machine_sees_backups() -> Result<()> {
+    let site = Site::new(&["a", "b"])?;
+    site.run_and_lose(0, &[], "1").await?;
+    // This keeps even root from writing.
+    fs::create_dir_all(site.path("backups-bare/write-test"))?;
+    let join = format!("--join={},{}", site.machines[0].advertised(), site.machines[1].advertised());
+    let a = site.launch(0, &[FLAG, &join, &(site.url() + "-bare")]).spawn()?;
+    let b = site.launch(1, &[FLAG, &join]).spawn()?;
+    logs(&a, "none could be written").await?;
+    fs::remove_dir(site.path("backups-bare/write-test"))?;
+    logs(&a, &format!("{} sees backups", site.machines[1].advertised())).await?;
+    fs::remove_dir_all(site.path("backups-bare"))?;
+    std::os::unix::fs::symlink("backups", site.path("backups-bare"))?;
+    b.ready()?;
+    assert_eq!(site.swap(0, "2").await?.0, "1");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_single_member_of_an_existing_cluster_restores_or_waits() -> Result<()> {
+    let (site, flags) = (Site::new(&["a"])?, [FLAG, "--initial-cluster-state=existing"]);
+    logs(&site.launch(0, &flags).spawn()?, "forbids an empty one").await?;
+    site.run_and_lose(0, &[FLAG], "1").await?;
+    assert_eq!(site.run_and_lose(0, &flags, "2").await?.0, "1");
+    Ok(())
+}
+
+#[tokio::test]
+async fn file_times_do_not_decide_between_the_ids_of_a_cluster() -> Result<()> {
+    let site = Site::new(&["a", "b"])?;
+    site.run_and_lose(0, &[], "old").await?;
+    let old = fs::read_dir(site.path("backups"))?.next().context("a cluster")??.path();
+    site.run_and_lose(1, &[FLAG], "new").await?;
+    for manifest in fs::read_dir(old.join("manifest"))? {
+        fs::File::open(manifest?.path())?.set_modified(SystemTime::now() + Duration::from_secs(9))?;
+    }
+    assert_eq!(site.run_and_lose(1, &[FLAG], "newer").await?.0, "new");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_backups_of_two_clusters_are_not_restored_and_the_status_says_so_beforehand() -> Result<()> {
+    let site = Site::new(&["a", "b"])?;
+    site.run_and_lose(0, &[], "a").await?;
     let b = site.serve(1, &[])?;
     assert!(site.status(1, WARNING).await?.contains("move the folder"));
+    drop(b);
+    let b = site.serve(1, &[FLAG])?;
+    site.status(1, "--restore-if-empty would wait for an operator").await?;
     site.lose(1, &b)?;
     logs(&site.launch(0, &[FLAG]).spawn()?, "there are backups of several clusters").await
 }

@@ -3,10 +3,12 @@
 
 mod accidents;
 mod age;
+mod choices;
 mod cluster;
 mod deletion;
 mod first_release;
 mod jobs;
+mod losses;
 mod model;
 mod replay;
 mod timelines_format;

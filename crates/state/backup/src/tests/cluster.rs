@@ -327,7 +327,13 @@ impl Cluster {
     }
 
     pub(super) fn member(self: &Arc<Self>, id: usize) -> Member {
-        Member { id, cluster: Arc::clone(self), beginning: Beginning::default(), tick: crate::writer::TICK }
+        Member {
+            id,
+            cluster: Arc::clone(self),
+            beginning: Beginning::default(),
+            members: Vec::new(),
+            tick: crate::writer::TICK,
+        }
     }
 }
 
@@ -351,6 +357,7 @@ pub(super) struct Member {
     id: usize,
     cluster: Arc<Cluster>,
     pub(super) beginning: Beginning,
+    pub(super) members: Vec<crate::Member>,
     /// How soon it notices a change.
     pub(super) tick: Duration,
 }
@@ -370,6 +377,10 @@ impl Source for Member {
         (0..3)
             .filter(|id| *id != self.id() && !self.cluster.views[*id as usize].is_paused.load(Relaxed))
             .collect()
+    }
+
+    fn members(&self) -> Vec<crate::Member> {
+        self.members.clone()
     }
 
     fn term(&self) -> u64 {
