@@ -36,12 +36,7 @@ pub fn connected_peers(host: &impl MembershipHost) -> Vec<u64> {
 
 /// See [`backup::Source::members`].
 pub fn members(host: &impl MembershipHost) -> Vec<backup::Member> {
-    let cluster = host.cluster();
-    cluster
-        .members
-        .values()
-        .map(|one| backup::Member { name: one.name.clone(), peer_urls: one.peer_urls.clone() })
-        .collect()
+    host.cluster().members.values().map(backup::Member::from).collect()
 }
 
 /// See [`backup::Source::should_register`].

@@ -42,9 +42,9 @@ impl backup::EmptyMachine for EmptyMachine<'_> {
             || own.peer_urls.iter().chain(&own.join).any(|url| member.peer_urls.contains(url))
     }
 
-    async fn cluster_at(&self, url: &str) -> Option<u64> {
+    async fn cluster_at(&self, url: &str) -> Option<(u64, Vec<Member>)> {
         let Probe::Member(known) = probe(&self.peers, url).await else { return None };
-        Some(known.cluster_id)
+        Some((known.cluster_id, known.members.iter().map(Member::from).collect()))
     }
 
     async fn objection(&self) -> Option<String> {

@@ -54,16 +54,13 @@ pub(crate) async fn members(
     archive: &Archive,
     catalog: &Catalog,
     counts: impl Fn(&str) -> bool,
-) -> Result<Vec<Vec<Member>>, Error> {
+) -> Result<Vec<Member>, Error> {
     let latest = catalog.latest().filter(|timeline| counts(&timeline.end.name.file));
-    let mut found: Vec<_> = latest.map(|timeline| timeline.newest().members.clone()).collect();
+    let mut found: Vec<_> = latest.flat_map(|timeline| timeline.newest().members.clone()).collect();
     for note in catalog.markers.keys().filter(|file| file.starts_with(RUNNING) && counts(file)) {
-        found.push(
-            serde_json::from_slice(&archive.objects.get(&format!("{PUBLISHED}/{note}")).await?)
-                .unwrap_or_default(),
-        );
+        let text = archive.objects.get(&format!("{PUBLISHED}/{note}")).await?;
+        found.extend(serde_json::from_slice::<Vec<Member>>(&text).unwrap_or_default());
     }
-    found.dedup();
     Ok(found)
 }
 

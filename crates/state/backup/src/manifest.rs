@@ -100,6 +100,12 @@ pub struct Member {
     pub peer_urls: Vec<String>,
 }
 
+impl From<&apply::Member> for Member {
+    fn from(member: &apply::Member) -> Member {
+        Member { name: member.name.clone(), peer_urls: member.peer_urls.clone() }
+    }
+}
+
 /// How an object is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {

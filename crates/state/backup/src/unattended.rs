@@ -6,6 +6,8 @@
 //!
 //! `tests/losses.rs` checks them.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::{join_all, try_join_all};
 use moments::unix_time;
 
@@ -28,8 +30,8 @@ pub trait EmptyMachine {
     /// Whether it, or another machine of its `--join`, has the name or a peer URL of this member.
     fn replaces(&self, member: &Member) -> bool;
 
-    /// The cluster of the member that responds at a peer URL.
-    fn cluster_at(&self, url: &str) -> impl Future<Output = Option<u64>>;
+    /// The ID and the members of the cluster that responds at a peer URL.
+    fn cluster_at(&self, url: &str) -> impl Future<Output = Option<(u64, Vec<Member>)>>;
 
     /// Why another machine of `--join` does not agree that there are no backups.
     fn objection(&self) -> impl Future<Output = Option<String>>;
@@ -237,11 +239,11 @@ async fn check_silent(all: &[(Archive, Catalog)], machine: &impl EmptyMachine) -
     for (archive, catalog) in all.iter().filter(|_| !is_planted(Fault::TrustsSilentWriter)) {
         let is_beginning = catalog.awaits_first_backup();
         let counts = |file: &str| is_beginning || catalog.written.contains_key(file);
-        for members in liveness::members(archive, catalog, counts).await? {
-            let urls = Vec::from_iter(members.iter().flat_map(|member| &member.peer_urls));
-            let found = join_all(urls.iter().map(|url| machine.cluster_at(url))).await;
-            if let Some(at) = found.iter().position(|found| *found == Some(archive.cluster)) {
-                return refuse(archive, &members, &format!("responds at {}", urls[at]), machine);
+        let named = liveness::members(archive, catalog, counts).await?;
+        let urls = BTreeSet::from_iter(named.iter().flat_map(|member| &member.peer_urls));
+        for (url, found) in urls.iter().zip(join_all(urls.iter().map(|url| machine.cluster_at(url))).await) {
+            if let Some((_, members)) = found.filter(|(id, _)| *id == archive.cluster) {
+                return refuse(archive, &members, &format!("responds at {url}"), machine);
             }
         }
     }
@@ -259,7 +261,7 @@ async fn check_unwritten(
     if now.signs_of_life().is_subset(&known) {
         return Ok(());
     }
-    let members = liveness::members(archive, now, |file| !known.contains(file)).await?.concat();
+    let members = liveness::members(archive, now, |file| !known.contains(file)).await?;
     refuse(archive, &members, "writes to this --backup-url", machine)
 }
 

@@ -17,9 +17,11 @@ use tokio::time::sleep;
 use super::cluster::{Cluster, Dice, Process};
 use super::{Bucket, CLUSTER, plan, simulate};
 use crate::planted::{Fault, PLANTED};
-use crate::{Archive, EmptyMachine, Error, Keys, Member, Objects, Parent, Plan, Retention, Schedule, Store};
+use crate::{
+    Archive, EmptyMachine, Error, Job, Keys, Member, Objects, Parent, Plan, Retention, Schedule, Store,
+};
 
-/// Within so many steps, a new leader writes two full backups, increments and manifests, and prunes; and a restore ends.
+/// Within so many steps, a new leader writes two full backups, increments and manifests, and prunes; and the first restore ends.
 const STEPS: u64 = 200;
 
 /// One machine's connection to the store.
@@ -36,8 +38,8 @@ struct Link {
 pub(super) struct Machine {
     /// The numbers in its name and in its peer URL.
     place: (u64, u64),
-    /// The peer URL at which it reaches a cluster.
-    reaches: RefCell<Option<(String, u64)>>,
+    /// The cluster that it reaches.
+    reaches: RefCell<Option<(u64, Vec<Member>)>>,
     other_sees_backups: Cell<bool>,
     held: RefCell<Option<String>>,
 }
@@ -52,8 +54,8 @@ impl EmptyMachine for Machine {
         own.name == other.name || own.peer_urls == other.peer_urls
     }
 
-    async fn cluster_at(&self, url: &str) -> Option<u64> {
-        self.reaches.borrow().as_ref().filter(|(at, _)| at == url).map(|(_, id)| *id)
+    async fn cluster_at(&self, url: &str) -> Option<(u64, Vec<Member>)> {
+        self.reaches.borrow().clone().filter(|(_, members)| members[0].peer_urls == [url])
     }
 
     async fn objection(&self) -> Option<String> {
@@ -168,6 +170,8 @@ impl World {
             () = link.lost.notified() => drop(process),
             () = self.cluster().write_for(9_999) => unreachable!(),
         }
+        let both = [Job::Full, Job::Pruning, Job::Full, Job::Pruning];
+        assert!(steps < STEPS || self.cluster().completed.lock().starts_with(&both), "too few steps");
         replacement
     }
 
@@ -185,7 +189,7 @@ impl World {
             link.is_away.store(outage == 2, Relaxed);
         }
         if outage == 2 || dice.below(3) == 0 {
-            machine.reaches.replace(Some((member((name, url)).peer_urls.remove(0), self.id)));
+            machine.reaches.replace(Some((self.id, vec![member((name, url))])));
         }
         for _ in 0..2 {
             let beside = self.attempt(&machine, &self.connect().1).await;
@@ -212,7 +216,7 @@ impl World {
         link.lost_in.store(steps, Relaxed);
         tokio::select! {
             biased;
-            () = link.lost.notified() => {}
+            () = link.lost.notified() => assert!(steps < STEPS || self.clusters.len() > 1, "too few steps"),
             () = async {
                 sleep(Duration::from_secs(self.dice.below(200))).await;
                 link.is_away.store(true, Relaxed);
