@@ -73,7 +73,10 @@ OFFLINE = [
     "defrag --data-dir=tour/from-snapshot",
 ]
 LEFT_OUT = {
-    "they use no cluster": ["cert client", "cert peer", "cert server", "completion", "dev", "init", "man", "version"],
+    "they use no cluster": [
+        *(f"cert {verb}" for verb in ("client", "list", "peer", "revoke", "server")),
+        *("completion", "dev", "init", "man", "version"),
+    ],
     "they are for etcd": ["migrate", "migrate clean", "migrate cluster", "migrate export", "migrate finish"],
     "the cluster needs its backups": ["backup delete", "backup retire"],
     "it is a load of its own": ["check linearizability"],

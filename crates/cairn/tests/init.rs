@@ -11,17 +11,17 @@ use std::process::Command;
 const STATE: [&str; 5] =
     ["cluster.env", "certs/ca.crt", "certs/ca.key", "certs/peer-ca.crt", "certs/peer-ca.key"];
 
-struct Operator(tempfile::TempDir);
+pub(crate) struct Operator(tempfile::TempDir);
 
 impl Operator {
-    fn after(line: &str) -> Operator {
+    pub(crate) fn after(line: &str) -> Operator {
         let operator = Operator(tempfile::tempdir().unwrap());
         operator.run(line).unwrap();
         operator
     }
 
     /// Runs a shell command. Returns its output, or its error.
-    fn run(&self, line: &str) -> Result<String, String> {
+    pub(crate) fn run(&self, line: &str) -> Result<String, String> {
         let script = format!("umask 0; cairn() {{ \"$0\" \"$@\"; }}; {line}");
         let args = ["-ec", &script, env!("CARGO_BIN_EXE_cairn")];
         let output = Command::new("sh").args(args).current_dir(&self.0).output().unwrap();
@@ -29,11 +29,11 @@ impl Operator {
         if output.status.success() { Ok(out) } else { Err(error) }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join("cairn-cluster").join(name)
     }
 
-    fn read(&self, name: &str) -> String {
+    pub(crate) fn read(&self, name: &str) -> String {
         fs::read_to_string(self.path(name)).unwrap()
     }
 
@@ -48,7 +48,10 @@ impl Operator {
 fn each_machine_gets_only_its_own_keys_and_secrets_are_private() {
     let operator = Operator::after("cairn init a b fd00::3");
     let files = operator.run("LC_ALL=C ls -A cairn-cluster/a").unwrap().replace('\n', " ");
-    assert_eq!(files, "ca.crt cairn.env peer-ca.crt peer.crt peer.key server.crt server.key ");
+    assert_eq!(
+        files,
+        "ca.crl ca.crt cairn.env peer-ca.crl peer-ca.crt peer.crt peer.key server.crt server.key "
+    );
     let secrets = operator.run("cd cairn-cluster; grep -rlE 'PRIVATE KEY|CLUSTER_SECRET=' .").unwrap();
     assert_eq!(secrets.lines().map(|name| operator.read(name)).collect::<BTreeSet<_>>().len(), 3 * 3 + 4);
     for name in secrets.lines().chain([".", "a", "certs"]) {
@@ -150,9 +153,15 @@ fn a_ca_of_0_4_0_still_signs_under_its_name() {
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/ca-0.4.0");
     let operator =
         Operator::after(&format!("cp -R '{fixture}' cairn-cluster; cairn cert client a --dir cairn-cluster"));
-    let pem: String = operator.read("a.crt").lines().filter(|line| !line.starts_with('-')).collect();
-    let der = BASE64_STANDARD.decode(pem).unwrap();
-    assert!(String::from_utf8_lossy(&der).contains("Cairn's clients and servers, for trying out"));
+    let has_old_issuer = |name| {
+        let pem: String = operator.read(name).lines().filter(|line| !line.starts_with('-')).collect();
+        let der = BASE64_STANDARD.decode(pem).unwrap();
+        String::from_utf8_lossy(&der).contains("Cairn's clients and servers, for trying out")
+    };
+    assert!(has_old_issuer("a.crt"));
+    let replace = "cd cairn-cluster; cairn cert server; cat certs/ca.crt >> ca.crt; cp certs/ca.key .";
+    operator.run(&format!("{replace}; cairn cert client b --dir .")).unwrap();
+    assert!(!has_old_issuer("b.crt"));
 }
 
 #[test]

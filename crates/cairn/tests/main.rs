@@ -10,5 +10,6 @@ mod outages;
 mod places;
 mod releases;
 mod restore;
+mod revoke;
 mod starts;
 mod workspace;

@@ -1,5 +1,9 @@
 //! `cairn cert`: single certificates, and the flags that use them.
 
+pub(super) mod folder;
+pub(super) mod record;
+mod revoke;
+
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -7,12 +11,14 @@ use ctl::{Call, Command, Failure, Run};
 use go::flags::{Flag, Kind, flag, switch};
 use tls::{Error, Holder, Signer};
 
+use super::restore::quoted;
+use record::{LOOPBACK, Owner, Record};
+
 const DIR: Flag = flag("dir", Kind::Text, "certs", "output directory");
 const DAYS: Flag = flag("days", Kind::Uint, "365", "lifetime of the certificate");
 const FORCE: Flag = switch("force", "overwrite an existing certificate; the CA is kept");
 
-/// The subcommands, by what is made.
-pub(super) static KINDS: [Command; 3] = [
+pub(super) static COMMANDS: [Command; 5] = [
     Command {
         usage: "server [<name or address> ...]",
         short: "Generates a server certificate for a member or proxy",
@@ -34,6 +40,8 @@ pub(super) static KINDS: [Command; 3] = [
         run: Some(Run::Files(run)),
         ..Command::NONE
     },
+    revoke::LIST,
+    revoke::REVOKE,
 ];
 
 /// Makes the files, and returns their names and the flags for them.
@@ -60,17 +68,25 @@ fn run(call: &Call) -> Result<String, Failure> {
     {
         eprintln!("to replace: {file}");
     }
+    let owners = match holder {
+        Holder::Client(user) => vec![Owner::User(user.to_owned())],
+        _ if call.args.is_empty() => hosts.iter().take(1).map(|own| Owner::machine(own)).collect(),
+        _ => call.args.iter().flat_map(|list| list.split(',')).filter_map(host).map(Owner::machine).collect(),
+    };
+    let certs = Path::new(dir);
+    folder::create(certs, 0o777)?;
+    let mut record = Record::open(certs, &folder::machines(certs))?;
     let made =
-        signer.issue(Path::new(dir), name, holder, call.flags.is_set("force")).map_err(
-            |error| match error {
+        record.issue(signer, (certs, name), holder, owners, call.flags.is_set("force")).map_err(|error| {
+            match error {
                 Error::File { path, error } if error.kind() == std::io::ErrorKind::AlreadyExists => {
                     format!("{} is there already; --force replaces it", path.display())
                 }
                 error => error.to_string(),
-            },
-        )?;
+            }
+        })?;
     let (authority, _) = holder.authority();
-    let ca = format!("{dir}/{authority}.crt");
+    let [ca, cert, key] = [format!("{dir}/{authority}.crt"), cert, key].map(|file| quoted(&file));
     let flags = match holder {
         Holder::Server(_) => {
             format!("--cert-file {cert} --key-file {key} --trusted-ca-file {ca} --client-cert-auth")
@@ -108,7 +124,7 @@ fn all_hosts(given: &[String]) -> Result<Vec<String>, Failure> {
         }
     }
     let own = platform::hostname();
-    for name in [own.as_str(), "localhost", "127.0.0.1", "::1"] {
+    for name in [own.as_str()].into_iter().chain(LOOPBACK) {
         if !name.is_empty() && !hosts.iter().any(|host| host == name) {
             hosts.push(name.to_owned());
         }

@@ -171,8 +171,8 @@ static COMMANDS: [Command; 11] = [
     Command {
         usage: "cert",
         group: group::CLUSTER,
-        short: "Generates a CA and certificates for TLS",
-        below: &cert::KINDS,
+        short: "Generates, lists and revokes certificates for TLS",
+        below: &cert::COMMANDS,
         ..Command::NONE
     },
     dev::DEV,

@@ -1,21 +1,20 @@
 //! `cairn init`: writes the files of a production cluster into one folder.
 //!
-//! The CAs and `cluster.env` are the state. Every run derives the other files from them, so it also completes an interrupted one.
+//! The CAs, their record and `cluster.env` are the state. Every run derives the other files from them, so it also completes an interrupted one.
 
 mod settings;
 mod steps;
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use ctl::{Call, Command, Failure, Run, group};
 use go::flags::{Kind, flag, switch, text};
-use tls::{Holder, Signer};
+use tls::Holder;
 
 use super::cert;
+use super::cert::folder::{self, PRIVATE, PUBLIC, SHARED, entries, read, write};
+use super::cert::record::{LOOPBACK, Owner, Record};
 use settings::Shared;
 use steps::Steps;
 
@@ -32,13 +31,14 @@ repair, and use the ports 2379, 2380 and 2381.
 
 Run it again without hosts to renew all certificates and apply your changes to
 cluster.env, or with the old and new hosts to add machines. It keeps the CAs,
-the cluster secret and the settings.",
+the cluster secret and the settings, and leaves out revoked users and machines.",
     example: "  cairn init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups",
     flags: &[
         text("backup-url", "shared folder or bucket for continuous backups"),
         flag("days", Kind::Uint, "730", "lifetime of the certificates"),
         flag("dir", Kind::Text, "cairn-cluster", "folder for the files of this cluster"),
         switch("kubernetes", "leave compaction to kube-apiserver, and issue a certificate for it"),
+        text("reissue", "revoked machines that get certificates again, separated by commas"),
     ],
     run: Some(Run::Files(run)),
     ..Command::NONE
@@ -47,16 +47,12 @@ the cluster secret and the settings.",
 const ALERTS: &str = include_str!("../../../../docs/reference/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../docs/reference/dashboard.json");
 
-const SHARED: &str = "cluster.env";
 /// What only the first run creates.
 const STATE: [&str; 5] = [SHARED, "certs/ca.crt", "certs/ca.key", "certs/peer-ca.crt", "certs/peer-ca.key"];
 /// What lies beside the machines' folders.
 const RESERVED: [&str; 5] = [SHARED, "certs", "client.env", "prometheus", "steps.txt"];
 /// The user of kube-apiserver.
 const KUBERNETES: &str = "kubernetes";
-
-const PRIVATE: u32 = 0o600;
-const PUBLIC: u32 = 0o644;
 
 fn run(call: &Call) -> Result<String, Failure> {
     let is_inside = !call.flags.is_given("dir") && STATE.iter().all(|name| Path::new(name).exists());
@@ -65,7 +61,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     let signer = cert::signer(call, &certs)?;
     let mut shared = load(dir)?;
     let known = parse_hosts(shared.get("JOIN"))?;
-    let hosts = all_hosts(dir, &known, &parse_hosts(&call.args.join(","))?)?;
+    let mut hosts = all_hosts(dir, &known, &parse_hosts(&call.args.join(","))?)?;
     shared.set("JOIN", &hosts.join(","));
     if call.flags.is_given("backup-url") {
         shared.set_backup_url(call.flags.text("backup-url"))?;
@@ -76,14 +72,47 @@ fn run(call: &Call) -> Result<String, Failure> {
         users.insert(KUBERNETES.to_owned());
     }
 
+    shared.add_lists();
+    let reissued = parse_hosts(call.flags.text("reissue"))?;
+    if let Some(host) = reissued.iter().find(|host| !hosts.contains(host)) {
+        return Err(Failure::args(format!("--reissue: {host} is not one of the machines")));
+    }
+
+    folder::create(&certs, 0o700)?;
+    let mut record = Record::open(&certs, &folder::machines(&certs))?;
+    let is_revoked = |host: &String| record.is_revoked(&Owner::machine(host));
+    let running = Vec::from_iter(known.iter().filter(|host| !is_revoked(host)).cloned());
+    let mut notes = String::new();
+    for host in hosts.extract_if(.., |host| is_revoked(host) && !reissued.contains(host)) {
+        notes += &format!("Left out {host}, which is revoked. To use it again, pass --reissue {host}.\n");
+    }
+    if hosts.is_empty() {
+        return Err(Failure::args("all machines are revoked: name those to use again with --reissue"));
+    }
+    users.retain(|user| {
+        let is_renewed = user == "root" || !record.is_revoked(&Owner::User(user.clone()));
+        if !is_renewed {
+            notes += &format!(
+                "Left out {user}, which is revoked. `cairn cert client` issues a new certificate.\n"
+            );
+        }
+        is_renewed
+    });
+    notes += record.gap().unwrap_or_default();
+
+    let mut issue = |dir: &Path, name: &str, holder: Holder<'_>, owner| {
+        folder::create(dir, 0o700)?;
+        record.issue(signer, (dir, name), holder, vec![owner], true).map_err(|error| error.to_string())
+    };
     for user in &users {
-        issue(signer, &certs, user, Holder::Client(user))?;
+        issue(&certs, user, Holder::Client(user), Owner::User(user.clone()))?;
     }
     for host in &hosts {
-        let names = [host, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
-        issue(signer, &dir.join(host), "server", Holder::Server(&names))?;
-        issue(signer, &dir.join(host), "peer", Holder::Peer(&names))?;
+        let names = Vec::from_iter([host.as_str()].into_iter().chain(LOOPBACK).map(str::to_owned));
+        issue(&dir.join(host), "server", Holder::Server(&names), Owner::machine(host))?;
+        issue(&dir.join(host), "peer", Holder::Peer(&names), Owner::machine(host))?;
     }
+    record.write_lists(&Vec::from_iter(hosts.iter().map(|host| dir.join(host))))?;
     write(dir, SHARED, &shared.0, PRIVATE)?;
     let mut has_new_settings = false;
     for host in &hosts {
@@ -93,7 +122,8 @@ fn run(call: &Call) -> Result<String, Failure> {
         }
         let earlier = read(&folder.join("cairn.env"))?;
         let current = shared.for_machine(host, &earlier);
-        has_new_settings |= !earlier.is_empty() && settings::need_restart(&earlier, &current);
+        has_new_settings |=
+            running.contains(host) && !earlier.is_empty() && settings::need_restart(&earlier, &current);
         write(&folder, "cairn.env", &current, PRIVATE)?;
     }
     write(dir, "client.env", &settings::client(&hosts, &certs), PRIVATE)?;
@@ -105,21 +135,35 @@ fn run(call: &Call) -> Result<String, Failure> {
     let steps = Steps {
         dir: super::restore::quoted(&dir.to_string_lossy()),
         hosts: &hosts,
+        join: shared.get("JOIN"),
         backup_url: shared.get("BACKUP_URL"),
         has_new_settings,
         has_kubernetes: users.contains(KUBERNETES),
     };
     write(dir, "steps.txt", &steps.create(), PRIVATE)?;
-    Ok(steps.after_run(known.len(), &expiry(&certs)))
+    Ok(steps.after_run((!known.is_empty()).then_some(&running), &expiry(&certs), &notes))
+}
+
+/// The steps that put new revocation lists into use on the machines of `dir`.
+pub(super) fn steps_for_lists(dir: &Path, record: &Record) -> Result<String, Failure> {
+    let mut hosts = parse_hosts(load(dir)?.get("JOIN"))?;
+    hosts.retain(|host| !record.is_revoked(&Owner::machine(host)));
+    let steps =
+        Steps { dir: super::restore::quoted(&dir.to_string_lossy()), hosts: &hosts, ..Steps::default() };
+    for host in &hosts {
+        let own = Shared(read(&dir.join(host).join("cairn.env"))?);
+        if let Some((name, path)) = settings::LISTS.into_iter().find(|(name, path)| own.get(name) != *path) {
+            return Ok(steps.enable_lists(host, name, path, own.has(name)));
+        }
+    }
+    Ok(steps.copy_lists())
 }
 
 /// The settings of an earlier run, or new ones. Fails if a part of the state is lost, since the members would reject its replacement.
 fn load(dir: &Path) -> Result<Shared, String> {
-    let is_machine =
-        |folder: PathBuf| ["cairn.env", "peer.key"].iter().all(|name| folder.join(name).exists());
     // A first run that is interrupted before it has written the settings leaves only certificates.
     let is_used = RESERVED.iter().any(|name| *name != "certs" && dir.join(name).exists());
-    if !is_used && !entries(dir).any(is_machine) {
+    if !is_used && !entries(dir).any(|entry| folder::is_machine(&entry)) {
         return Shared::new();
     }
     for file in STATE.map(|name| dir.join(name)) {
@@ -185,39 +229,4 @@ fn expiry(certs: &Path) -> String {
     let files =
         tls::CertificateFiles::of(&tls::Settings { cert_file, trusted_ca_file, ..Default::default() });
     when::Time::local(files.expiries(0).iter().map(|expiry| expiry.time).min().unwrap_or_default()).date()
-}
-
-fn issue(signer: Signer<'_>, dir: &Path, name: &str, holder: Holder<'_>) -> Result<(), String> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| about(dir, &error))?;
-    signer.issue(dir, name, holder, true).map(drop).map_err(|error| error.to_string())
-}
-
-fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
-}
-
-/// A missing file counts as empty.
-fn read(file: &Path) -> Result<String, String> {
-    match fs::read_to_string(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        result => result.map_err(|error| about(file, &error)),
-    }
-}
-
-/// Replaces a file atomically.
-fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<(), String> {
-    let path = dir.join(name);
-    let replace = || -> io::Result<()> {
-        fs::create_dir_all(dir)?;
-        let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(dir)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        Ok(())
-    };
-    replace().map_err(|error| about(&path, &error))
-}
-
-fn about(path: &Path, error: &io::Error) -> String {
-    format!("{}: {}", path.display(), go::system_words(error))
 }

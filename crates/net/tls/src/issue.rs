@@ -9,15 +9,18 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
 };
 use time::{Duration, OffsetDateTime};
 
-use crate::{Error, material};
+use crate::certificate::Certificate;
+use crate::{Error, Issued, Serial, material};
 
 /// The lifetime of a CA.
 const AUTHORITY: Duration = Duration::days(3650);
+/// How far the clock of a machine may be behind.
+const CLOCK_LAG: Duration = Duration::hours(1);
 /// Cairn 0.4.0 and earlier appended this to the name of a CA.
 const OLD_SUFFIX: &str = ", for trying out";
 
@@ -53,7 +56,7 @@ pub struct Signer<'a> {
 
 impl Signer<'_> {
     /// Makes `NAME.crt` and `NAME.key` in a folder, and the authority if it is not there yet. Returns the files that are new. Files that are
-    /// there stay, and are an error, unless they are to be replaced; an authority is never replaced.
+    /// there stay, and are an error, unless they are to be replaced; an authority is never replaced. `record` gets the certificate before it is written.
     ///
     /// # Errors
     /// A name is none, or a file cannot be written.
@@ -63,6 +66,7 @@ impl Signer<'_> {
         name: &str,
         holder: Holder<'_>,
         replace: bool,
+        record: impl FnOnce(Issued) -> Result<(), String>,
     ) -> Result<Vec<PathBuf>, Error> {
         let files = [dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))];
         // Both CAs, whichever signs this certificate. Some file systems ignore case.
@@ -96,11 +100,41 @@ impl Signer<'_> {
         let (issuer, mut made) = authority(self.ca_dir, holder)?;
         let key = KeyPair::generate().map_err(wrong)?;
         let certificate = params.signed_by(&key, &issuer).map_err(wrong)?;
+        Certificate::read(certificate.der()).map(Issued).and_then(record).map_err(Error::Settings)?;
         write(&files[1], &key.serialize_pem(), 0o600, replace)?;
         write(&files[0], &certificate.pem(), 0o644, replace)?;
         made.extend(files);
         Ok(made)
     }
+}
+
+/// A list of the CA of `holder`, with serial numbers and the times of their revocation. It never expires, and is in DER, since etcd
+/// reads nothing else.
+///
+/// # Errors
+/// The CA cannot be read.
+pub fn revocation_list(
+    ca_dir: &Path,
+    holder: Holder<'_>,
+    revoked: &[(Serial, i64)],
+) -> Result<Vec<u8>, Error> {
+    let now = OffsetDateTime::from(SystemTime::now());
+    let entry = |(serial, time): &(Serial, i64)| RevokedCertParams {
+        serial_number: serial.0.clone().into(),
+        revocation_time: OffsetDateTime::from_unix_timestamp((*time).max(0)).unwrap_or(now),
+        reason_code: None,
+        invalidity_date: None,
+    };
+    let params = CertificateRevocationListParams {
+        this_update: now - CLOCK_LAG,
+        next_update: rcgen::date_time_ymd(9999, 12, 31),
+        crl_number: u64::try_from(now.unix_timestamp_nanos()).unwrap_or_default().into(),
+        issuing_distribution_point: None,
+        revoked_certs: revoked.iter().map(entry).collect(),
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    let list = params.signed_by(&authority(ca_dir, holder)?.0);
+    Ok(list.map_err(|error| Error::content(ca_dir, error))?.der().to_vec())
 }
 
 /// The authority in the folder, which is made if there is none. Returns its new files.
@@ -115,9 +149,10 @@ fn authority(dir: &Path, holder: Holder<'_>) -> Result<(Issuer<'static, KeyPair>
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     if files.iter().any(|file| file.exists()) {
         // Fails unless both are there and belong together.
-        material::pair(&files[0], &files[1])?;
-        let names = material::common_names(&files[0])?;
-        let Some(name) = names.first().filter(|name| name.trim_end_matches(OLD_SUFFIX) == common_name) else {
+        let pair = material::pair(&files[0], &files[1])?;
+        // During a replacement the file has two CAs, of which the one with the key signs.
+        let name = pair.cert.first().and_then(|der| Some(Certificate::read(der).ok()?.common_name));
+        let Some(name) = name.as_ref().filter(|name| name.trim_end_matches(OLD_SUFFIX) == common_name) else {
             let words = "it is of another authority: choose another folder, or sign by what has made it";
             return Err(Error::content(&files[0], words));
         };
@@ -140,8 +175,7 @@ fn named(kind: DnType, name: &str) -> DistinguishedName {
 
 fn last(params: &mut CertificateParams, length: Duration) {
     let now = OffsetDateTime::from(SystemTime::now());
-    // For machines whose clocks are behind.
-    params.not_before = now - Duration::hours(1);
+    params.not_before = now - CLOCK_LAG;
     params.not_after = now + length;
 }
 
@@ -174,13 +208,16 @@ mod tests {
         let names = |made: Vec<PathBuf>| -> Vec<String> {
             made.iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect()
         };
-        let server = names(signer.issue(&dir, "server", Holder::Server(&hosts), false).unwrap());
+        let server = names(signer.issue(&dir, "server", Holder::Server(&hosts), false, |_| Ok(())).unwrap());
         assert_eq!(server, ["ca.crt", "ca.key", "server.crt", "server.key"]);
         assert_eq!(
-            names(signer.issue(&dir, "ann", Holder::Client("ann"), false).unwrap()),
+            names(signer.issue(&dir, "ann", Holder::Client("ann"), false, |_| Ok(())).unwrap()),
             ["ann.crt", "ann.key"]
         );
-        assert_eq!(names(signer.issue(&dir, "peer", Holder::Peer(&hosts), false).unwrap()).len(), 4);
+        assert_eq!(
+            names(signer.issue(&dir, "peer", Holder::Peer(&hosts), false, |_| Ok(())).unwrap()).len(),
+            4
+        );
         for entry in fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
             let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o777;
@@ -188,14 +225,15 @@ mod tests {
             assert_eq!(mode & 0o077 == 0, is_key, "{path:?} has {mode:o}");
         }
         let before = fs::read(dir.join("ann.key")).unwrap();
-        let refused = signer.issue(&dir, "ann", Holder::Client("ann"), false).unwrap_err().to_string();
+        let refused =
+            signer.issue(&dir, "ann", Holder::Client("ann"), false, |_| Ok(())).unwrap_err().to_string();
         assert!(refused.contains("ann.crt"), "{refused}");
         assert_eq!(fs::read(dir.join("ann.key")).unwrap(), before);
-        signer.issue(&dir, "ann", Holder::Client("ann"), true).unwrap();
+        signer.issue(&dir, "ann", Holder::Client("ann"), true, |_| Ok(())).unwrap();
         assert_ne!(fs::read(dir.join("ann.key")).unwrap(), before);
         // A stranger's authority is left alone.
         fs::copy(dir.join("ann.crt"), dir.join("ca.crt")).unwrap();
         fs::copy(dir.join("ann.key"), dir.join("ca.key")).unwrap();
-        assert!(signer.issue(&dir, "bob", Holder::Client("bob"), false).is_err());
+        assert!(signer.issue(&dir, "bob", Holder::Client("bob"), false, |_| Ok(())).is_err());
     }
 }

@@ -7,10 +7,10 @@
 //! | side | checks |
 //! |---|---|
 //! | server | its own pair; a client's certificate against the authorities, the allowed names, the remote address (peers only) and the list of revoked ones |
-//! | client | its own pair; a server's certificate against the authorities, the name in the URL and the allowed names |
+//! | client | its own pair; a server's certificate against the authorities, the name in the URL, the allowed names and the list of revoked ones |
 //!
 //! Sessions are not resumed, so each connection is checked. Connections live long enough for that. They end when their
-//! certificate is revoked ([`Stream::revoked`]).
+//! certificate is revoked (`revocation`).
 //!
 //! As in etcd 3.7, the versions are TLS 1.2 and 1.3. Certificates, keys and files that work with etcd work here: the rules are
 //! Go's, and a little wider. So `rustls-webpki` does not judge them: it refuses certificates of version 1, and an authority's
@@ -37,7 +37,7 @@
 //! | `listener`, `stream` | listening sockets, and connections of any kind |
 //! | `gate` | stalls or breaks connections, for `cairn dev` |
 //! | `self_signed` | `--auto-tls` |
-//! | `issue` | `cairn cert` and `cairn init` |
+//! | `issue`, `issued` | `cairn cert` and `cairn init` |
 //!
 //! TCP, Unix sockets and TLS over either are one type, [`Stream`], so HTTP is compiled once. A client's handshake runs on the
 //! thread that will serve it, a peer's on the peers' thread, for ten seconds at most. What is made of certificate files is reused
@@ -54,6 +54,7 @@ mod expiry;
 mod extensions;
 mod gate;
 mod issue;
+mod issued;
 mod key;
 mod key_exchange;
 mod listener;
@@ -75,7 +76,8 @@ pub use connection_limit::ConnectionLimit;
 pub use error::Error;
 pub use expiry::{CertificateFiles, Expiry};
 pub use gate::{Gate, Gated, Traffic};
-pub use issue::{Holder, Signer};
+pub use issue::{Holder, Signer, revocation_list};
+pub use issued::{Issued, Serial};
 pub use listener::{INQUIRY, Incoming, Listener, Listening};
 pub use material::common_names;
 pub use self_signed::self_signed;

@@ -166,7 +166,7 @@ fn add_folder(roots: &mut Vec<Certificate>, folder: &Path) {
 
 /// The serial numbers of revoked certificates, without leading zeros.
 #[derive(Debug, Default)]
-pub(crate) struct Revoked(HashSet<Vec<u8>>);
+pub(crate) struct Revoked(pub(crate) HashSet<Vec<u8>>);
 
 impl Revoked {
     /// Reads the revocation lists of a file: in DER as for etcd, or in PEM, of version 1 or 2.

@@ -96,8 +96,7 @@ impl fmt::Display for Refusal {
             Refusal::Host(words) => f.write_str(words),
             Refusal::NotAllowed => f.write_str("client certificate authentication failed"),
             Refusal::Revoked(serial) => {
-                let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
-                write!(f, "transport: certificate serial {serial} revoked")
+                write!(f, "transport: certificate serial {} revoked", crate::Serial(serial.clone()))
             }
             Refusal::NoList(words) => f.write_str(words),
         }

@@ -21,6 +21,10 @@ ETCD_AUTO_REPAIR=true
 ETCD_AUTO_COMPACTION_RETENTION=8h
 ";
 
+/// The variables for the revocation lists, and their values.
+pub(super) const LISTS: [(&str, &str); 2] =
+    [("CLIENT_CRL_FILE", "/etc/cairn/ca.crl"), ("PEER_CRL_FILE", "/etc/cairn/peer-ca.crl")];
+
 /// Ends the generated part of a `cairn.env`. Later releases must recognize it.
 const OWN_LINES: &str =
     "# Add this machine's own settings below. `cairn init` keeps them, and a variable's last line counts.";
@@ -53,6 +57,19 @@ impl Shared {
             let start = format!("ETCD_{name}=");
             let others = Vec::from_iter(self.0.lines().filter(|line| !line.starts_with(&start)));
             self.0 = format!("{}\n{start}{}\n", others.join("\n"), quoted(value));
+        }
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.lines().any(|line| line.starts_with(&format!("ETCD_{name}=")))
+    }
+
+    /// Keeps a list of the operator's, whose entries would otherwise be valid again.
+    pub(super) fn add_lists(&mut self) {
+        for (name, path) in LISTS {
+            if !self.has(name) {
+                self.set(name, path);
+            }
         }
     }
 

@@ -7,18 +7,21 @@ use super::KUBERNETES;
 use super::settings::endpoints;
 use crate::tool::restore::quoted;
 
+#[derive(Default)]
 pub(super) struct Steps<'a> {
     /// Quoted for the shell.
     pub dir: String,
+    /// Without the revoked ones.
     pub hosts: &'a [String],
+    pub join: &'a str,
     pub backup_url: &'a str,
     pub has_new_settings: bool,
     pub has_kubernetes: bool,
 }
 
 impl Steps<'_> {
-    /// The output of a run before which the folder had the first `known` hosts.
-    pub(super) fn after_run(&self, known: usize, expiry: &str) -> String {
+    /// The output of a run. `known` are the hosts that had valid certificates before it, and none for a new cluster.
+    pub(super) fn after_run(&self, known: Option<&[String]>, expiry: &str, notes: &str) -> String {
         let Steps { dir, hosts, .. } = self;
         let mut lines = vec![
             format!("Wrote {dir} for {}.", hosts.join(", ")),
@@ -35,7 +38,7 @@ impl Steps<'_> {
         if hosts.len() < 3 {
             lines.push("A cluster needs three members to tolerate the failure of one.".to_owned());
         }
-        if known > 0 {
+        if known.is_some() {
             lines.push(format!("If the cluster has not been started yet, follow {dir}/steps.txt."));
         } else {
             lines.push(
@@ -43,14 +46,17 @@ impl Steps<'_> {
                     .to_owned(),
             );
         }
-        let steps = match hosts.split_at(known) {
-            ([], _) => self.create(),
+        let old = known.unwrap_or_default();
+        let new = Vec::from_iter(hosts.iter().filter(|host| !old.contains(host)).cloned());
+        let steps = match (old, &new[..]) {
+            _ if known.is_none() => self.create(),
+            ([], _) => self.deploy(hosts),
             (old, []) if self.has_new_settings => self.apply_settings(old),
             (old, new) if self.has_new_settings => self.apply_settings(old) + "\n" + &self.add(old, new),
             (_, []) => self.renew(),
             (old, new) => self.add(old, new),
         };
-        format!("{}\n\n{steps}", lines.join("\n"))
+        format!("{}\n{notes}\n{steps}", lines.join("\n"))
     }
 
     pub(super) fn create(&self) -> String {
@@ -85,7 +91,7 @@ Add the job and the rules in {dir}/prometheus to your Prometheus.
     }
 
     fn add(&self, old: &[String], new: &[String]) -> String {
-        let (dir, old, join) = (&self.dir, old.join(" "), self.hosts.join(","));
+        let (dir, old, join) = (&self.dir, old.join(" "), self.join);
         format!(
             "{}    cairn status
 
@@ -111,7 +117,41 @@ Update your clients' endpoints, and your Prometheus from {dir}/prometheus.
     for host in {list}; do ssh -t $host sudo systemctl restart cairn || break; done
     . {dir}/client.env
     cairn check cluster
+
+If a restart keeps waiting, `journalctl -u cairn` there has the reason.
+Replicas with these settings also need {dir}/certs/*.crl in /etc/cairn.
 "
+        )
+    }
+
+    pub(super) fn copy_lists(&self) -> String {
+        let (dir, list) = (&self.dir, self.hosts.join(" "));
+        format!(
+            "Copy them. Running members close the revoked connections within ten seconds:
+{}
+
+Also copy {dir}/certs/*.crl to every replica and proxy.
+If a machine does not print two settings here, copy all files as in {dir}/steps.txt, and restart it:
+    for host in {list}; do ssh -t $host sudo grep CRL_FILE /etc/cairn/cairn.env; done
+",
+            self.copy(self.hosts, "cairn-files/*.crl")
+        )
+    }
+
+    /// For a `host` whose variable `name` is not `path`.
+    pub(super) fn enable_lists(&self, host: &str, name: &str, path: &str, has_other: bool) -> String {
+        let dir = &self.dir;
+        let list = path.replace("/etc/cairn", &format!("{dir}/certs"));
+        let merge = format!(
+            "Delete your ETCD_{name} from {dir}/cluster.env and each cairn.env.
+To keep the entries of your own list, copy it over {list}.\n"
+        );
+        format!(
+            "{host} does NOT use them yet: its settings lack ETCD_{name}={path}.
+{}Run this and follow its steps, which restart one member at a time:
+    cairn init --dir {dir}
+",
+            if has_other { &merge } else { "" }
         )
     }
 
@@ -128,7 +168,7 @@ Give your applications their new certificates from {dir}/certs.
 To apply changed settings, copy all files as in {dir}/steps.txt, and restart
 one member at a time.
 ",
-            self.copy(self.hosts, "cairn-files/server.* cairn-files/peer.*")
+            self.copy(self.hosts, "cairn-files/server.* cairn-files/peer.* cairn-files/*ca.cr?")
         )
     }
 
@@ -170,13 +210,15 @@ Start the members, wait for them, and connect:
         )
     }
 
-    /// Uses two connections, so that sudo has a terminal to ask for a password.
+    /// Uses two connections, so that sudo has a terminal to ask for a password. Renames the files into place, since a member
+    /// rejects new connections while a list is half written.
     fn copy(&self, hosts: &[String], files: &str) -> String {
         let (dir, hosts) = (&self.dir, hosts.join(" "));
         format!(
             "    for host in {hosts}; do
       tar -cf - -C {dir}/$host . | ssh $host 'mkdir -pm 700 cairn-files && tar -xmf - -C cairn-files' &&
-      ssh -t $host 'sudo install -o cairn -m 0600 {files} /etc/cairn/ && rm -r cairn-files'
+      ssh -t $host 'sudo install -D -o cairn -m 0600 -t /etc/cairn/.new {files} &&
+        sudo sh -c \"mv /etc/cairn/.new/* /etc/cairn/\" && rm -r cairn-files'
     done"
         )
     }

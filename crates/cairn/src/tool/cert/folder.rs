@@ -1,0 +1,67 @@
+//! The folders of `cairn cert` and `cairn init`, and access to their files.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+pub(crate) const SHARED: &str = "cluster.env";
+
+pub(crate) const PRIVATE: u32 = 0o600;
+pub(crate) const PUBLIC: u32 = 0o644;
+
+/// The folder of `cairn init` whose CAs are in `certs`.
+pub(crate) fn cluster_of(certs: &Path) -> Option<PathBuf> {
+    let spellings = [certs.to_owned(), certs.canonicalize().ok()?];
+    let mut above = spellings.iter().filter(|path| path.ends_with("certs")).filter_map(|path| path.parent());
+    let dir = above.find(|dir| dir.join(SHARED).exists())?;
+    Some(if dir == Path::new("") { ".".into() } else { dir.to_owned() })
+}
+
+/// The machines' folders beside `certs`, including those of machines that are no longer listed.
+pub(crate) fn machines(certs: &Path) -> Vec<PathBuf> {
+    cluster_of(certs).iter().flat_map(|dir| entries(dir)).filter(|folder| is_machine(folder)).collect()
+}
+
+pub(crate) fn is_machine(folder: &Path) -> bool {
+    ["cairn.env", "peer.key"].iter().all(|name| folder.join(name).exists())
+}
+
+pub(crate) fn create(dir: &Path, mode: u32) -> Result<(), String> {
+    DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(|error| about(dir, &error))
+}
+
+pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// A missing file counts as empty.
+pub(crate) fn read(file: &Path) -> Result<String, String> {
+    match fs::read_to_string(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        result => result.map_err(|error| about(file, &error)),
+    }
+}
+
+/// Replaces a file atomically.
+pub(crate) fn write(
+    dir: &Path,
+    name: &str,
+    text: &(impl AsRef<[u8]> + ?Sized),
+    mode: u32,
+) -> Result<(), String> {
+    let path = dir.join(name);
+    let replace = || -> io::Result<()> {
+        fs::create_dir_all(dir)?;
+        let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(dir)?;
+        file.write_all(text.as_ref())?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        Ok(())
+    };
+    replace().map_err(|error| about(&path, &error))
+}
+
+fn about(path: &Path, error: &io::Error) -> String {
+    format!("{}: {}", path.display(), go::system_words(error))
+}

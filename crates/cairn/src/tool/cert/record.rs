@@ -1,0 +1,239 @@
+//! The record of all certificates that the CAs of a folder have issued, and their revocation lists.
+//!
+//! A certificate is recorded before it is written, and no entry is ever removed. Reading the record also takes in the certificates and
+//! lists that lie in the folder, so a list never gets shorter, even if the record is lost or an earlier release has run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tls::{Holder, Issued, Serial, Signer};
+
+use super::folder::{PUBLIC, entries, read, write};
+
+const FILE: &str = "issued.json";
+/// One holder for each of the two CAs.
+const CAS: [Holder<'static>; 2] = [Holder::Server(&[]), Holder::Peer(&[])];
+/// Every machine's certificate has these names.
+pub(crate) const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// Whom a certificate was issued to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Owner {
+    User(String),
+    Machine(String),
+}
+
+impl Owner {
+    /// All spellings of a host give the same owner.
+    pub(crate) fn machine(host: &str) -> Owner {
+        Owner::Machine(host.parse::<IpAddr>().map_or(host.to_ascii_lowercase(), |ip| ip.to_string()))
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        let (Owner::User(name) | Owner::Machine(name)) = self;
+        name
+    }
+}
+
+/// One certificate. Times are in seconds since 1970.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Entry {
+    pub serial: String,
+    pub owners: Vec<Owner>,
+    pub expires: i64,
+    /// The name of its CA's files: `ca` or `peer-ca`.
+    pub ca: String,
+    /// The serial number of that CA.
+    issuer: String,
+}
+
+/// The contents of [`FILE`].
+#[derive(Default, Serialize, Deserialize)]
+struct Stored {
+    certificates: Vec<Entry>,
+    /// The time of each revocation, by the name of the CA's files and the serial number.
+    revoked: BTreeMap<String, BTreeMap<String, i64>>,
+    /// The serial numbers of the CAs that have signed without this record.
+    incomplete: BTreeSet<String>,
+}
+
+/// The record of one folder, which is locked meanwhile.
+pub(crate) struct Record {
+    certs: PathBuf,
+    stored: Stored,
+    _lock: Option<File>,
+}
+
+impl Record {
+    /// Reads the record of the CAs in `certs`, and changes no file. `machines` are the folders of `cairn init`.
+    pub(crate) fn open(certs: &Path, machines: &[PathBuf]) -> Result<Record, String> {
+        // NFS cannot lock a folder.
+        let _lock = File::open(certs).ok().filter(|folder| folder.lock().is_ok());
+        let mut record = Record { certs: certs.to_owned(), stored: Stored::default(), _lock };
+        let file = certs.join(FILE);
+        if file.exists() {
+            record.stored = serde_json::from_str(&read(&file)?).map_err(|error| {
+                format!("{} is damaged ({error}): restore it from your copy of the folder", file.display())
+            })?;
+        } else {
+            record.stored.incomplete = record.trusted();
+        }
+        for folder in machines.iter().map(PathBuf::as_path).chain([certs]) {
+            record.take_in(folder);
+        }
+        Ok(record)
+    }
+
+    fn take_in(&mut self, folder: &Path) {
+        for file in entries(folder).filter(|file| file.extension().is_some_and(|suffix| suffix == "crt")) {
+            for found in Issued::in_file(&file) {
+                let issuer = self.add(&found, owners_in(&found));
+                self.stored.incomplete.extend(issuer);
+            }
+        }
+        for (ca, _) in CAS.map(|holder| holder.authority()) {
+            let list = folder.join(format!("{ca}.crl"));
+            match Serial::revoked_by(&list) {
+                Ok(serials) => serials.iter().for_each(|serial| self.put_on_list(ca, serial.to_string())),
+                Err(error) if list.exists() => {
+                    eprintln!("warning: {error}; only the recorded revocations count")
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Adds a certificate of one of the CAs unless it is known, and then returns its issuer.
+    fn add(&mut self, certificate: &Issued, owners: Vec<Owner>) -> Option<String> {
+        let serial = certificate.serial().to_string();
+        if self.stored.certificates.iter().any(|entry| entry.serial == serial) {
+            return None;
+        }
+        let (ca, issuer) = self.cas().find(|(_, ca)| certificate.is_below(ca))?;
+        let (ca, issuer, expires) = (ca.to_owned(), issuer.serial().to_string(), certificate.expiry());
+        self.stored.certificates.push(Entry { serial, owners, expires, ca, issuer: issuer.clone() });
+        Some(issuer)
+    }
+
+    /// Like [`Signer::issue`], but it always replaces a revoked certificate.
+    pub(crate) fn issue(
+        &mut self,
+        signer: Signer<'_>,
+        (dir, name): (&Path, &str),
+        holder: Holder<'_>,
+        owners: Vec<Owner>,
+        replace: bool,
+    ) -> Result<Vec<PathBuf>, tls::Error> {
+        let earlier = Issued::in_file(&dir.join(format!("{name}.crt")));
+        let is_revoked = |one: &Issued| self.is_listed(holder.authority().0, &one.serial().to_string());
+        signer.issue(dir, name, holder, replace || earlier.first().is_some_and(is_revoked), |certificate| {
+            self.add(&certificate, owners);
+            self.save()
+        })
+    }
+
+    /// Revokes all certificates of `owner` so far, and returns them. [`Record::write_lists`] stores that.
+    pub(super) fn revoke(&mut self, owner: &Owner) -> Vec<Entry> {
+        let all = Vec::from_iter(self.of(owner).cloned());
+        all.iter().for_each(|entry| self.put_on_list(&entry.ca, entry.serial.clone()));
+        all
+    }
+
+    fn put_on_list(&mut self, ca: &str, serial: String) {
+        let list = self.stored.revoked.entry(ca.to_owned()).or_default();
+        list.entry(serial).or_insert(chrono::Utc::now().timestamp());
+    }
+
+    /// Writes each CA's list beside it, and into the folders of `machines`.
+    pub(crate) fn write_lists(&self, machines: &[PathBuf]) -> Result<(), String> {
+        self.save()?;
+        for holder in CAS {
+            let (ca, _) = holder.authority();
+            if !self.certs.join(format!("{ca}.crt")).exists() {
+                continue;
+            }
+            let revoked = self.stored.revoked.get(ca).into_iter().flatten();
+            let revoked: Option<Vec<_>> =
+                revoked.map(|(serial, time)| Some((Serial::parse(serial)?, *time))).collect();
+            let revoked = revoked.ok_or_else(|| format!("{FILE} has a damaged serial number"))?;
+            let list =
+                tls::revocation_list(&self.certs, holder, &revoked).map_err(|error| error.to_string())?;
+            for folder in machines.iter().chain([&self.certs]) {
+                write(folder, &format!("{ca}.crl"), &list, PUBLIC)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn save(&self) -> Result<(), String> {
+        let text = serde_json::to_string_pretty(&self.stored).map_err(|error| error.to_string())?;
+        write(&self.certs, FILE, &(text + "\n"), PUBLIC)
+    }
+
+    pub(super) fn all(&self) -> &[Entry] {
+        &self.stored.certificates
+    }
+
+    pub(super) fn of(&self, owner: &Owner) -> impl Iterator<Item = &Entry> {
+        self.all().iter().filter(move |entry| entry.owners.contains(owner))
+    }
+
+    /// Whether `owner` was revoked, and has got no certificate since.
+    pub(crate) fn is_revoked(&self, owner: &Owner) -> bool {
+        self.of(owner).next().is_some()
+            && self.of(owner).all(|entry| self.is_listed(&entry.ca, &entry.serial))
+    }
+
+    fn is_listed(&self, ca: &str, serial: &str) -> bool {
+        self.stored.revoked.get(ca).is_some_and(|list| list.contains_key(serial))
+    }
+
+    pub(super) fn state(&self, entry: &Entry) -> &'static str {
+        if self.is_listed(&entry.ca, &entry.serial) {
+            "revoked"
+        } else if !self.trusted().contains(&entry.issuer) {
+            "CA replaced"
+        } else if entry.expires < chrono::Utc::now().timestamp() {
+            "expired"
+        } else {
+            "valid"
+        }
+    }
+
+    /// A warning for as long as a trusted CA may have certificates that are not recorded.
+    pub(crate) fn gap(&self) -> Option<&'static str> {
+        (!self.trusted().is_disjoint(&self.stored.incomplete)).then_some(
+            "This folder has issued certificates without a record, as Cairn 0.5.0 did. Those that were overwritten or
+moved away are unknown, and stay valid. Only a new CA excludes them: see docs/revoke.md.\n",
+        )
+    }
+
+    fn trusted(&self) -> BTreeSet<String> {
+        self.cas().map(|(_, ca)| ca.serial().to_string()).collect()
+    }
+
+    /// The CAs with the name of their file, which has two during a replacement.
+    fn cas(&self) -> impl Iterator<Item = (&'static str, Issued)> {
+        CAS.map(|holder| holder.authority().0).into_iter().flat_map(|name| {
+            Issued::in_file(&self.certs.join(format!("{name}.crt"))).into_iter().map(move |ca| (name, ca))
+        })
+    }
+}
+
+/// The owners of a certificate that was not recorded. `cairn cert` has added the names of the machine on which it ran.
+fn owners_in(certificate: &Issued) -> Vec<Owner> {
+    if !certificate.common_name().is_empty() {
+        return vec![Owner::User(certificate.common_name().to_owned())];
+    }
+    let mut hosts = certificate.hosts();
+    for added in [&LOOPBACK[..], &[&platform::hostname()]] {
+        if hosts.iter().any(|host| !added.contains(&host.as_str())) {
+            hosts.retain(|host| !added.contains(&host.as_str()));
+        }
+    }
+    hosts.iter().map(|host| Owner::machine(host)).collect()
+}

@@ -1,0 +1,160 @@
+//! `cairn cert revoke` and `cairn cert list`.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use ctl::{Call, Command, Failure, Run};
+use go::flags::{Flag, Kind, flag, text};
+use tls::Holder;
+
+use super::folder::{cluster_of, machines};
+use super::record::{Entry, Owner, Record};
+use crate::tool::init;
+use crate::tool::restore::quoted;
+
+const DIR: Flag = text("dir", "folder of the CAs or of `cairn init`; by default certs or cairn-cluster");
+
+pub(super) const LIST: Command = Command {
+    usage: "list",
+    short: "Lists the certificates that a folder has issued",
+    flags: &[DIR],
+    run: Some(Run::Files(list)),
+    ..Command::NONE
+};
+
+pub(super) const REVOKE: Command = Command {
+    usage: "revoke <user or machine>",
+    short: "Revokes all certificates of a user or machine",
+    long: "Revokes all certificates of a user or machine.
+
+The command writes the revocation lists, and prints how to copy them. It contacts
+no machine. A later certificate for the same name is valid, and root gets one at
+once.",
+    example: "  cairn cert revoke shop\n  cairn cert revoke 10.0.0.3",
+    flags: &[
+        flag("days", Kind::Uint, "730", "lifetime of root's new certificate"),
+        DIR,
+        text("only", "user or machine, if both have this name"),
+    ],
+    run: Some(Run::Files(revoke)),
+    ..Command::NONE
+};
+
+fn list(call: &Call) -> Result<String, Failure> {
+    if !call.args.is_empty() {
+        return Err(Failure::args("cert list takes no arguments"));
+    }
+    let certs = find_certs(call)?;
+    let record = Record::open(&certs, &machines(&certs))?;
+    Ok(table(&record, record.all()) + record.gap().unwrap_or_default())
+}
+
+fn revoke(call: &Call) -> Result<String, Failure> {
+    let [name] = &call.args[..] else {
+        return Err(Failure::args("cert revoke requires exactly one argument"));
+    };
+    let certs = find_certs(call)?;
+    let (signer, machines) = (super::signer(call, &certs)?, machines(&certs));
+    let mut record = Record::open(&certs, &machines)?;
+    let owner = find_owner(&record, name, call.flags.text("only"))?;
+    let revoked = record.revoke(&owner);
+    record.write_lists(&machines)?;
+
+    let dir = quoted(&certs.to_string_lossy());
+    let mut text = table(&record, &revoked) + record.gap().unwrap_or_default();
+    for other in
+        BTreeSet::from_iter(revoked.iter().flat_map(|entry| &entry.owners).filter(|one| **one != owner))
+    {
+        text += &format!(
+            "{} shares a revoked certificate: give it a new one before you copy the lists.\n",
+            other.name()
+        );
+    }
+    text += &match owner {
+        Owner::User(_) if name == "root" => {
+            let issued = record.issue(signer, (&certs, name), Holder::Client(name), vec![owner], true);
+            issued.map_err(|error| error.to_string())?;
+            format!("Issued a new {dir}/root.crt with its key, which works at once.\n")
+        }
+        Owner::User(_) => {
+            format!("For a new certificate, run: cairn cert client {} --dir {dir}\n", quoted(name))
+        }
+        Owner::Machine(_) => {
+            "A lost machine also has the data and the cluster secret: see docs/revoke.md.\n".to_owned()
+        }
+    };
+    let steps = match cluster_of(&certs) {
+        Some(cluster) => init::steps_for_lists(&cluster, &record)?,
+        None => {
+            let flag = |entry: &Entry| {
+                format!(
+                    "--{}-crl-file {dir}/{}.crl",
+                    if entry.ca == "ca" { "client" } else { "peer" },
+                    entry.ca
+                )
+            };
+            let flags = Vec::from_iter(BTreeSet::from_iter(revoked.iter().map(flag))).join(" ");
+            format!("Flags for cairn, which reloads the files:\n{flags}\n")
+        }
+    };
+    Ok(format!("{text}\nThe revocation takes effect where the new lists are in use.\n{steps}"))
+}
+
+/// The folder of the CAs. Without `--dir`, only one of the usual places may have any.
+fn find_certs(call: &Call) -> Result<PathBuf, Failure> {
+    let dir = Path::new(call.flags.text("dir"));
+    let mut places = match call.flags.is_given("dir") {
+        true => vec![dir.to_owned(), dir.join("certs")],
+        false => vec!["cairn-cluster/certs".into(), "certs".into()],
+    };
+    let [one, other] = [0, 1].map(|at| places[at].display().to_string());
+    places.retain(|place| ["ca.key", "peer-ca.key"].iter().any(|key| place.join(key).exists()));
+    places.dedup_by_key(|place| place.canonicalize().ok());
+    match &places[..] {
+        [] => Err(Failure::args(format!("neither {one} nor {other} has a CA: name its folder with --dir"))),
+        [_, _] if !call.flags.is_given("dir") => {
+            Err(Failure::args(format!("both {one} and {other} have a CA: choose one with --dir")))
+        }
+        [place, ..] => Ok(place.clone()),
+    }
+}
+
+fn find_owner(record: &Record, name: &str, only: &str) -> Result<Owner, Failure> {
+    let (user, machine) = (Owner::User(name.to_owned()), Owner::machine(name));
+    let mut owners = match only {
+        "" => vec![user, machine],
+        "user" => vec![user],
+        "machine" => vec![machine],
+        _ => return Err(Failure::args("--only must be user or machine")),
+    };
+    owners.retain(|owner| record.of(owner).next().is_some());
+    match &owners[..] {
+        [owner] => Ok(owner.clone()),
+        [] => {
+            let gap = record.gap().unwrap_or_default();
+            let text =
+                format!("no certificate of {name:?} is recorded: `cairn cert list` shows the names\n{gap}");
+            Err(text.trim_end().to_owned().into())
+        }
+        _ => Err(Failure::args(format!(
+            "{name:?} is a user and a machine: pass --only user or --only machine"
+        ))),
+    }
+}
+
+fn table(record: &Record, entries: &[Entry]) -> String {
+    let row = |entry: &Entry| {
+        let kind = match entry.owners.first() {
+            Some(Owner::User(_)) => "client",
+            _ if entry.ca == "ca" => "server",
+            _ => "peer",
+        };
+        let names =
+            Vec::from_iter(entry.owners.iter().map(Owner::name)).join(",").replace(char::is_control, "?");
+        let expires = when::Time::local(entry.expires).date();
+        vec![names, kind.to_owned(), record.state(entry).to_owned(), expires, entry.serial.clone()]
+    };
+    let mut rows = Vec::from_iter(entries.iter().map(row));
+    rows.sort_by(|one, other| one[..2].cmp(&other[..2]));
+    ctl::table(&["name", "kind", "state", "expires", "serial"], &rows)
+}

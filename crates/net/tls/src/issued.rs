@@ -1,0 +1,70 @@
+//! What a record of certificates and revocations reads from files.
+
+use std::fmt;
+use std::path::Path;
+
+use crate::certificate::Certificate;
+use crate::{Error, material};
+
+/// A serial number, without leading zeros. Its text is hexadecimal.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Serial(pub(crate) Vec<u8>);
+
+impl Serial {
+    /// Parses the text of one.
+    pub fn parse(text: &str) -> Option<Serial> {
+        let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+        (0..text.len()).step_by(2).map(byte).collect::<Option<_>>().map(Serial)
+    }
+
+    /// The entries of a revocation list.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is no such list.
+    pub fn revoked_by(list: &Path) -> Result<Vec<Serial>, Error> {
+        Ok(material::Revoked::read(list)?.0.into_iter().map(Serial).collect())
+    }
+}
+
+impl fmt::Display for Serial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+/// A certificate.
+#[derive(Debug)]
+pub struct Issued(pub(crate) Certificate);
+
+impl Issued {
+    /// The readable certificates of a file.
+    pub fn in_file(file: &Path) -> Vec<Issued> {
+        material::certificates(file).into_iter().flatten().flatten().map(Issued).collect()
+    }
+
+    /// Its serial number.
+    pub fn serial(&self) -> Serial {
+        Serial(self.0.serial.clone())
+    }
+
+    /// Its common name; empty if it has none.
+    pub fn common_name(&self) -> &str {
+        &self.0.common_name
+    }
+
+    /// Its DNS names and IP addresses.
+    pub fn hosts(&self) -> Vec<String> {
+        let names = &self.0.names;
+        names.hosts.iter().cloned().chain(names.addresses.iter().map(ToString::to_string)).collect()
+    }
+
+    /// The last second of its validity, since 1970.
+    pub fn expiry(&self) -> i64 {
+        self.0.not_after
+    }
+
+    /// Whether `ca` has signed it, and it is not that CA's own certificate.
+    pub fn is_below(&self, ca: &Issued) -> bool {
+        self.0.key != ca.0.key && self.0.is_signed_by(&ca.0).is_ok()
+    }
+}
