@@ -116,7 +116,7 @@ fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Send
 }
 
 async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Sender<Other>) {
-    let (revoked, is_certified) = (stream.revoked(), stream.common_name().is_some());
+    let is_certified = stream.common_name().is_some();
     let stream = TokioIo::new(PeerStream::new(stream, hub.settings.write_timeout));
     let guest = Arc::new(Guest::default());
     let service = service_fn(move |mut request: Request<Incoming>| {
@@ -142,12 +142,8 @@ async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Se
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD)
         .serve_connection(stream, service);
-    tokio::select! {
-        biased;
-        ended = served => if let Err(error) = ended {
-            tracing::debug!(from, %error, "peer connection ended");
-        },
-        () = revoked => tracing::warn!(from, "closed a connection of a peer whose certificate was revoked"),
+    if let Err(error) = served.await {
+        tracing::debug!(from, %error, "peer connection ended");
     }
 }
 

@@ -145,18 +145,10 @@ async fn connect<A: RequestHandler>(
     if client.is_secure && protocols != Protocols::Grpc {
         settings.keepalive_min_time = Duration::ZERO;
     }
-    let revoked = stream.revoked();
     let socket = Counted::new(stream, counters, client.connection.clone(), answer.budget())
         .following(thread, Stream::reregister);
-    tokio::select! {
-        biased;
-        ended = serve(socket, settings, answer, Arc::clone(&client), protocols, closing) => if let Err(error) = ended {
-            tracing::debug!(%error, "connection ended");
-        },
-        () = revoked => {
-            let remote = client.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
-            tracing::warn!("remote-addr" = remote, "closed a connection whose certificate was revoked");
-        }
+    if let Err(error) = serve(socket, settings, answer, client, protocols, closing).await {
+        tracing::debug!(%error, "connection ended");
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::future::OptionFuture;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::SingleCertAndKey;
@@ -15,6 +16,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::material;
 use crate::reload::Reloading;
+use crate::revocation::List;
 use crate::verify::{Rules, Servers, Why};
 use crate::{CertificateFiles, Error, Expiry, Gate, Settings, Socket, Stream};
 
@@ -24,6 +26,7 @@ use crate::{CertificateFiles, Error, Expiry, Gate, Settings, Socket, Stream};
 pub struct Client {
     number: u64,
     ready: Arc<Reloading<Ready>>,
+    revoked: Option<Arc<List>>,
     /// The name that servers' certificates must have, instead of the host's.
     expected: Option<String>,
     gate: Option<Gate>,
@@ -38,7 +41,7 @@ impl fmt::Debug for Client {
 
 impl Default for Client {
     fn default() -> Client {
-        Client::with(Client::unread(Settings::default()))
+        Client::unread(Settings::default(), None)
     }
 }
 
@@ -52,11 +55,13 @@ impl Client {
             settings.check()?;
         } else if settings.trusted_ca_file.is_none() {
             // The system's authorities take long to read, and may never be needed.
-            return Ok(Client::with(Client::unread(settings)));
+            return Ok(Client::unread(settings, None));
         } else if settings.self_signed {
             material::authorities(settings.trusted_ca_file.as_deref())?;
         }
-        Client::unread(settings).loaded().map(Client::with)
+        let revoked = List::of(&settings)?;
+        let client = Client::unread(settings, revoked);
+        Ok(Client { ready: client.ready.loaded()?, ..client })
     }
 
     /// Offers these protocols (ALPN), the preferred one first. The files are not read again, so they may be pipes.
@@ -79,7 +84,7 @@ impl Client {
         Gate::wrap(self.gate.as_ref(), socket)
     }
 
-    fn unread(settings: Settings) -> Arc<Reloading<Ready>> {
+    fn unread(settings: Settings, revoked: Option<Arc<List>>) -> Client {
         let files: Vec<PathBuf> = [
             &settings.cert_file,
             &settings.key_file,
@@ -91,16 +96,15 @@ impl Client {
         .flatten()
         .cloned()
         .collect();
-        Reloading::new(files, move || Ready::new(&settings))
-    }
-
-    fn with(ready: Arc<Reloading<Ready>>) -> Client {
-        Client { number: next_number(), ready, expected: None, gate: None, protocols: &[] }
+        let list = revoked.clone();
+        let ready = Reloading::new(files, move || Ready::new(&settings, list.as_deref()));
+        Client { number: next_number(), ready, revoked, expected: None, gate: None, protocols: &[] }
     }
 
     /// See [`crate::Server::reload`].
     pub async fn reload(&self) {
-        self.ready.reload().await;
+        let list = OptionFuture::from(self.revoked.as_ref().map(|list| list.file.reload()));
+        tokio::join!(self.ready.reload(), list);
     }
 
     /// When the certificates in use expire. `now` is in seconds since 1970.
@@ -135,7 +139,7 @@ impl Client {
         config.alpn_protocols = self.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let connecting = TlsConnector::from(Arc::new(config)).connect(name, socket);
         let stream = connecting.await.map_err(|error| io::Error::new(error.kind(), why.of(&error)))?;
-        Ok(Stream::Tls(Box::new(stream.into()), None))
+        Ok(Stream::secure(stream.into(), self.revoked.as_deref()))
     }
 }
 
@@ -156,13 +160,14 @@ struct Ready {
 }
 
 impl Ready {
-    fn new(settings: &Settings) -> Result<Ready, Error> {
+    fn new(settings: &Settings, revoked: Option<&List>) -> Result<Ready, Error> {
         let shown = match (&settings.client_cert_file, &settings.client_key_file) {
             (Some(cert), Some(key)) => Some((cert, key)),
             _ => settings.cert_file.as_ref().zip(settings.key_file.as_ref()),
         };
         let pair = shown.map(|(cert, key)| material::pair(cert, key)).transpose()?;
-        let rules = (!settings.self_signed).then(|| Rules::new(settings, None)).transpose()?;
+        let revoked = revoked.map(|list| Arc::clone(&list.file));
+        let rules = (!settings.self_signed).then(|| Rules::new(settings, revoked)).transpose()?;
         let own = shown.map(|(cert, _)| cert).zip(pair.as_deref());
         let ready = Ready {
             files: CertificateFiles::in_use(settings, own, rules.as_ref()),

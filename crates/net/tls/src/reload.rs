@@ -72,6 +72,13 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         Ok(self)
     }
 
+    /// Begins to read the files. A first read that hangs then delays [`Self::reload`] no longer than any other.
+    pub(crate) fn loading(self: Arc<Self>) -> Arc<Self> {
+        self.state.lock().stamps = Some(Vec::new());
+        self.request_check();
+        self
+    }
+
     /// Why the files cannot be read.
     pub(crate) fn failure(&self) -> Option<String> {
         let state = self.state.lock();
@@ -100,27 +107,28 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         good.map_or_else(|| self.now(), Ok)
     }
 
-    /// The time since the last check began.
-    pub(crate) fn age(&self) -> Duration {
-        self.state.lock().checked.elapsed()
-    }
-
     /// Waits until the value is that of the files as they are now, unless they hang.
     pub(crate) async fn reload(self: &Arc<Self>) {
+        if let Some((limit, checked)) = self.request_check() {
+            let _ = tokio::time::timeout(limit, checked).await;
+        }
+    }
+
+    /// Has the files checked, unless they hang. Returns for how long to wait, and for what.
+    pub(crate) fn request_check(self: &Arc<Self>) -> Option<(Duration, oneshot::Receiver<()>)> {
         let (request, checked) = oneshot::channel();
         let limit = {
             let mut state = self.state.lock();
-            let limit = if state.stamps.is_some() { state.time_left() } else { Some(Duration::MAX) };
-            let Some(limit) = limit else { return };
+            let limit = if state.stamps.is_some() { state.time_left()? } else { Duration::MAX };
             let thread = state.thread.take().or_else(|| self.start_thread());
             state.thread = thread.filter(|thread| thread.send(request).is_ok());
             state.thread.is_some().then_some(limit)
         };
-        match limit {
-            Some(limit) => drop(tokio::time::timeout(limit, checked).await),
+        if limit.is_none() {
             // The system refuses further threads.
-            None => self.check(),
+            self.check();
         }
+        Some((limit?, checked))
     }
 
     /// The thread ends when the value is dropped.
@@ -140,7 +148,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
     }
 
     /// Reads the files on the calling thread, if their metadata have changed.
-    pub(crate) fn check(&self) {
+    fn check(&self) {
         let mut state = self.state.lock();
         (state.checked, state.is_checking) = (Instant::now(), true);
         // Taken before reading, so that the next check notices a change during reading.

@@ -1,48 +1,105 @@
-//! Tells when a certificate is revoked whose connection is open.
+//! Ends open connections whose certificate is revoked.
+//!
+//! Each list has a thread that compares it with its connections. A revoked [`crate::Stream`] fails every read and write, whichever
+//! side has opened it and whichever task owns it by now.
 
-use std::fmt;
-use std::sync::Arc;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::Waker;
 use std::time::Duration;
 
-use rustls_pki_types::CertificateDer;
+use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio_rustls::TlsStream;
 
 use crate::certificate::Certificate;
 use crate::material::Revoked;
 use crate::reload::Reloading;
+use crate::trust::Refusal;
+use crate::{Error, Settings, Socket};
 
-/// How often an open connection looks whether its list has changed.
-const LOOK: Duration = Duration::from_secs(2);
+/// One round requests a check of the file, and the next one acts on it.
+const ROUND: Duration = Duration::from_secs(1);
 
-/// What the other side of a connection has shown, and the list that may revoke it.
-#[derive(Clone)]
-pub struct Revocation {
-    serials: Vec<Vec<u8>>,
-    list: Arc<Reloading<Revoked>>,
+/// A revocation list, and the open connections that it can end.
+pub(crate) struct List {
+    pub(crate) file: Arc<Reloading<Revoked>>,
+    open: Mutex<Vec<Weak<Revocation>>>,
 }
 
-impl fmt::Debug for Revocation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Revocation")
+impl List {
+    /// The list of `settings`. As in etcd, it counts only where certificates are required.
+    pub(crate) fn of(settings: &Settings) -> Result<Option<Arc<List>>, Error> {
+        let Some(path) = settings.crl_file.clone().filter(|_| settings.asks_clients()) else {
+            return Ok(None);
+        };
+        let file = Reloading::new(vec![path.clone()], move || Revoked::read(&path)).loading();
+        let list = Arc::new(List { file, open: Mutex::default() });
+        let weak = Arc::downgrade(&list);
+        let rounds = move || {
+            while weak.upgrade().map(|list| list.enforce()).is_some() {
+                std::thread::sleep(ROUND);
+            }
+        };
+        match std::thread::Builder::new().name("tls-revocation".to_owned()).spawn(rounds) {
+            Ok(_) => Ok(Some(list)),
+            Err(error) => Err(Error::Settings(format!("cannot watch the revocation list: {error}"))),
+        }
     }
+
+    /// Watches the certificates of the other side until the result is dropped.
+    pub(crate) fn watch(&self, stream: &TlsStream<Socket>) -> Arc<Revocation> {
+        let (socket, session) = stream.get_ref();
+        let shown = session.peer_certificates().unwrap_or_default();
+        let serials = shown.iter().filter_map(|der| Some(Certificate::read(der).ok()?.serial)).collect();
+        let connection = Arc::new(Revocation { serials, remote: socket.remote(), ..Revocation::default() });
+        self.open.lock().push(Arc::downgrade(&connection));
+        connection
+    }
+
+    /// While the file is unreadable or hangs, the last good list counts.
+    fn enforce(&self) {
+        self.file.request_check();
+        let Ok(revoked) = self.file.now_or_before() else { return };
+        let mut open = std::mem::take(&mut *self.open.lock());
+        open.retain(|connection| connection.upgrade().is_some_and(|one| !one.end_if_in(&revoked)));
+        self.open.lock().append(&mut open);
+    }
+}
+
+/// The two halves of a connection, which can belong to different tasks.
+#[derive(Clone, Copy)]
+pub(crate) enum Half {
+    Read,
+    Write,
+}
+
+/// Whether a certificate of the other side of one connection is revoked.
+#[derive(Debug, Default)]
+pub struct Revocation {
+    serials: Vec<Vec<u8>>,
+    remote: Option<SocketAddr>,
+    reason: OnceLock<String>,
+    tasks: [AtomicWaker; 2],
 }
 
 impl Revocation {
-    pub(crate) fn of(shown: &[CertificateDer<'_>], list: &Arc<Reloading<Revoked>>) -> Self {
-        let serials = shown.iter().filter_map(|der| Some(Certificate::read(der).ok()?.serial)).collect();
-        Self { serials, list: Arc::clone(list) }
+    /// Fails if it is revoked, and otherwise wakes `task` once it is.
+    pub(crate) fn check(&self, half: Half, task: &Waker) -> io::Result<()> {
+        self.tasks[half as usize].register(task);
+        match self.reason.get() {
+            Some(reason) => Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason.as_str())),
+            None => Ok(()),
+        }
     }
 
-    /// Returns once one of the certificates is revoked. While the list cannot be read, the last one counts.
-    pub(crate) async fn wait(self) {
-        loop {
-            tokio::time::sleep(LOOK).await;
-            // Connections share the checks.
-            if self.list.age() >= LOOK / 20 {
-                self.list.reload().await;
-            }
-            if self.list.now_or_before().is_ok_and(|list| self.serials.iter().any(|one| list.has(one))) {
-                return;
-            }
-        }
+    fn end_if_in(&self, revoked: &Revoked) -> bool {
+        let Some(serial) = self.serials.iter().find(|serial| revoked.has(serial)) else { return false };
+        let error = self.reason.get_or_init(|| Refusal::Revoked(serial.clone()).to_string());
+        self.tasks.iter().for_each(AtomicWaker::wake);
+        let remote = self.remote.map_or_else(|| "@".to_owned(), |remote| remote.to_string());
+        tracing::warn!("remote-addr" = remote, error, "closed a connection whose certificate was revoked");
+        true
     }
 }

@@ -20,7 +20,7 @@ use crate::address::{self, System};
 use crate::certificate::Certificate;
 use crate::material::{self, Revoked};
 use crate::reload::Reloading;
-use crate::revocation::Revocation;
+use crate::revocation::List;
 use crate::verify::{Clients, Rules, Why};
 use crate::{CertificateFiles, Error, Expiry, Settings, Socket, Stream, key_exchange};
 
@@ -41,7 +41,7 @@ pub struct Server(Arc<Inner>);
 
 struct Inner {
     ready: Arc<Reloading<Ready>>,
-    revoked: Option<Arc<Reloading<Revoked>>>,
+    revoked: Option<Arc<List>>,
     /// A start requires the pair of `--client-cert-file`, although a server does not present it.
     client_pair: Option<Arc<Reloading<()>>>,
     check_addresses: bool,
@@ -96,18 +96,14 @@ impl Server {
         let client_pair =
             settings.client_cert_file.clone().zip(settings.client_key_file.clone()).map(load).transpose()?;
         let protocols: Vec<Vec<u8>> = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-        let revoked = settings.crl_file.clone().map(|path| {
-            let files = vec![path.clone()];
-            Reloading::new(files, move || Revoked::read(&path))
-        });
-        revoked.iter().for_each(|list| list.check());
+        let revoked = List::of(&settings)?;
         let check_addresses = settings.check_addresses;
         let files: Vec<PathBuf> = [&settings.cert_file, &settings.key_file, &settings.trusted_ca_file]
             .into_iter()
             .flatten()
             .cloned()
             .collect();
-        let list = revoked.clone();
+        let list = revoked.as_ref().map(|list| Arc::clone(&list.file));
         let ready =
             Reloading::new(files, move || Ready::new(&settings, &protocols, list.clone())).loaded()?;
         Ok(Server(Arc::new(Inner { ready, revoked, client_pair, check_addresses })))
@@ -116,7 +112,7 @@ impl Server {
     /// Loads the files that have changed, as each handshake does. It waits at most a second for a file system that hangs.
     pub async fn reload(&self) {
         let Inner { ready, revoked, client_pair, .. } = &*self.0;
-        let list = OptionFuture::from(revoked.as_ref().map(Reloading::reload));
+        let list = OptionFuture::from(revoked.as_ref().map(|list| list.file.reload()));
         let pair = OptionFuture::from(client_pair.as_ref().map(Reloading::reload));
         tokio::join!(ready.reload(), list, pair);
     }
@@ -129,13 +125,21 @@ impl Server {
     /// Why files could not be loaded by the last [`Server::reload`].
     pub fn failures(&self) -> Vec<String> {
         let Inner { ready, revoked, client_pair, .. } = &*self.0;
-        let list = revoked.as_deref().and_then(Reloading::failure);
+        let list = revoked.as_ref().and_then(|list| list.file.failure());
         ready
             .failure()
             .into_iter()
             .chain(client_pair.as_deref().and_then(Reloading::failure))
             .chain(list)
             .collect()
+    }
+
+    /// Why its revocation list has never been read, so that it has rejected every client.
+    pub async fn unread_list(&self) -> Option<String> {
+        let file = &self.0.revoked.as_ref().filter(|list| list.file.now_or_before().is_err())?.file;
+        file.reload().await;
+        let error = file.now_or_before().err()?;
+        Some(file.failure().unwrap_or_else(|| error.to_string()))
     }
 
     /// Performs the handshake on a connection, and checks the client's certificate.
@@ -172,7 +176,6 @@ impl Server {
             }
         };
         let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let revocation = self.0.revoked.as_ref().map(|list| Revocation::of(shown, list));
         if let (true, Some(remote), Some(shown)) = (self.0.check_addresses, remote, shown.first()) {
             let names = Certificate::read(shown)?.names;
             if let Err(why) = address::check(&names, remote.ip(), &System).await {
@@ -180,7 +183,7 @@ impl Server {
                 return Err(why);
             }
         }
-        Ok(Stream::Tls(Box::new(stream.into()), revocation))
+        Ok(Stream::secure(stream.into(), self.0.revoked.as_deref()))
     }
 }
 

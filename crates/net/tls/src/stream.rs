@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use rustix::net::RecvFlags;
@@ -14,7 +15,7 @@ use tokio_rustls::TlsStream;
 use crate::certificate::Certificate;
 use crate::connection_limit::Permit;
 use crate::gate::Gated;
-use crate::revocation::Revocation;
+use crate::revocation::{Half, List, Revocation};
 
 /// A connection without TLS.
 #[derive(Debug)]
@@ -101,11 +102,16 @@ fn look(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {
 pub enum Stream {
     /// Without TLS.
     Plain(Socket),
-    /// With TLS. A server may have a list that revokes the client's certificate.
-    Tls(Box<TlsStream<Socket>>, Option<Revocation>),
+    /// With TLS. Reads and writes fail once a list revokes a certificate of the other side.
+    Tls(Box<TlsStream<Socket>>, Option<Arc<Revocation>>),
 }
 
 impl Stream {
+    pub(crate) fn secure(stream: TlsStream<Socket>, list: Option<&List>) -> Stream {
+        let revocation = list.map(|list| list.watch(&stream));
+        Stream::Tls(Box::new(stream), revocation)
+    }
+
     /// Whether it has TLS.
     pub fn is_secure(&self) -> bool {
         matches!(self, Stream::Tls(..))
@@ -139,17 +145,10 @@ impl Stream {
         }
     }
 
-    /// Returns once a certificate of the other side is revoked, if one can be. The connection is to be closed then.
-    pub fn revoked(&self) -> impl Future<Output = ()> + Send + use<> {
-        let revocation = match self {
-            Stream::Tls(_, revocation) => revocation.clone(),
-            Stream::Plain(_) => None,
-        };
-        async {
-            match revocation {
-                Some(revocation) => revocation.wait().await,
-                None => std::future::pending().await,
-            }
+    fn check_revocation(&self, half: Half, context: &Context<'_>) -> io::Result<()> {
+        match self {
+            Stream::Tls(_, Some(revocation)) => revocation.check(half, context.waker()),
+            _ => Ok(()),
         }
     }
 
@@ -178,13 +177,14 @@ macro_rules! each {
 }
 
 macro_rules! forward {
-    ($kind:ident { $($case:ident),+ }) => {
+    ($kind:ident { $($case:ident),+ } $(, $check:ident)?) => {
         impl AsyncRead for $kind {
             fn poll_read(
                 self: Pin<&mut Self>,
                 context: &mut Context<'_>,
                 buffer: &mut ReadBuf<'_>,
             ) -> Poll<io::Result<()>> {
+                $(self.$check(Half::Read, context)?;)?
                 each!($kind { $($case),+ }, self.get_mut(), s => Pin::new(s).poll_read(context, buffer))
             }
         }
@@ -195,6 +195,7 @@ macro_rules! forward {
                 context: &mut Context<'_>,
                 bytes: &[u8],
             ) -> Poll<io::Result<usize>> {
+                $(self.$check(Half::Write, context)?;)?
                 each!($kind { $($case),+ }, self.get_mut(), s => Pin::new(s).poll_write(context, bytes))
             }
 
@@ -203,6 +204,7 @@ macro_rules! forward {
                 context: &mut Context<'_>,
                 pieces: &[IoSlice<'_>],
             ) -> Poll<io::Result<usize>> {
+                $(self.$check(Half::Write, context)?;)?
                 each!($kind { $($case),+ }, self.get_mut(), s => Pin::new(s).poll_write_vectored(context, pieces))
             }
 
@@ -211,10 +213,12 @@ macro_rules! forward {
             }
 
             fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+                $(self.$check(Half::Write, context)?;)?
                 each!($kind { $($case),+ }, self.get_mut(), s => Pin::new(s).poll_flush(context))
             }
 
             fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+                $(self.$check(Half::Write, context)?;)?
                 each!($kind { $($case),+ }, self.get_mut(), s => Pin::new(s).poll_shutdown(context))
             }
         }
@@ -222,4 +226,4 @@ macro_rules! forward {
 }
 
 forward!(Socket { Tcp, Unix, Gated });
-forward!(Stream { Plain, Tls });
+forward!(Stream { Plain, Tls }, check_revocation);

@@ -71,8 +71,13 @@ impl Rules {
             return Err(Refusal::NotAllowed);
         }
         let Some(revoked) = &self.revoked else { return Ok(()) };
-        // Without a readable list any certificate may be revoked.
-        let revoked = revoked.now().map_err(|error| Refusal::NoList(error.to_string()))?;
+        let revoked = match use_ {
+            // As in etcd: without a readable list any client may be revoked.
+            Use::Client => revoked.now(),
+            // A damaged file must not cut a member off from its cluster.
+            Use::Server => revoked.now_or_before(),
+        };
+        let revoked = revoked.map_err(|error| Refusal::NoList(error.to_string()))?;
         let others = others.iter().map(|der| Certificate::read(der).map_err(Refusal::Unreadable));
         for one in [Ok(certificate)].into_iter().chain(others) {
             let serial = one?.serial;

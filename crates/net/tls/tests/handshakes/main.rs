@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod openssl;
+mod revocation;
 mod trust;
 
 use std::fs;
