@@ -214,6 +214,21 @@ fn member_name(config: &Config) -> String {
     machine.filter(|name| !name.is_empty()).unwrap_or_else(|| config.member.duties.name.clone())
 }
 
+/// Waits until the member has read its lists. Its ports without TLS serve meanwhile.
+async fn await_revocation_lists(member: &server::Member) {
+    let mut logged = String::new();
+    while let Some(error) = server::unread_revocation_list(member).await {
+        if error != logged {
+            tracing::error!(
+                error,
+                "not ready: all certificates are rejected until the revocation list is repaired"
+            );
+            logged = error;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 fn wait(config: &Config, started: Started) -> ExitCode {
     let Started { handle, runtime, mut interrupt, mut terminate } = started;
     let member = handle.member();
@@ -222,6 +237,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         tokio::time::sleep(REMOVED_DELAY).await;
     };
     let ready = async {
+        await_revocation_lists(member).await;
         if handle.ready().await.is_ok() {
             let addresses = listeners::client_urls(config);
             log_addresses(&addresses);

@@ -16,6 +16,18 @@ pub(crate) async fn reload(member: &Member) {
     }
 }
 
+/// Why the member has never read one of its revocation lists. It is not ready until it has, so that a rollout stops here.
+///
+/// A list that breaks later does not count: that can happen to all members at once, and their open connections still work.
+pub async fn unread_revocation_list(member: &Member) -> Option<String> {
+    for (port, server) in &member.config().certificates {
+        if let Some(why) = server.unread_list().await {
+            return Some(format!("cannot read --{port}-crl-file: {why}"));
+        }
+    }
+    None
+}
+
 /// Reports the result of the last reload.
 pub fn certificates(member: &Member) -> Certificates {
     let (config, now) = (member.config(), backup::unix_time());

@@ -93,7 +93,7 @@ pub use bootstrap::log_id::bind_log;
 pub use calls::authors::find_authors;
 pub use calls::reports::{ReportError, Reports};
 pub use calls::serve_peers;
-pub use certificates::certificates;
+pub use certificates::{certificates, unread_revocation_list};
 pub use compaction::defragment::{Defragmentations, defragment};
 pub use compaction::free_space::{disk_free, disks_free};
 pub use compaction::kept_history::kept_history;

@@ -129,8 +129,14 @@ pub(crate) async fn run(
             }
         };
     }
-    if asked.checks == READY
-        && !excluded.iter().any(|name| name == "backup")
+    let includes = |check: &str| asked.checks == READY && !excluded.iter().any(|name| name == check);
+    if includes("revocation_list")
+        && let Some(why) = server::unread_revocation_list(member).await
+    {
+        found.is_good = false;
+        let _ = writeln!(found.lines, "[-]revocation_list failed: {why}");
+    }
+    if includes("backup")
         && let Some(backups) = server::backup_health(member)
     {
         let _ = match backups {

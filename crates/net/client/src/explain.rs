@@ -88,6 +88,9 @@ fn words(place: &str, is_secure: bool, error: &io::Error) -> String {
         _ if is_secure && (says("certificate required") || says("CertificateRequired")) => {
             format!("{place} requires a client certificate: pass it with --cert and --key")
         }
+        _ if says("fatal alert: BadCertificate") => format!(
+            "{place} rejects the client certificate ({text}): check --cert and --key, and whether the server can read its revocation list"
+        ),
         _ if says("fatal alert") && (says("Certificate") || says("UnknownCA")) => {
             format!("{place} rejects the client certificate ({text}): check --cert and --key")
         }
