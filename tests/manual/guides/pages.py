@@ -49,6 +49,7 @@ GUIDES = [
     DOCKER := Page("docs/docker.md"),
     GROW := Page("docs/grow.md"),
     ADD_TLS := Page("docs/add-tls.md"),
+    REVOKE := Page("docs/revoke.md"),
     RESCUE := Page("docs/rescue.md"),
     ERASE := Page("docs/erase-a-secret.md"),
     RESET := Page("docs/reset-root-password.md"),

@@ -1,5 +1,5 @@
 """Executes the blocks of the guides for production, Docker, the configuration file, resizing, TLS, recovery, erasure,
-migration and upgrade as they are written. Each block must be executed, or be listed with a reason.
+revocation, migration and upgrade as they are written. Each block must be executed, or be listed with a reason.
 
 Machines are namespaces with the guides' addresses, and keep their files in memory. The packages, apt, etcd, etcdctl,
 Prometheus, Docker and Compose are real. sudo, ssh, systemctl, and etcd's package and images have stand-ins. The upgrade
@@ -26,6 +26,7 @@ import migrating
 import operating
 import pages
 import recovering
+import revoking
 import swapping
 from machines import Site
 from suite import finish
@@ -35,6 +36,8 @@ SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
     for scenario in (
         in_docker.docker_compose,
+        revoking.revoke,
+        revoking.gain_lists,
         migrating.migrate_a_cluster,
         five_steps.production,
         recovering.restore,
