@@ -181,7 +181,8 @@ fn check_command(path: &[&'static Command], programs: &[&str], random: &mut Rand
             };
             let call = ctl::parse(root, &words).unwrap_or_else(|failure| panic!("{line:?}: {failure:?}"));
             assert_eq!((call.full_name(), &call.args), (names.join(" "), &args), "{line:?}");
-            assert_eq!(call.flags.each(name), [&value], "{line:?}");
+            let stored = if name == "from-backup" { "url" } else { name };
+            assert_eq!(call.flags.each(stored), [&value], "{line:?}");
         }
     }
 }
