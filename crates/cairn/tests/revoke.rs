@@ -130,6 +130,7 @@ fn a_revocation_guesses_neither_the_name_nor_the_folder() {
         assert!(error.contains(reason) && operator.revoked("a/ca").is_empty(), "{line}: {error}");
     }
     let revoke = |words| operator.run(&format!("cairn cert revoke {words} --dir cairn-cluster")).unwrap();
+    assert!(revoke("root --dry-run").contains(&operator.serial("certs/root").to_string()));
     revoke("a --only user");
     revoke("standby");
     assert_eq!(operator.revoked("a/ca"), [operator.serial("certs/a")].into());

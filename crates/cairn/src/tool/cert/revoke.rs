@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use ctl::{Call, Command, Failure, Run};
-use go::flags::{Flag, Kind, flag, text};
+use go::flags::{Flag, Kind, flag, switch, text};
 use tls::Holder;
 
 use super::folder::{cluster_of, machines};
@@ -34,6 +34,7 @@ once.",
     flags: &[
         flag("days", Kind::Uint, "730", "lifetime of root's new certificate"),
         DIR,
+        switch("dry-run", "only print the certificates; a revocation cannot be undone"),
         text("only", "user or machine, if both have this name"),
     ],
     run: Some(Run::Files(revoke)),
@@ -57,6 +58,10 @@ fn revoke(call: &Call) -> Result<String, Failure> {
     let (signer, machines) = (super::signer(call, &certs)?, machines(&certs));
     let mut record = Record::open(&certs, &machines)?;
     let owner = find_owner(&record, name, call.flags.text("only"))?;
+    if call.flags.is_set("dry-run") {
+        let table = table(&record, &Vec::from_iter(record.of(&owner).cloned()));
+        return Ok(table + record.gap().unwrap_or_default() + "Nothing was changed.\n");
+    }
     let revoked = record.revoke(&owner);
     record.write_lists(&machines)?;
 
