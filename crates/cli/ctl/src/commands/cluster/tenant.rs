@@ -1,6 +1,7 @@
 //! `tenant`: prefixes with a quota, and how `status` and `du` show them.
 
 mod export;
+mod permissions;
 mod user;
 
 use std::cmp::Reverse;
@@ -35,6 +36,9 @@ The tenant's user has a compaction of its own. It gets the role tenant-NAME,
 which can read and write the prefix. A missing user is added without a password,
 and can only log in with a client certificate. For a password, add the user
 first, with `cairn user add`.
+
+Only --user adds the user and grants the role. --prefix moves the role to the
+prefix, and revokes its permissions elsewhere. A read-only role stays read-only.
 
 Here --user is not the login. Log in with a client certificate, ETCDCTL_USER or
 --login."#;
@@ -117,6 +121,7 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         user: given("user").map(str::to_owned),
         remove: false,
     };
+    let asked = permissions::Asked { user: request.user.is_some(), prefix: request.prefix.is_some() };
     let cluster = connect(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "tenant set")?;
     let response = change(&cluster, request).await?;
@@ -141,14 +146,16 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     if let Some(warning) = cluster.link().overview().await.ok().and_then(|own| own.quota_warning()) {
         eprintln!("{warning}");
     }
-    let previous = match &response.before {
+    let before = response.before.as_ref().filter(|before| !before.user.is_empty());
+    let previous = match before {
+        _ if !asked.user => Vec::new(),
         Some(before) => vec![before.user.clone()],
         None => user::left_with_role(&cluster, tenant).await.map_err(failure)?,
     };
     for previous in previous {
         user::revoke_previous(&cluster, tenant, &previous).await?;
     }
-    user::grant(&cluster, tenant).await.map_err(|error| {
+    user::grant(&cluster, before, tenant, asked).await.map_err(|error| {
         let why = reason(error);
         Failure::new(
             ERROR,

@@ -10,10 +10,8 @@ use api::etcdserverpb::{
     AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserGetRequest,
     AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
-use api::key_range::prefix_end;
-use api::tenants::compaction_counter;
-use bytes::Bytes;
 
+use super::permissions::{self, Asked};
 use crate::base::client::Error;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::{sheet, shell};
@@ -25,7 +23,7 @@ pub(super) fn role(tenant: &str) -> String {
     format!("tenant-{tenant}")
 }
 
-/// The users that have the role of a new tenant, from a removed one with the same name.
+/// The users that have the role of a tenant before its first user, from a removed tenant with the same name.
 pub(super) async fn left_with_role(cluster: &Cluster, tenant: &Tenant) -> Result<Vec<String>, Error> {
     let (role, mut found) = (role(&tenant.name), Vec::new());
     if !tenant.user.is_empty() && cluster.ask(AuthRoleListRequest {}).await?.roles.contains(&role) {
@@ -62,28 +60,59 @@ pub(super) async fn revoke_previous(
     Ok(())
 }
 
-/// Makes the tenant's user exist and have the tenant's role.
-pub(super) async fn grant(cluster: &Cluster, tenant: &Tenant) -> Result<(), Error> {
+/// Changes the tenant's user and role as far as the flags ask, and reports what the user then lacks.
+pub(super) async fn grant(
+    cluster: &Cluster,
+    before: Option<&Tenant>,
+    tenant: &Tenant,
+    asked: Asked,
+) -> Result<(), Error> {
     if tenant.user.is_empty() {
         return Ok(());
     }
     let (user, shown, role) = (tenant.user.clone(), sheet::name(&tenant.user), role(&tenant.name));
-    let roles = match cluster.ask(AuthUserGetRequest { name: user.clone() }).await {
+    let found = match cluster.ask(AuthRoleGetRequest { role: role.clone() }).await {
+        Err(error) if error.is(api::Error::RoleNotFound) => {
+            if asked.user {
+                cluster.ask(AuthRoleAddRequest { name: role.clone() }).await?;
+            }
+            Vec::new()
+        }
+        found => found?.perm,
+    };
+    let wanted = permissions::wanted(&found, before, tenant, asked);
+    replace_permissions(cluster, &role, &found, &wanted).await?;
+    let is_granted = match cluster.ask(AuthUserGetRequest { name: user.clone() }).await {
+        Err(error) if error.is(api::Error::UserNotFound) && !asked.user => {
+            eprintln!(
+                "User {shown} does not exist. --user would add it, and its earlier certificates would work again."
+            );
+            return Ok(());
+        }
         Err(error) if error.is(api::Error::UserNotFound) => {
             let options = Some(UserAddOptions { no_password: true });
             cluster.ask(AuthUserAddRequest { name: user.clone(), options, ..Default::default() }).await?;
             eprintln!("Added user {shown}. It can only log in with a client certificate for CN={shown}.");
-            Vec::new()
+            false
         }
-        found => found?.roles,
+        found => found?.roles.contains(&role),
     };
-    let is_changed = set_permissions(cluster, tenant, &role).await?;
-    let is_granted = roles.contains(&role);
     if !is_granted {
+        if !asked.user {
+            eprintln!("User {shown} lacks role {role}. --user would grant it.");
+            return Ok(());
+        }
         cluster.ask(AuthUserGrantRoleRequest { user, role: role.clone() }).await?;
     }
-    if is_changed || !is_granted {
-        eprintln!("User {shown} has role {role}, which reads and writes {}.", sheet::key(&tenant.prefix));
+    let prefix = sheet::key(&tenant.prefix);
+    if permissions::on_prefix(&wanted, tenant) != Some(Type::Readwrite) {
+        let grant =
+            format!("cairn role grant-permission {role} readwrite {} --prefix", shell::word(&tenant.prefix));
+        eprintln!(
+            "User {shown} has role {role}, which lacks the permission readwrite for {prefix}. `{grant}` grants it."
+        );
+    } else if wanted != found || !is_granted {
+        eprintln!("User {shown} has role {role}, which reads and writes {prefix}.");
     }
     if !cluster.ask(AuthStatusRequest {}).await?.enabled {
         eprintln!("Authentication is off, so user {shown} has no effect until `cairn auth enable`.");
@@ -91,32 +120,19 @@ pub(super) async fn grant(cluster: &Cluster, tenant: &Tenant) -> Result<(), Erro
     Ok(())
 }
 
-/// Gives the role the tenant's prefix and compaction counter, and nothing else. Returns whether that was a change.
-async fn set_permissions(cluster: &Cluster, tenant: &Tenant, role: &str) -> Result<bool, Error> {
-    let found = match cluster.ask(AuthRoleGetRequest { role: role.to_owned() }).await {
-        Err(error) if error.is(api::Error::RoleNotFound) => {
-            cluster.ask(AuthRoleAddRequest { name: role.to_owned() }).await?;
-            Vec::new()
-        }
-        found => found?.perm,
-    };
-    let wanted = [
-        (tenant.prefix.clone(), prefix_end(&tenant.prefix)),
-        (compaction_counter(&tenant.name), Bytes::new()),
-    ]
-    .map(|(key, range_end)| Permission { perm_type: Type::Readwrite.into(), key, range_end });
-    let mut is_changed = false;
+async fn replace_permissions(
+    cluster: &Cluster,
+    role: &str,
+    found: &[Permission],
+    wanted: &[Permission],
+) -> Result<(), Error> {
     for missing in wanted.iter().filter(|one| !found.contains(one)) {
         cluster
             .ask(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(missing.clone()) })
             .await?;
-        is_changed = true;
     }
-    for Permission { key, range_end, .. } in found {
-        if !wanted.iter().any(|one| one.key == key && one.range_end == range_end) {
-            cluster.ask(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end }).await?;
-            is_changed = true;
-        }
+    for Permission { key, range_end, .. } in found.iter().filter(|one| !wanted.contains(one)).cloned() {
+        cluster.ask(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end }).await?;
     }
-    Ok(is_changed)
+    Ok(())
 }
