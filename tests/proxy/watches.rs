@@ -449,3 +449,37 @@ async fn watches_need_a_valid_token_and_permissions(system: System) -> Result<()
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_permission_cancels_only_its_watcher() -> Result<()> {
+    let proxied = Proxied::start(System::Cairn, &["--bcrypt-cost=4"], &[])?;
+    let mut client = proxied.proxy.client().await?;
+    for user in ["root", "ann"] {
+        client.user_add(user, "pass", None).await?;
+        client.role_add(user).await?;
+        client.user_grant_role(user, user).await?;
+    }
+    for key in ["lost", "kept"] {
+        client.role_grant_permission("ann", Permission::read(key)).await?;
+    }
+    client.auth_enable().await?;
+    let user = async |name| {
+        tests::connect_as(Some((name, "pass")), &[proxied.proxy.endpoint()], tests::TIMEOUT).await
+    };
+    let (mut root, mut stream) = (user("root").await?, user("ann").await?.watch("lost", None).await?);
+    stream.watch("kept", None).await?;
+    let mut next = async || stream.message().await?.context("the stream has ended");
+    let (lost, kept) = (next().await?.watch_id(), next().await?.watch_id());
+    root.role_revoke_permission("ann", "lost", None).await?;
+    let end = next().await?;
+    ensure!(
+        end.canceled() && end.watch_id() == lost && end.cancel_reason().contains("permission denied"),
+        "{end:?}"
+    );
+    for key in ["lost", "kept"] {
+        root.put(key, "v", None).await?;
+    }
+    let event = next().await?;
+    assert_eq!((event.watch_id(), event.events().len()), (kept, 1));
+    Ok(())
+}

@@ -20,6 +20,7 @@
 //! A watcher without start revision starts after the newest revision in any answer of this proxy, once the cluster has
 //! confirmed that its client may read the keys. The client is told that the watcher exists only when the cluster has created the
 //! watch of its feed. If the cluster refuses that watch later, the streams of its readers end, so no watcher stays silent.
+//! A lost permission cancels only the watchers of that feed, as at a member.
 //!
 //! | module | contents |
 //! |---|---|

@@ -93,6 +93,8 @@ pub(super) enum End {
     Compacted(i64),
     /// The cluster refuses the watch. Clients have to open a new stream.
     Refused(Status),
+    /// Its user has lost the permission. Only its watchers are canceled, with this reason.
+    Revoked(String),
 }
 
 impl End {
@@ -179,7 +181,8 @@ impl Feed {
             let answered = self.answered.notified();
             match &*self.state.lock() {
                 State { end: Some(End::Refused(status)), .. } => return Err(status.clone()),
-                State { end: Some(End::Compacted(_)), .. } | State { is_confirmed: true, .. } => {
+                State { end: Some(End::Compacted(_) | End::Revoked(_)), .. }
+                | State { is_confirmed: true, .. } => {
                     return Ok(());
                 }
                 _ => {}
@@ -424,7 +427,11 @@ fn progress(ask: &mpsc::UnboundedSender<RequestUnion>) {
 
 /// The end of a feed whose watch the cluster has canceled.
 fn canceled(answer: &WatchResponse) -> End {
+    // At the creation, older versions of etcd give the same reason for an expired token, which a new stream replaces.
+    let is_revoked =
+        !answer.created && answer.cancel_reason.ends_with(api::Error::PermissionDenied.message());
     match answer.compact_revision {
+        ..=0 if is_revoked => End::Revoked(answer.cancel_reason.clone()),
         ..=0 => End::refused(&answer.cancel_reason),
         revision => End::Compacted(revision),
     }

@@ -153,7 +153,7 @@ impl Client {
                 let answer = async move { feeds.check(&of).await }.boxed();
                 self.creating = Some(Creating::Checking { create, kind, answer });
             }
-            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id),
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id, String::new()),
             // Without watchers there is no progress.
             Some(RequestUnion::ProgressRequest(_)) if self.watchers.values().flatten().next().is_some() => {
                 self.owed += 1;
@@ -269,12 +269,18 @@ impl Client {
     }
 
     /// Ends a watcher. As in etcd there is no answer for an unknown id.
-    fn cancel(&mut self, watch_id: i64) {
+    fn cancel(&mut self, watch_id: i64, cancel_reason: String) {
         if self.watchers.remove(&watch_id).is_none() {
             return;
         }
         let header = Some(self.header());
-        self.answer(WatchResponse { header, watch_id, canceled: true, ..WatchResponse::default() });
+        self.answer(WatchResponse {
+            header,
+            watch_id,
+            canceled: true,
+            cancel_reason,
+            ..WatchResponse::default()
+        });
         if let Some(round) = &mut self.round {
             round.behind.remove(&watch_id);
         }
@@ -372,6 +378,7 @@ impl Client {
                 });
                 self.round = None;
             }
+            Taken::Ended(End::Revoked(reason)) => self.cancel(id, reason),
             Taken::Ended(End::Refused(status)) => return Err(status),
         }
         Ok(())
