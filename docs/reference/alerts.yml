@@ -141,6 +141,11 @@ groups:
     for: 5m
     labels: { severity: error }
     annotations: { summary: "`ETCD_ROOT_PASSWORD` is set, but clients need no password.", description: "Run `cairn auth enable`, or remove the variable." }
+  - alert: CairnAuthenticationOff
+    expr: max by (job) (cairn_problem{name="AuthenticationOff"}) == 1
+    for: 15m
+    labels: { severity: warning }
+    annotations: { summary: "Users exist, but every client has full access.", description: "Run `cairn auth enable`, or delete the users." }
   - alert: CairnTaskBlocked
     expr: cairn_problem{name="TaskBlocked"} == 1
     for: 15m

@@ -77,6 +77,7 @@ problems! {
     CertificateReloadFails: Error, "Correct the file before the next restart.";
     SecretDiffers: Error, "Give all members the same cluster secret.";
     PasswordIgnored: Error, "Run `cairn auth enable`, or remove the variable.";
+    AuthenticationOff: Warning, "Run `cairn auth enable`, or delete the users.";
     TaskBlocked: Error, "Take the step that `cairn status` names.";
     TaskPanicked: Error, "Report this bug with the server log.";
     AccessLogLosesLines: Error, "Check the free space and the speed of its disk.";

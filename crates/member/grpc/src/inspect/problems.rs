@@ -112,7 +112,12 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
 }
 
 fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
-    found.add(Kind::PasswordIgnored, server::password_advice(member));
+    if let Some(advice) = server::password_advice(member) {
+        found.add(Kind::PasswordIgnored, [advice]);
+    } else if member.auth().read(|store| !store.is_enabled() && !store.users().is_empty()) {
+        let fact = "Users exist, but authentication is off, so every client can read and change everything.";
+        found.0.push(Kind::AuthenticationOff.advise(fact));
+    }
     found.0.extend(server::waits(member));
     if member.memory().budget().is_short() {
         let text = "The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.";
