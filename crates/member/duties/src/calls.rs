@@ -103,7 +103,7 @@ pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Opti
         JOIN => with_cluster_id(host, join::respond(host, request).await),
         path => match path.strip_prefix(promote::PROMOTE)? {
             _ if method != Method::POST => not_allowed(&Method::POST),
-            id => with_cluster_id(host, promote::respond(host, id, request.headers()).await),
+            id => with_cluster_id(host, promote::respond(host, id, request).await),
         },
     })
 }

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use engine::Error;
 use go::page::{error, reply};
 use http::header::AUTHORIZATION;
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use peer::client;
 
-use super::{JSON, Signing, TEXT, Transport, addressed, members};
+use super::{JSON, Signing, TEXT, addressed, members};
 use crate::membership::{self, ChangeError, Changed, MembershipHost};
 
 /// The path of a promotion. The learner's ID follows, as a decimal number.
@@ -21,20 +21,28 @@ const NOT_LEARNER: &str = "membership: can only promote a learner member";
 const NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 
 /// Promotes a learner for a client of another member. The request has the client's token, so that the leader can check the user.
-pub(super) async fn respond(host: &impl MembershipHost, id: &str, headers: &HeaderMap) -> Response<Bytes> {
+/// A client's certificate cannot be forwarded, so the leader relies on the check of a sender that proves to be a member.
+pub(super) async fn respond(
+    host: &impl MembershipHost,
+    id: &str,
+    request: &Request<Bytes>,
+) -> Response<Bytes> {
     let Ok(number) = id.parse::<u64>() else {
         return error(StatusCode::NOT_FOUND, &format!("member {id} not found in cluster"));
     };
-    let token = headers.get(AUTHORIZATION).and_then(|token| token.to_str().ok());
-    let refusal =
-        match host.require_root(token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token))).await {
-            // If the leader has changed, this forwards the request.
-            Ok(()) => match membership::promote(host, number, token).await {
-                Ok(changed) => return members::encode(&changed),
-                Err(refusal) => refusal,
-            },
-            Err(rejection) => ChangeError::Rejected(rejection),
-        };
+    let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());
+    let allowed = match token {
+        None if peer::has_credentials(request) => Ok(()),
+        _ => host.require_root(token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token))).await,
+    };
+    let refusal = match allowed {
+        // If the leader has changed, this forwards the request.
+        Ok(()) => match membership::promote(host, number, token).await {
+            Ok(changed) => return members::encode(&changed),
+            Err(refusal) => refusal,
+        },
+        Err(rejection) => ChangeError::Rejected(rejection),
+    };
     tracing::warn!("member-id" = format!("{number:x}"), error = %refusal, "failed to promote a member");
     match refusal {
         ChangeError::Rejected(Rejection::MemberNotFound) => {
@@ -50,7 +58,7 @@ pub(super) async fn respond(host: &impl MembershipHost, id: &str, headers: &Head
 
 /// Asks the leader at `url` to promote a learner.
 pub(crate) async fn request(
-    transport: &impl Transport,
+    host: &impl MembershipHost,
     (leader, url): (u64, &str),
     id: u64,
     token: Option<&str>,
@@ -61,7 +69,12 @@ pub(crate) async fn request(
     if let Some(token) = token.and_then(|token| HeaderValue::from_str(token).ok()) {
         request.headers_mut().insert(AUTHORIZATION, token);
     }
-    match transport.send(url, request, Signing::Signed, limit).await {
+    let is_certificate = token.is_none() && host.engine().shared().auth.is_enabled();
+    match host.send(url, request, Signing::Signed, limit).await {
+        // The leader wants a token, or hides another reason. The client must ask it directly.
+        Ok(response) if is_certificate && response.status() == StatusCode::INTERNAL_SERVER_ERROR => {
+            Err(Error::NotLeader.into())
+        }
         Ok(response) => decode(response.status(), response.body()),
         Err(error) => Err(ChangeError::Unforeseen(format!("{error:?}"))),
     }

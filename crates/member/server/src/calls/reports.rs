@@ -2,7 +2,7 @@
 //! other members respond with 404.
 //!
 //! The bodies are opaque here: the gRPC layer registers the function that produces a report. Reports name keys and users, so
-//! while authentication is on, a request must be signed with the cluster secret or carry a token of a user with the role root.
+//! while authentication is on, a request needs the cluster secret, a peer certificate, or a token of a user with the role root.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -114,7 +114,7 @@ pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Re
     if !names(CLUSTER_ID, member.cluster_id()) || !names(MEMBER_ID, member.id()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID or member ID mismatch");
     }
-    if !peer::is_signed(request) && !is_from_root(member, request).await {
+    if !peer::has_credentials(request) && !is_from_root(member, request).await {
         return error(StatusCode::FORBIDDEN, "a report needs the role root or the cluster secret");
     }
     let Some(reporter) = member.reports.0.get().cloned() else {

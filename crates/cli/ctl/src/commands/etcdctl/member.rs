@@ -2,6 +2,7 @@
 
 use api::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+    StatusRequest,
 };
 use go::{quote, uint};
 
@@ -98,7 +99,21 @@ pub(crate) async fn update(mut call: Call) -> Result<(), Failure> {
 pub(crate) async fn promote(mut call: Call) -> Result<(), Failure> {
     let id = id(&call)?;
     let connected = call.connect().await?;
-    let answer = connected.ask(MemberPromoteRequest { id }).await?;
+    let answer = match connected.ask(MemberPromoteRequest { id }).await {
+        // A follower cannot forward a client's certificate, and not every leader relies on its check.
+        Err(error) if error.is(api::Error::NotLeader) => {
+            let leader = connected.ask(StatusRequest {}).await?.leader;
+            let members = connected.ask(MemberListRequest { linearizable: false }).await?.members;
+            let mut urls =
+                members.into_iter().filter(|one| one.id == leader).flat_map(|one| one.client_ur_ls);
+            let url = urls.find(|url| url.starts_with("https://")).ok_or(error)?;
+            call.client(&connected.settings.at(&url))
+                .await?
+                .ask(MemberPromoteRequest { id }, connected.until)
+                .await?
+        }
+        answer => answer?,
+    };
     connected.show(&Printable::MemberPromote(id, &answer))
 }
 
