@@ -8,7 +8,8 @@ use crate::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::etcdserverpb::request_op::Request;
 use crate::etcdserverpb::{
-    Compare, DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    CompactionRequest, Compare, DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest,
 };
 
 /// Fields in protobuf's text format, which leaves out zeros.
@@ -100,6 +101,11 @@ pub fn delete_range(request: &DeleteRangeRequest) -> String {
         .0
 }
 
+/// A compaction.
+pub fn compaction(request: &CompactionRequest) -> String {
+    Fields::default().number("revision", request.revision).flag("physical", request.physical).0
+}
+
 /// A transaction with its operations.
 pub fn txn(request: &TxnRequest) -> String {
     let list = |operations: &[RequestOp]| operations.iter().map(operation).collect::<Vec<_>>().join(" ");
@@ -167,12 +173,7 @@ fn command(request: &InternalRaftRequest) -> String {
         txn: txn,
         range: range,
         delete_range: delete_range,
-        compaction: |compaction| {
-            Fields::default()
-                .number("revision", compaction.revision)
-                .flag("physical", compaction.physical)
-                .0
-        },
+        compaction: compaction,
         lease_grant: |grant| format!("ttl:{}-second id:{:016x}", grant.ttl, grant.id),
         lease_revoke: |revoke| format!("id:{:016x}", revoke.id),
         lease_checkpoint: |checkpoint| format!("checkpoints:{}", checkpoint.checkpoints.len()),
@@ -193,7 +194,10 @@ fn command(request: &InternalRaftRequest) -> String {
         auth_role_add: |request| format!("name:{}", request.name),
         auth_role_delete: |request| format!("role:{}", request.role),
         auth_role_get: |request| format!("role:{}", request.role),
-        auth_role_grant_permission: |request| format!("name:{}", request.name),
+        auth_role_grant_permission: |request| {
+            let kind = request.perm.as_ref().map_or("?", |perm| perm.perm_type().as_str_name());
+            format!("name:{} permType:{kind}", request.name)
+        },
         auth_role_revoke_permission: |request| format!("role:{}", request.role),
         auth_enable: |_| String::new(),
         auth_disable: |_| String::new(),

@@ -129,6 +129,7 @@ impl Object {
                 OperationKind::Put => "put",
                 OperationKind::Delete => "delete",
                 OperationKind::Watch => "watch",
+                OperationKind::Named => "",
             },
         );
         self.key("key", key);

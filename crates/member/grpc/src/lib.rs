@@ -15,7 +15,7 @@
 //! | `cluster`, `maintenance`, `inspect` | membership, maintenance, and Cairn's own Inspect service |
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `incoming`, `outgoing` | reading and inflating requests, and the memory budget for bytes on the way in and out |
-//! | `record`, `load`, `stats` | the access log, `cairn top`, and the log of slow calls; `ports::calls` counts |
+//! | `record`, `named_keys`, `load`, `stats` | the access log, `cairn top`, and the log of slow calls; `ports::calls` counts |
 //! | `trace`, `otlp` | traces, and their export to a collector |
 
 mod access;
@@ -35,6 +35,7 @@ mod load;
 mod long_response;
 mod maintenance;
 mod messages;
+mod named_keys;
 mod otlp;
 mod outgoing;
 mod record;

@@ -292,7 +292,7 @@ impl Slot {
                 OperationKind::Put | OperationKind::Delete => one.writes = 1,
                 OperationKind::Range if operation.range_end.is_empty() => one.reads = 1,
                 OperationKind::Range => one.lists = 1,
-                OperationKind::Watch => {}
+                OperationKind::Watch | OperationKind::Named => {}
             }
             self.keys[0].add(&operation.key[..operation.key.len().min(KEY_BYTES)], one);
             counts += one;

@@ -12,7 +12,7 @@ use admission::Connection;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{TxnResponse, WatchCreateRequest};
 use api::raft_request::Op;
-use api::{MethodKind, loggable};
+use api::{Method, MethodKind, loggable};
 use apply::{Body, Reply};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::{Mutex, MutexGuard};
@@ -94,10 +94,8 @@ impl CallRecord {
         let Some(log) = self.observers().log.as_ref().filter(|log| log.level == AccessLevel::All) else {
             return;
         };
-        let operation = KeyOperation {
-            range_end: create.range_end.clone(),
-            ..KeyOperation::on(OperationKind::Watch, create.key.clone())
-        };
+        let operation =
+            KeyOperation::on_range(OperationKind::Watch, create.key.clone(), create.range_end.clone());
         let user = self.details.lock().user.clone();
         (log.write)(&AccessEntry {
             operations: &[operation],
@@ -145,8 +143,10 @@ impl CallRecord {
         }
     }
 
-    fn is_wanted(&self, level: AccessLevel, details: &CallDetails) -> bool {
+    fn is_wanted(&self, level: AccessLevel, details: &CallDetails, end: &CallEnd) -> bool {
         level == AccessLevel::All
+            || matches!(self.caller.method, Method::Snapshot | Method::BackUp)
+            || end.error == api::Error::AuthFailed.message()
             || match &details.operations[..] {
                 [] => self.caller.method.writes() && !details.only_read,
                 operations => operations.iter().any(KeyOperation::is_write),
@@ -200,8 +200,11 @@ impl CallObserver for CallRecord {
                 let mut details = self.details();
                 details.bytes += entry.len();
                 details.revision = reply.map_or(0, |reply| reply.revision);
-                // Requests for keys have their operations instead.
-                if self.is_logged() && !matches!(op, Op::Put | Op::DeleteRange | Op::Txn) {
+                // Requests for keys have their operations instead. The entry of a compaction may only raise a floor.
+                if self.is_logged()
+                    && !matches!(op, Op::Put | Op::DeleteRange | Op::Txn)
+                    && self.caller.method != Method::Compact
+                {
                     details.request = loggable::command_in(entry);
                 }
                 drop(details);
@@ -260,11 +263,11 @@ impl Drop for CallRecord {
     fn drop(&mut self) {
         let (Some(log), Some(end)) = (&self.observers().log, self.end.get()) else { return };
         let details = self.details.lock();
-        if self.is_wanted(log.level, &details) {
+        if self.is_wanted(log.level, &details, end) {
             (log.write)(&AccessEntry {
                 took: end.took,
                 user: &details.user,
-                operations: &details.operations,
+                operations: if details.operations.is_empty() { &details.named } else { &details.operations },
                 lease: details.lease,
                 revision: details.revision,
                 request: &details.request,

@@ -28,7 +28,7 @@ use crate::record::{CallRecord, Observers};
 use crate::reflection::{self, Reflection};
 use crate::segments::PREFIX;
 use crate::trace::Tracer;
-use crate::{compressed, rpcs, status};
+use crate::{compressed, named_keys, rpcs, status};
 
 /// All services of a member. Clones share them.
 #[derive(Clone)]
@@ -243,7 +243,12 @@ impl Handlers {
         if caller.requires_leader && !leader::is_there(member).await {
             return Err(Etcd::NoLeader.into());
         }
-        service::access::admit(member, call).await.map_err(status::of)?;
+        let find_keys = self.observers.log.as_ref().and_then(|_| named_keys::finder(call.method));
+        let admitted = match service::access::admit(member, call).await.map_err(status::of) {
+            // A refused request is read only for the access log.
+            Err(refusal) if find_keys.is_none() => return Err(refusal),
+            admitted => admitted,
+        };
         let mut input = rpc.input.take().expect("a call is dispatched once");
         let short = match &mut input {
             RpcInput::Grpc(body) if caller.encoding.is_none() => incoming::take_short(call.method, body),
@@ -255,6 +260,10 @@ impl Handlers {
                 .await
                 .map(|(requests, memory)| (requests, Some(memory)))?,
         };
+        if let (Some(find), RequestMessages::One(request)) = (find_keys, &requests) {
+            call.record(|details| details.named = find(request.clone()).into_iter().collect());
+        }
+        admitted?;
         rpcs::call(self, call, record, requests).await
     }
 

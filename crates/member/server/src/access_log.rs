@@ -24,7 +24,7 @@ use service::operations::{KeyOperation, OperationKind};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AccessLevel {
-    /// What changes something, and what was refused and would have.
+    /// What changes something, and what was refused and would have. Also snapshots and wrong passwords.
     #[default]
     Write,
     /// Every call.

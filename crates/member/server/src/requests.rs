@@ -224,7 +224,7 @@ impl ServiceHost for Member {
     }
 
     async fn verify_password(&self, password: String, hash: Option<String>) -> Result<bool, Error> {
-        self.verify_password_in_turn(None, password, hash).await
+        self.verify_password_in_turn(None, password, hash, || ()).await
     }
 
     async fn verify_password_in_turn(
@@ -232,12 +232,13 @@ impl ServiceHost for Member {
         client: Option<std::net::SocketAddr>,
         password: String,
         hash: Option<String>,
+        on_wrong: impl FnOnce() + Send + 'static,
     ) -> Result<bool, Error> {
         let cost = |store: &auth::Store| {
             store.password_hashes().filter_map(|hash| cost_of(str::from_utf8(hash).ok()?)).max()
         };
         let highest_cost = self.auth().read(cost).unwrap_or(0);
-        self.passwords.verify(client, password, hash, highest_cost).await
+        self.passwords.verify(client, password, hash, highest_cost, on_wrong).await
     }
 
     fn fill_random(&self, bytes: &mut [u8]) -> bool {

@@ -154,6 +154,21 @@ pub(crate) fn allow(host: &impl ServiceHost, caller: &Caller, needs: &[Need<'_>]
     permission::check(&host.shared().auth, &host.shared().lessor, caller, needs)
 }
 
+/// Checks the permissions of a write before a limit that depends on stored keys, whose refusal would reveal them. The check in the
+/// log still decides whether the write is applied.
+pub(crate) async fn allow_before_limit(
+    host: &impl ServiceHost,
+    call: &Call,
+    needs: &[Need<'_>],
+) -> Result<(), Error> {
+    if allow(host, &caller(host, call)?, needs).is_err() {
+        // The permission may have been granted through another member.
+        Box::pin(host.read_index()).await?;
+        allow(host, &caller(host, call)?, needs)?;
+    }
+    Ok(())
+}
+
 /// Checks that a caller may compact: it has the role `root`, or a tenant with a floor of its own.
 pub(crate) fn allow_compaction(
     host: &impl ServiceHost,
@@ -192,12 +207,7 @@ pub async fn require_root_locally(
     if user.is_empty() || !auth.is_enabled() {
         return Ok(allow(host, &caller(host, call)?, &[Need::Root])?);
     }
-    let (revision, hash) = auth.read(|store| (store.revision(), store.password_hash(user)));
-    let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
-    let address = call.observer.as_ref().and_then(|observer| observer.address());
-    if !host.verify_password_in_turn(address, password, hash).await? {
-        return Err(auth::Error::AuthFailed.into());
-    }
+    let revision = crate::users::check_password(host, call, user, &password).await?;
     call.record(|details| user.clone_into(&mut details.user));
     Ok(allow(host, &Caller { user: user.to_owned(), revision }, &[Need::Root])?)
 }

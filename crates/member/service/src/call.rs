@@ -83,13 +83,15 @@ pub struct CallDetails {
     pub user: String,
     /// The operations on keys, in order.
     pub operations: SmallVec<[KeyOperation; 1]>,
+    /// The keys that the request names. The access log has them if there are no `operations`.
+    pub named: Box<[KeyOperation]>,
     /// The bytes of keys and values that were sent or returned.
     pub bytes: usize,
     /// The lease that was granted or revoked.
     pub lease: i64,
     /// The revision of the response.
     pub revision: i64,
-    /// The request as text, if it names no keys.
+    /// The request as text, if it has no operations.
     pub request: String,
     /// Whether a method that can write has only read.
     pub only_read: bool,
@@ -116,6 +118,12 @@ impl Call {
     /// The observer, except inside a lock or an election: waiting takes many reads, so those record only their writes.
     pub(crate) fn direct_observer(&self) -> Option<&dyn CallObserver> {
         self.observer.as_deref().filter(|_| self.identity.is_none())
+    }
+
+    /// The client's address, for the server log. That of a Unix socket is `@`, as in Go.
+    pub fn remote(&self) -> String {
+        let address = self.observer.as_ref().and_then(|observer| observer.address());
+        address.map_or("@".to_owned(), |address| address.to_string())
     }
 
     /// Records details, if the call is observed.

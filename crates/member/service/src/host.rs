@@ -118,14 +118,20 @@ pub trait ServiceHost: Consensus + Clock {
         hash: Option<String>,
     ) -> impl Future<Output = Result<bool, engine::Error>> + Send;
 
-    /// As [`ServiceHost::verify_password`], for a host at which the connections of `client` addresses take turns.
+    /// As [`ServiceHost::verify_password`], for a host at which the connections of `client` addresses take turns. `on_wrong` runs
+    /// where the password is checked, so that a client cannot avoid it by canceling a slow login.
     fn verify_password_in_turn(
         &self,
         _client: Option<SocketAddr>,
         password: String,
         hash: Option<String>,
+        on_wrong: impl FnOnce() + Send + 'static,
     ) -> impl Future<Output = Result<bool, engine::Error>> + Send {
-        self.verify_password(password, hash)
+        futures_util::FutureExt::inspect(self.verify_password(password, hash), |is_right| {
+            if *is_right == Ok(false) {
+                on_wrong();
+            }
+        })
     }
 
     /// Fills `bytes` with unpredictable values. False if there are none.

@@ -177,6 +177,9 @@ impl CheckedTxn {
 
 async fn run_txn(host: &impl ServiceHost, call: &Call, txn: CheckedTxn) -> Result<KvReply, Error> {
     let CheckedTxn { mut request, operations, estimate } = txn;
+    if let Some(observer) = call.direct_observer().filter(|observer| observer.is_logged()) {
+        observer.details().named = operations::named_by(&request).into();
+    }
     let reads_history = estimate.is_ok() && floors::rename_in_txn(host, call, &mut request);
     let admit = |estimate: Estimate| {
         let length = || request.encoded_len() + estimate.count * cost::OPERATION_BYTES / 4;
@@ -211,6 +214,7 @@ async fn check_memory(
     if flow::check_txn(host, estimate, kept).is_ok() {
         return Ok(estimate);
     }
+    access::allow_before_limit(host, call, &permission::txn(request)).await?;
     let flow = Box::new(Flow::of(host, call, cost::first_key(request)));
     let counted = Box::new((host.shared().store.clone(), request.clone(), call.memory.clone()));
     let count = move || {
@@ -316,6 +320,7 @@ pub async fn compact(
     call: &Call,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Error> {
+    call.record(|details| details.request = format!("compaction:<{}>", api::loggable::compaction(&request)));
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     let (cluster, caller) = (host.shared().cluster.get(), access::caller(host, call)?);
     access::allow_compaction(host, &cluster, &caller)?;

@@ -31,12 +31,19 @@ pub enum OperationKind {
     Put,
     Delete,
     Watch,
+    /// The request only names the keys, as a comparison or a permission does.
+    Named,
 }
 
 impl KeyOperation {
     /// An operation on one key.
     pub fn on(kind: OperationKind, key: Bytes) -> Self {
         Self { kind, key, range_end: Bytes::new(), deleted: 0, revision: 0, bytes: 0 }
+    }
+
+    /// An operation on a key and a range end, as in a request.
+    pub fn on_range(kind: OperationKind, key: Bytes, range_end: Bytes) -> Self {
+        Self { range_end, ..Self::on(kind, key) }
     }
 
     /// Whether it created a revision, if it was executed.
@@ -52,18 +59,29 @@ impl KeyOperation {
 
 /// A range as an operation.
 pub(crate) fn range(request: &RangeRequest) -> KeyOperation {
-    KeyOperation {
-        range_end: request.range_end.clone(),
-        ..KeyOperation::on(OperationKind::Range, request.key.clone())
-    }
+    KeyOperation::on_range(OperationKind::Range, request.key.clone(), request.range_end.clone())
 }
 
 /// A deletion as an operation.
 pub(crate) fn delete(request: &DeleteRangeRequest) -> KeyOperation {
-    KeyOperation {
-        range_end: request.range_end.clone(),
-        ..KeyOperation::on(OperationKind::Delete, request.key.clone())
+    KeyOperation::on_range(OperationKind::Delete, request.key.clone(), request.range_end.clone())
+}
+
+/// The keys of a transaction's comparisons and of both branches.
+pub(crate) fn named_by(txn: &TxnRequest) -> Vec<KeyOperation> {
+    let named =
+        |key: &Bytes, end: &Bytes| KeyOperation::on_range(OperationKind::Named, key.clone(), end.clone());
+    let mut all = Vec::from_iter(txn.compare.iter().map(|compare| named(&compare.key, &compare.range_end)));
+    for request in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
+        match request {
+            Request::RequestRange(range) => all.push(named(&range.key, &range.range_end)),
+            Request::RequestPut(put) => all.push(named(&put.key, &Bytes::new())),
+            Request::RequestDeleteRange(delete) => all.push(named(&delete.key, &delete.range_end)),
+            Request::RequestTxn(nested) => all.extend(named_by(nested)),
+        }
     }
+    all.dedup();
+    all
 }
 
 /// The operations of a transaction without values, from before it is proposed. Its response shows which were executed.

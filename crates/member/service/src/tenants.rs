@@ -27,9 +27,9 @@ use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{PutRequest, TxnRequest};
 use api::key_range::KeyRange;
 use api::mvccpb::KeyValue;
-use apply::Shared;
 use apply::quota::RECORD_NUMBERS;
 use apply::tenancy::{Tenant, Tenants};
+use apply::{Shared, permission};
 use mvcc::Store;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use prost::Message as _;
@@ -134,6 +134,16 @@ pub(crate) enum Write<'a> {
 }
 
 impl Write<'_> {
+    fn has_tenant(self, shared: &Shared) -> bool {
+        let mut is_found = false;
+        shared.cluster.read(|cluster| {
+            self.visit_puts(&mut |put| {
+                is_found |= cluster.tenancy.tenants().containing(&put.key).next().is_some()
+            });
+        });
+        is_found
+    }
+
     fn visit_puts(self, visit: &mut impl FnMut(&PutRequest)) {
         match self {
             Write::Put(put) => visit(put),
@@ -152,6 +162,13 @@ pub(crate) async fn admit(
     call: &Call,
     write: Write<'_>,
 ) -> Result<Reservation, Error> {
+    if host.shared().auth.is_enabled() && write.has_tenant(host.shared()) {
+        let needs = match write {
+            Write::Put(put) => permission::put(put),
+            Write::Txn(txn) => permission::txn(txn),
+        };
+        access::allow_before_limit(host, call, &needs).await?;
+    }
     if let Ok(reservation) = reserve(host, call, write, Duration::ZERO, false) {
         return Ok(reservation);
     }

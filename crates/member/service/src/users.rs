@@ -8,7 +8,7 @@ use api::etcdserverpb::{self as pb, InternalAuthenticateRequest, ResponseHeader}
 use api::limits::NAME_BYTES;
 use api::raft_request::Command;
 use apply::permission::Need;
-use apply::{AuthReply, Body, Rejection};
+use apply::{AuthReply, Body};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join;
@@ -159,21 +159,35 @@ pub async fn authenticate(
 ) -> Result<pb::AuthenticateResponse, Error> {
     let pb::AuthenticateRequest { name, password } = request;
     call.record(|details| details.request = format!("authenticate:<name:{name}>"));
-    let address = call.observer.as_ref().and_then(|observer| observer.address());
     let _in_flight = flow::admit_call(host, call, b"", || name.len() + password.len())?;
-    let response = log_in(host, call, address, &name, &password).await;
-    if let Err(Error::Rejected(Rejection::Auth(auth::Error::AuthFailed))) = &response {
-        // Go's name for the client of a Unix socket.
-        let remote = address.map_or("@".to_owned(), |address| address.to_string());
-        tracing::warn!(user = name, "remote-addr" = remote, "invalid authentication was requested");
+    log_in(host, call, &name, &password).await
+}
+
+/// Checks a password against the users that this process has, and returns their revision. Logs a wrong one.
+pub(crate) async fn check_password(
+    host: &impl ServiceHost,
+    call: &Call,
+    user: &str,
+    password: &str,
+) -> Result<u64, Error> {
+    let (revision, hash) = host.shared().auth.read(|store| (store.revision(), store.password_hash(user)));
+    let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
+    let address = call.observer.as_ref().and_then(|observer| observer.address());
+    let (user, remote) = (user.to_owned(), call.remote());
+    let log = move || tracing::warn!(user, "remote-addr" = remote, "invalid authentication was requested");
+    let is_right = host.verify_password_in_turn(address, password.to_owned(), hash, log).await;
+    if is_right == Err(engine::Error::TooManyRequests) {
+        flow::Flow::of(host, call, b"").count_refusal(admission::Resource::Calls);
     }
-    response
+    if !is_right? {
+        return Err(auth::Error::AuthFailed.into());
+    }
+    Ok(revision)
 }
 
 async fn log_in(
     host: &impl ServiceHost,
     call: &Call,
-    address: Option<std::net::SocketAddr>,
     name: &str,
     password: &str,
 ) -> Result<pb::AuthenticateResponse, Error> {
@@ -187,15 +201,7 @@ async fn log_in(
         if !auth.is_enabled() {
             return Err(auth::Error::NotEnabled.into());
         }
-        let (checked, hash) = auth.read(|store| (store.revision(), store.password_hash(name)));
-        let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
-        let is_right = host.verify_password_in_turn(address, password.to_owned(), hash).await;
-        if is_right == Err(engine::Error::TooManyRequests) {
-            flow::Flow::of(host, call, b"").count_refusal(admission::Resource::Calls);
-        }
-        if !is_right? {
-            return Err(auth::Error::AuthFailed.into());
-        }
+        let checked = check_password(host, call, name, password).await?;
         let simple_token = tokens.letters(|bytes| host.fill_random(bytes)).ok_or(engine::Error::Stopped)?;
         let request =
             InternalAuthenticateRequest { name: name.to_owned(), password: String::new(), simple_token };

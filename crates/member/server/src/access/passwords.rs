@@ -146,12 +146,17 @@ impl Passwords {
         password: String,
         hash: Option<String>,
         costliest: u32,
+        on_wrong: impl FnOnce() + Send + 'static,
     ) -> Result<bool, Error> {
         let ceiling = self.cost.max(costliest);
         let verified = hash.as_deref().map(|hash| self.verified.of(hash)).unwrap_or_default();
         self.run(client, move || {
             let matches = |hash: &str| bcrypt::verify(&password, hash).unwrap_or(false);
-            verified.check(&password, || compare(hash.as_deref(), ceiling, matches))
+            let is_right = verified.check(&password, || compare(hash.as_deref(), ceiling, matches));
+            if !is_right {
+                on_wrong();
+            }
+            is_right
         })
         .await
     }
@@ -274,6 +279,15 @@ mod tests {
     }
 
     #[test]
+    fn a_wrong_password_is_reported_although_nobody_reads_the_result() {
+        let (passwords, (report, reported)) = (Passwords::new(4), std::sync::mpsc::channel());
+        let login =
+            std::pin::pin!(passwords.verify(None, "guess".into(), None, 4, move || report.send(()).unwrap()));
+        let _ = login.poll(&mut std::task::Context::from_waker(std::task::Waker::noop()));
+        reported.recv().unwrap();
+    }
+
+    #[test]
     fn only_the_right_password_matches_its_hash() {
         let passwords = Passwords::new(4);
         let hash = wait(passwords.hash("secret".into(), None)).unwrap();
@@ -290,7 +304,7 @@ mod tests {
             ("", Some("$2a$04$..CmCwVQ5bk9nRFKPjUjIe".to_owned()), false),
         ] {
             assert_eq!(
-                wait(passwords.verify(None, password.into(), hash.clone(), 5)),
+                wait(passwords.verify(None, password.into(), hash.clone(), 5, || ())),
                 Ok(is_right),
                 "{hash:?}"
             );
@@ -312,7 +326,7 @@ mod tests {
         // bcrypt would reject it.
         let hash = dummy_hash(4);
         passwords.verified.of(&hash).check("secret", || true);
-        let log_in = || wait(passwords.verify(None, "secret".into(), Some(hash.clone()), 4));
+        let log_in = || wait(passwords.verify(None, "secret".into(), Some(hash.clone()), 4, || ()));
         while passwords.shared.state.lock().add(None, Box::new(|| false)).is_ok() {}
         assert_eq!(log_in(), Err(Error::TooManyRequests));
         passwords.shared.state.lock().clear();
