@@ -7,7 +7,7 @@ use tests::{Cluster, Plan, System, wait_for};
 use crate::commands::{printed_after, run};
 
 /// A busy machine must not make a member count as silent.
-const PATIENT: &str = "--command-timeout 1m --dial-timeout 1m";
+pub(crate) const PATIENT: &str = "--command-timeout 1m --dial-timeout 1m";
 
 /// The commands that only read, each with a part of its output.
 const READS: [(&str, &str); 8] = [

@@ -4,6 +4,7 @@
 //! right results.
 #![allow(clippy::unwrap_used)]
 
+mod access;
 mod backup;
 mod commands;
 mod commands_secured;

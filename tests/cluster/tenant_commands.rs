@@ -110,6 +110,120 @@ async fn set_changes_only_the_users_and_roles_that_differ() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn set_grants_only_what_its_flags_ask_for() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let cairn = at(server.endpoint());
+    let all = "--prefix /shop/ --quota 1MiB --user shop";
+    let set = |flags: &str| cairn(&format!("tenant set shop {flags}"));
+    let role = || cairn("role get tenant-shop")?.ok();
+    set(all)?.ok()?;
+    let writable = role()?;
+    for (withdrawal, note) in [
+        ("user delete shop", "does not exist"),
+        ("user revoke-role shop tenant-shop", "lacks role"),
+        ("role delete tenant-shop", "lacks role"),
+        ("role revoke-permission tenant-shop /shop/ --prefix", "lacks the permission"),
+    ] {
+        cairn(withdrawal)?.ok()?;
+        let revision = auth_revision(cairn("auth status")?)?;
+        for flags in ["", "--quota 2MiB", "--write-rate 1MiB", "--prefix /shop/"] {
+            let ran = set(flags)?;
+            assert_eq!(auth_revision(cairn("auth status")?)?, revision, "{withdrawal}, {flags}");
+            ensure!(ran.code == 0 && ran.err.contains(note), "{ran:?}");
+        }
+        for flags in ["--prefix /store/", "--prefix /shop/"] {
+            ensure!(set(flags)?.err.contains(note), "{withdrawal}, {flags}");
+        }
+        set("--user shop")?.ok()?;
+        ensure!(role()? == writable && cairn("user get shop")?.ok()?.contains("tenant-shop"));
+    }
+    for kind in ["readwrite", "read"] {
+        cairn(&format!("role grant-permission tenant-shop {kind} /shop/ --prefix"))?.ok()?;
+        let before = role()?;
+        for (flags, path) in [
+            ("--quota 3MiB", "/shop"),
+            (all, "/shop"),
+            ("--user ann", "/shop"),
+            ("--prefix /store/ --user bob", "/store"),
+            ("--prefix /shop/inner/", "/shop/inner"),
+            ("--prefix /shop/", "/shop"),
+        ] {
+            set(flags)?.ok()?;
+            assert_eq!(
+                role()?,
+                before.replace("/shop/", &format!("{path}/")).replace("/shop0", &format!("{path}0"))
+            );
+        }
+    }
+    // A role that is narrowed to a part of the prefix is not widened.
+    cairn("role revoke-permission tenant-shop /shop/ --prefix")?.ok()?;
+    cairn("role grant-permission tenant-shop read /shop/public")?.ok()?;
+    let narrowed = role()?;
+    set(all)?.ok()?;
+    assert_eq!(role()?, narrowed);
+    // The user of a removed tenant gains nothing from a new one with that name.
+    cairn("tenant remove shop")?.ok()?;
+    set("--prefix /shop/ --quota 1MiB")?.ok()?;
+    set("--user ann")?.ok()?;
+    ensure!(!cairn("user get shop")?.ok()?.contains("tenant-shop"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_without_authentication_are_only_a_warning() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &["--bcrypt-cost=4"])?;
+    let cairn = at(server.endpoint());
+    let warning = "authentication is off";
+    ensure!(!cairn("status")?.ok()?.contains(warning));
+    cairn("user add root:secret")?.ok()?;
+    ensure!(cairn("status")?.ok()?.contains(warning));
+    let findings: Vec<Value> = serde_json::from_str(&cairn("check cluster -w json")?.out)?;
+    ensure!(
+        findings.iter().any(|one| one["ok"] == true && one.to_string().contains(warning)),
+        "{findings:?}"
+    );
+    cairn("auth enable")?.ok()?;
+    ensure!(!cairn("status --user root:secret")?.ok()?.contains(warning));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_reveal_no_key_to_a_caller_without_permission() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let flags = ["--bcrypt-cost=4", "--memory-limit=256MiB"];
+    let server = Server::start(directory.path(), &flags)?;
+    let cairn = at(server.endpoint());
+    let mut client = server.client().await?;
+    for number in 0..100 {
+        client.put(format!("/shop/{number}"), vec![0; 1 << 20], None).await?;
+    }
+    for line in
+        ["tenant set shop --prefix /shop/ --quota 20kB", "user add root:a", "user add ann:a", "auth enable"]
+    {
+        cairn(line)?.ok()?;
+    }
+    for (user, errors) in [
+        (None, ["user name is empty"; 2]),
+        (Some(("ann", "a")), ["permission denied"; 2]),
+        (Some(("root", "a")), ["space exceeded", "memory"]),
+    ] {
+        let mut client = tests::connect_as(user, &[server.endpoint()], tests::TIMEOUT).await?;
+        let touch =
+            |number| TxnOp::put(format!("/shop/{number}"), "", Some(PutOptions::new().with_ignore_value()));
+        for (error, expected) in [
+            (client.put("/shop/new", "", None).await.err(), errors[0]),
+            (client.txn(Txn::new().or_else([TxnOp::put("/shop/new", "", None)])).await.err(), errors[0]),
+            (client.txn(Txn::new().and_then(Vec::from_iter((0..100).map(touch)))).await.err(), errors[1]),
+        ] {
+            ensure!(format!("{error:?}").contains(expected), "{user:?}: {error:?}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_input_changes_nothing() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(&directory.path().join("data"), &[])?;
