@@ -115,7 +115,9 @@ impl MemberAnswer {
                 None => endpoints::answer(&self.0.member, &self.0.probe_metrics, request).await,
             },
         };
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        // After a successful preflight request, any page could send gRPC as the user of the browser's certificate.
+        let is_grpc_path = api::Method::from_path(request.uri().path()).is_some();
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS && !is_grpc_path {
             access.set_headers(origin.as_ref(), response.headers_mut());
         }
         response
