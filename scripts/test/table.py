@@ -199,7 +199,7 @@ SUITES = {
                    paths="scripts/kubernetes/ scripts/install/helm docs/reference/alerts.yml"),
     "client": Suite(RUST, [Step(Tests("client"), 0.4, LIGHT)], [Step(Tests("client"), 0.5, LIGHT, variables=THREE)],
                     paths="crates/member/grpc/ crates/state/lease/"),
-    "clients": Suite(["clients"], [Step("scripts/test/clients", 0.2, LIGHT)],
+    "clients": Suite(["clients"], [Step("scripts/test/clients", 0.7, LIGHT)],
                      paths="proto/ crates/member/grpc/ crates/member/web/src/ crates/net/ports/"),
     "cluster": Suite(RUST, [
         Step(Tests("cluster", MAIN_JOB), 2.5, 1, "main", ci=True),

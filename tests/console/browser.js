@@ -8,7 +8,7 @@ import { chromium } from 'playwright-core';
 import { ALONE, BINARY, base64 } from './members.js';
 
 /** The longest wait for anything, in milliseconds. Beside other suites on two cores, opening a page can take 20 s. */
-const TIMEOUT = 120_000;
+export const TIMEOUT = 120_000;
 export const WIDE = { width: 1280, height: 860 };
 export const NARROW = { width: 360, height: 740 };
 

@@ -9,7 +9,20 @@ import { connect } from 'node:http2';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { test } from 'node:test';
-import { browser, enableAuth, NARROW, names, paste, picture, pictures, sees, signIn, visit, WIDE } from './browser.js';
+import {
+  browser,
+  enableAuth,
+  NARROW,
+  names,
+  paste,
+  picture,
+  pictures,
+  sees,
+  signIn,
+  TIMEOUT,
+  visit,
+  WIDE,
+} from './browser.js';
 import { BINARY, base64, cluster, freePorts, replica } from './members.js';
 import { COMPRESSED, networkPolicy, pod, secret } from './objects.js';
 
@@ -676,7 +689,12 @@ test('the console works behind a proxy with basic authentication and a path', as
   assert.equal(report.status, 403, 'without a token, the peer port gives no report');
 });
 
-test('a client certificate signs its user in', async (t) => {
+/**
+ * A member with users, and a second port that requires client certificates.
+ * @param {import('node:test').TestContext} t
+ * @param {string[]} flags
+ */
+async function withCertificates(t, ...flags) {
   const dir = await mkdtemp(join(tmpdir(), 'cairn-certificates-'));
   t.after(() => rm(dir, { recursive: true }));
   for (const words of [['server'], ['client', 'root'], ['client', 'ann']])
@@ -685,12 +703,66 @@ test('a client certificate signs its user in', async (t) => {
   const [member] = await cluster(t, 1, (url) => [
     `--listen-client-urls=${url},${origin}`,
     ...[`--cert-file=${dir}/server.crt`, `--key-file=${dir}/server.key`, `--trusted-ca-file=${dir}/ca.crt`],
-    ...['--client-cert-auth', '--bcrypt-cost=4'],
+    ...['--client-cert-auth', '--bcrypt-cost=4', ...flags],
   ]);
   await enableAuth(member);
+  const browserOf = (/** @type {string} */ user) => ({
+    clientCertificates: [{ origin, certPath: `${dir}/${user}.crt`, keyPath: `${dir}/${user}.key` }],
+    ignoreHTTPSErrors: true,
+  });
+  return { origin, browserOf };
+}
+
+test('a foreign page gains nothing from a certificate of --json-cert-users', async (t) => {
+  const { origin, browserOf } = await withCertificates(t, '--json-cert-users=root');
+  const stranger = createServer((_, response) => response.setHeader('Content-Type', 'text/html').end('<p>Hello</p>'));
+  await once(stranger.listen(0, '127.0.0.1'), 'listening');
+  t.after(() => stranger.close());
+  const { port } = /** @type {import('node:net').AddressInfo} */ (stranger.address());
+  const context = await browser.newContext(browserOf('root'));
+  t.after(() => context.close());
+  context.setDefaultTimeout(TIMEOUT);
+  const page = await context.newPage();
+  await page.goto(`http://localhost:${port}`);
+  const put = { url: `${origin}/v3/kv/put`, body: JSON.stringify({ key: base64('json') }) };
+
+  await page.evaluate(async ({ url, body }) => {
+    for (const mode of /** @type {const} */ (['cors', 'no-cors']))
+      await fetch(url, { method: 'POST', body, mode, credentials: 'include', referrerPolicy: 'no-referrer' }).catch(
+        () => {},
+      );
+    document.body.innerHTML = `<iframe name=result></iframe>
+      <form method=post enctype=text/plain target=result action=${url}><input name='${body}'></form>`;
+    document.forms[0].submit();
+  }, put);
+  await page.frameLocator('iframe').getByText('CommonName of client').waitFor();
+  const socket = await page.evaluate(
+    (url) =>
+      new Promise((resolve) => {
+        const socket = new WebSocket(url.replace('http', 'ws'));
+        socket.onopen = () => resolve('open');
+        socket.onerror = () => resolve('refused');
+      }),
+    put.url,
+  );
+  assert.equal(socket, 'refused');
+  await page.evaluate(async (url) => {
+    for (const type of ['application/grpc', 'application/grpc, text/plain'])
+      await fetch(url, { method: 'POST', headers: { 'Content-Type': type }, body: '\0\0\0\0\x06\n\x04grpc' }).catch(
+        () => {},
+      );
+  }, `${origin}/etcdserverpb.KV/Put`);
+
+  // Outside of a page, the same certificate is root.
+  const data = { key: base64('\0'), range_end: base64('\0') };
+  const all = await context.request.post(`${origin}/v3/kv/range`, { data });
+  assert.deepEqual([all.status(), (await all.json()).kvs], [200, undefined]);
+});
+
+test('a client certificate signs its user in', async (t) => {
+  const { origin, browserOf } = await withCertificates(t);
   const open = async (/** @type {string} */ user) => {
-    const clientCertificates = [{ origin, certPath: `${dir}/${user}.crt`, keyPath: `${dir}/${user}.key` }];
-    const page = await visit(t, { clientCertificates, ignoreHTTPSErrors: true });
+    const page = await visit(t, browserOf(user));
     await page.goto(`${origin}/console/#cluster`);
     await sees(page, `${user} (certificate)`);
     return page;

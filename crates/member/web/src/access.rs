@@ -88,6 +88,17 @@ impl Access {
     }
 }
 
+/// Whether a browser has sent a request. Pages can neither set nor remove these headers.
+pub(crate) fn is_from_browser(request: &Request<()>) -> bool {
+    request.headers().contains_key(ORIGIN) || request.headers().contains_key("sec-fetch-site")
+}
+
+/// Whether a header shows that the certificate of the connection belongs to a proxy. Not every proxy adds one.
+pub(crate) fn has_proxy_header(request: &Request<()>) -> bool {
+    let mut names = request.headers().keys().map(http::HeaderName::as_str);
+    names.any(|name| matches!(name, "forwarded" | "via" | "x-real-ip") || name.starts_with("x-forwarded-"))
+}
+
 /// The origin of the page that sent a request.
 pub(crate) fn origin<B>(request: &Request<B>) -> Option<HeaderValue> {
     request.headers().get(ORIGIN).cloned()

@@ -33,6 +33,7 @@ struct Inner {
     json: Option<Json>,
     has_console: bool,
     console_writes: bool,
+    json_cert_users: Vec<String>,
 }
 
 /// The pages of a port.
@@ -54,6 +55,7 @@ impl MemberAnswer {
             json: settings.json.then(|| Json::new(limit, member.memory().budget().clone())),
             has_console: settings.json && settings.console,
             console_writes: settings.console_writes,
+            json_cert_users: settings.json_cert_users.clone(),
         };
         Self(Arc::new(inner), Pages::All)
     }
@@ -77,8 +79,14 @@ impl MemberAnswer {
     ) -> Response<Body> {
         let access = &self.0.access;
         json::rename(request);
-        let refusal =
-            if client.is_secure { self.refuse_common_name(request, client) } else { access.refuse(request) };
+        let refusal = if !client.is_secure {
+            access.refuse(request)
+        } else if self.is_certificate_login(request, client) {
+            request.extensions_mut().insert(json::CertificateIsUser);
+            None
+        } else {
+            self.refuse_common_name(request, client)
+        };
         if let Some(refusal) = refusal {
             return refusal.map(|text| Body::new(Full::new(text)));
         }
@@ -146,7 +154,20 @@ impl MemberAnswer {
         response
     }
 
-    /// Refuses a JSON request without a token, but with a certificate that names a user. That name would be ignored: users of
+    /// Whether `--json-cert-users` makes the certificate the user of a request. A browser presents its certificate for any page, and
+    /// a proxy for any client. A token decides alone, even an invalid one.
+    fn is_certificate_login(&self, request: &Request<()>, client: &Client) -> bool {
+        client
+            .common_name
+            .as_ref()
+            .is_some_and(|name| !name.is_empty() && self.0.json_cert_users.contains(name))
+            && request.uri().path().starts_with(json::PREFIX)
+            && !access::is_from_browser(request)
+            && !access::has_proxy_header(request)
+            && !json::has_token(request.headers())
+    }
+
+    /// Refuses a JSON request without a token, but with a certificate that names a user. That name would be ignored: other users of
     /// JSON need a token.
     fn refuse_common_name(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
         let has_name = client.common_name.as_ref().is_some_and(|name| !name.is_empty());
@@ -196,7 +217,8 @@ impl RequestHandler for MemberAnswer {
     }
 }
 
-/// Tells the services who sends a request, and from where. Outside the console, the certificate of a JSON request is only logged.
+/// Tells the services who sends a request, and from where. The certificate of a JSON request is only logged, unless the request
+/// has [`json::CertificateIsUser`].
 fn describe(client: &Client) -> Extensions {
     let mut extensions = Extensions::new();
     extensions.insert(client.connection.clone());

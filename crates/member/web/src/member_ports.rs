@@ -42,6 +42,9 @@ pub struct Settings {
     /// `--enable-console-writes`: whether the console can create, edit, delete and restore keys.
     #[serde(rename = "enable-console-writes")]
     pub console_writes: bool,
+    /// `--json-cert-users`: the users whose client certificates log them in below `/v3/`.
+    #[serde(rename = "json-cert-users")]
+    pub json_cert_users: Vec<String>,
 }
 
 impl Default for Settings {
@@ -53,6 +56,7 @@ impl Default for Settings {
             json: true,
             console: true,
             console_writes: false,
+            json_cert_users: Vec::new(),
         }
     }
 }

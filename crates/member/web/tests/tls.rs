@@ -30,6 +30,7 @@ use crate::common::{TIMEOUT, config};
 struct Ports {
     acceptor: Acceptor,
     client_cert_auth: bool,
+    json_cert_users: Vec<String>,
     access: Access,
     more: Vec<Listener>,
     /// The port for HTTP only.
@@ -45,6 +46,7 @@ impl Ports {
         Ports {
             acceptor,
             client_cert_auth: false,
+            json_cert_users: Vec::new(),
             access: Access::default(),
             more: Vec::new(),
             http: Vec::new(),
@@ -66,7 +68,12 @@ impl Ports {
         let mut client = self.more;
         client.push(Listener::tcp(socket, self.acceptor));
         let http2 = Http2 { keepalive_min_time: Duration::ZERO, ..Http2::default() };
-        let ports = web::Settings { http2, access: self.access, ..web::Settings::default() };
+        let ports = web::Settings {
+            http2,
+            access: self.access,
+            json_cert_users: self.json_cert_users,
+            ..web::Settings::default()
+        };
         let listeners = Listeners { client, http: self.http, metrics: self.metrics, peer: Vec::new() };
         let member = embed::start(embed::Config { ports, ..embed::Config::new(config, listeners) }).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -226,6 +233,58 @@ fn the_name_in_a_certificate_is_the_user() {
         }
         let (status, told) = ask(connect(&nobody, client).await.unwrap(), PUT, body).await;
         assert!(status == 400 && told.contains("user name is empty"), "{status} {told}");
+    });
+}
+
+#[test]
+fn a_certificate_logs_in_over_json_only_for_a_named_user_without_a_browser_proxy_or_token() {
+    use futures_util::{SinkExt as _, StreamExt as _};
+    let certificates = Certificates::new();
+    let json_cert_users = ["ann", "*", ""].map(str::to_owned).into();
+    let ports = Ports {
+        client_cert_auth: true,
+        json_cert_users,
+        ..Ports::with(Acceptor::tls(certificates.server(true)))
+    };
+    ports.open(async |address| {
+        let [root, ann, nobody] = ["root", "ann", ""].map(|name| certificates.client(Some(name)));
+        enable_auth(channel(&root, address).await).await;
+        let (permitted, other, plain) = (r#"{"key":"YQ=="}"#, r#"{"key":"Yg=="}"#, ("accept", "*/*"));
+        let guards = [
+            "origin",
+            "sec-fetch-site",
+            "forwarded",
+            "via",
+            "x-forwarded-for",
+            "x-forwarded-host",
+            "x-real-ip",
+        ];
+        let cases = [
+            (&ann, plain, permitted, "revision"),
+            (&ann, plain, other, "permission denied"),
+            (&ann, ("authorization", "wrong.1"), permitted, "invalid auth token"),
+            (&root, plain, permitted, "CommonName"),
+            (&nobody, plain, permitted, "user name is empty"),
+        ];
+        for (client, (name, value), body, expected) in
+            cases.into_iter().chain(guards.map(|name| (&ann, (name, "null"), permitted, "CommonName")))
+        {
+            let stream = async || connect(client, address).await.unwrap();
+            let (_, response) = ask(stream().await, &format!("{PUT}\r\n{name}: {value}"), body).await;
+            assert!(response.contains(expected), "{name}: {response}");
+
+            let socket =
+                tokio_websockets::ClientBuilder::from_uri(Uri::from_static("ws://localhost/v3/kv/put"));
+            let socket = socket.add_header(name.parse().unwrap(), value.parse().unwrap()).unwrap();
+            match socket.connect_on(stream().await).await {
+                Ok((mut socket, _)) => {
+                    socket.send(tokio_websockets::Message::text(body)).await.unwrap();
+                    let response = socket.next().await.unwrap().unwrap();
+                    assert!(response.as_text().unwrap().contains(expected), "{name}: {response:?}");
+                }
+                Err(error) => assert_eq!(expected, "CommonName", "{name}: {error}"),
+            }
+        }
     });
 }
 

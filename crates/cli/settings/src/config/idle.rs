@@ -8,6 +8,7 @@ pub(super) fn reason(name: &str, given: &Given) -> Option<&'static str> {
     let is_off = |switch: &str| !given.bool(switch);
     let (is_idle, reason) = match name {
         "log-rotation-config-json" => (is_off("enable-log-rotation"), "--enable-log-rotation is not given"),
+        "json-cert-users" => (is_off("client-cert-auth"), "--client-cert-auth is not given"),
         "access-log-level" => (given.text("access-log").is_empty(), "--access-log is not given"),
         "distributed-tracing-address"
         | "distributed-tracing-service-name"

@@ -263,10 +263,12 @@ pub const FLAGS: &[Flag] = &[
         "Serve the web console at /console/ on every listener that has the JSON gateway."),
     row(CAIRNS, "enable-console-writes", Bool, "false", Active,
         "Let users change keys in the console, as far as their roles allow."),
+    row(CAIRNS, "json-cert-users", List, "", Active,
+        "Users whose client certificates log them in at the JSON gateway, such as patroni. Never name the user of a proxy."),
     row(CAIRNS, "access-log", Text, "", Active,
         "Destination of the access (audit) log, which records who changed which keys: a file path, stderr, stdout or systemd/journal."),
     row(CAIRNS, "access-log-level", Choice(&["write", "all"]), "write", Active,
-        "Requests to record in the access log: write for those that change data, or all."),
+        "Requests to record in the access log: write for changes, snapshots and wrong passwords, or all."),
     row(CAIRNS, "no-takeover", Bool, "false", Active,
         "Refuse to start on an etcd data directory instead of converting it."),
 

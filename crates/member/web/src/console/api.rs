@@ -14,6 +14,7 @@ use http::{Method, Request, Response, StatusCode, Version};
 use serde_json::json;
 use server::Member;
 
+use crate::access::has_proxy_header;
 use crate::endpoints::{error, not_allowed, reply};
 use crate::json::{self, CertificateIsUser};
 
@@ -21,9 +22,6 @@ use crate::json::{self, CertificateIsUser};
 pub(crate) const PREFIX: &str = "/console/api/";
 
 const MARKER: &str = "cairn-console";
-
-/// Headers that show that the certificate of a connection belongs to a proxy.
-const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto", "x-real-ip"];
 
 /// Edits are transactions that compare the key's revision. A new key with a TTL also needs a lease, and a lock is released by
 /// revoking one.
@@ -98,10 +96,6 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
 /// use HTTP/2 over TLS, and a proxy that does so can pass gRPC too, for which its certificate counts anyway.
 fn is_direct(request: &Request<()>) -> bool {
     request.version() == Version::HTTP_2 && !has_proxy_header(request)
-}
-
-fn has_proxy_header(request: &Request<()>) -> bool {
-    PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name))
 }
 
 #[cfg(test)]

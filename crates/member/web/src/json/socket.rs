@@ -86,6 +86,12 @@ impl WebSocket {
         if let Some(connection) = request.extensions().get::<Connection>().cloned() {
             call.extensions_mut().insert(connection);
         }
+        if let Some(marker) = request.extensions().get::<super::CertificateIsUser>().copied()
+            && let Some(certificate) = request.extensions().get::<grpc::ClientCertificate>().cloned()
+        {
+            call.extensions_mut().insert(marker);
+            call.extensions_mut().insert(certificate);
+        }
         (response, Some(WebSocket { call, upgrade: hyper::upgrade::on(request) }))
     }
 
