@@ -6,7 +6,7 @@
 //!
 //! **Idea.** One pass in order needs neither a free list nor a cache. [`Writer`] takes sorted pairs and
 //! writes the tree from left to right and bottom up; [`Reader`] reads it in the same order. Both hold a few
-//! pages per level of the tree, whatever the file's size.
+//! pages per level of the tree, whatever the file's size. [`Scan`] reads the writer's output while it arrives.
 //!
 //! # The format
 //!
@@ -47,6 +47,7 @@ mod error;
 pub mod fuzzing;
 mod page;
 mod reader;
+mod scan;
 mod source;
 mod tree;
 mod walk;
@@ -54,4 +55,5 @@ mod writer;
 
 pub use error::Error;
 pub use reader::{Pair, Pairs, Reader};
+pub use scan::{REVISIONS, Scan};
 pub use writer::{Layout, MAX_KEY, MAX_VALUE, PAGE, Writer};

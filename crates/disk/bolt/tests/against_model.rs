@@ -1,7 +1,7 @@
 //! Compares written and read pairs with a map, with sizes from zero to several MiB. `KEEP=directory` keeps the files, for
 //! bbolt's own `check`.
 
-use bolt::{MAX_KEY, PAGE, Reader, Writer, digest};
+use bolt::{MAX_KEY, PAGE, REVISIONS, Reader, Scan, Writer, digest};
 use std::collections::BTreeMap;
 use std::io::{Cursor, Write};
 use testkit::Random;
@@ -127,4 +127,43 @@ fn many_small_pairs() {
     };
     reader.for_each(b"key", count).unwrap();
     assert_eq!(next, 200_000);
+}
+
+fn scan(mut file: &[u8], random: &mut Random) -> Result<Model, bolt::Error> {
+    let (mut scan, mut found) = (Scan::default(), Model::new());
+    let mut visit = |bucket: &[u8], key: &[u8], value: &[u8]| {
+        let pairs = found.entry(bucket.to_vec()).or_default();
+        assert!(pairs.last_key_value().is_none_or(|(last, _)| **last < *key));
+        pairs.insert(key.to_vec(), value.to_vec());
+        Ok::<_, bolt::Error>(())
+    };
+    while !file.is_empty() {
+        let piece;
+        (piece, file) = file.split_at(any_length(random, 100_000).min(file.len()));
+        scan.add(piece, &mut visit)?;
+    }
+    scan.finish(&mut visit).map(|()| found)
+}
+
+#[test]
+fn a_scan_finds_all_pairs_in_pieces_of_any_size_and_survives_damage() {
+    let shapes = [(0, 32), (3, 32), (40, 32), (600, 5000), (8, 2 << 20)];
+    for (seed, (rows, largest)) in (0..15).zip(shapes.into_iter().cycle()) {
+        let mut random = Random::new(seed);
+        let mut model = model(&mut random);
+        for main in 0..rows {
+            let key = [&u64::to_be_bytes(main)[..], b"_", &[0; 8], &b"t"[..random.below(2)]].concat();
+            let length = any_length(&mut random, largest);
+            model.entry(REVISIONS.to_vec()).or_default().insert(key, bytes(&mut random, length));
+        }
+        let mut file = write(&model);
+        model.retain(|_, pairs| !pairs.is_empty());
+        assert!(scan(&file, &mut random).unwrap() == model, "seed {seed}");
+        assert!(scan(&file[..file.len() - 1], &mut random).is_err(), "seed {seed}");
+        for _ in 0..4 {
+            let at = random.below(file.len() / PAGE) * PAGE + random.below(48);
+            file[at] ^= 1 << random.below(8);
+            let _ = scan(&file, &mut random);
+        }
+    }
 }
