@@ -5,7 +5,8 @@ use crate::compressed_row::{COMPRESSED_MARK, DICTIONARY_BUCKET, Verifier};
 use crate::error::{Error, failed};
 use crate::export::{ROW_BUCKET, Sink, TOMBSTONE_MARK};
 use crate::flush::{Commit, Live, NewRow, Packing};
-use crate::open::{self, Opened};
+use crate::medium::Medium;
+use crate::open;
 use crate::pace::{self, Pace};
 use crate::tables::{
     CONF_STATE, CONSISTENT_INDEX, Consistent, ROWS, Row, RowKey, STORAGE_VERSION, TERM, Table, TableOp,
@@ -15,61 +16,55 @@ use bytes::Bytes;
 use redb::{Database, ReadableDatabase as _, ReadableTableMetadata as _};
 use std::io::{Read, Seek};
 use std::sync::atomic::Ordering;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
 
 /// Maximum number of rows and entries per transaction.
 const CHUNK: usize = 16_384;
 
-/// Passes the pairs of a body to a sink.
-pub(crate) type Body<'a> = &'a mut dyn FnMut(&mut dyn Sink) -> Result<(), Error>;
+/// The thread that commits chunks. Dropping this waits for it, so that nothing writes to an abandoned store.
+struct Committer(Option<(mpsc::SyncSender<Chunk>, Thread)>);
 
-/// Writes the contents of `body`, whose position must be `at` if that is given. The last transaction writes
-/// the position `to`, so an incomplete state has none. Returns the key of the last row too.
-pub(crate) fn fill(
-    Opened { database, medium, .. }: &Opened,
-    body: Body<'_>,
-    at: Option<&Consistent>,
-    to: &Consistent,
-    options: Options,
-) -> Result<(Live, Option<RowKey>), Error> {
-    let (found, live) = open::read_position(database)?;
-    let rows = database.begin_read().map_err(failed)?.open_table(ROWS).map_err(failed)?.len();
-    if found != Consistent::default() || rows.map_err(failed)? > 0 {
-        return Err(Error::Storage("the medium for the new state is not empty".into()));
-    }
-    let (chunks, read) = mpsc::sync_channel::<Chunk>(0);
-    let pace = Pace::current();
-    std::thread::scope(|scope| {
-        let writing = scope.spawn(move || {
+type Thread = JoinHandle<Result<Live, Error>>;
+
+impl Committer {
+    fn start(database: Arc<Database>, live: Live, options: Options) -> Committer {
+        let ((chunks, read), pace) = (mpsc::sync_channel::<Chunk>(0), Pace::current());
+        let thread = std::thread::spawn(move || {
             let _giving_way = pace.enter();
             let mut packing = Packing::new(&options);
-            read.into_iter().try_fold(live, |live, chunk| chunk.write(database, live, &mut packing))
+            read.into_iter().try_fold(live, |live, chunk| chunk.write(&database, live, &mut packing))
         });
-        let mut reader = Reader {
-            options,
-            chunks,
-            chunk: Chunk::default(),
-            position: Position::default(),
-            verifier: Verifier::default(),
-            held: Vec::new(),
-            newest: None,
-        };
-        let read = body(&mut reader).and_then(|()| reader.finish(at, to));
-        let Reader { chunks, held, newest, .. } = reader;
+        Committer(Some((chunks, thread)))
+    }
+
+    fn send(&mut self, chunk: Chunk) -> Result<(), Error> {
+        // The thread ends early only with an error.
+        let is_sent = self.0.as_ref().is_some_and(|(chunks, _)| chunks.send(chunk).is_ok());
+        if is_sent { Ok(()) } else { self.finish().map(drop) }
+    }
+
+    fn finish(&mut self) -> Result<Live, Error> {
+        let (chunks, thread) =
+            self.0.take().ok_or_else(|| Error::Storage("an earlier write has failed".into()))?;
         drop(chunks);
-        let live = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        read?;
-        medium.is_draft.store(false, Ordering::Relaxed);
-        let mut commit = Commit::begin(database, live)?;
-        held.into_iter().for_each(|number| commit.release_dictionary(number));
-        Ok((commit.finish()?, newest))
-    })
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+impl Drop for Committer {
+    fn drop(&mut self) {
+        if let Some((chunks, thread)) = self.0.take() {
+            drop(chunks);
+            let _ = thread.join();
+        }
+    }
 }
 
 /// Collects the pairs of a body in chunks.
-struct Reader {
+pub(crate) struct Filling {
     options: Options,
-    chunks: mpsc::SyncSender<Chunk>,
+    committer: Committer,
     chunk: Chunk,
     position: Position,
     verifier: Verifier,
@@ -79,7 +74,18 @@ struct Reader {
     newest: Option<RowKey>,
 }
 
-impl Reader {
+impl Filling {
+    pub(crate) fn begin(database: &Arc<Database>, options: Options) -> Result<Filling, Error> {
+        let (found, live) = open::read_position(database)?;
+        let rows = database.begin_read().map_err(failed)?.open_table(ROWS).map_err(failed)?.len();
+        if found != Consistent::default() || rows.map_err(failed)? > 0 {
+            return Err(Error::Storage("the medium for the new state is not empty".into()));
+        }
+        let committer = Committer::start(Arc::clone(database), live, options);
+        let (chunk, position, verifier, held, newest) = Default::default();
+        Ok(Filling { options, committer, chunk, position, verifier, held, newest })
+    }
+
     fn add_row(&mut self, name: &[u8], value: &[u8]) -> Result<(), Error> {
         let plain = |tombstone, record: &[u8]| {
             (NewRow::Plain(Row { tombstone, record: Bytes::copy_from_slice(record) }), record.len())
@@ -111,19 +117,30 @@ impl Reader {
         Ok(())
     }
 
-    fn finish(&mut self, at: Option<&Consistent>, to: &Consistent) -> Result<(), Error> {
+    /// Ends a body, whose position must be `at` if that is given. The last chunk has the position `to`, so an incomplete state
+    /// has none. Returns the key of the last row too.
+    pub(crate) fn finish(
+        &mut self,
+        (database, medium): (&Database, &Medium),
+        at: Option<&Consistent>,
+        to: &Consistent,
+    ) -> Result<(Live, Option<RowKey>), Error> {
         at.map_or(Ok(()), |at| self.position.check(at))?;
         self.chunk.ops.extend(position(to));
-        self.send()
+        self.send()?;
+        let live = self.committer.finish()?;
+        medium.is_draft.store(false, Ordering::Relaxed);
+        let mut commit = Commit::begin(database, live)?;
+        self.held.iter().for_each(|number| commit.release_dictionary(*number));
+        Ok((commit.finish()?, self.newest))
     }
 
     fn send(&mut self) -> Result<(), Error> {
-        // The other thread has ended with an error, which is reported instead.
-        self.chunks.send(std::mem::take(&mut self.chunk)).map_err(|_| Error::Storage("nobody writes".into()))
+        self.committer.send(std::mem::take(&mut self.chunk))
     }
 }
 
-impl Sink for Reader {
+impl Sink for Filling {
     fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         table_of(name).map(drop)
     }
@@ -157,12 +174,12 @@ impl Sink for RowBytes {
 }
 
 pub(crate) fn read_bolt(body: impl Read + Seek, sink: &mut dyn Sink) -> Result<(), Error> {
-    let mut reader = bolt::Reader::open(body).map_err(body_failed)?;
+    let mut reader = bolt::Reader::open(body)?;
     let buckets: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();
     for bucket in buckets {
         sink.bucket(&bucket)?;
-        let mut pairs = reader.pairs(&bucket).map_err(body_failed)?;
-        while let Some((key, value)) = pairs.next().map_err(body_failed)? {
+        let mut pairs = reader.pairs(&bucket)?;
+        while let Some((key, value)) = pairs.next()? {
             sink.put(&bucket, key, value)?;
         }
     }
@@ -242,6 +259,9 @@ fn refused(what: String) -> Error {
     Error::Body(what)
 }
 
-fn body_failed(error: bolt::Error) -> Error {
-    Error::Body(error.to_string())
+/// For a body that is read.
+impl From<bolt::Error> for Error {
+    fn from(error: bolt::Error) -> Error {
+        Error::Body(error.to_string())
+    }
 }

@@ -15,13 +15,14 @@
 //! applying entries and compaction; defragmentations and other installs are excluded here.
 
 use crate::backend::{Shared, Writer};
-use crate::body::{Body, RowBytes, fill, read_bolt};
+use crate::body::{Filling, RowBytes, read_bolt};
 use crate::buffer::Generation;
 use crate::error::{Error, failed, io_failed};
+use crate::export::Sink as _;
 use crate::flush::{Commit, Live, Packing};
 use crate::medium::Medium;
 use crate::open::{self, INSTALLING, KEPT, Opened};
-use crate::tables::{Consistent, RowKey, Table, TableOp};
+use crate::tables::{Consistent, RowKey, Table, TableOp, position};
 use crate::view::{Durable, Snapshot, View};
 use crate::written::Cause;
 use crate::{Backend, pairs};
@@ -67,6 +68,16 @@ impl std::fmt::Debug for Target<'_> {
 enum Switch<'a> {
     Rename { from: PathBuf, to: PathBuf, number: usize },
     Call(Box<dyn FnOnce() -> io::Result<()> + Send + 'a>),
+}
+
+/// A state whose pairs are arriving. Dropping it deletes it.
+pub struct Receiving<'a> {
+    backend: Backend,
+    filling: Filling,
+    database: Arc<Database>,
+    medium: Medium,
+    switch: Switch<'a>,
+    temporary: Temporary,
 }
 
 /// A complete, durable state that is not installed yet. Dropping it deletes it, unless it is kept.
@@ -122,7 +133,9 @@ impl Backend {
         target: Target<'a>,
     ) -> Result<Incoming<'a>, Error> {
         self.check_room_for_bolt(&mut body)?;
-        self.receive_as(&mut |sink| read_bolt(&mut body, sink), Some(&at), at.clone(), target)
+        let mut new = self.begin_receiving(target)?;
+        read_bolt(body, &mut new.filling)?;
+        new.finish(Some(at))
     }
 
     /// As [`Backend::receive`], for the output of [`Export::write_pairs`](crate::Export::write_pairs). It succeeds
@@ -136,7 +149,9 @@ impl Backend {
         at: Consistent,
         target: Target<'a>,
     ) -> Result<Incoming<'a>, Error> {
-        self.receive_as(&mut |sink| pairs::read(body, sink), Some(&at), at.clone(), target)
+        let mut new = self.begin_receiving(target)?;
+        pairs::read(body, &mut new.filling)?;
+        new.finish(Some(at))
     }
 
     /// As [`Backend::receive`] with a body of any position. The new state has none, for the beginning of
@@ -146,7 +161,23 @@ impl Backend {
     /// As those of [`Backend::receive`].
     pub fn receive_anew(&self, mut body: impl Read + Seek) -> Result<Incoming<'static>, Error> {
         self.check_room_for_bolt(&mut body)?;
-        self.receive_as(&mut |sink| read_bolt(&mut body, sink), None, Consistent::default(), Target::Beside)
+        let mut new = self.begin_receiving(Target::Beside)?;
+        read_bolt(body, &mut new.filling)?;
+        new.finish(None)
+    }
+
+    /// As [`Backend::receive_anew`] without a copy, for a closed store at `index` on the same file system. Its file is used up.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if that store is damaged or at another index, [`Error::Storage`] if the disk fails.
+    pub fn adopt(&self, file: &Path, index: u64) -> Result<Incoming<'static>, Error> {
+        let to = self.shared.path.clone().ok_or_else(|| Error::Storage("the store is no file".into()))?;
+        let new =
+            New { at: Consistent::default(), ..New::open(file, index, self.shared.options.cache_bytes)? };
+        let switch = Switch::Rename { from: file.to_owned(), to, number: 0 };
+        let mut incoming = Incoming { new, switch, temporary: Temporary(Some(file.to_owned())) };
+        incoming.amend(&Vec::from_iter(position(&Consistent::default())))?;
+        Ok(incoming)
     }
 
     /// The length of a bbolt file includes its free pages. So if that does not fit, its rows are counted.
@@ -158,13 +189,11 @@ impl Backend {
         })
     }
 
-    fn receive_as<'a>(
-        &self,
-        body: Body<'_>,
-        expected: Option<&Consistent>,
-        at: Consistent,
-        target: Target<'a>,
-    ) -> Result<Incoming<'a>, Error> {
+    /// As [`Backend::receive`], for a caller that has the pairs of the body one by one.
+    ///
+    /// # Errors
+    /// [`Error::Storage`] when the target fails.
+    pub fn begin_receiving<'a>(&self, target: Target<'a>) -> Result<Receiving<'a>, Error> {
         self.shared.health.check()?;
         let cache = self.shared.options.cache_bytes;
         let (opened, switch, temporary) = match target {
@@ -181,17 +210,9 @@ impl Backend {
                 (open::open_custom(medium, cache)?, Switch::Call(install), Temporary(None))
             }
         };
-        // Planted: the new state keeps the old one's index.
-        let old = planted::is("old-index-after-install").then(|| self.consistent());
-        let (live, newest) = fill(&opened, body, expected, old.as_ref().unwrap_or(&at), self.shared.options)?;
-        let Opened { database, medium, .. } = opened;
-        assert!(!medium.is_draft.load(Ordering::Relaxed), "a received state is durable");
-        *medium.space.lock() = None;
-        let database = Arc::new(database);
-        let durable = Arc::new(Durable::of(&database, &medium)?);
-        self.shared.disk.add(Cause::Snapshot, medium.written.load(Ordering::Relaxed));
-        let new = New { database, medium, durable, live, at, newest };
-        Ok(Incoming { new, switch, temporary })
+        let (database, medium) = (Arc::new(opened.database), opened.medium);
+        let filling = Filling::begin(&database, self.shared.options)?;
+        Ok(Receiving { backend: self.clone(), filling, database, medium, switch, temporary })
     }
 
     /// The state at this index that an earlier process has [kept](Incoming::keep), if there is one.
@@ -240,6 +261,33 @@ impl Backend {
         temporary.0 = None;
         writer.inode = self.shared.path.as_deref().and_then(crate::scrub::inode);
         Ok(Installed { backend: self, _copying: copying, writer, new: Some(new) })
+    }
+}
+
+impl<'a> Receiving<'a> {
+    /// Adds a pair of one of etcd's buckets. Rows must come in order.
+    ///
+    /// # Errors
+    /// As those of [`Backend::receive`].
+    pub fn put(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), Error> {
+        self.filling.put(bucket, key, value)
+    }
+
+    /// Makes it durable as the state at `expected`, or as one without a position.
+    ///
+    /// # Errors
+    /// As those of [`Backend::receive`].
+    pub fn finish(mut self, expected: Option<Consistent>) -> Result<Incoming<'a>, Error> {
+        let at = expected.clone().unwrap_or_default();
+        // Planted: the new state keeps the old one's index.
+        let old = planted::is("old-index-after-install").then(|| self.backend.consistent());
+        let store = (&*self.database, &self.medium);
+        let (live, newest) = self.filling.finish(store, expected.as_ref(), old.as_ref().unwrap_or(&at))?;
+        let Receiving { backend, database, medium, switch, temporary, .. } = self;
+        *medium.space.lock() = None;
+        let durable = Arc::new(Durable::of(&database, &medium)?);
+        backend.shared.disk.add(Cause::Snapshot, medium.written.load(Ordering::Relaxed));
+        Ok(Incoming { new: New { database, medium, durable, live, at, newest }, switch, temporary })
     }
 }
 

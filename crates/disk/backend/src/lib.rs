@@ -116,7 +116,7 @@ pub use error::Error;
 pub use export::Export;
 pub use hash::LongValues;
 pub use health::Closing;
-pub use install::{Incoming, Installed, Target};
+pub use install::{Incoming, Installed, Receiving, Target};
 pub use pairs::PAIRS_MAGIC;
 pub use redb::StorageBackend;
 pub use removal::Repacking;

@@ -222,7 +222,7 @@ fn cpu_time() -> Duration {
 }
 
 /// Whether this thread would give way if clients were active.
-pub(crate) fn is_background() -> bool {
+pub fn is_background() -> bool {
     PACE.with_borrow(|pace| pace.clients.is_some())
 }
 

@@ -97,7 +97,7 @@ pub use quota::Quota;
 pub use rejection::{ClientError, Failure, ReadFailure, Rejection};
 pub use repair::{REPAIR_BLOCKED, Repair};
 pub use reply::{Applied, AuthReply, Body, Outcome, Reply};
-pub use restore::{Restored, restore};
+pub use restore::{Restored, restore, restore_received};
 pub use shared::{Published, Shared};
 pub use sum::{Agreement, Mark, STATE_FORMAT, SUM_FORMAT, Sums, compare_states, compare_sums};
 pub use takeover::{Membership, is_v2, take_over};

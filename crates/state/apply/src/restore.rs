@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Seek};
 
-use backend::{Backend, Row, Seal, Table, TableOp, row_key};
+use backend::{Backend, Incoming, Row, Seal, Table, TableOp, row_key};
 use bytes::Bytes;
 use raft::{ConfState, Index, NodeId, SnapshotMeta, Term};
 
@@ -44,7 +44,19 @@ pub fn restore(
     members: &[Member],
     bump: Option<u64>,
 ) -> Result<Restored, Failure> {
-    let incoming = backend.receive_anew(body)?;
+    restore_received(backend, backend.receive_anew(body)?, members, bump)
+}
+
+/// As [`restore`], for a state that is on disk already and has no position.
+///
+/// # Errors
+/// Those of [`restore`].
+pub fn restore_received(
+    backend: &Backend,
+    incoming: Incoming<'_>,
+    members: &[Member],
+    bump: Option<u64>,
+) -> Result<Restored, Failure> {
     if let Some(version) = incoming.table_get(Table::Cluster, CLUSTER_VERSION)? {
         cluster::check_version(&String::from_utf8_lossy(&version)).map_err(Failure::Version)?;
     }

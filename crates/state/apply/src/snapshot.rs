@@ -24,7 +24,7 @@
 
 use std::io::{Read, Seek, Write};
 
-use backend::{Backend, Consistent, Export, Incoming, Table, TableOp, Target};
+use backend::{Backend, Consistent, Export, Incoming, Receiving, Table, TableOp, Target};
 use lease::{LeaseId, Lessor};
 use raft::{ConfState, Index, Snapshot, SnapshotMeta, Term};
 
@@ -333,6 +333,14 @@ pub fn receive_pairs<'a>(
     target: Target<'a>,
 ) -> Result<Incoming<'a>, Failure> {
     with_members(backend.receive_pairs(body, position(received.meta), target)?, received)
+}
+
+/// As [`receive`], once all pairs of the body have been added to `state`.
+///
+/// # Errors
+/// Those of [`prepare`].
+pub fn complete<'a>(state: Receiving<'a>, received: Received<'_>) -> Result<Incoming<'a>, Failure> {
+    with_members(state.finish(Some(position(received.meta)))?, received)
 }
 
 fn with_members<'a>(mut incoming: Incoming<'a>, received: Received<'_>) -> Result<Incoming<'a>, Failure> {
