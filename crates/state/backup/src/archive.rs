@@ -10,6 +10,7 @@ use moments::{Moment, periods};
 use raft::{Entry, SnapshotMeta};
 
 use crate::catalog::{RECHECK, damage_note};
+use crate::checksum::Checksum;
 use crate::codec::{Decoder, Encoder, Sink};
 use crate::error::Error;
 use crate::increment::{Increment, Outline};
@@ -223,8 +224,8 @@ impl Archive {
     pub(crate) async fn read_increment(&self, part: &Part) -> Result<Increment, Error> {
         let mut bytes = Vec::new();
         bytes.try_reserve_exact(usize::try_from(part.size).map_err(Error::local)?).map_err(Error::local)?;
-        let collect = |piece: &[u8]| {
-            bytes.extend_from_slice(piece);
+        let collect = |piece: Bytes| {
+            bytes.extend_from_slice(&piece);
             Ok(())
         };
         self.read((&part.name, part.stored.as_ref()), (part.size, &part.sha256), collect).await?;
@@ -244,7 +245,7 @@ impl Archive {
     /// Reads a full backup, and checks its checksum. One that the first release has encrypted is checked only if its key is given.
     pub(crate) async fn check_full(&self, full: &Full) -> Result<(), Error> {
         let Some(expected) = full.stored.as_ref().and_then(|stored| stored.sha256.as_ref()) else {
-            return match self.read_full(full, |_: &[u8]| Ok(())).await {
+            return match self.read_full(full, |_: Bytes| Ok(())).await {
                 Err(Error::Key(_)) => Ok(()),
                 checked => checked,
             };
@@ -281,18 +282,18 @@ impl Archive {
     ) -> Result<(), Error> {
         let (name, stored) = object;
         let mut decoder = Decoder::new(name, stored, &self.keys)?;
-        let (mut hash, mut found) = (Digest::default(), 0);
-        let mut checking = |piece: &[u8]| {
-            hash.update(piece);
+        let (mut hash, mut found) = (Checksum::new(size, name.starts_with(FULLS))?, 0);
+        let mut checking = |piece: Bytes| {
+            hash.add(&piece);
             found += piece.len() as u64;
             if found > size {
                 return Err(Error::damaged(name, format!("it has more than {size} bytes")));
             }
             sink(piece)
         };
-        self.objects.read(name, async |piece: Bytes| decoder.add(&piece, &mut checking)).await?;
+        self.objects.read(name, async |piece: Bytes| decoder.add(piece, &mut checking)).await?;
         decoder.end(&mut checking)?;
-        if found != size || hex(&hash.finish()) != sha256 {
+        if found != size || hash.finish().is_none_or(|hash| hex(&hash) != sha256) {
             return Err(Error::damaged(name, format!("its {found} bytes do not match the checksum")));
         }
         Ok(())

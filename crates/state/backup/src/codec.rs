@@ -121,8 +121,8 @@ struct Frames {
 }
 
 /// Receives the contents of an object in order.
-pub(crate) trait Sink: FnMut(&[u8]) -> Result<(), Error> {}
-impl<F: FnMut(&[u8]) -> Result<(), Error>> Sink for F {}
+pub(crate) trait Sink: FnMut(Bytes) -> Result<(), Error> {}
+impl<F: FnMut(Bytes) -> Result<(), Error>> Sink for F {}
 
 impl Decoder {
     /// `stored` is absent for objects of the first release.
@@ -132,12 +132,12 @@ impl Decoder {
         Ok(Decoder { opener, frames: Frames { name: name.to_owned(), waiting } })
     }
 
-    pub(crate) fn add(&mut self, bytes: &[u8], sink: &mut impl Sink) -> Result<(), Error> {
-        self.frames.add(&self.opener.add(bytes)?, sink)
+    pub(crate) fn add(&mut self, bytes: Bytes, sink: &mut impl Sink) -> Result<(), Error> {
+        self.frames.add(self.opener.add(bytes)?, sink)
     }
 
     pub(crate) fn end(mut self, sink: &mut impl Sink) -> Result<(), Error> {
-        self.frames.add(&self.opener.end()?, sink)?;
+        self.frames.add(self.opener.end()?, sink)?;
         match self.frames.waiting.is_none_or(|rest| rest.is_empty()) {
             true => Ok(()),
             false => Err(Error::damaged(&self.frames.name, "it ends inside a zstd frame")),
@@ -146,9 +146,9 @@ impl Decoder {
 }
 
 impl Frames {
-    fn add(&mut self, bytes: &[u8], sink: &mut impl Sink) -> Result<(), Error> {
+    fn add(&mut self, bytes: Bytes, sink: &mut impl Sink) -> Result<(), Error> {
         let Some(waiting) = &mut self.waiting else { return sink(bytes) };
-        waiting.extend_from_slice(bytes);
+        waiting.extend_from_slice(&bytes);
         while waiting.len() >= HEAD {
             let length = (&waiting[LENGTH_FRAME.len()..]).get_u32_le() as usize;
             if !waiting.starts_with(&LENGTH_FRAME) || length > 2 * FRAME {
@@ -158,7 +158,7 @@ impl Frames {
                 break;
             }
             let frame = waiting.split_to(HEAD + length);
-            sink(&decompress(&frame[HEAD..]).map_err(|why| Error::damaged(&self.name, why))?)?;
+            sink(decompress(&frame[HEAD..]).map_err(|why| Error::damaged(&self.name, why))?.into())?;
         }
         Ok(())
     }
@@ -186,12 +186,15 @@ mod tests {
                 assert!(if zstd { stored.size < bound } else { stored.size == bound });
                 assert_eq!(bytes.len() < plain.len() / 10, zstd && *plain == text);
                 let mut back = Vec::new();
-                let mut sink = |bytes: &[u8]| {
-                    back.extend_from_slice(bytes);
+                let mut sink = |bytes: Bytes| {
+                    back.extend_from_slice(&bytes);
                     Ok(())
                 };
                 let mut decoder = Decoder::new("x", Some(&stored), &keys).unwrap();
-                bytes.chunks(997).try_for_each(|piece| decoder.add(piece, &mut sink)).unwrap();
+                bytes
+                    .chunks(997)
+                    .try_for_each(|piece| decoder.add(bytes.slice_ref(piece), &mut sink))
+                    .unwrap();
                 decoder.end(&mut sink).unwrap();
                 assert!(back == *plain);
             }

@@ -1,14 +1,10 @@
 //! Reads keys from backups without writing to a disk.
 //!
-//! Whether an entry changes a key, and which revision it gets, can depend on any other key: on its existence, its revisions and
-//! its lease. It depends on the *value* of another key only if a transaction compares that value. So the replay runs in memory, on
-//! a state without history in which all other values are empty.
-//!
-//! The full backup is read once, in order. Its pages with rows of keys are reduced as they arrive. The few other pages are kept,
-//! and read as a database with holes afterwards.
+//! Whether an entry changes a key, and which revision it gets, can depend on other keys: on those that it compares, deletes or
+//! updates in part, and on those with a lease. It depends on the *value* of another key only if a transaction compares that value.
+//! So the increments are read twice. The replay runs in memory, on a state without history that has only these keys and values.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::pin::pin;
 
 use api::etcdserverpb::compare::CompareTarget;
@@ -16,25 +12,25 @@ use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{InternalRaftRequest, PutRequest, TxnRequest};
 use api::key_range::KeyRange;
 use api::mvccpb::KeyValue;
-use backend::Storage;
-use bolt::PAGE;
-use bytes::{Buf as _, Bytes, BytesMut};
+use backend::{Backend, Receiving, RowKey, Storage};
+use bolt::REVISIONS;
+use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use moments::Moment;
-use mvcc::RangeQuery;
+use mvcc::{RangeQuery, Record};
 use prost::Message as _;
 use raft::{Entry, EntryKind};
 
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::planted::{Fault, is_planted};
-use crate::replay::Replay;
+use crate::replay::{Base, read_pairs};
 use crate::room::Room;
 use crate::search::{RestorePoint, Search, Wanted};
 use crate::timeline::Route;
 
-/// The bucket of the database that has the rows of keys.
-const KEYS: &[u8] = b"key";
+/// With more inspected ranges, keeping all keys takes less time than comparing each with all ranges.
+const MAX_RANGES: usize = 64;
 
 /// Returns the keys of a range in the wanted state, in order.
 ///
@@ -61,22 +57,24 @@ pub async fn get(
 }
 
 async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Moment, Vec<KeyValue>), Error> {
-    let mut needed = Needed { keys: HashSet::new(), ranges: vec![range.clone()] };
+    let mut needed = Needed::default();
+    needed.values.ranges.push(range.clone());
     let mut increments = pin!(archive.read_increments(&route.log, Room::Unlimited.buffer_bytes() as u64));
     while let Some(entries) = increments.try_next().await?.map(|increment| increment.entries) {
-        entries.iter().filter_map(|entry| request_of(entry)?.txn).for_each(|txn| needed.add_compared(&txn));
+        entries.iter().filter_map(request_of).for_each(|request| needed.add(&request));
     }
-    let damaged = |why: String| Error::damaged(&route.full.name, why);
-    let rows =
-        Rows { needed: &needed, keeps_others: !route.log.is_empty(), current: HashMap::new(), last: None };
-    let mut scan = Scan { rows, waiting: BytesMut::new(), others: Sparse::default() };
-    archive.read_full(&route.full, |bytes: &[u8]| scan.add(bytes).map_err(damaged)).await?;
-    let body = Cursor::new(scan.into_database().map_err(damaged)?);
-    let mut replay =
-        Replay::open(&route.full, body, Storage::memory(), backend::Target::memory(), Room::Unlimited)?;
+    let backend = Backend::open(Storage::memory(), Room::Unlimited.options()).map_err(Error::local)?;
+    let mut state = backend.begin_receiving(backend::Target::memory()).map_err(Error::local)?;
+    let mut rows = Rows { needed: &needed, current: HashMap::new(), last: Row::default() };
+    read_pairs(archive, &route.full, Room::Unlimited, &mut |_, _, _| {}, |bucket, key, value| {
+        if bucket == REVISIONS { rows.add(key, value) } else { state.put(bucket, key, value) }
+    })
+    .await?;
+    rows.write(&mut state).map_err(|error| Error::damaged(&route.full.name, error))?;
+    let mut replay = Base::new(&route.full, backend, state)?.open(Room::Unlimited)?;
     replay.follow(archive, &route.log, route.target, |entry| needed.reduce(entry), &mut |_, _, _| {}).await?;
     let found = replay.shared.store.range(&RangeQuery::new(range.clone())).map_err(Error::local)?;
-    let mut pairs: Vec<KeyValue> = found.records.iter().map(mvcc::Record::decode).collect();
+    let mut pairs: Vec<KeyValue> = found.records.iter().map(Record::decode).collect();
     if is_planted(Fault::GetsValuesAsText) {
         pairs
             .iter_mut()
@@ -89,28 +87,69 @@ fn request_of(entry: &Entry) -> Option<InternalRaftRequest> {
     (entry.kind == EntryKind::Normal).then(|| api::raft_request::decode(&entry.data[..]).ok()).flatten()
 }
 
-/// The keys whose values matter.
-struct Needed {
+#[derive(Default)]
+struct KeySet {
     keys: HashSet<Vec<u8>>,
     ranges: Vec<KeyRange>,
 }
 
-impl Needed {
+impl KeySet {
     fn contains(&self, key: &[u8]) -> bool {
         self.keys.contains(key) || self.ranges.iter().any(|range| range.contains(key))
     }
 
-    fn add_compared(&mut self, txn: &TxnRequest) {
-        for compare in txn.compare.iter().filter(|compare| compare.target == CompareTarget::Value as i32) {
-            match KeyRange::from_request(&compare.key, &compare.range_end) {
-                KeyRange::Key(key) => drop(self.keys.insert(key.to_vec())),
-                range if !self.ranges.contains(&range) => self.ranges.push(range),
-                _ => {}
-            }
+    /// Copies its arguments, which would keep their increment in memory.
+    fn add(&mut self, key: &[u8], range_end: &[u8]) {
+        if range_end.is_empty() {
+            self.keys.insert(key.to_vec());
+            return;
+        }
+        let range = KeyRange::from_request(&Bytes::copy_from_slice(key), &Bytes::copy_from_slice(range_end));
+        if !self.ranges.contains(&range) {
+            self.ranges.push(range);
+        }
+    }
+}
+
+/// The keys that matter, beside those with a lease.
+#[derive(Default)]
+struct Needed {
+    /// With their values.
+    values: KeySet,
+    /// By their existence and their revisions.
+    inspected: KeySet,
+}
+
+impl Needed {
+    fn add(&mut self, request: &InternalRaftRequest) {
+        request.put.iter().for_each(|put| self.add_put(put));
+        request.delete_range.iter().for_each(|delete| self.inspected.add(&delete.key, &delete.range_end));
+        request.txn.iter().for_each(|txn| self.add_txn(txn));
+        if self.inspected.ranges.len() > MAX_RANGES {
+            self.inspected = KeySet { keys: HashSet::new(), ranges: vec![KeyRange::all()] };
+        }
+    }
+
+    fn add_put(&mut self, put: &PutRequest) {
+        if put.ignore_value || put.ignore_lease {
+            self.inspected.add(&put.key, &[]);
+        }
+    }
+
+    fn add_txn(&mut self, txn: &TxnRequest) {
+        for compare in &txn.compare {
+            let is_of_value = compare.target == CompareTarget::Value as i32;
+            let set = if is_of_value { &mut self.values } else { &mut self.inspected };
+            set.add(&compare.key, &compare.range_end);
         }
         for op in txn.success.iter().chain(&txn.failure) {
-            if let Some(Request::RequestTxn(nested)) = &op.request {
-                self.add_compared(nested);
+            match &op.request {
+                Some(Request::RequestPut(put)) => self.add_put(put),
+                Some(Request::RequestDeleteRange(delete)) => {
+                    self.inspected.add(&delete.key, &delete.range_end)
+                }
+                Some(Request::RequestTxn(nested)) => self.add_txn(nested),
+                Some(Request::RequestRange(_)) | None => {}
             }
         }
     }
@@ -128,7 +167,7 @@ impl Needed {
     }
 
     fn reduce_put(&self, put: &mut PutRequest) {
-        if !self.contains(&put.key) {
+        if !self.values.contains(&put.key) {
             put.value = Bytes::new();
         }
     }
@@ -147,137 +186,35 @@ impl Needed {
 /// A row's name, which is its revision, and its record.
 type Row = (Vec<u8>, Vec<u8>);
 
-/// The current row of each key.
+/// The current row of each key that matters.
 struct Rows<'a> {
     needed: &'a Needed,
-    /// False if no entry will be applied, so that other keys do not matter at all.
-    keeps_others: bool,
     current: HashMap<Vec<u8>, Row>,
     /// The newest row determines the revision, even if it is a deletion.
-    last: Option<Row>,
+    last: Row,
 }
 
 impl Rows<'_> {
-    fn add(&mut self, name: &[u8], record: Bytes) -> Result<(), String> {
-        if self.last.as_ref().is_some_and(|(last, _)| **last >= *name) {
-            return Err("its rows are out of order".to_owned());
-        }
-        let mut pair = KeyValue::decode(record).map_err(|error| error.to_string())?;
-        let is_needed = self.needed.contains(&pair.key);
-        if !is_needed {
-            pair.value = Bytes::new();
-        }
-        let row = (name.to_vec(), pair.encode_to_vec());
-        if name.len() == 18 {
-            self.current.remove(&pair.key[..]);
-        } else if is_needed || self.keeps_others {
-            self.current.insert(pair.key.to_vec(), row.clone());
-        }
-        self.last = Some(row);
-        Ok(())
-    }
-}
-
-/// Reads a database that Cairn has written, page by page. Such a file has no unused pages, and has its leaves in order.
-struct Scan<'a> {
-    rows: Rows<'a>,
-    waiting: BytesMut,
-    others: Sparse,
-}
-
-impl Scan<'_> {
-    fn add(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.waiting.extend_from_slice(bytes);
-        while self.waiting.len() >= PAGE {
-            let size = (1 + (&self.waiting[12..]).get_u32_le() as usize) * PAGE;
-            if self.waiting.len() < size {
-                break;
-            }
-            let page = self.waiting.split_to(size).freeze();
-            match rows_of(&page) {
-                Some(rows) => rows.into_iter().try_for_each(|(name, record)| self.rows.add(&name, record))?,
-                None => drop(self.others.pages.insert(self.others.length, page.to_vec())),
-            }
-            self.others.length += size as u64;
+    fn add(&mut self, name: &[u8], record: &[u8]) -> Result<(), backend::Error> {
+        let malformed = || backend::Error::Body(format!("the row {} is malformed", name.escape_ascii()));
+        let (key, lease) = Record::key_and_lease(record).ok_or_else(malformed)?;
+        name.clone_into(&mut self.last.0);
+        record.clone_into(&mut self.last.1);
+        let exists = name.len() == size_of::<RowKey>();
+        if exists && self.needed.values.contains(key) {
+            self.current.insert(key.to_vec(), self.last.clone());
+        } else if exists && (lease != 0 || self.needed.inspected.contains(key)) {
+            let pair = KeyValue { value: Bytes::new(), ..KeyValue::decode(record).map_err(|_| malformed())? };
+            self.current.insert(key.to_vec(), (name.to_vec(), pair.encode_to_vec()));
+        } else {
+            self.current.remove(key);
         }
         Ok(())
     }
 
-    /// Writes the reduced database.
-    fn into_database(mut self) -> Result<Vec<u8>, String> {
-        let text = |error: bolt::Error| error.to_string();
-        let mut reader = bolt::Reader::open(self.others).map_err(text)?;
-        let buckets: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();
-        let mut writer = bolt::Writer::create(Cursor::new(Vec::new())).map_err(text)?;
-        for bucket in buckets {
-            writer.bucket(&bucket).map_err(text)?;
-            if bucket != KEYS {
-                reader.for_each(&bucket, |key, value| writer.put(&bucket, key, value)).map_err(text)?;
-                continue;
-            }
-            if self.rows.last.is_none() {
-                // A small bucket has no page of its own.
-                let mut pairs = reader.pairs(KEYS).map_err(text)?;
-                while let Some((name, record)) = pairs.next().map_err(text)? {
-                    self.rows.add(name, Bytes::copy_from_slice(record))?;
-                }
-            }
-            let rows = std::mem::take(&mut self.rows.current).into_values().chain(self.rows.last.take());
-            for (name, record) in rows.collect::<BTreeMap<_, _>>() {
-                writer.put(KEYS, &name, &record).map_err(text)?;
-            }
-        }
-        writer.finish().map(Cursor::into_inner).map_err(text)
-    }
-}
-
-/// The pairs of a leaf page whose keys are all revisions. The crate `bolt` describes the layout.
-fn rows_of(page: &Bytes) -> Option<Vec<(Bytes, Bytes)>> {
-    const LEAF: u16 = 2;
-    let mut header = &page[8..];
-    let (flags, count) = (header.get_u16_le(), usize::from(header.get_u16_le()));
-    let row = |number: usize| {
-        let at = 16 + 16 * number;
-        let mut element = page.get(at..at + 16)?;
-        let [flags, position, key, value] = [(); 4].map(|()| element.get_u32_le() as usize);
-        let (key, value) =
-            (at + position..at + position + key, at + position + key..at + position + key + value);
-        let is_revision = matches!(page.get(key.clone())?, [_, _, _, _, _, _, _, _, b'_', 0, rest @ ..] if matches!(rest.len(), 7 | 8));
-        (flags == 0 && is_revision && value.end <= page.len()).then(|| (page.slice(key), page.slice(value)))
-    };
-    if flags == LEAF && count > 0 { (0..count).map(row).collect() } else { None }
-}
-
-/// A file of which only some pages are kept. The others read as zeros.
-#[derive(Default)]
-struct Sparse {
-    pages: BTreeMap<u64, Vec<u8>>,
-    length: u64,
-    at: u64,
-}
-
-impl Read for Sparse {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let page = self.pages.range(..=self.at).next_back();
-        let kept = page
-            .and_then(|(start, page)| page.get((self.at - start) as usize..))
-            .filter(|rest| !rest.is_empty());
-        let zeros = [0; PAGE];
-        let hole = if self.at < self.length { &zeros[self.at as usize % PAGE..] } else { &[] };
-        let count = kept.unwrap_or(hole).read(to)?;
-        self.at += count as u64;
-        Ok(count)
-    }
-}
-
-impl Seek for Sparse {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let at = match to {
-            SeekFrom::Start(at) => Some(at),
-            SeekFrom::End(offset) => self.length.checked_add_signed(offset),
-            SeekFrom::Current(offset) => self.at.checked_add_signed(offset),
-        };
-        self.at = at.ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.at)
+    fn write(self, state: &mut Receiving<'_>) -> Result<(), backend::Error> {
+        let last = Some(self.last).filter(|(name, _)| !name.is_empty());
+        let rows: BTreeMap<_, _> = self.current.into_values().chain(last).collect();
+        rows.into_iter().try_for_each(|(name, record)| state.put(REVISIONS, &name, &record))
     }
 }

@@ -39,17 +39,18 @@
 //! | `choice`, `relatives` | which of the clusters at a URL a request means |
 //! | `unattended`, `liveness` | what a starting machine may restore, and whether a cluster still runs |
 //! | `search`, `times` | from a request to a route of objects |
-//! | `replay`, `extract`, `verify`, `thread` | from a route to a snapshot, to keys, or to a verdict |
+//! | `replay`, `extract`, `verify`, `thread` | from a route to a store or a snapshot, to keys, or to a verdict |
 //! | `room` | how a drill stays within the memory and the disk of its member |
 //! | `prune`, `retention`, `pruning`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
 //! | `origin` | what a restored member knows about its state |
-//! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal` | the objects and their formats |
+//! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal`, `checksum` | the objects and their formats |
 //! | `predecessor` | what a new cluster finds of an earlier one |
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
 
 mod archive;
 mod attempts;
 mod catalog;
+mod checksum;
 mod choice;
 mod codec;
 mod control;
@@ -104,7 +105,7 @@ pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
 pub use predecessor::unrestored;
 pub use prune::{Removed, Surplus, retire};
-pub use replay::{DECOMPRESSING, Progress, rehearse, save};
+pub use replay::{DECOMPRESSING, Progress, rebuild, rehearse, save};
 pub use retention::Retention;
 pub use room::{Room, drill_memory};
 pub use schedule::{Schedule, seconds};

@@ -1,17 +1,20 @@
 //! Rebuilds a state: opens a full backup, and applies the entries after it with the code that members use. The clock stands
 //! still meanwhile, so no lease expires. Compacted versions are removed at every flush, so the state is never much larger
 //! than the member's was.
+//!
+//! The full backup is written to the store while it arrives. Nothing reads that store before the checksum has matched.
 
 use std::fs::File;
-use std::io::{BufWriter, Read, Seek, Write};
-use std::path::Path;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
 use apply::snapshot::{self, Received};
 use apply::{Machine, Options, Shared};
-use backend::pace::{self, SteppedFile};
-use backend::{Backend, Storage};
+use backend::pace;
+use backend::{Backend, Incoming, Receiving, Storage};
+use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use moments::Moment;
 use mvcc::{HashKv, ProgressState};
@@ -22,18 +25,47 @@ use tempfile::NamedTempFile;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::manifest::{Full, Part};
-use crate::room::{Checked, Room};
+use crate::room::Room;
 use crate::search::{RestorePoint, Search, Wanted};
 use crate::timeline::{Route, Target};
 
 /// The compacted rows that are removed in one step.
 const COMPACTION_ROWS: usize = 4_096;
 
+/// The name of the store in a scratch directory.
+const STORE: &str = "state.redb";
+
 /// Reports progress: the step, and how many of how many bytes are done.
 pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 
 /// The step that reads a compressed full backup. It is first reported before anything is written.
 pub const DECOMPRESSING: &str = "decompressing";
+
+/// Writes the wanted state to `file` as a store, which [`Backend::adopt`] gives to a new member. `scratch` is a directory on the
+/// same file system. The file appears only when it is complete.
+///
+/// # Errors
+/// Those of [`save`].
+pub async fn rebuild(
+    archive: &Archive,
+    wanted: Wanted,
+    scratch: &Path,
+    (file, options): (&Path, backend::Options),
+    progress: Progress<'_>,
+) -> Result<RestorePoint, Error> {
+    by_any_route(archive, wanted, scratch, async |route, work| {
+        let base = Base::download(archive, &route.full, work, options, Room::Unlimited, progress).await?;
+        let reached = if route.log.is_empty() {
+            base.close()?;
+            (route.full.index, route.full.revision)
+        } else {
+            base.open(Room::Unlimited)?.complete(archive, route, progress).await?
+        };
+        std::fs::rename(work.join(STORE), file).map_err(cannot_write(file))?;
+        Ok(reached)
+    })
+    .await
+}
 
 /// Writes the wanted state to `file` as an etcd snapshot. `scratch` is a directory on the same file system with room for the
 /// state twice. The file appears only when it is complete, and only its owner can read it.
@@ -47,15 +79,29 @@ pub async fn save(
     file: &Path,
     progress: Progress<'_>,
 ) -> Result<RestorePoint, Error> {
+    by_any_route(archive, wanted, scratch, async |route, work| {
+        let mut made = NamedTempFile::new_in(work).map_err(cannot_write(scratch))?;
+        let reached = write(archive, route, work, made.as_file_mut(), progress).await?;
+        made.as_file().sync_all().map_err(cannot_write(file))?;
+        made.persist(file).map_err(cannot_write(file))?;
+        Ok(reached)
+    })
+    .await
+}
+
+/// Tries routes until one has no damage. Each attempt gets an empty directory, and returns the index and the revision of its state.
+async fn by_any_route(
+    archive: &Archive,
+    wanted: Wanted,
+    scratch: &Path,
+    mut attempt: impl AsyncFnMut(&Route, &Path) -> Result<(u64, i64), Error>,
+) -> Result<RestorePoint, Error> {
     let mut search = Search::new(archive, wanted);
     loop {
         let found = search.next().await?;
         let work = tempfile::tempdir_in(scratch).map_err(cannot_write(scratch))?;
-        let mut made = NamedTempFile::new_in(&work).map_err(cannot_write(scratch))?;
-        match write(archive, &found.route, work.path(), made.as_file_mut(), progress).await {
+        match attempt(&found.route, work.path()).await {
             Ok((index, revision)) => {
-                made.as_file().sync_all().map_err(cannot_write(file))?;
-                made.persist(file).map_err(cannot_write(file))?;
                 return Ok(RestorePoint { moment: Moment { index, revision, ..found.moment }, ..found });
             }
             Err(error) => search.reject(error)?,
@@ -87,12 +133,13 @@ async fn write(
     progress: Progress<'_>,
 ) -> Result<(u64, i64), Error> {
     if route.log.is_empty() {
-        download(archive, &route.full, file, scratch, Room::Unlimited, progress).await?;
+        let mut to = guard(file, scratch, route.full.size)?;
+        let copy = |bytes: &[u8]| to.write_all(bytes).map_err(cannot_write(scratch));
+        read(archive, &route.full, Room::Unlimited, progress, copy).await?;
         return Ok((route.full.index, route.full.revision));
     }
     let mut replay = Replay::download(archive, &route.full, scratch, Room::Unlimited, progress).await?;
-    replay.follow(archive, &route.log, route.target, |entry| entry, progress).await?;
-    replay.flush()?;
+    let reached = replay.complete(archive, route, progress).await?;
     let size = replay.backend.size();
     progress("writing", 0, size);
     let taken = snapshot::take(&replay.backend).map_err(Error::local)?;
@@ -103,32 +150,43 @@ async fn write(
         .map_err(cannot_write(scratch))?;
     bolt::digest::append(file).map_err(cannot_write(scratch))?;
     progress("writing", size, size);
-    Ok((replay.state().index, replay.state().revision))
+    Ok(reached)
 }
 
-async fn download(
+/// Reads a full backup. Its bytes are valid only if this succeeds.
+async fn read(
     archive: &Archive,
     full: &Full,
-    file: &File,
-    dir: &Path,
     room: Room<'_>,
     progress: Progress<'_>,
+    mut visit: impl FnMut(&[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut space = guard(file, dir, full.size)?;
-    let mut to = BufWriter::new(SteppedFile::new(file));
     let mut steps = room.steps();
     let is_compressed = full.stored.as_ref().is_some_and(|stored| stored.size < full.size);
     let step = if is_compressed { DECOMPRESSING } else { "reading" };
     progress(step, 0, full.size);
     let mut done = 0;
-    let sink = |bytes: &[u8]| {
+    let sink = |bytes: Bytes| {
         steps.advance(bytes.len())?;
         done += bytes.len() as u64;
         progress(step, done, full.size);
-        space.admit(bytes.len()).and_then(|()| to.write_all(bytes)).map_err(cannot_write(dir))
+        visit(&bytes)
     };
-    archive.read_full(full, sink).await?;
-    to.flush().map_err(cannot_write(dir))
+    archive.read_full(full, sink).await
+}
+
+/// As [`read`], pair by pair: `(bucket, key, value)`.
+pub(crate) async fn read_pairs(
+    archive: &Archive,
+    full: &Full,
+    room: Room<'_>,
+    progress: Progress<'_>,
+    mut visit: impl FnMut(&[u8], &[u8], &[u8]) -> Result<(), backend::Error>,
+) -> Result<(), Error> {
+    let mut scan = bolt::Scan::default();
+    let blame = |error| failed(&full.name, &apply::Failure::Backend(error));
+    read(archive, full, room, progress, |bytes| scan.add(bytes, &mut visit).map_err(blame)).await?;
+    scan.finish(&mut visit).map_err(blame)
 }
 
 /// The guard of a file that will have at least so many bytes.
@@ -141,13 +199,66 @@ pub(crate) fn cannot_write<E: std::fmt::Display>(path: &Path) -> impl FnOnce(E) 
     move |error| Error::Local(format!("cannot write to {}: {error}", path.display()))
 }
 
-/// A downloaded full backup. It has a name, so that a member can count its space as temporary.
-struct Download(NamedTempFile);
+/// The state of a full backup, beside the empty store that it will replace.
+pub(crate) struct Base<'a> {
+    full: &'a Full,
+    meta: SnapshotMeta,
+    backend: Backend,
+    incoming: Incoming<'static>,
+    /// Of the store, if that is a file.
+    path: Option<PathBuf>,
+}
 
-impl Drop for Download {
-    fn drop(&mut self) {
-        // If this fails, closing the file frees the space.
-        let _ = std::fs::remove_file(&self.0).and_then(|()| pace::free_space(self.0.as_file()));
+impl<'a> Base<'a> {
+    /// Writes it to the empty directory `scratch`.
+    async fn download(
+        archive: &Archive,
+        full: &'a Full,
+        scratch: &Path,
+        options: backend::Options,
+        room: Room<'_>,
+        progress: Progress<'_>,
+    ) -> Result<Self, Error> {
+        let path = scratch.join(STORE);
+        let backend = Backend::open(Storage::File(path.clone()), options).map_err(cannot_write(scratch))?;
+        // The pages of a backup are at least half full. The store checks the free space while it grows.
+        backend.file().check_room(full.size / 2).map_err(Error::local)?;
+        let mut state = backend.begin_receiving(backend::Target::Beside).map_err(Error::local)?;
+        read_pairs(archive, full, room, progress, |bucket, key, value| state.put(bucket, key, value)).await?;
+        Ok(Base { path: Some(path), ..Base::new(full, backend, state)? })
+    }
+
+    /// `state` has the pairs of `full`.
+    pub(crate) fn new(full: &'a Full, backend: Backend, state: Receiving<'static>) -> Result<Self, Error> {
+        let damaged = |why: &str| Error::damaged(&full.name, why);
+        if full.index == 0 {
+            return Err(damaged("its manifest says that nothing had been applied"));
+        }
+        let conf_state = bytes_of(&full.conf_state).and_then(|bytes| ConfState::decode(&bytes).ok());
+        let conf_state = conf_state.ok_or_else(|| damaged("its manifest has no members"))?;
+        let meta = SnapshotMeta { conf_state, index: Index(full.index), term: Term(full.term) };
+        let incoming = snapshot::complete(state, Received::from(&meta));
+        let incoming = incoming.map_err(|failure| failed(&full.name, &failure))?;
+        Ok(Base { full, meta, backend, incoming, path: None })
+    }
+
+    /// Installs it without building its index.
+    fn close(self) -> Result<(), Error> {
+        self.backend.install(self.incoming).map(backend::Installed::publish).map_err(Error::local)
+    }
+
+    /// Installs it, so that entries can be applied.
+    pub(crate) fn open(self, room: Room<'_>) -> Result<Replay<'_>, Error> {
+        let Base { full, meta, backend, incoming, path } = self;
+        let (mut machine, shared) =
+            Machine::open(backend.clone(), Options::default()).map_err(Error::local)?;
+        room.check_state(&incoming)?;
+        let prepared = snapshot::load(incoming, meta);
+        machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
+        let space = path.map(File::open).transpose().map_err(Error::local)?.map(SpaceGuard::new);
+        let replay = Replay { machine, shared, backend, room, space };
+        replay.check_revision(&full.name, full.revision)?;
+        Ok(replay)
     }
 }
 
@@ -170,43 +281,19 @@ impl<'a> Replay<'a> {
         room: Room<'a>,
         progress: Progress<'_>,
     ) -> Result<Self, Error> {
-        let file = Download(NamedTempFile::new_in(scratch).map_err(cannot_write(scratch))?);
-        download(archive, full, file.0.as_file(), scratch, room, progress).await?;
-        let path = scratch.join("state.redb");
-        let replay =
-            Replay::open(full, file.0.as_file(), Storage::File(path.clone()), backend::Target::Beside, room)?;
-        let store = File::open(path).map_err(cannot_write(scratch))?;
-        Ok(Replay { space: Some(SpaceGuard::new(store)), ..replay })
+        Base::download(archive, full, scratch, room.options(), room, progress).await?.open(room)
     }
 
-    /// Opens `body`, which has the state of `full`.
-    pub(crate) fn open(
-        full: &Full,
-        body: impl Read + Seek,
-        storage: Storage,
-        target: backend::Target<'_>,
-        room: Room<'a>,
-    ) -> Result<Self, Error> {
-        let damaged = |why: &str| Error::damaged(&full.name, why);
-        if full.index == 0 {
-            return Err(damaged("its manifest says that nothing had been applied"));
-        }
-        let conf_state = bytes_of(&full.conf_state).and_then(|bytes| ConfState::decode(&bytes).ok());
-        let conf_state = conf_state.ok_or_else(|| damaged("its manifest has no members"))?;
-        let meta = SnapshotMeta { conf_state, index: Index(full.index), term: Term(full.term) };
-        let backend = Backend::open(storage, room.options()).map_err(Error::local)?;
-        let (mut machine, shared) =
-            Machine::open(backend.clone(), Options::default()).map_err(Error::local)?;
-        let mut body = Checked::new(body, room);
-        let incoming = snapshot::receive(&backend, &mut body, Received::from(&meta), target);
-        body.finish()?;
-        let incoming = incoming.map_err(|failure| failed(&full.name, &failure))?;
-        room.check_state(&incoming)?;
-        let prepared = snapshot::load(incoming, meta);
-        machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
-        let replay = Replay { machine, shared, backend, room, space: None };
-        replay.check_revision(&full.name, full.revision)?;
-        Ok(replay)
+    /// Applies the increments of a route durably. Returns the index and the revision at its end.
+    async fn complete(
+        &mut self,
+        archive: &Archive,
+        route: &Route,
+        progress: Progress<'_>,
+    ) -> Result<(u64, i64), Error> {
+        self.follow(archive, &route.log, route.target, |entry| entry, progress).await?;
+        self.flush()?;
+        Ok((self.state().index, self.state().revision))
     }
 
     /// The last applied entry and the revision after it, without a time.

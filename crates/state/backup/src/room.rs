@@ -3,7 +3,6 @@
 //! A drill shares both with the clients of its member. So it checks for room before each large allocation and after each
 //! [`STEP`] of its input, and ends at the first refusal.
 
-use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::ControlFlow;
 
 use api::mvccpb::KeyValue;
@@ -125,39 +124,5 @@ impl Steps<'_> {
         }
         self.unchecked = 0;
         self.room.check(0)
-    }
-}
-
-/// A reader that fails once there is no room.
-pub(crate) struct Checked<'a, R> {
-    reader: R,
-    steps: Steps<'a>,
-    refusal: Option<Error>,
-}
-
-impl<'a, R> Checked<'a, R> {
-    pub(crate) fn new(reader: R, room: Room<'a>) -> Self {
-        Checked { reader, steps: room.steps(), refusal: None }
-    }
-
-    /// Returns the refusal, if there was one. The failed read must not be taken for a damaged backup then.
-    pub(crate) fn finish(self) -> Result<(), Error> {
-        self.refusal.map_or(Ok(()), Err)
-    }
-}
-
-impl<R: Read> Read for Checked<'_, R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        if let Err(refusal) = self.steps.advance(to.len()) {
-            self.refusal = Some(refusal);
-            return Err(io::ErrorKind::OutOfMemory.into());
-        }
-        self.reader.read(to)
-    }
-}
-
-impl<R: Seek> Seek for Checked<'_, R> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.reader.seek(to)
     }
 }

@@ -209,8 +209,11 @@ enum Stage {
 
 impl Opener {
     /// Adds bytes, and returns those that can be decrypted now.
-    pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<Bytes, Error> {
-        self.waiting.extend_from_slice(bytes);
+    pub(crate) fn add(&mut self, bytes: Bytes) -> Result<Bytes, Error> {
+        if matches!(self.stage, Stage::Plain) {
+            return Ok(bytes);
+        }
+        self.waiting.extend_from_slice(&bytes);
         if matches!(self.stage, Stage::Head) && self.waiting.len() >= HEAD {
             self.stage = self.read_head()?;
         }
@@ -293,7 +296,7 @@ mod tests {
         let keys = Keys(vec![Key(vec![1; 32]), key.clone(), Key(vec![2; 32])]);
         let (mut opener, mut open) = (keys.opener("x", None)?, Vec::new());
         for piece in sealed.chunks(step) {
-            open.extend_from_slice(&opener.add(piece)?);
+            open.extend_from_slice(&opener.add(Bytes::copy_from_slice(piece))?);
         }
         open.extend_from_slice(&opener.end()?);
         Ok(open)

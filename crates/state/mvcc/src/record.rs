@@ -37,6 +37,11 @@ impl Record {
         let key = Header::parse(&self.0).expect("a record of the store is an encoded KeyValue").key;
         self.0.slice_ref(key)
     }
+
+    /// The key and the lease in the bytes of a record; `None` for other bytes.
+    pub fn key_and_lease(bytes: &[u8]) -> Option<(&[u8], i64)> {
+        Header::parse(bytes).ok().map(|header| (header.key, header.lease))
+    }
 }
 
 /// A record without its value.

@@ -43,8 +43,8 @@ fn restore(member: &Member, archive: &Archive, route: &Route, runtime: &Handle) 
 fn needs(member: &Member, route: &Route) -> Needs {
     let versions = member.store().sizes(&KeyRange::all()).versions as usize;
     let leases = member.lessor().lock().len();
-    // At first there are the download and the store that is made from it, and later only the store.
-    let first = (route.full.size / 4).saturating_mul(9);
+    // The store begins with the state of the full backup, and ends with the member's.
+    let first = (route.full.size / 4).saturating_mul(5);
     let last = member.backend().size_in_use() / 2 * 3;
     Needs { memory: backup::drill_memory(route, versions, leases), disk: first.max(last).max(DISK_STEP) }
 }

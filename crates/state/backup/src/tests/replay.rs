@@ -1,13 +1,21 @@
-//! The memory and the disk space of restores and drills.
+//! The results, the memory and the disk space of restores and drills.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::etcdserverpb::{CompactionRequest, InternalRaftRequest, PutRequest, RequestHeader};
+use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{
+    CompactionRequest, Compare, DeleteRangeRequest, InternalRaftRequest, LeaseGrantRequest,
+    LeaseRevokeRequest, PutRequest, RequestHeader, RequestOp, TxnRequest,
+};
 use api::key_range::KeyRange;
+use backend::{Backend, Storage};
+use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
+use testkit::Random;
 
 use super::cluster::{Cluster, State, open_snapshot, scratch};
 use super::{Bucket, CLUSTER, keys, plan, simulate};
@@ -90,8 +98,8 @@ fn a_drill_is_skipped_at_whichever_check_room_is_refused() {
         let hash = crate::rehearse(&archive, &route, scratch().path(), Room::Shared(&grant)).await;
         assert_eq!(hash.unwrap().revision, expected.revision);
         let requests = requests.take();
-        // The download, the store, the index, the increments and their entries.
-        assert!(requests.len() >= 5, "{requests:?}");
+        // The full backup, the index, the increments and their entries.
+        assert!(requests.len() >= 4, "{requests:?}");
         let step = requests[0];
         assert!(requests.iter().any(|bytes| *bytes > step + 4 * VALUE), "the keys count: {requests:?}");
         for refused in 0..requests.len() {
@@ -120,4 +128,98 @@ fn increments_share_a_round_trip_as_far_as_they_fit() {
             assert_eq!((read.count().await, began.elapsed()), (12, round_trips * ROUND_TRIP));
         }
     });
+}
+
+/// A write whose effect depends on other keys in one of the possible ways.
+fn any_write(random: &mut Random, depth: usize) -> Request {
+    let (number, name) = (random.below(60), |number| Bytes::from(format!("{number:02}")));
+    let (key, range_end) = (name(number), if random.below(3) == 0 { name(number + 2) } else { Bytes::new() });
+    let put = PutRequest { key: key.clone(), ..PutRequest::default() };
+    let value = Bytes::from(vec![1; 1 + 600 * random.below(2)]);
+    match random.below(5 + 2 * depth) {
+        0 => Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }),
+        1 => Request::RequestPut(PutRequest { ignore_value: true, ..put }),
+        2 => Request::RequestPut(PutRequest { ignore_lease: true, value, ..put }),
+        3 | 4 => Request::RequestPut(PutRequest { lease: random.below(2) as i64, value, ..put }),
+        kind => {
+            let (target, union) = match kind % 2 {
+                0 => (CompareTarget::Value, TargetUnion::Value(value)),
+                _ => (CompareTarget::Version, TargetUnion::Version(1)),
+            };
+            let compare =
+                Compare { key, range_end, target: target.into(), target_union: Some(union), result: 0 };
+            let mut branches = [vec![RequestOp { request: Some(any_write(random, depth - 1)) }], Vec::new()];
+            branches.rotate_left(random.below(2));
+            let [success, failure] = branches;
+            Request::RequestTxn(TxnRequest { compare: vec![compare], success, failure })
+        }
+    }
+}
+
+/// Backs up random writes, of which so many follow the full backup.
+async fn backed_up_at_random(seed: u64, later: usize) -> (Archive, State) {
+    let (bucket, mut random) = (Bucket::new(), Random::new(seed));
+    let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(seed, 0, bucket.began));
+    let mut write = |_| {
+        let mut request = InternalRaftRequest::default();
+        match any_write(&mut random, 2) {
+            Request::RequestPut(put) => request.put = Some(put),
+            Request::RequestDeleteRange(delete) => request.delete_range = Some(delete),
+            Request::RequestTxn(txn) => request.txn = Some(txn),
+            Request::RequestRange(range) => request.range = Some(range),
+        }
+        commit(&cluster, request);
+    };
+    let lease_grant = Some(LeaseGrantRequest { ttl: 9, id: 1 });
+    commit(&cluster, InternalRaftRequest { lease_grant, ..InternalRaftRequest::default() });
+    (0..50).for_each(|key| put(&cluster, format!("{key:02}").into(), 1));
+    (0..15).for_each(&mut write);
+    let process = cluster.start(0, &archive, &Plan { schedule: Schedule::Every(86_400), ..plan() });
+    process.control.back_up().await.unwrap();
+    if later > 0 {
+        let lease_revoke = Some(LeaseRevokeRequest { id: 1 });
+        commit(&cluster, InternalRaftRequest { lease_revoke, ..InternalRaftRequest::default() });
+    }
+    (0..later).for_each(write);
+    tokio::time::sleep(3 * plan().increments).await;
+    (archive, cluster.last())
+}
+
+#[test]
+fn get_keeps_every_key_on_which_an_entry_depends() {
+    for seed in 0..8 {
+        simulate(async || {
+            let (archive, mut expected) = backed_up_at_random(seed, 20).await;
+            let range = KeyRange::prefix(&Bytes::from("1"));
+            let (found, pairs) = crate::get(&archive, Until::Newest.into(), &range).await.unwrap();
+            expected.keys.retain(|pair| range.contains(&pair.key));
+            assert_eq!((found.moment.revision, pairs), (expected.revision, expected.keys), "seed {seed}");
+        });
+    }
+}
+
+#[test]
+fn a_rebuilt_store_gives_the_same_member_as_a_saved_snapshot() {
+    for (later, compresses, bump) in [(0, false, Some(9)), (20, true, Some(9)), (30, false, None)] {
+        simulate(async || {
+            let ((archive, _), dir) = (backed_up_at_random(later as u64, later).await, scratch());
+            let (wanted, path) = (Until::Newest.into(), |name| dir.path().join(name));
+            let options = backend::Options { compresses, ..backend::Options::sequential() };
+            let [one, other] =
+                ["one", "other"].map(|name| Backend::open(Storage::File(path(name)), options).unwrap());
+            let (members, progress) =
+                ([apply::Member { id: 7, ..apply::Member::default() }], &mut |_: &str, _, _| {});
+            crate::save(&archive, wanted, dir.path(), &path("saved"), progress).await.unwrap();
+            apply::restore(&one, std::fs::File::open(path("saved")).unwrap(), &members, bump).unwrap();
+            let found = crate::rebuild(&archive, wanted, dir.path(), (&path("rebuilt"), options), progress)
+                .await
+                .unwrap();
+            assert_eq!(found.route.log.is_empty(), later == 0);
+            assert!(other.adopt(&path("missing"), found.moment.index).is_err());
+            let state = other.adopt(&path("rebuilt"), found.moment.index).unwrap();
+            apply::restore_received(&other, state, &members, bump).unwrap();
+            let [one, other] = [one, other].map(|store| (store.hash_tables().unwrap(), store.consistent()));
+            assert_eq!(one, other);
+        });
+    }
 }
