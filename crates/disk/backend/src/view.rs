@@ -460,8 +460,15 @@ impl View {
     pub fn split(&self, parts: usize) -> Result<Vec<Range<RowKey>>, Error> {
         let Some(ends) = self.health.guard(|| self.snapshot.ends())? else { return Ok(Vec::new()) };
         let (first, last) = (u128_of(ends.start()), u128_of(ends.end()) + 1);
-        let parts = (parts.max(1) as u128).min(last - first);
-        let cut = |part: u128| key_of(first + (last - first) / parts * part);
+        // After a restore, the last row is a billion revisions above all others, which would then be in one range.
+        let previous = || {
+            let row = self.snapshot.durable.rows.iter().map_err(failed)?.nth_back(1).transpose();
+            Ok(row.map_err(failed)?.map(|(key, _)| u128_of(key.value()) + 1))
+        };
+        let previous = if parts > 1 { self.health.guard(previous)? } else { None };
+        let span = previous.unwrap_or(last).clamp(first + 1, last) - first;
+        let parts = (parts.max(1) as u128).min(span);
+        let cut = |part: u128| key_of(first + span / parts * part);
         let mut ranges: Vec<_> = (0..parts).map(|part| cut(part)..cut(part + 1)).collect();
         if let Some(range) = ranges.last_mut() {
             range.end = key_of(last);

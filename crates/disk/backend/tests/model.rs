@@ -153,3 +153,17 @@ fn a_store_in_a_file_agrees_with_the_model() {
         run(seed, 250, Location::File(directory.path()));
     }
 }
+
+#[test]
+fn a_raised_revision_does_not_put_all_other_rows_into_one_range() {
+    let store = backend::Backend::open(backend::Storage::memory(), Options::default()).unwrap();
+    for main in (1..=100).chain([1_000_000_000]) {
+        store.insert_row(backend::row_key(main, 0), backend::Row { tombstone: false, record: "r".into() });
+    }
+    store.seal(backend::Seal { index: 1, term: 1, conf_state: None, ops: Vec::new() });
+    store.flush_all().unwrap();
+    let view = store.view().unwrap();
+    let sizes =
+        view.split(4).unwrap().into_iter().map(|range| rows_of(&view, range.start, range.end).unwrap().len());
+    assert_eq!(Vec::from_iter(sizes), [25, 25, 25, 26]);
+}
