@@ -209,7 +209,8 @@ SUITES = {
         Step(Tests("cluster", ["a_member_with_a_damaged_store"], are_long=True), 2, LIGHT, "damage", release=True),
         Step(Tests("cluster", ["check_of_performance"], are_long=True), 1, ALONE, "check-perf"),
         Step(Tests("cluster", ["the_leadership_leaves_a_distant"], are_long=True), 0.7, ALONE, "placement", release=True),
-        Step(Tests("cluster", WITH_LAST_RELEASE, are_long=True), 2, LIGHT, "upgrade", tools=["release"], release=True),
+        Step(Tests("cluster", [*WITH_LAST_RELEASE, "released_backups::"], are_long=True), 2, LIGHT, "upgrade",
+             tools=["release"], release=True),
         # That release has no compression and no write rates, and replicas of it read only etcd's snapshots.
         Step(Tests("cluster", [*WITH_LAST_RELEASE, "compression::", "write_rates_wait"], are_long=True), 2, LIGHT,
              "release-0.2.0", {"CAIRN_RELEASED_BIN": "$CACHE/cairn-0.2.0/cairn"}, ["release-0.2.0"]),

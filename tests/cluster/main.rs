@@ -31,6 +31,7 @@ mod processes;
 mod promotion;
 mod reads;
 mod regions;
+mod released_backups;
 mod repair;
 mod replicas;
 mod restore_if_empty;

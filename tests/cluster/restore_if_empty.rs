@@ -187,8 +187,8 @@ async fn an_interrupted_restore_is_repeated() -> Result<()> {
     let site = Site::new(&["a"])?;
     site.run_and_lose(0, &[], "1").await?;
     fs::create_dir(site.path("a"))?;
-    // The limit on the size of files kills the process: first in the download, and then while it writes the member.
-    for (blocks, remains) in [(8, "a/.downloading"), (256, "a/.restoring")] {
+    // The limit on the size of files kills the process: first while it writes the store, and then the WAL.
+    for (blocks, remains) in [(8, "a/.downloading"), (16_384, "a/.restoring")] {
         let script = format!("ulimit -f {blocks}; exec \"$0\" \"$@\"");
         let process = site.launch(0, &[FLAG]).through("sh", &["-c", &script]).spawn()?;
         process.wait()?;

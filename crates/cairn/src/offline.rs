@@ -3,7 +3,7 @@
 //! **Problem.** An operator restores a cluster once in years, in a hurry, and from the only file that is left. There
 //! is no time for a tool that leaves half a data directory, or that fails at the start of the member.
 //!
-//! **Idea.** All checks come first. A restore builds the member beside its destination, opens it as a start would,
+//! **Idea.** No member exists before all checks have passed. A restore builds the member beside its destination, opens it as a start would,
 //! and renames it: see [`restore`]. Its source is one of these:
 //!
 //! | from | ends in a SHA-256 | |
@@ -11,9 +11,11 @@
 //! | `etcdctl snapshot save` | yes | checked |
 //! | a stopped member's `member/snap/db` | no | accepted with `--skip-hash-check`; every page and row is still checked |
 //! | a stopped member's `member/cairn.redb` | no | accepted; every page has a checksum |
+//! | scheduled backups | yes | checked while they are replayed into the store that the member gets |
 //!
 //! Errors have etcd's messages where scripts may parse them.
 
+mod checksum;
 mod defragment;
 mod error;
 mod hash;
@@ -32,6 +34,6 @@ pub use migrate::{Phase, Progress};
 pub use mvcc::HashKv;
 pub(crate) use restore::check_free;
 pub use restore::{Restore, Restored, restore};
-pub(crate) use staging::{Staging, check_no_restore};
+pub(crate) use staging::{Staging, check_no_restore, finish_restore};
 pub use status::{Status, status};
 pub use stopped::check_stopped;

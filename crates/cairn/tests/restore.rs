@@ -88,6 +88,7 @@ impl Backup {
         let url = |port| vec![format!("http://127.0.0.1:{port}")];
         Restore {
             snapshot: self.file(),
+            rebuilt: None,
             etcd_wal_dir: None,
             name: "a".to_owned(),
             members: BTreeMap::from([("a".to_owned(), url(1)), ("b".to_owned(), url(2))]),
@@ -147,7 +148,7 @@ fn keys_leases_and_alarms_stay_and_members_and_log_are_new() {
     })
     .unwrap();
     phases.dedup();
-    assert_eq!(phases, [Phase::Checking, Phase::Reading, Phase::Opening]);
+    assert_eq!(phases, [Phase::Reading, Phase::Opening]);
     let urls = |port| vec![format!("http://127.0.0.1:{port}")];
     let ids = [1, 2].map(|port| server::member_id(&urls(port), "t"));
     assert_eq!((restored.member_id, restored.cluster_id), (ids[0], server::cluster_id(&ids)));
@@ -353,6 +354,10 @@ fn a_damaged_backup_is_refused_and_leaves_no_files() {
     backup.change(|file| flip(file, good - 1));
     let error = run(&backup.to("a")).unwrap_err().to_string();
     assert!(error.starts_with("expected sha256 [") && error.contains("], got ["), "{error}");
+    assert!(backup.remaining_files().is_empty());
+    fs::create_dir(backup.path("a.restoring")).unwrap();
+    run(&backup.to("a")).unwrap_err();
+    fs::remove_dir(backup.path("a.restoring")).expect("an earlier interruption is still recorded");
     // Damaged pages, with and without the SHA-256.
     let backup = Backup::new();
     backup.change(|file| {
@@ -360,6 +365,7 @@ fn a_damaged_backup_is_refused_and_leaves_no_files() {
             flip(file, page * 4096 + 8);
         }
     });
+    assert!(matches!(run(&backup.to("a")), Err(Error::Digest(..))));
     let skipping = |dir: &str| Restore { skip_hash_check: true, ..backup.to(dir) };
     assert!(matches!(run(&skipping("a")), Err(Error::State(_))));
     // A truncated file.
@@ -542,6 +548,24 @@ fn an_emptied_wal_directory_is_filled_and_not_replaced() {
         assert!(Wal::exists(&RealDisk, &log).unwrap() && !log.join(".restoring").exists(), "{place}");
         fs::remove_dir_all(backup.path("a/member")).unwrap();
         assert!(matches!(run(&what), Err(Error::WalDir(_))), "a WAL is never replaced");
+    }
+}
+
+#[test]
+fn a_start_finishes_a_restore_that_has_moved_only_its_wal() {
+    for built in ["data.restoring", "data/.restoring"] {
+        let backup = Backup::new();
+        for (data, wal) in [(built, "wal"), ("other", "other-wal")] {
+            let mut what = Restore { wal_dir: Some(backup.path(wal)), ..backup.to(data) };
+            what.members.remove("b");
+            run(&what).unwrap();
+        }
+        let start = || member(backup.dir.path(), &[]);
+        refusal(start().arg("--wal-dir=other-wal"));
+        assert!(backup.path(built).join("member").exists(), "that WAL belongs to another store");
+        drop(serving(start().arg("--wal-dir=wal")));
+        assert!(!backup.path(built).exists());
+        assert_eq!(keys(&open(&backup.path("data")).1, 0).unwrap(), [named("a", 2), named("b", 4)]);
     }
 }
 

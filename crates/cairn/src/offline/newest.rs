@@ -23,7 +23,6 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     let choice = &chosen.choice;
     let scratch = Staging::scratch(&member.data_dir)?;
     let mut options = Restore {
-        snapshot: scratch.path().join("snapshot.db"),
         name: member.duties.name.clone(),
         members: [(member.duties.name.clone(), member.duties.peer_urls.clone())].into(),
         token: member.cluster_token.clone(),
@@ -36,9 +35,7 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     set_aside_unused(member)?;
     super::check_free(&options)?;
     report(&format!("reading the backups of cluster {:x}", choice.archive.cluster));
-    let found =
-        backup::save(&choice.archive, choice.wanted, scratch.path(), &options.snapshot, &mut |_, _, _| {})
-            .await?;
+    let found = options.rebuild(&choice.archive, choice.wanted, &scratch, &mut |_, _, _| {}).await?;
     store.confirm(&chosen, &machine).await?;
     let found = choice.note(found);
     report(&format!("writing {}", described(found.moment)));

@@ -1,8 +1,8 @@
 //! Creates a member from a backup.
 //!
-//! 1. Checks the arguments and the file's SHA-256.
-//! 2. Writes the store beside the destination: see [`apply::restore`].
-//! 3. Opens the store as a start would, so that nothing is restored that cannot be served.
+//! 1. Checks the arguments. Another thread checks the file's SHA-256 during the next two steps.
+//! 2. Writes the store beside the destination: see [`apply::restore`]. One that was rebuilt from scheduled backups is only moved.
+//! 3. Opens the store as a start would, so that nothing is restored that cannot be served. The index of a replay is reused.
 //! 4. Writes the log. It says that the store has everything up to the entries of the founding members. A member that
 //!    is added later is sent the state.
 //! 5. Syncs everything, and renames it.
@@ -12,31 +12,29 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{Seek as _, SeekFrom};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::etcdserverpb::Metadata;
-use apply::{Machine, Options};
 use backend::{Backend, Storage};
-use backup::{Moment, Origin, Parent, RestorePoint};
-use bolt::digest;
-use datadir::{DataDir, StateFile};
+use backup::{Archive, Moment, Origin, Parent, Rebuilt, RestorePoint, Wanted};
+use datadir::DataDir;
 use migrate::{Phase, Progress, ProgressReader};
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta, Term};
 use wal::{RealDisk, Wal};
 
 use super::error::Error;
-use super::kind;
-use super::staging::{Published, Staging, is_free, make_dir, own_as, resolve, sync_dir};
+use super::staging::{Staging, is_free, make_dir, own_as, resolve, sync_dir};
+use super::{checksum, kind};
 
 /// What to restore. The names and URLs of the members are already checked.
 #[derive(Clone, Debug, Default)]
 pub struct Restore {
     /// The backup.
     pub snapshot: PathBuf,
+    /// Set if that is a store which was rebuilt for this member.
+    pub rebuilt: Option<Rebuilt>,
     /// The log of the member whose database is restored, if it is not beside that.
     pub etcd_wal_dir: Option<PathBuf>,
     /// The name of the new member.
@@ -64,6 +62,26 @@ pub struct Restore {
 }
 
 impl Restore {
+    /// Builds the member's store from scheduled backups, in `scratch`. [`Restore::continue_from`] and [`restore`] follow.
+    pub(crate) async fn rebuild(
+        &mut self,
+        archive: &Archive,
+        wanted: Wanted,
+        scratch: &Staging,
+        progress: backup::Progress<'_>,
+    ) -> Result<RestorePoint, backup::Error> {
+        self.snapshot = scratch.path().join("cairn.redb");
+        let (found, rebuilt) =
+            backup::rebuild(archive, wanted, scratch.path(), (&self.snapshot, self.store()), progress)
+                .await?;
+        self.rebuilt = Some(rebuilt);
+        Ok(found)
+    }
+
+    fn store(&self) -> backend::Options {
+        backend::Options { compresses: self.compresses, ..backend::Options::sequential() }
+    }
+
     /// Records that the file has this state of scheduled backups, whose revisions and terms clients have seen.
     pub(crate) fn continue_from(&mut self, found: &RestorePoint, bump: u64) {
         let Moment { index, revision, .. } = found.moment;
@@ -94,7 +112,7 @@ pub struct Restored {
 ///
 /// # Errors
 /// Nothing has changed.
-pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored, Error> {
+pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Error> {
     let founders = server::founders(&options.members, &options.token).map_err(Error::Members)?;
     let own = founders.values().find(|member| member.name == options.name).ok_or_else(|| {
         Error::Members(format!(
@@ -107,19 +125,19 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     let founders: Vec<apply::Member> = founders.into_values().collect();
     let log_place = free_dirs(options)?;
     let file = File::open(&options.snapshot).map_err(Error::io("open", &options.snapshot))?;
-    if kind::is_cairn_database(&file) {
-        return restore_database(options, progress);
+    if options.rebuilt.is_none() {
+        if kind::is_cairn_database(&file) {
+            return restore_database(options, progress);
+        }
+        kind::check(&options.snapshot, &file)?;
+        migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref())?;
     }
-    kind::check(&options.snapshot, &file)?;
-    migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref())?;
-    check_digest(&file, options, &mut progress)?;
-    let store = backend::Options { compresses: options.compresses, ..backend::Options::sequential() };
 
     let is_there = options.data_dir.exists();
     let data = Staging::building(&options.data_dir)?;
     let (new, place) = (DataDir::new(data.path(), None), DataDir::new(&options.data_dir, None));
     new.create()?;
-    let (log, log_dir) = match &log_place {
+    let (_log, log_dir) = match &log_place {
         LogPlace::Inside(relative) => (None, data.path().join(relative)),
         LogPlace::Apart(dir) => {
             let log = Staging::building(dir)?;
@@ -129,28 +147,20 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     };
     log_dir.parent().map_or(Ok(()), make_dir)?;
 
-    let file = ProgressReader::new(&file, Phase::Reading, &mut progress)
-        .map_err(Error::io("read", &options.snapshot))?;
-    let (meta, revision, total) = {
-        let backend = Backend::open(Storage::File(new.database()), store).map_err(Error::Backend)?;
-        let founded = apply::restore(&backend, file, &founders, options.bump).map_err(Error::State)?;
-        let total = backend.size();
-        progress(Phase::Opening, 0, total);
-        let (_, shared) = Machine::open(backend, Options::default()).map_err(Error::State)?;
-        // Members with the same ids accept each other's entries whatever their data, unless they compare this.
-        let state = Some(backup::state_digest(&shared).map_err(Error::Read)?);
-        let unconfirmed = ids.iter().copied().filter(|id| *id != member_id).collect();
-        let origin = Origin {
-            parent: options.parent,
-            state,
-            revision: shared.store.current_revision(),
-            unconfirmed,
-            failover: None,
-        };
-        origin.write(&new)?;
-        (founded.meta, shared.store.current_revision(), total)
+    let mut write = || write_store(options, &file, &new, &founders, progress);
+    let written = match options.skip_hash_check || options.rebuilt.is_some() {
+        true => write(),
+        false => checksum::check_during(&options.snapshot, &file, write),
     };
-    progress(Phase::Opening, total, total);
+    let (meta, origin) = match written {
+        Ok(written) => written,
+        Err(error) => {
+            data.abandon();
+            return Err(error);
+        }
+    };
+    let revision = origin.revision;
+    Origin { unconfirmed: ids.into_iter().filter(|id| *id != member_id).collect(), ..origin }.write(&new)?;
     let mut metadata = Metadata { node_id: Some(member_id), cluster_id: Some(cluster_id) }.encode_to_vec();
     server::bind_log(&mut metadata, &new).map_err(Error::io("write", new.member()))?;
     // Only the current term is raised. The restored entries keep that of etcdutl, so that members restored by either agree.
@@ -163,7 +173,6 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
     for dir in [log_dir.as_path(), new.member()].into_iter().chain(above_log).chain([data.path()]) {
         sync_dir(dir)?;
     }
-    // The log comes first: a log without a store is ignored, but a store without its log is an error.
     let moved = match log_place {
         LogPlace::Apart(dir) => Some((log_dir, dir.to_owned())),
         LogPlace::Inside(relative) => {
@@ -171,25 +180,35 @@ pub fn restore(options: &Restore, mut progress: Progress<'_>) -> Result<Restored
             top.map(|top| (data.path().join(top), options.data_dir.join(top)))
         }
     };
-    let mut published = Published::default();
-    if let Some((built, dir)) = moved {
-        published.add(&built, &dir)?;
-        drop(log);
-        // A new disk belongs to root, and either directory may be one.
-        let has_user = |dir: &&PathBuf| dir.metadata().is_ok_and(|found| found.uid() != 0);
-        if let Some(model) = [&options.data_dir, &dir].into_iter().find(has_user) {
-            own_as(model, &resolve(&dir)?)?;
-        }
-    }
-    if is_there {
-        // The restored member has the IDs of the former one, and must not continue its repair.
-        place.remove(StateFile::RepairInProgress)?;
-        data.publish(Some("member"), place.member())?;
-    } else {
-        data.publish(None, &options.data_dir)?;
-    }
-    published.keep();
+    data.publish(&place, moved)?;
     Ok(Restored { member_id, cluster_id, revision, rescued_revision: None })
+}
+
+/// Writes the store of the new member, and opens it.
+fn write_store(
+    options: &Restore,
+    file: &File,
+    new: &DataDir,
+    founders: &[apply::Member],
+    mut progress: Progress<'_>,
+) -> Result<(SnapshotMeta, Origin), Error> {
+    let backend = Backend::open(Storage::File(new.database()), options.store()).map_err(Error::Backend)?;
+    let founded = if let Some(Rebuilt { index, .. }) = options.rebuilt {
+        let state = backend.adopt(&options.snapshot, index).map_err(Error::Backend)?;
+        apply::restore_received(&backend, state, founders, options.bump)
+    } else {
+        let file = ProgressReader::new(file, Phase::Reading, &mut progress);
+        apply::restore(&backend, file.map_err(Error::io("read", &options.snapshot))?, founders, options.bump)
+    };
+    let (founded, total) = (founded.map_err(Error::State)?, backend.size());
+    progress(Phase::Opening, 0, total);
+    let rows = options.rebuilt.clone().and_then(|rebuilt| rebuilt.rows);
+    let shared = founded.open(backend, rows).map_err(Error::State)?;
+    // Members with the same ids accept each other's entries whatever their data, unless they compare this.
+    let state = Some(backup::state_digest(&shared).map_err(Error::Read)?);
+    progress(Phase::Opening, total, total);
+    let revision = shared.store.current_revision();
+    Ok((founded.meta, Origin { parent: options.parent, state, revision, ..Origin::default() }))
 }
 
 /// Restores a `cairn.redb`. It needs no SHA-256, since its pages have checksums.
@@ -233,22 +252,6 @@ fn free_dirs(options: &Restore) -> Result<LogPlace<'_>, Error> {
     let is_new = |relative: &&Path| relative.iter().next().is_some_and(|top| !data.join(top).exists());
     let inside = log.strip_prefix(&data).ok().filter(is_new);
     Ok(inside.map_or(LogPlace::Apart(dir), |relative| LogPlace::Inside(relative.to_owned())))
-}
-
-fn check_digest(mut file: &File, options: &Restore, progress: &mut Progress<'_>) -> Result<(), Error> {
-    if options.skip_hash_check {
-        return Ok(());
-    }
-    let io = || Error::io("read", &options.snapshot);
-    let length = file.seek(SeekFrom::End(0)).map_err(io())?;
-    if !digest::is_present(length) {
-        return Err(Error::NoDigest);
-    }
-    let mut reader = ProgressReader::new(file, Phase::Checking, progress).map_err(io())?;
-    digest::verify(&mut reader).map(drop).map_err(|error| match error {
-        bolt::Error::Mismatch { stored, found } => Error::Digest(stored, found),
-        error => Error::Database(error),
-    })
 }
 
 /// Writes a log that begins behind the state of the store.

@@ -2,11 +2,11 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use ctl::cleanup::{self, Unfinished, remove, uninterrupted};
-use datadir::{DataDir, FileSystem as _, Local};
+use datadir::{DataDir, FileSystem as _, Local, StateFile};
 use wal::{Disk as _, Guard, RealDisk};
 
 use super::error::Error;
@@ -21,6 +21,8 @@ const DOWNLOADING: &str = ".downloading";
 /// A directory under construction. It is removed when dropped before its renaming. A signal leaves it empty, for [`check_no_restore`].
 pub(crate) struct Staging {
     dir: Unfinished,
+    /// Whether an earlier attempt had left it.
+    was_left: bool,
     _lock: Box<dyn Guard>,
 }
 
@@ -38,35 +40,95 @@ impl Staging {
     /// Creates it beside `target`, or within an existing one, which may be a mount point. Removes the remains of an earlier attempt.
     fn at(target: &Path, suffix: &str) -> Result<Staging, Error> {
         let path = if target.exists() { target.join(suffix) } else { with_suffix(target, suffix) };
+        let was_left = path.exists();
         make_dir(&path)?;
         let lock = RealDisk.lock(&path).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => Error::InUse(path.clone()),
             _ => Error::Io("lock", path.clone(), error),
         })?;
         cleanup::empty(&path).map_err(Error::io("unlink", &path))?;
-        Ok(Staging { dir: Unfinished::marker(path), _lock: lock })
+        Ok(Staging { dir: Unfinished::marker(path), was_left, _lock: lock })
     }
 
     pub(crate) fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Renames the directory, or `part` of it, to `target`, and syncs.
-    pub(crate) fn publish(self, part: Option<&str>, target: &Path) -> Result<(), Error> {
-        match part {
-            Some(part) => rename(&self.path().join(part), target),
-            None => rename(self.path(), target).map(|()| self.dir.keep()),
+    /// Removes what was built. The record of an earlier interruption stays.
+    pub(crate) fn abandon(self) {
+        if self.was_left && cleanup::empty(self.path()).is_ok() {
+            self.dir.keep();
         }
     }
+
+    /// Moves the new member to `place`, and syncs. `log` has the present and the final name of a WAL that moves separately.
+    pub(crate) fn publish(self, place: &DataDir, log: Option<(PathBuf, PathBuf)>) -> Result<(), Error> {
+        let is_whole = !self.path().starts_with(place.root());
+        uninterrupted(|| {
+            // The log comes first, since the directory of the store records an interruption: see `finish_restore`.
+            let mut published = Published::default();
+            if let Some((built, dir)) = log {
+                published.add(&built, &dir)?;
+                own_log(place, &dir)?;
+            }
+            let moved =
+                if is_whole { rename(self.path(), place.root()) } else { move_member(self.path(), place) };
+            moved.map(|()| published.keep())
+        })?;
+        if is_whole {
+            self.dir.keep();
+        }
+        Ok(())
+    }
+}
+
+/// Finishes a restore that has crashed between moving its WAL and moving its store. Both were complete and durable by then.
+pub(crate) fn finish_restore(place: &DataDir) -> Result<(), Error> {
+    for built in places(place.root(), BUILDING) {
+        if !place.has_database()
+            && server::is_log_bound(&DataDir::new(&built, Some(place.wal())))
+            && let Ok(_lock) = RealDisk.lock(&built)
+        {
+            tracing::info!(path = %built.display(), "finishing an interrupted restore");
+            make_dir(place.root())?;
+            sync_above(place.root())?;
+            own_log(place, place.wal())?;
+            sync_dir(place.wal())?;
+            move_member(&built, place)?;
+            let remains = [places(place.root(), DOWNLOADING), places(place.wal(), BUILDING)];
+            for path in remains.iter().flatten().chain([&built]) {
+                let _ = remove(path);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Moves a new member into an existing data directory.
+fn move_member(built: &Path, place: &DataDir) -> Result<(), Error> {
+    // The restored member has the IDs of the former one, and must not continue its repair.
+    place.remove(StateFile::RepairInProgress)?;
+    rename(&built.join("member"), place.member())
+}
+
+/// Gives a separate WAL its owner. A new disk belongs to root, and either directory may be one.
+fn own_log(place: &DataDir, log: &Path) -> Result<(), Error> {
+    let has_user = |dir: &&Path| dir.metadata().is_ok_and(|found| found.uid() != 0);
+    [place.root(), log].into_iter().find(has_user).map_or(Ok(()), |model| own_as(model, &resolve(log)?))
+}
+
+/// Where the [`Staging`] of `target` may be.
+fn places(target: &Path, suffix: &str) -> [PathBuf; 2] {
+    [target.join(suffix), with_suffix(target, suffix)]
 }
 
 /// The files and directories that have their final names. They are removed when this is dropped, unless they are kept.
 #[derive(Default)]
-pub(crate) struct Published(Vec<PathBuf>);
+struct Published(Vec<PathBuf>);
 
 impl Published {
     /// Renames the directory `from`. An existing `to` may be a mount point, so it gets the contents instead.
-    pub(crate) fn add(&mut self, from: &Path, to: &Path) -> Result<(), Error> {
+    fn add(&mut self, from: &Path, to: &Path) -> Result<(), Error> {
         if !to.is_dir() {
             return rename(from, to).map(|()| self.0.push(to.to_owned()));
         }
@@ -74,7 +136,7 @@ impl Published {
         names.iter().try_for_each(|name| self.add(&from.join(name), &to.join(name)))
     }
 
-    pub(crate) fn keep(mut self) {
+    fn keep(mut self) {
         self.0.clear();
     }
 }
@@ -112,8 +174,7 @@ pub(crate) fn is_free(dir: &Path, wal: Option<&Path>) -> bool {
 /// # Errors
 /// A restore to it is running or was interrupted. A new member would serve an empty state in place of the restored one.
 pub(crate) fn check_no_restore(dir: &Path) -> Result<(), String> {
-    let mut remains =
-        [BUILDING, DOWNLOADING].into_iter().flat_map(|name| [dir.join(name), with_suffix(dir, name)]);
+    let mut remains = [BUILDING, DOWNLOADING].into_iter().flat_map(|name| places(dir, name));
     remains.find(|path| path.is_dir()).map_or(Ok(()), |path| {
         Err(format!(
             "a restore to {} is running or was interrupted. Wait for it or run it again; to start without the restored data, \
@@ -150,7 +211,11 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), Error> {
-    uninterrupted(|| fs::rename(from, to)).map_err(Error::io("rename", from))?;
-    let above = to.parent().filter(|above| !above.as_os_str().is_empty());
+    fs::rename(from, to).map_err(Error::io("rename", from))?;
+    sync_above(to)
+}
+
+fn sync_above(path: &Path) -> Result<(), Error> {
+    let above = path.parent().filter(|above| !above.as_os_str().is_empty());
     sync_dir(above.unwrap_or(Path::new(".")))
 }

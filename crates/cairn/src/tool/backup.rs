@@ -175,10 +175,10 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     }
     ctl::cleanup::on_signals()?;
     let scratch = Staging::scratch(&options.data_dir)?;
-    options.snapshot = scratch.path().join("snapshot.db");
     let (source, found) = block_on(async || {
         let choice = store.choose(wanted).await?;
-        let found = save_to(&choice, scratch.path(), &options.snapshot).await?;
+        let found = options.rebuild(&choice.archive, wanted, &scratch, &mut progress()).await?;
+        let found = choice.note(found);
         eprintln!("restoring cluster {:x} from {}", choice.archive.cluster, objects(&found.route));
         Ok((choice.archive.cluster, found))
     })?;
@@ -237,16 +237,19 @@ fn save(call: &Call) -> Result<String, Failure> {
 }
 
 async fn save_to(choice: &Choice, scratch: &Path, file: &Path) -> Result<RestorePoint, Failure> {
+    let found = backup::save(&choice.archive, choice.wanted, scratch, file, &mut progress()).await?;
+    Ok(choice.note(found))
+}
+
+/// Shows the progress of a replay until the result is dropped.
+fn progress() -> impl FnMut(&str, u64, u64) {
     let mut line = Line::new();
-    let mut progress = |what: &str, done, total| {
+    move |what, done, total| {
         if (what, done) == (backup::DECOMPRESSING, 0) {
             eprintln!("decompressing the full backup to {}", api::human_size(total));
         }
         line.draw(what, done, total);
-    };
-    let found = backup::save(&choice.archive, choice.wanted, scratch, file, &mut progress).await?;
-    drop(line);
-    Ok(choice.note(found))
+    }
 }
 
 fn verify(call: &Call) -> Result<String, Failure> {

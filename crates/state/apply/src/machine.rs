@@ -82,6 +82,15 @@ impl Machine {
     /// The backend cannot be read, or holds a damaged row.
     pub fn open(backend: Backend, options: Options) -> Result<(Machine, Shared), Failure> {
         let (store, writer, opened) = Store::open(backend.clone())?;
+        Machine::with_store(backend, (store, writer), opened, options)
+    }
+
+    pub(crate) fn with_store(
+        backend: Backend,
+        (store, writer): (Store, Writer),
+        opened: mvcc::Opened,
+        options: Options,
+    ) -> Result<(Machine, Shared), Failure> {
         let mut lessor = Lessor::restore(options.lease, load_leases(&backend)?);
         for (key, lease) in opened.leases {
             // As in etcd, a key whose lease does not exist has none.

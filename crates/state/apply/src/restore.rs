@@ -12,11 +12,14 @@ use std::io::{Read, Seek};
 
 use backend::{Backend, Incoming, Row, Seal, Table, TableOp, row_key};
 use bytes::Bytes;
+use mvcc::{IndexedRows, Opened, Store};
 use raft::{ConfState, Index, NodeId, SnapshotMeta, Term};
 
 use crate::cluster::{self, CLUSTER_VERSION};
+use crate::machine::{Machine, Options};
 use crate::member::Member;
 use crate::rejection::Failure;
+use crate::shared::Shared;
 use crate::tenancy::Tenancy;
 
 /// The result of a restore.
@@ -26,6 +29,19 @@ pub struct Restored {
     pub meta: SnapshotMeta,
     /// The new compacted revision, if revisions were raised.
     pub bumped_to: Option<i64>,
+}
+
+impl Restored {
+    /// Opens the restored state for reading. With `rows`, the index from before the restore, no second index is built, and leases
+    /// do not list their keys.
+    ///
+    /// # Errors
+    /// Those of [`Machine::open`].
+    pub fn open(&self, backend: Backend, rows: Option<IndexedRows>) -> Result<Shared, Failure> {
+        let Some(rows) = rows else { return Ok(Machine::open(backend, Options::default())?.1) };
+        let store = Store::reopen(backend.clone(), rows, self.bumped_to)?;
+        Ok(Machine::with_store(backend, store, Opened::default(), Options::default())?.1)
+    }
 }
 
 /// Writes the state in `body`, an etcd backend file, durably to `backend`, which must be new, as the first

@@ -105,7 +105,7 @@ pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
 pub use predecessor::unrestored;
 pub use prune::{Removed, Surplus, retire};
-pub use replay::{DECOMPRESSING, Progress, rebuild, rehearse, save};
+pub use replay::{DECOMPRESSING, Progress, Rebuilt, rebuild, rehearse, save};
 pub use retention::Retention;
 pub use room::{Room, drill_memory};
 pub use schedule::{Schedule, seconds};

@@ -17,7 +17,7 @@ use backend::{Backend, Incoming, Receiving, Storage};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use moments::Moment;
-use mvcc::{HashKv, ProgressState};
+use mvcc::{HashKv, IndexedRows, ProgressState};
 use platform::SpaceGuard;
 use raft::{ConfState, Entry, Index, SnapshotMeta, Term};
 use tempfile::NamedTempFile;
@@ -41,6 +41,15 @@ pub type Progress<'a> = &'a mut dyn FnMut(&str, u64, u64);
 /// The step that reads a compressed full backup. It is first reported before anything is written.
 pub const DECOMPRESSING: &str = "decompressing";
 
+/// What is known about the store of [`rebuild`].
+#[derive(Clone, Debug)]
+pub struct Rebuilt {
+    /// Its last entry.
+    pub index: u64,
+    /// Its rows, if a replay has needed their index.
+    pub rows: Option<IndexedRows>,
+}
+
 /// Writes the wanted state to `file` as a store, which [`Backend::adopt`] gives to a new member. `scratch` is a directory on the
 /// same file system. The file appears only when it is complete.
 ///
@@ -52,19 +61,25 @@ pub async fn rebuild(
     scratch: &Path,
     (file, options): (&Path, backend::Options),
     progress: Progress<'_>,
-) -> Result<RestorePoint, Error> {
-    by_any_route(archive, wanted, scratch, async |route, work| {
+) -> Result<(RestorePoint, Rebuilt), Error> {
+    let mut rows = None;
+    let found = by_any_route(archive, wanted, scratch, async |route, work| {
         let base = Base::download(archive, &route.full, work, options, Room::Unlimited, progress).await?;
         let reached = if route.log.is_empty() {
             base.close()?;
             (route.full.index, route.full.revision)
         } else {
-            base.open(Room::Unlimited)?.complete(archive, route, progress).await?
+            let mut replay = base.open(Room::Unlimited)?;
+            let reached = replay.complete(archive, route, progress).await?;
+            rows = Some(replay.shared.store.indexed_rows());
+            reached
         };
         std::fs::rename(work.join(STORE), file).map_err(cannot_write(file))?;
         Ok(reached)
     })
-    .await
+    .await?;
+    let index = found.moment.index;
+    Ok((found, Rebuilt { index, rows }))
 }
 
 /// Writes the wanted state to `file` as an etcd snapshot. `scratch` is a directory on the same file system with room for the

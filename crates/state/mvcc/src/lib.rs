@@ -99,7 +99,7 @@ pub use events::{Events, Segment};
 pub use hash::HashKv;
 pub use history::KeyInfo;
 pub use list::RecordList;
-pub use open::Opened;
+pub use open::{IndexedRows, Opened};
 pub use previous::PreviousRecords;
 pub use query::{RangeQuery, RangeResult, Records};
 pub use read::Selected;

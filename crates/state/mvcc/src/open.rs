@@ -46,9 +46,6 @@ pub(crate) fn rebuild(
     view: &View,
     meta: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
 ) -> Result<(State, Sweep, Opened), ReadError> {
-    let scheduled = compaction::read_marker(&meta, compaction::SCHEDULED)?.unwrap_or(-1);
-    let finished = compaction::read_marker(&meta, compaction::FINISHED)?.unwrap_or(-1);
-    let compact = scheduled.max(finished);
     let threads =
         if view.approximate_rows()? < WORTH_THREADS { 1 } else { Machine::detect().startup_threads() };
     let pieces = view.split(if threads == 1 { 1 } else { threads * PIECES_PER_THREAD })?;
@@ -57,14 +54,39 @@ pub(crate) fn rebuild(
     pieces.sort_by_key(|piece| !matches!(piece, Err(ReadError::Storage(backend::Error::Corrupt(_)))));
     let pieces = pieces.into_iter().collect::<Result<Vec<Piece>, ReadError>>()?;
 
-    // Revisions never decrease: the compacted one existed, and a new store begins at 1.
     let newest = pieces.iter().filter_map(|piece| piece.newest).max();
     let bump = pieces.iter().filter_map(|piece| piece.bump).max();
-    let bumped = bump.map_or(1, |bump| bump.main);
-    let current = newest.unwrap_or(1).max(bumped).max(compact).max(1);
     let rows = pieces.iter().map(|piece| piece.rows).sum();
     let (index, leases) = build(pieces.into_iter().flat_map(|piece| piece.runs).collect());
     let opened = Opened { leases, keys: index.live() as usize, rows };
+    let (state, sweep) = resume(IndexedRows { index, newest: newest.unwrap_or(1), bump }, meta)?;
+    Ok((state, sweep, opened))
+}
+
+/// The index of a store, which can outlive it.
+#[derive(Clone)]
+pub struct IndexedRows {
+    pub(crate) index: Index,
+    pub(crate) newest: i64,
+    pub(crate) bump: Option<Revision>,
+}
+
+impl std::fmt::Debug for IndexedRows {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the rows up to revision {}", self.newest)
+    }
+}
+
+/// Makes the state of these rows and the markers in the table `meta`.
+pub(crate) fn resume(
+    IndexedRows { index, newest, bump }: IndexedRows,
+    meta: impl Fn(&[u8]) -> Result<Option<Bytes>, backend::Error>,
+) -> Result<(State, Sweep), ReadError> {
+    let scheduled = compaction::read_marker(&meta, compaction::SCHEDULED)?.unwrap_or(-1);
+    let finished = compaction::read_marker(&meta, compaction::FINISHED)?.unwrap_or(-1);
+    let compact = scheduled.max(finished);
+    // Revisions never decrease: the compacted one existed, and a new store begins at 1.
+    let current = newest.max(bump.map_or(1, |bump| bump.main)).max(compact).max(1);
     Ok((
         State {
             index,
@@ -76,7 +98,6 @@ pub(crate) fn rebuild(
             hot: Default::default(),
         },
         Sweep::resumed(finished, scheduled),
-        opened,
     ))
 }
 

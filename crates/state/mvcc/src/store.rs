@@ -13,7 +13,7 @@ use crate::history::KeyInfo;
 use crate::hot::HotRecords;
 use crate::index::Index;
 use crate::list::Retired;
-use crate::open::{self, Opened};
+use crate::open::{self, IndexedRows, Opened};
 use crate::revision::Revision;
 use crate::sizes::Sizes;
 
@@ -69,6 +69,32 @@ impl Store {
         let random_reads = backend.expect_random_reads();
         let (state, sweep, opened) = open::rebuild(&backend.view()?, meta)?;
         drop(random_reads);
+        let (store, writer) = Store::of(backend, state, sweep);
+        Ok((store, writer, opened))
+    }
+
+    /// The index, for [`Store::reopen`].
+    pub fn indexed_rows(&self) -> IndexedRows {
+        let state = self.shared.state.read();
+        IndexedRows { index: state.index.clone(), newest: state.current, bump: state.bump }
+    }
+
+    /// As [`Store::open`] without reading the rows. The backend must have exactly `rows`, and a row without a key at `bumped_to`.
+    ///
+    /// # Errors
+    /// When the backend cannot be read.
+    pub fn reopen(
+        backend: Backend,
+        rows: IndexedRows,
+        bumped_to: Option<i64>,
+    ) -> Result<(Store, Writer), ReadError> {
+        let bump = bumped_to.map(|main| Revision::new(main, 0)).or(rows.bump);
+        let (state, sweep) =
+            open::resume(IndexedRows { bump, ..rows }, |name| backend.table_get(Table::Meta, name))?;
+        Ok(Store::of(backend, state, sweep))
+    }
+
+    fn of(backend: Backend, state: State, sweep: Sweep) -> (Store, Writer) {
         let current = state.current;
         let shared = Arc::new(Shared {
             backend,
@@ -77,7 +103,7 @@ impl Store {
             sweep: Mutex::new(sweep),
             compacted_hashes: Mutex::default(),
         });
-        Ok((Store { shared: Arc::clone(&shared) }, Writer { shared, current }, opened))
+        (Store { shared: Arc::clone(&shared) }, Writer { shared, current })
     }
 
     /// Gives reads of single keys a cache of so many bytes. There is none at first.

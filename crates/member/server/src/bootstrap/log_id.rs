@@ -5,7 +5,8 @@
 //! in both, and so may the entries. So a restored log has a random number in its metadata, where etcd passes over it, and
 //! the data directory notes that number. Other directories have neither.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _};
 
 use datadir::{DataDir, StateFile};
 use prost::Message;
@@ -31,6 +32,16 @@ pub fn bind_log(metadata: &mut Vec<u8>, dir: &DataDir) -> io::Result<()> {
     let id = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
     metadata.extend(LogId { id: Some(id) }.encode_to_vec());
     Ok(dir.write_bytes(StateFile::LogId, name(id).as_bytes())?)
+}
+
+/// Whether a restored directory that was never started is bound to its WAL. Opening the WAL could change that of another member, so
+/// the number is searched in the first sector, which has the metadata.
+pub fn is_log_bound(dir: &DataDir) -> bool {
+    let Ok(id @ Some(_)) = read(dir) else { return false };
+    let (field, mut start) = (LogId { id }.encode_to_vec(), Vec::new());
+    let segment = File::open(dir.wal().join("0000000000000000-0000000000000000.wal"));
+    segment.and_then(|segment| segment.take(512).read_to_end(&mut start)).is_ok()
+        && start.windows(field.len()).any(|bytes| bytes == field)
 }
 
 /// Refuses a log to which the member's directory is not bound.

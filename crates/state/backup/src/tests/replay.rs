@@ -211,13 +211,18 @@ fn a_rebuilt_store_gives_the_same_member_as_a_saved_snapshot() {
                 ([apply::Member { id: 7, ..apply::Member::default() }], &mut |_: &str, _, _| {});
             crate::save(&archive, wanted, dir.path(), &path("saved"), progress).await.unwrap();
             apply::restore(&one, std::fs::File::open(path("saved")).unwrap(), &members, bump).unwrap();
-            let found = crate::rebuild(&archive, wanted, dir.path(), (&path("rebuilt"), options), progress)
-                .await
-                .unwrap();
+            let (found, rebuilt) =
+                crate::rebuild(&archive, wanted, dir.path(), (&path("rebuilt"), options), progress)
+                    .await
+                    .unwrap();
             assert_eq!(found.route.log.is_empty(), later == 0);
             assert!(other.adopt(&path("missing"), found.moment.index).is_err());
             let state = other.adopt(&path("rebuilt"), found.moment.index).unwrap();
-            apply::restore_received(&other, state, &members, bump).unwrap();
+            let restored = apply::restore_received(&other, state, &members, bump).unwrap();
+            let digest = |store: &Backend, rows| {
+                crate::state_digest(&restored.open(store.clone(), rows).unwrap()).unwrap()
+            };
+            assert_eq!(digest(&one, None), digest(&other, rebuilt.rows));
             let [one, other] = [one, other].map(|store| (store.hash_tables().unwrap(), store.consistent()));
             assert_eq!(one, other);
         });

@@ -1,0 +1,46 @@
+//! Checks the SHA-256 of a snapshot file while another thread reads it.
+
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::thread::{Builder, scope};
+
+use bolt::digest::{self, Digest, LENGTH};
+
+use super::error::Error;
+
+/// The bytes of one read.
+const STEP: usize = 128 << 10;
+
+/// Runs `work`, whose result counts only if the file is intact.
+pub(super) fn check_during<T>(
+    path: &Path,
+    mut file: &File,
+    work: impl FnOnce() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let length = file.seek(SeekFrom::End(0)).map_err(Error::io("read", path))?;
+    if !digest::is_present(length) {
+        return Err(Error::NoDigest);
+    }
+    scope(|scope| {
+        let thread = Builder::new().name("checksum".to_owned());
+        let thread = thread.spawn_scoped(scope, || digests(file, length - LENGTH as u64));
+        let (thread, result) = (thread.map_err(Error::io("read", path))?, work());
+        let digests = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let [stored, found] = digests.map_err(Error::io("read", path))?;
+        if stored == found { result } else { Err(Error::Digest(stored, found)) }
+    })
+}
+
+/// The digest after `size` bytes, and that of these bytes. The position of the file belongs to the other thread.
+fn digests(file: &File, size: u64) -> io::Result<[[u8; LENGTH]; 2]> {
+    let (mut stored, mut found, mut buffer) = ([0; LENGTH], Digest::default(), vec![0; STEP]);
+    file.read_exact_at(&mut stored, size)?;
+    for at in (0..size).step_by(STEP) {
+        let piece = &mut buffer[..(size - at).min(STEP as u64) as usize];
+        file.read_exact_at(piece, at)?;
+        found.update(piece);
+    }
+    Ok([stored, found.finish()])
+}

@@ -1,0 +1,85 @@
+//! Members that this release and the last one restore from the same backups must be equal, since they can form one cluster.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use backend::{Backend, Options, Storage};
+use etcd_client::{Client, PutOptions};
+use testkit::{Member, Signal};
+use tests::wait_for;
+
+fn run(binary: &Path, directory: &Path, line: &str) -> Result<()> {
+    let output = Command::new(binary).args(line.split_whitespace()).current_dir(directory).output()?;
+    ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// Writes keys, leases, users and tenants before a full backup and after it. Returns the revision of that backup.
+async fn back_up(binary: &Path, directory: &Path, flags: &[String]) -> Result<i64> {
+    let member = Member::new("a", &directory.join("a"))?;
+    let process = member.launch(binary, flags).spawn()?;
+    process.ready()?;
+    let mut client = Client::connect([member.client.url()], None).await?;
+    let ask = |line: &str| run(binary, directory, &format!("{line} --endpoints {}", member.client.url()));
+    let (mut revision, mut full) = (0, 0);
+    for name in ["early", "late"] {
+        let tenant = format!("tenant set {name} --prefix /{name}/ --quota 9MiB --user {name}");
+        wait_for("a tenant", async || ask(&tenant).ok()).await?;
+        let lease = client.lease_grant(3_600, None).await?.id();
+        for number in 0..60 {
+            let options = PutOptions::new().with_lease(lease * (number % 2));
+            let put = client.put(
+                format!("/{name}/{}", number % 25),
+                name.repeat(200 * number as usize),
+                Some(options),
+            );
+            revision = put.await?.header().context("a header")?.revision();
+        }
+        client.compact(revision - 30, None).await?;
+        if full == 0 {
+            wait_for("a backup", async || ask("backup now").ok()).await?;
+            full = revision;
+        }
+        client.delete(format!("/{name}/3"), None).await?;
+    }
+    process.signal(Signal::TERM)?;
+    process.wait()?;
+    Ok(full)
+}
+
+#[tokio::test]
+#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+async fn a_restore_equals_that_of_the_last_release() -> Result<()> {
+    let released =
+        PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);
+    for is_encoded in [false, true] {
+        let temporary = tempfile::tempdir()?;
+        let directory = temporary.path();
+        fs::create_dir(directory.join("backups"))?;
+        fs::write(directory.join("key"), [7; 32])?;
+        let url = format!("--backup-url=file://{}/backups", directory.display());
+        let mut flags = vec![url.clone()];
+        if is_encoded {
+            flags.push(format!("--backup-key-file={}/key", directory.display()));
+            flags.extend(["--backup-compression=zstd", "--keep-history=1h"].map(str::to_owned));
+        }
+        let full = back_up(&released, directory, &flags).await?;
+        let (base, later) = (format!("--at={full}"), format!("--at={}", full + 20));
+        for choice in ["", &base, &later, "--bump-revision=0 --compression=zstd"] {
+            let restore = |binary: &Path| -> Result<_> {
+                run(binary, directory, &format!("restore {url} --key-file=key --data-dir=new {choice}"))?;
+                let member = directory.join("new/member");
+                let store = Backend::open(Storage::File(member.join("cairn.redb")), Options::default())?;
+                // This hash covers every row of every table. The origin has the revision and the digest of the state.
+                let state =
+                    (store.hash_tables()?, store.consistent(), fs::read_to_string(member.join("origin"))?);
+                fs::remove_dir_all(directory.join("new"))?;
+                Ok(state)
+            };
+            assert_eq!(restore(tests::binary())?, restore(&released)?, "{choice} of {flags:?}");
+        }
+    }
+    Ok(())
+}
