@@ -301,7 +301,7 @@ async fn a_single_member_of_an_existing_cluster_restores_or_waits() -> Result<()
 }
 
 #[tokio::test]
-async fn file_times_do_not_decide_between_the_ids_of_a_cluster() -> Result<()> {
+async fn neither_file_times_nor_a_reused_address_revive_a_former_id() -> Result<()> {
     let site = Site::new(&["a", "b"])?;
     site.run_and_lose(0, &[], "old").await?;
     let old = fs::read_dir(site.path("backups"))?.next().context("a cluster")??.path();
@@ -309,6 +309,7 @@ async fn file_times_do_not_decide_between_the_ids_of_a_cluster() -> Result<()> {
     for manifest in fs::read_dir(old.join("manifest"))? {
         fs::File::open(manifest?.path())?.set_modified(SystemTime::now() + Duration::from_secs(9))?;
     }
+    let _unrelated = site.serve(0, &["--backup-url="])?;
     assert_eq!(site.run_and_lose(1, &[FLAG], "newer").await?.0, "new");
     Ok(())
 }

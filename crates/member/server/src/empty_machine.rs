@@ -79,8 +79,8 @@ impl backup::EmptyMachine for EmptyMachine<'_> {
             Err(error) => error.to_string(),
         };
         Err(Error::Local(format!(
-            "{reason}. A restore here could make a second cluster. Join or follow that one, or use another --backup-url. Only if it is \
-             lost for good, delete {}",
+            "{reason}. A restore here could make a second cluster. Join or follow that one, use an empty --backup-url, or make a \
+             copy with `cairn restore`. Only if that cluster is lost for good, delete {}",
             dir.path(StateFile::RestoreHeld).display()
         )))
     }

@@ -269,9 +269,9 @@ impl Archive {
         self.request_recheck(&damage_note(name)).await;
     }
 
-    /// Makes a running leader read the folder now. If this fails, its next audit does that.
-    pub(crate) async fn request_recheck(&self, cause: &str) {
-        let _ = self.objects.put(&format!("{PUBLISHED}/{RECHECK}{cause}"), Vec::new()).await;
+    /// Makes a running leader read the folder now. False if this fails; its next audit then does that.
+    pub(crate) async fn request_recheck(&self, cause: &str) -> bool {
+        self.objects.put(&format!("{PUBLISHED}/{RECHECK}{cause}"), Vec::new()).await.is_ok()
     }
 
     async fn read(

@@ -1,16 +1,19 @@
 //! Tells from its folder whether a cluster is running, and on which machines.
 //!
 //! A reader leaves a note, and a leader responds within [`HEARTBEAT`] seconds: with a manifest, or with a note of its own while it
-//! has no full backup. Both name the members.
+//! has no full backup. Both name the members. A reader that cannot write waits for the next manifest of an idle leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+use moments::unix_time;
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog, RECHECK};
 use crate::error::Error;
 use crate::manifest::{Id, Member, Name, PUBLISHED, digest};
 use crate::search::HEARTBEAT;
+use crate::session::IDLE_HEARTBEAT;
 use crate::timeline::Timeline;
 
 /// The prefix of a leader's note. It begins with [`RECHECK`], so pruning removes it after a day.
@@ -24,6 +27,12 @@ impl Catalog {
     /// Whether the last timeline that has begun lacks a backup.
     pub(crate) fn awaits_first_backup(&self) -> bool {
         self.names.is_empty() || self.latest().any(|timeline| self.successor(&timeline).is_some())
+    }
+
+    /// Within so many seconds from now, an idle leader would have published again.
+    pub(crate) fn idle_manifest_in(&self) -> i64 {
+        self.latest().map(|timeline| timeline.last().time).max().unwrap_or(0) + IDLE_HEARTBEAT + HEARTBEAT
+            - unix_time()
     }
 
     /// The files that only a running leader adds.
@@ -65,19 +74,26 @@ pub(crate) async fn members(
 }
 
 /// Asks for a sign of life, unless the last leader has recorded its stop. Returns the folder's contents as soon as there is one.
-/// `on_wait` is called if it has to wait.
+/// `on_wait` is called with the most seconds that this takes, if it has to wait.
 pub(crate) async fn await_sign(
     archive: &Archive,
     before: &Catalog,
-    on_wait: impl FnOnce(),
+    on_wait: impl FnOnce(i64),
 ) -> Result<Option<Catalog>, Error> {
     if !before.awaits_first_backup() && before.latest().all(|timeline| timeline.newest().closed) {
         return Ok(None);
     }
-    on_wait();
     let known = before.signs_of_life();
-    let cause = digest(String::from_iter(known.iter().copied()).as_bytes());
-    ask(archive, &cause[..16], |now| !now.signs_of_life().is_subset(&known)).await
+    // A leader responds once to each cause.
+    let is_asked =
+        archive.request_recheck(&digest(String::from_iter(known.iter().copied()).as_bytes())[..16]).await;
+    let seconds = if is_asked {
+        HEARTBEAT
+    } else {
+        before.idle_manifest_in().clamp(HEARTBEAT, IDLE_HEARTBEAT + HEARTBEAT)
+    };
+    on_wait(seconds);
+    watch(archive, seconds, |now| !now.signs_of_life().is_subset(&known)).await
 }
 
 /// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.
@@ -85,18 +101,17 @@ pub(crate) async fn is_written_again(archive: &Archive, end: &Name) -> Result<bo
     let continues = |now: &Catalog| {
         now.entries.iter().any(|entry| entry.name.timeline == end.timeline && entry.follows(end))
     };
-    Ok(ask(archive, &format!("{}-after-{}", end.writer, end.sequence), continues).await?.is_some())
+    archive.request_recheck(&format!("{}-after-{}", end.writer, end.sequence)).await;
+    Ok(watch(archive, HEARTBEAT, continues).await?.is_some())
 }
 
-/// A leader responds once to each `cause`.
-async fn ask(
+async fn watch(
     archive: &Archive,
-    cause: &str,
+    seconds: i64,
     has_responded: impl Fn(&Catalog) -> bool,
 ) -> Result<Option<Catalog>, Error> {
-    archive.request_recheck(cause).await;
     let mut cache = Cache::new();
-    for _ in 0..HEARTBEAT {
+    for _ in 0..seconds {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let now = Catalog::of_manifests(archive, &mut cache).await?;
         if has_responded(&now) {

@@ -35,7 +35,7 @@ pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<
                 timelines.into_iter().take_while(|one| one.id != own).filter(|one| !one.is_latest).collect();
         } else if !knows_beginning
             || timelines.iter().any(|one| one.last().time > begin.time)
-            || await_sign(&archive, catalog, || ()).await?.is_some()
+            || await_sign(&archive, catalog, drop).await?.is_some()
         {
             // That cluster only shares the URL.
             continue;

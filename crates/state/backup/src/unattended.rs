@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::{join_all, try_join_all};
-use moments::unix_time;
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog, parse_beginning};
@@ -19,8 +18,7 @@ use crate::liveness;
 use crate::manifest::{FULLS, Id, LOGS, Member, cluster_folder};
 use crate::planted::{Fault, is_planted};
 use crate::relatives::Relatives;
-use crate::search::{HEARTBEAT, Until, Wanted, choose};
-use crate::session::IDLE_HEARTBEAT;
+use crate::search::{Until, Wanted, choose, find};
 
 /// The object by which a machine shows that it can write backups.
 const WRITE_TEST: &str = "write-test";
@@ -115,7 +113,10 @@ impl Store {
             Ok(_) => return Ok(None),
             Err(Error::Ambiguous(why) | Error::NotCovered(why)) => {
                 // The rest is advice for the command.
-                format!("wait for an operator: {}", why.split(';').next().unwrap_or_default())
+                format!(
+                    "wait for an operator: {}",
+                    why.replace(". ", ";").split(';').next().unwrap_or_default()
+                )
             }
             Err(error) => return Err(error),
         };
@@ -154,9 +155,9 @@ impl Store {
         let (_, catalog) =
             all.iter().find(|(one, _)| one.cluster == archive.cluster).expect("it is one of these");
         if let Some((_, why)) = catalog.broken_heads().next() {
-            return Err(Error::NotCovered(format!(
-                "the newest state is unknown, because {why}; --at selects an earlier one"
-            )));
+            // The search lists what can still be restored.
+            find(&archive, Until::Newest.into()).await?;
+            return Err(Error::NotCovered(why.clone()));
         }
         let timelines = catalog.timelines();
         let timeline = choose(catalog, &timelines, Until::Newest.into())?;
@@ -189,15 +190,9 @@ impl Store {
         machine: &impl EmptyMachine,
     ) -> Result<(), Error> {
         let relatives = Relatives::of(all);
-        let is_replaced = |id, catalog: &Catalog| {
-            relatives.successor(id).is_some_and(|new| new != id)
-                && catalog.latest().all(|old| old.last().time + IDLE_HEARTBEAT + HEARTBEAT < unix_time())
-        };
         let explain =
-            || (self.report)(&format!("checking for up to {HEARTBEAT} s that the cluster has stopped"));
-        let open = all.iter().filter(|(archive, catalog)| {
-            catalog.awaits_first_backup() || !is_replaced(archive.cluster, catalog)
-        });
+            |seconds| (self.report)(&format!("checking for up to {seconds} s that the cluster has stopped"));
+        let open = all.iter().filter(|one| !is_replaced(one, &relatives) || one.1.idle_manifest_in() >= 0);
         let checks = open.map(async |(archive, before)| {
             let now = liveness::await_sign(archive, before, explain).await?;
             check_unwritten(archive, before, now.as_ref().unwrap_or(before), machine).await
@@ -234,9 +229,18 @@ async fn has_published(archive: &Archive, catalog: &Catalog) -> Result<bool, Err
     Ok(!catalog.names.is_empty())
 }
 
+/// Whether the cluster lives on under another ID.
+fn is_replaced((archive, catalog): &(Archive, Catalog), relatives: &Relatives) -> bool {
+    !catalog.awaits_first_backup()
+        && relatives.successor(archive.cluster).is_some_and(|new| new != archive.cluster)
+}
+
 /// Fails if a member responds at its peer URL. That also finds a cluster without a leader, and one that cannot reach the store.
 async fn check_silent(all: &[(Archive, Catalog)], machine: &impl EmptyMachine) -> Result<(), Error> {
-    for (archive, catalog) in all.iter().filter(|_| !is_planted(Fault::TrustsSilentWriter)) {
+    let relatives = Relatives::of(all);
+    for (archive, catalog) in
+        all.iter().filter(|one| !is_replaced(one, &relatives) && !is_planted(Fault::TrustsSilentWriter))
+    {
         let is_beginning = catalog.awaits_first_backup();
         let counts = |file: &str| is_beginning || catalog.written.contains_key(file);
         let named = liveness::members(archive, catalog, counts).await?;

@@ -295,7 +295,7 @@ fn an_idle_cluster_is_told_from_a_dead_one() {
     simulate(async || {
         let mut scene = Scene::new("1h", "5");
         let responds = async |archive: &Archive| {
-            crate::liveness::await_sign(archive, &Catalog::load(archive).await.unwrap(), || ())
+            crate::liveness::await_sign(archive, &Catalog::load(archive).await.unwrap(), drop)
                 .await
                 .unwrap()
                 .is_some()

@@ -1,5 +1,7 @@
 //! Which cluster's state comes back, by hand and unattended, and what its leader foresees.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -68,7 +70,7 @@ fn the_contents_of_the_backups_decide() {
         ("0f", ["no backups yet", "empty", "none"]),
         ("0 0rf", ["has not finished its first", "#0", "instead of this one"]),
         ("0 1rf", ["has not finished its first", "#0", "instead of this one"]),
-        ("0d", ["is damaged", "is damaged", "is damaged"]),
+        ("0d", ["is damaged", "(revisions ", "is damaged"]),
         ("0l", ["no backups yet", "no manifest", "no manifest"]),
     ] {
         let found = simulate(async || outcomes(history).await);
@@ -77,4 +79,21 @@ fn the_contents_of_the_backups_decide() {
             "{history}: {found:#?}"
         );
     }
+}
+
+#[test]
+fn a_machine_that_cannot_write_waits_for_the_next_manifest_of_an_idle_leader() {
+    simulate(async || {
+        let bucket = Bucket::new();
+        let cluster = Cluster::new(1, 0, bucket.began);
+        cluster.set_clock(0, crate::unix_time() - cluster.time());
+        let process = cluster.start(0, &bucket.archive(Keys::default()), &plan());
+        sleep(Duration::from_secs(150)).await;
+        let read_only = bucket.store.client(|| std::future::ready(false));
+        read_only.capacity.store(1, Relaxed);
+        let (store, machine) = (store(Objects::of(Arc::new(read_only))), Machine::default());
+        assert!(store.unattended(&machine).await.is_err_and(|why| why.to_string().contains("is running")));
+        drop(process);
+        assert!(store.unattended(&machine).await.unwrap().is_some());
+    });
 }
