@@ -231,7 +231,7 @@ groups:
     expr: max by (job) (cairn_problem{name="RestoreWouldFail"}) == 1
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "After a loss of all disks, the cluster would not restore itself.", description: "Move or retire the other backups that `cairn status` names." }
+    annotations: { summary: "After a loss of all disks, the cluster would not restore itself.", description: "Take the step that `cairn status` names." }
 - name: cairn-replicas
   rules:
   - alert: CairnTwoWritableSides

@@ -328,6 +328,24 @@ async fn the_backups_of_two_clusters_are_not_restored_and_the_status_says_so_bef
 }
 
 #[tokio::test]
+async fn the_status_names_the_settings_that_would_keep_members_from_returning() -> Result<()> {
+    let site = Site::new(&["a", "b"])?;
+    let a = site.serve(0, &[FLAG, "--bcrypt-cost=4"])?;
+    site.swap(0, "1").await?;
+    assert!(!site.ask(0, &["status"]).contains(FLAG));
+    site.ask(0, &["member", "add", "b", "--learner", "--peer-urls", &site.machines[1].advertised()]);
+    site.status(0, "--join in place of").await?;
+    site.ask(0, &["user", "add", "root:secret"]);
+    drop(a);
+    let _a = site.serve(0, &[FLAG, &format!("--join={}", site.machines[0].advertised())])?;
+    site.swap(0, "2").await?;
+    assert!(!site.ask(0, &["status"]).contains(FLAG));
+    site.ask(0, &["auth", "enable"]);
+    assert!(site.ask(0, &["status", "--user=root:secret"]).contains(FLAG));
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_new_cluster_beside_older_backups_names_them() -> Result<()> {
     let site = Site::new(&["a"])?;
     site.run_and_lose(0, &[], "1").await?;

@@ -95,7 +95,7 @@ problems! {
     BackupGap: Warning, "To bridge longer outages of the bucket, raise `--backup-log-bytes`.";
     BackupRetentionFails: Warning, "Allow deletions in the bucket or folder.";
     BackupNotRestored: Warning, "Restore or retire the timeline that `cairn status` names.";
-    RestoreWouldFail: Warning, "Move or retire the other backups that `cairn status` names.";
+    RestoreWouldFail: Warning, "Take the step that `cairn status` names.";
 
     TwoWritableSides: Critical, "Stop the members of the old cluster at once.";
     Fenced: Critical, "Finish the promotion at the replica, or run `cairn replica promote --revert`.";

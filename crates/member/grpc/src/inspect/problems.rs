@@ -41,7 +41,7 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
         judge(member, overview, &mut found);
     }
     found.add(Kind::BackupNotRestored, member.scheduled_backups.unrestored());
-    found.add(Kind::RestoreWouldFail, member.scheduled_backups.forecast());
+    found.add(Kind::RestoreWouldFail, member.scheduled_backups.forecast(member));
     found.0.extend(server::backup_problems(member));
     found.0.sort_by_key(Problem::rank);
     found.0

@@ -64,8 +64,21 @@ impl ScheduledBackups {
     }
 
     /// The leader's warning that `--restore-if-empty` would not bring this cluster back.
-    pub fn forecast(&self) -> Option<String> {
-        self.status().timeline.and(self.forecast.lock().clone())
+    pub fn forecast(&self, member: &Member) -> Option<String> {
+        let config = member.config();
+        self.status().timeline.filter(|_| config.restore_if_empty)?;
+        // A promoted replica ignores --join for as long as it has --replica-of.
+        let needs_joins = backups::members(member).len() > 1 && config.replica_of.is_empty();
+        let lacking = if needs_joins && config.duties.join.is_empty() {
+            "--join in place of --initial-cluster"
+        } else if needs_joins && member.auth().is_enabled() && !config.duties.secret.is_set() {
+            "a cluster secret, since authentication is on"
+        } else {
+            return self.forecast.lock().clone();
+        };
+        Some(format!(
+            "If all disks were lost, --restore-if-empty would not bring all members back. Give them {lacking}."
+        ))
     }
 }
 
