@@ -134,16 +134,6 @@ pub(crate) enum Write<'a> {
 }
 
 impl Write<'_> {
-    fn has_tenant(self, shared: &Shared) -> bool {
-        let mut is_found = false;
-        shared.cluster.read(|cluster| {
-            self.visit_puts(&mut |put| {
-                is_found |= cluster.tenancy.tenants().containing(&put.key).next().is_some()
-            });
-        });
-        is_found
-    }
-
     fn visit_puts(self, visit: &mut impl FnMut(&PutRequest)) {
         match self {
             Write::Put(put) => visit(put),
@@ -162,13 +152,6 @@ pub(crate) async fn admit(
     call: &Call,
     write: Write<'_>,
 ) -> Result<Reservation, Error> {
-    if host.shared().auth.is_enabled() && write.has_tenant(host.shared()) {
-        let needs = match write {
-            Write::Put(put) => permission::put(put),
-            Write::Txn(txn) => permission::txn(txn),
-        };
-        access::allow_before_limit(host, call, &needs).await?;
-    }
     if let Ok(reservation) = reserve(host, call, write, Duration::ZERO, false) {
         return Ok(reservation);
     }
@@ -181,6 +164,11 @@ fn has_kept_history(shared: &Shared) -> bool {
 }
 
 async fn admit_later(host: &impl ServiceHost, call: &Call, write: Write<'_>) -> Result<Reservation, Error> {
+    let needs = match write {
+        Write::Put(put) => permission::put(put),
+        Write::Txn(txn) => permission::txn(txn),
+    };
+    access::allow_before_limit(host, call, &needs).await?;
     // Through another member, the client may have made room or created the key.
     host.read_index().await?;
     let began = host.now();
