@@ -98,6 +98,20 @@ fn a_list_of_the_operator_stays_in_use_until_it_is_merged() {
 }
 
 #[test]
+fn a_list_that_only_the_machines_have_is_not_replaced() {
+    let operator = Operator::after(&format!(
+        "{OLD_FOLDER}; echo ETCD_CLIENT_CRL_FILE=/etc/cairn/ca.crl >> cairn-cluster/a/cairn.env"
+    ));
+    for line in ["cairn init", "cairn cert revoke shop", "cairn init"] {
+        assert!(operator.run(line).unwrap_err().contains("To keep its entries"));
+        assert!(!operator.path("a/ca.crl").exists());
+    }
+    operator.run("cairn cert client x --dir own; cairn cert revoke x --dir own").unwrap();
+    operator.run("cp own/ca.crl cairn-cluster/certs; cairn init").unwrap();
+    assert_eq!(operator.revoked("a/ca"), [operator.serial("../own/x")].into());
+}
+
+#[test]
 fn no_lost_file_undoes_a_revocation() {
     let operator = Operator::after("cairn init a gone; cairn init; cairn cert revoke GONE");
     for accident in ["rm */*.crl", "echo > certs/peer-ca.crl", "rm certs/issued.json"] {

@@ -57,6 +57,8 @@ struct Stored {
     certificates: Vec<Entry>,
     /// The time of each revocation, by the name of the CA's files and the serial number.
     revoked: BTreeMap<String, BTreeMap<String, i64>>,
+    /// The CAs whose list the folder has had, by the name of their files.
+    lists: BTreeSet<String>,
     /// The serial numbers of the CAs that have signed without this record.
     incomplete: BTreeSet<String>,
 }
@@ -98,7 +100,10 @@ impl Record {
         for (ca, _) in CAS.map(|holder| holder.authority()) {
             let list = folder.join(format!("{ca}.crl"));
             match Serial::revoked_by(&list) {
-                Ok(serials) => serials.iter().for_each(|serial| self.put_on_list(ca, serial.to_string())),
+                Ok(serials) => {
+                    self.stored.lists.insert(ca.to_owned());
+                    serials.iter().for_each(|serial| self.put_on_list(ca, serial.to_string()));
+                }
                 Err(error) if list.exists() => {
                     eprintln!("warning: {error}; only the recorded revocations count")
                 }
@@ -149,7 +154,23 @@ impl Record {
     }
 
     /// Writes each CA's list beside it, and into the folders of `machines`.
-    pub(crate) fn write_lists(&self, machines: &[PathBuf]) -> Result<(), String> {
+    pub(crate) fn write_lists(&mut self, machines: &[PathBuf]) -> Result<(), String> {
+        for (ca, _) in CAS.map(|holder| holder.authority()) {
+            let path = format!("/etc/cairn/{ca}.crl");
+            let is_setting = |line: &str| {
+                line.starts_with("ETCD_") && line.trim_end_matches(['"', '\'', ' ']).ends_with(&path)
+            };
+            let uses_it = |machine: &PathBuf| {
+                read(&machine.join("cairn.env")).is_ok_and(|text| text.lines().any(is_setting))
+            };
+            if self.stored.lists.insert(ca.to_owned()) && machines.iter().any(uses_it) {
+                return Err(format!(
+                    "the machines use {path}, which this folder has not written and would replace. To keep its entries, copy it to {}, \
+                     and run this again",
+                    self.certs.display()
+                ));
+            }
+        }
         self.save()?;
         for holder in CAS {
             let (ca, _) = holder.authority();
