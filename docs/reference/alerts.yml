@@ -141,6 +141,11 @@ groups:
     for: 5m
     labels: { severity: error }
     annotations: { summary: "`ETCD_ROOT_PASSWORD` is set, but clients need no password.", description: "Run `cairn auth enable`, or remove the variable." }
+  - alert: CairnRevocationsDiffer
+    expr: cairn_tls_revoked_certificates < on (job) group_left max by (job) (cairn_tls_revoked_certificates)
+    for: 15m
+    labels: { severity: warning }
+    annotations: { summary: "A process admits certificates that another one has revoked.", description: "Give all members and replicas the same revocation lists." }
   - alert: CairnAuthenticationOff
     expr: max by (job) (cairn_problem{name="AuthenticationOff"}) == 1
     for: 15m

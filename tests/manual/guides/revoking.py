@@ -109,7 +109,10 @@ def revoke(site: Site) -> None:
     cluster, operator = Cluster(site), site.operator
     lose_a_key(cluster)
     with cluster.excluding("certs/ann", "certs/root"):
+        operator.run("cairn cert revoke ann && hosts='10.0.0.1 10.0.0.2' copy '*.crl'")
+        until("a missed member is reported", lambda: "It rejects only" in operator.run("cairn status"))
         operator.execute(REVOKE.block("An administrator"))
+    assert "It rejects only" not in operator.run("cairn status")
     lose_the_leader(site, cluster)
     with cluster.excluding("certs/root", "certs/load", "10.0.0.1/server") as old:
         for part in ("unused", ".key", "restart"):

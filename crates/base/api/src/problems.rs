@@ -77,6 +77,7 @@ problems! {
     CertificateReloadFails: Error, "Correct the file before the next restart.";
     SecretDiffers: Error, "Give all members the same cluster secret.";
     PasswordIgnored: Error, "Run `cairn auth enable`, or remove the variable.";
+    RevocationsDiffer: Warning, "Give all members and replicas the same revocation lists.";
     AuthenticationOff: Warning, "Run `cairn auth enable`, or delete the users.";
     TaskBlocked: Error, "Take the step that `cairn status` names.";
     TaskPanicked: Error, "Report this bug with the server log.";
@@ -117,6 +118,7 @@ impl Kind {
         Kind::ClusterDown,
         Kind::MemberDown,
         Kind::MemberBehind,
+        Kind::RevocationsDiffer,
         Kind::ClocksDiffer,
         Kind::BackupMissing,
         Kind::TwoWritableSides,

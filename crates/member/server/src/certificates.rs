@@ -43,5 +43,10 @@ pub fn certificates(member: &Member) -> Certificates {
         }
     }
     let expiries = times.into_iter().map(|(description, time)| CertificateExpiry { description, time });
-    Certificates { expiries: expiries.collect(), failures: failures.into_iter().collect() }
+    let revoked = config
+        .certificates
+        .iter()
+        .find(|(port, _)| *port == "client")
+        .map(|(_, server)| server.revoked() as u64);
+    Certificates { revoked, expiries: expiries.collect(), failures: failures.into_iter().collect() }
 }

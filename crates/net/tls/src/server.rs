@@ -134,6 +134,11 @@ impl Server {
             .collect()
     }
 
+    /// The number of certificates on its last good revocation list.
+    pub fn revoked(&self) -> usize {
+        self.0.revoked.as_ref().and_then(|list| list.file.now_or_before().ok()).map_or(0, |list| list.0.len())
+    }
+
     /// Why its revocation list has never been read, so that it has rejected every client.
     pub async fn unread_list(&self) -> Option<String> {
         let file = &self.0.revoked.as_ref().filter(|list| list.file.now_or_before().is_err())?.file;

@@ -131,6 +131,7 @@ Replicas with these settings also need {dir}/certs/*.crl in /etc/cairn.
 {}
 
 Also copy {dir}/certs/*.crl to every replica and proxy.
+`cairn status` names a member that has missed the copy.
 If a machine does not print two settings here, copy all files as in {dir}/steps.txt, and restart it:
     for host in {list}; do ssh -t $host sudo grep CRL_FILE /etc/cairn/cairn.env; done
 ",

@@ -216,6 +216,13 @@ fn certificates(member: &Member, to: &Readings) {
         "Whether a TLS file cannot be loaded as it is now.",
         flag(!certificates.failures.is_empty()),
     );
+    if let Some(count) = certificates.revoked {
+        to.gauge(
+            "cairn_tls_revoked_certificates",
+            "The certificates that --client-crl-file revokes.",
+            count as f64,
+        );
+    }
 }
 
 fn store(member: &Member, to: &Readings) {

@@ -425,7 +425,7 @@ async fn certificates(call: &Call, members: &[Member]) -> Finding {
     }
     let expiries =
         known.into_iter().map(|(time, description)| CertificateExpiry { description, time }).collect();
-    let problems = of_certificates(&Certificates { expiries, failures: Vec::new() }, now());
+    let problems = of_certificates(&Certificates { expiries, ..Default::default() }, now());
     Finding {
         check: "certificates",
         seen,

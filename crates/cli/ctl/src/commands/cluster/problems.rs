@@ -84,6 +84,15 @@ pub(super) fn of_member(row: &Row, rows: &[Row]) -> Vec<Problem> {
                 .advise(format!("It has --backup-url, but the leader {name} writes no backups.")),
         );
     }
+    let revoked = |one: &OverviewResponse| one.certificates.as_ref()?.revoked;
+    if let Some((count, most)) =
+        revoked(own).zip(answers(rows).filter_map(revoked).max()).filter(|(count, most)| count < most)
+    {
+        found.push(
+            Kind::RevocationsDiffer
+                .advise(format!("It rejects only {count} of {most} revoked certificates.")),
+        );
+    }
     let alike = answers(rows).filter(|one| one.is_replica == own.is_replica);
     found.extend(tenant::disagreement(own, alike).map(|text| Kind::TenantRulesDiffer.with(text)));
     found
