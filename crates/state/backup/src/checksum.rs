@@ -15,7 +15,7 @@ use crate::error::Error;
 const WORTH_A_THREAD: u64 = 1 << 20;
 
 /// The most pieces that wait for it.
-const QUEUED_PIECES: usize = 16;
+const QUEUED_PIECES: usize = 4;
 
 /// A SHA-256 that is being computed.
 pub(crate) enum Checksum {
