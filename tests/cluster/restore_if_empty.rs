@@ -337,7 +337,8 @@ async fn the_status_names_the_settings_that_would_keep_members_from_returning() 
     site.status(0, "--join in place of").await?;
     site.ask(0, &["user", "add", "root:secret"]);
     drop(a);
-    let _a = site.serve(0, &[FLAG, &format!("--join={}", site.machines[0].advertised())])?;
+    let _a =
+        site.serve(0, &[FLAG, "--cluster-size=1", &format!("--join={}", site.machines[0].advertised())])?;
     site.swap(0, "2").await?;
     assert!(!site.ask(0, &["status"]).contains(FLAG));
     site.ask(0, &["auth", "enable"]);
