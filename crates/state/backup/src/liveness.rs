@@ -84,16 +84,9 @@ pub(crate) async fn await_sign(
         return Ok(None);
     }
     let known = before.signs_of_life();
-    // A leader responds once to each cause.
-    let is_asked =
-        archive.request_recheck(&digest(String::from_iter(known.iter().copied()).as_bytes())[..16]).await;
-    let seconds = if is_asked {
-        HEARTBEAT
-    } else {
-        before.idle_manifest_in().clamp(HEARTBEAT, IDLE_HEARTBEAT + HEARTBEAT)
-    };
-    on_wait(seconds);
-    watch(archive, seconds, |now| !now.signs_of_life().is_subset(&known)).await
+    let cause = digest(String::from_iter(known.iter().copied()).as_bytes());
+    let unasked = before.idle_manifest_in().clamp(HEARTBEAT, IDLE_HEARTBEAT + HEARTBEAT);
+    ask(archive, &cause[..16], unasked, on_wait, |now| !now.signs_of_life().is_subset(&known)).await
 }
 
 /// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.
@@ -101,21 +94,30 @@ pub(crate) async fn is_written_again(archive: &Archive, end: &Name) -> Result<bo
     let continues = |now: &Catalog| {
         now.entries.iter().any(|entry| entry.name.timeline == end.timeline && entry.follows(end))
     };
-    archive.request_recheck(&format!("{}-after-{}", end.writer, end.sequence)).await;
-    Ok(watch(archive, HEARTBEAT, continues).await?.is_some())
+    let cause = format!("{}-after-{}", end.writer, end.sequence);
+    Ok(ask(archive, &cause, HEARTBEAT, drop, continues).await?.is_some())
 }
 
-async fn watch(
+/// A leader responds once to each `cause`. If the note cannot be written, this ends after `unasked` seconds.
+async fn ask(
     archive: &Archive,
-    seconds: i64,
+    cause: &str,
+    unasked: i64,
+    on_wait: impl FnOnce(i64),
     has_responded: impl Fn(&Catalog) -> bool,
 ) -> Result<Option<Catalog>, Error> {
-    let mut cache = Cache::new();
-    for _ in 0..seconds {
+    let (mut is_asked, mut cache) = (archive.request_recheck(cause).await, Cache::new());
+    let mut left = if is_asked { HEARTBEAT } else { unasked };
+    on_wait(left);
+    while left > 0 {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let now = Catalog::of_manifests(archive, &mut cache).await?;
         if has_responded(&now) {
             return Ok(Some(now));
+        }
+        left -= 1;
+        if !is_asked && left % HEARTBEAT == 0 && archive.request_recheck(cause).await {
+            (is_asked, left) = (true, HEARTBEAT);
         }
     }
     Ok(None)

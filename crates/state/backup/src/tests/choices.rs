@@ -89,11 +89,17 @@ fn a_machine_that_cannot_write_waits_for_the_next_manifest_of_an_idle_leader() {
         cluster.set_clock(0, crate::unix_time() - cluster.time());
         let process = cluster.start(0, &bucket.archive(Keys::default()), &plan());
         sleep(Duration::from_secs(150)).await;
-        let read_only = bucket.store.client(|| std::future::ready(false));
+        let read_only = Arc::new(bucket.store.client(|| std::future::ready(false)));
         read_only.capacity.store(1, Relaxed);
-        let (store, machine) = (store(Objects::of(Arc::new(read_only))), Machine::default());
+        let (store, machine) = (store(Objects::of(read_only.clone())), Machine::default());
         assert!(store.unattended(&machine).await.is_err_and(|why| why.to_string().contains("is running")));
         drop(process);
         assert!(store.unattended(&machine).await.unwrap().is_some());
+        let recovers = async {
+            sleep(Duration::from_secs(3)).await;
+            read_only.capacity.store(0, Relaxed);
+        };
+        let attempt = tokio::time::timeout(Duration::from_secs(55), store.unattended(&machine));
+        assert!(tokio::join!(attempt, recovers).0.unwrap().unwrap().is_some());
     });
 }
