@@ -455,11 +455,11 @@ fn the_three_properties_hold_under_concurrent_faults() {
 fn the_model_finds_each_planted_fault() {
     // The search begins at a seed that is known to find the fault, which saves time.
     let faults = [
-        (Fault::SkipsReplacedManifest, 10, "was reported"),
-        (Fault::PrunesPendingObjects, 12, "is missing"),
+        (Fault::SkipsReplacedManifest, 17, "was reported"),
+        (Fault::PrunesPendingObjects, 18, "is missing"),
         (Fault::IgnoresRestoredState, 0, "would accept each other"),
         (Fault::KeepsChainAfterKeyChange, 0, "is encrypted with the key"),
-        (Fault::LastLifeWins, 6, "has won the restore"),
+        (Fault::LastLifeWins, 11, "has won the restore"),
         (Fault::HighestCounterWins, 0, "was reported"),
         (Fault::SkipsDamagedManifest, 27, "was reported"),
         (Fault::FallsBackInGap, 0, "gave revision"),
