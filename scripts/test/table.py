@@ -122,6 +122,7 @@ TOOLS = {
     "helm": Tool(["scripts/install/helm"]),
     "kubeadm": Tool(["scripts/install/kubeadm"]),
     "kubernetes": Tool(["scripts/install/kubernetes"]),
+    "machine": Tool(["scripts/install/machine"]),
     "mdbook": Tool(["scripts/install/mdbook"]),
     "proxies": Tool(["scripts/install/proxies"]),
     "stores": Tool(["scripts/install/stores"]),
@@ -252,11 +253,11 @@ SUITES = {
     "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 8)]),
     "guides": Suite(["etcd", "etcd-3.5.1", "docker", "prometheus"], [
         Step(f"scripts/test/guides {BINARY} --part docker", 1.2, LIGHT, "docker", ci=True),
-        Step(f"scripts/test/guides {BINARY} --part rest", 2, 1, "rest"),
+        Step(f"scripts/test/guides {BINARY} --part rest", 2, 1, "rest", tools=["machine"]),
     ], [
-        Step(f"scripts/test/guides {BINARY}", 3, tools=["release"]),
+        Step(f"scripts/test/guides {BINARY}", 3, tools=["machine", "release"]),
     ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ crates/cli/settings/ scripts/package scripts/debian/
-        scripts/systemd/ scripts/container/"""),
+        scripts/systemd/ scripts/container/ scripts/install/machine"""),
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [
         Step(HISTORIES.format(""), 6, LIGHT, "members", release=True),
         Step(HISTORIES.format("--replicas"), 6, 1, "replicas", release=True),
@@ -282,7 +283,7 @@ SUITES = {
         Step(f"scripts/test/move {KUBERNETES}", 2, 1, "kubernetes", tools=["kubernetes"]),
     ], paths="crates/member/replica/ crates/member/server/src/replicas tests/day/servers.py"),
     "packages": Suite(["etcd"], [Step(f"scripts/test/packages {BINARY} --offline", 1.2, LIGHT)], [
-        Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN"', 4, 1, "upgrade", tools=["release"], release=True),
+        Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN"', 4, 1, "upgrade", tools=["machine", "release"], release=True),
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN" --git --offline', 12, 2, "git", tools=["release"]),
     ], paths="scripts/package scripts/notices scripts/debian/ scripts/systemd/ scripts/container/ scripts/test/containers.py Cargo."),
     "planted": Suite(["optimised"], long=[

@@ -2,7 +2,7 @@
 
 import secrets
 
-from machines import Machine, Site, at_once
+from machines import PACKAGES, Machine, Site, at_once
 from pages import CONFIGURATION, PRODUCTION
 from witness import Witness
 
@@ -19,10 +19,11 @@ def download(site: Site, machine: Machine, folder: str = "current") -> None:
 
 
 def link_package(site: Site, machine: Machine) -> None:
-    """Installs the files of the Debian package as links, which saves a second of CPU time."""
-    files = site.packages / "unpacked"
+    """Installs the Debian package without dpkg, and its binary as a link, which saves a second of CPU time."""
+    files = f"{PACKAGES}/unpacked"
     machine.execute(ADD_USER)
-    machine.run(f"cp -rsf {files}/usr / && cp -r {files}/etc / && {files}/DEBIAN/postinst configure")
+    machine.run(f"ln -s {files}/usr/bin/cairn /usr/bin/ && cp -r {files}/usr/lib /usr/")
+    machine.run(f"cp -r {files}/etc / && {files}/DEBIAN/postinst configure")
 
 
 def new_machine(site: Site) -> Machine:

@@ -4,9 +4,9 @@ import os
 import re
 
 from deploying import SETTINGS, SETTINGS_BLOCK, install, link_package, new_machine
-from machines import TIMEOUTS, Machine, Site
+from machines import Machine, Site
 from pages import PRODUCTION, REPLACE_A_DISK, Block
-from stand_in_systemctl import assignments
+from shells import TIMEOUTS
 from suite import until
 from witness import Witness, etcd_program
 
@@ -27,9 +27,8 @@ def printed(output: str) -> Block:
     return Block("the output of cairn init", "", "".join(re.findall(r"^    (.*\n)", output, re.MULTILINE)))
 
 
-def reachable(machine: Machine) -> Machine:
-    machine.run(f"ssh --serve {machine.address}")
-    return machine
+def assignments(text: str) -> dict[str, str]:
+    return dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
 
 
 def production(site: Site) -> None:
@@ -38,7 +37,7 @@ def production(site: Site) -> None:
     steps = printed(operator.execute(PRODUCTION.block("Init")))
     machines = [install(site, "apt install"), install(site, "tar -xf"), new_machine(site)]
     for machine in machines:
-        reachable(machine).execute(PRODUCTION.block("Install", "/srv/backups"))
+        machine.execute(PRODUCTION.block("Install", "/srv/backups"))
     blocks = [PRODUCTION.block("Copy"), PRODUCTION.block("Start", "ssh"), PRODUCTION.block("Check", "status")]
     assert steps.text == "".join(block.text for block in blocks), f"init prints other steps:\n{steps.text}"
     for block in blocks:
@@ -52,7 +51,7 @@ def production(site: Site) -> None:
     renew_under_load(site, witness)
 
     steps = printed(operator.execute(PRODUCTION.block("Add a machine")))
-    reachable(new_machine(site))
+    new_machine(site)
     operator.execute(steps)
     witness.check_cluster(site.machines, "https")
     machines[0].run(f"grep ^ETCD_JOIN=.*10.0.0.4 {SETTINGS} && . {operator.home}/cairn-cluster/client.env")
@@ -95,7 +94,7 @@ def renew_under_load(site: Site, witness: Witness) -> None:
         until("each member accepts writes", lambda: len({key.split("/")[1] for key in written()[count:]}) == 3)
 
     def states() -> list[str]:
-        return [machine.run(f"cat /run/cairn.pid {SETTINGS}") for machine in site.machines]
+        return [machine.run(f"systemctl show -P MainPID cairn; cat {SETTINGS}") for machine in site.machines]
 
     operator.run("cp -r cairn-cluster old && touch written")
     for machine in site.machines:
@@ -122,13 +121,10 @@ def init_for_kubernetes(site: Site) -> None:
     """Only by the printed steps: one member with a DNS name, which then grows."""
     operator = site.operator
     link_package(site, operator)
-    first, second = new_machine(site), reachable(new_machine(site))
-    first.run("ssh --serve a.test")
-    for machine in (operator, first, second):
-        machine.run(f"echo {first.address} a.test >> /etc/hosts")
-    output = operator.run("cairn init a.test --kubernetes --dir 'my cluster'")
+    first, second = new_machine(site), new_machine(site)
+    output = operator.run(f"cairn init {first.dns_name} --kubernetes --dir 'my cluster'")
     operator.execute(printed(output))
-    operator.execute(printed(operator.run(f"cairn init a.test {second.address} --dir 'my cluster'")))
+    operator.execute(printed(operator.run(f"cairn init {first.dns_name} {second.address} --dir 'my cluster'")))
     assert operator.run("cairn member list").count("started") == 2
     for machine in site.machines:
         assert not re.search("CLUSTER_SIZE|RETENTION=8h", machine.run(f"cat {SETTINGS}"))

@@ -1,8 +1,9 @@
 """Follows the Docker guide. Each case ends with new containers, which must have all keys."""
 
 from engine import IMAGE, docker_host, wait_until_ready
-from machines import Machine, Site
+from machines import Site
 from pages import DOCKER
+from shells import Shell
 from witness import Witness
 
 LOCAL = "127.0.0.1:2379"
@@ -18,7 +19,7 @@ def start(witness: Witness, volumes: str = "-v cairn:/var/lib/cairn", image: str
     witness.check(LOCAL)
 
 
-def expect_place(host: Machine, path: str, is_on_volume: bool = True) -> None:
+def expect_place(host: Shell, path: str, is_on_volume: bool = True) -> None:
     log = host.run("docker logs cairn")
     assert f'"data-dir":"{path}"' in log, log
     for text in (log, host.run("docker exec cairn cairn status")):

@@ -19,10 +19,13 @@ PACKAGE = {
     "usr/bin/etcdutl": "",
     "usr/lib/systemd/system/etcd.service": """\
 [Service]
+Type=notify
 Environment=ETCD_NAME=%H ETCD_DATA_DIR=/var/lib/etcd/default
 EnvironmentFile=-/etc/default/etcd
 User=etcd
 ExecStart=etcd
+[Install]
+WantedBy=multi-user.target
 """,
 }
 SETTINGS = """\
@@ -51,7 +54,7 @@ def start_etcd(site: Site, machines: list[Machine], variable: str) -> Witness:
             path.chmod(0o755)
         machine.run("dpkg-deb --build etcd-server && dpkg --install etcd-server.deb")
         machine.path("/etc/default/etcd").write_text(SETTINGS.format(address=machine.address, members=members))
-    at_once(machines, Block(__file__, "", "systemctl start etcd"))
+    at_once(machines, Block(__file__, "", "systemctl enable --now etcd"))
     witness = Witness(machines[0])
     witness.check_cluster(machines)
     return witness
@@ -60,7 +63,7 @@ def start_etcd(site: Site, machines: list[Machine], variable: str) -> Witness:
 def switch(machine: Machine, program: str) -> None:
     machine.run(f"export SYSTEMD_EDITOR='sed -i s/^ExecStart=[a-z]*/ExecStart={program}/'")
     machine.execute(SWITCHES[program])
-    machine.run(f"readlink /proc/$(cat /run/etcd.pid)/exe | grep '{program}$'")
+    machine.run(f"readlink /proc/$(systemctl show -P MainPID etcd)/exe | grep '{program}$'")
 
 
 def move_to_service(machine: Machine) -> None:

@@ -211,6 +211,6 @@ def upgrade(site: Site) -> None:
 def expect_version_of_package(machine: Machine) -> None:
     version = machine.run("dpkg-deb --field cairn_*.deb Version").strip()
     assert machine.run("dpkg-query --show cairn").split() == ["cairn", version]
-    machine.run("test /proc/$(cat /run/cairn.pid)/exe -ef /usr/bin/cairn")
+    machine.run("test /proc/$(systemctl show -P MainPID cairn)/exe -ef /usr/bin/cairn")
     row = f"^{machine.name} .* {version.removesuffix('~')} "
     machine.run(f"cairn status | grep '{row}'  # repeat until the member responds in time")

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 
 from deploying import SETTINGS, link_package, new_machine
-from five_steps import printed, reachable
+from five_steps import printed
 from machines import Machine, Site, in_background
 from pages import PRODUCTION, REVOKE, Block
 from suite import until
@@ -40,7 +40,7 @@ class Cluster:
     def __init__(self, site: Site, released: str | None = None, has_lists: bool = True) -> None:
         operator = self.operator = site.operator
         link_package(site, operator)
-        self.members = [reachable(new_machine(site)) for _ in range(3)]
+        self.members = [new_machine(site) for _ in range(3)]
         steps = printed(operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3"))
         for machine in self.members[1:] if released else []:
             machine.run(f"cp --remove-destination {released} /usr/bin/cairn")
@@ -185,7 +185,7 @@ def lose_the_leader(site: Site, cluster: Cluster) -> None:
     operator.execute(REVOKE.block("A machine is lost", "revoke"))
     check_with_openssl(operator, "peer-ca", "cairn-cluster/10.0.0.1/peer", "cairn-cluster/10.0.0.3/peer")
     steps = printed(operator.execute(REVOKE.block("A machine is lost", "init")))
-    cluster.members.append(reachable(new_machine(site)))
+    cluster.members.append(new_machine(site))
     operator.execute(steps)
 
 
@@ -224,7 +224,9 @@ def start_standby(operator: Machine, standby: Machine, files: str) -> None:
 def start_without_list(cluster: Cluster, path: str, flag: str) -> None:
     first = cluster.members[0]
     first.run(f"mv {path} /etc/cairn/good && echo 1234 > {path}")
-    restart = in_background(cluster.operator, Block("a rollout", "", f"ssh {first.address} systemctl restart cairn"))
+    restart = in_background(
+        cluster.operator, Block("a rollout", "", f"ssh {first.address} sudo systemctl restart cairn")
+    )
     reason = f"cannot read {flag}: {path}: x509: malformed crl"
     until("it reports the list", lambda: reason in first.journal() and reason in first.attempt(READY)[1])
     assert first.attempt(READY)[0] != 0 and not restart.done(), "the rollout goes on"

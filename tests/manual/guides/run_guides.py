@@ -1,9 +1,9 @@
 """Executes the blocks of the guides for production, Docker, the configuration file, resizing, TLS, recovery, erasure,
 revocation, migration and upgrade as they are written. Each block must be executed, or be listed with a reason.
 
-Machines are namespaces with the guides' addresses, and keep their files in memory. The packages, apt, etcd, etcdctl,
-Prometheus, Docker and Compose are real. sudo, ssh, systemctl, and etcd's package and images have stand-ins. The upgrade
-starts from the binary in CAIRN_RELEASED_BIN. Without it, one machine starts from the tested binary, with a lower version.
+Machines are containers with Debian and the guides' addresses, and keep their files in memory. systemd, sshd, sudo, apt,
+etcd, Prometheus, Docker and Compose are real; etcd's package and images have stand-ins. The earlier packages have the
+binary in CAIRN_RELEASED_BIN, or else the tested one, and their .deb has a lower version.
 """
 
 import argparse
@@ -13,12 +13,15 @@ import os
 import pathlib
 import re
 import shutil
+import signal
 import subprocess
+import sys
 import tempfile
 import time
 import traceback
 from collections.abc import Iterator
 
+import cgroups
 import deploying
 import five_steps
 import in_docker
@@ -28,7 +31,9 @@ import pages
 import recovering
 import revoking
 import swapping
+import trial
 from machines import Site
+from shells import FAILURES
 from suite import finish
 
 # The longest first.
@@ -80,13 +85,15 @@ def package(binary: str | pathlib.Path, folder: pathlib.Path, *kinds: str) -> No
     subprocess.check_output([pages.ROOT / "scripts/package", *kinds, *options])
 
 
-def make_packages(binary: pathlib.Path, folder: pathlib.Path, only_images: bool) -> None:
-    """Writes the packages to `current`, the files of the Debian one to `unpacked`, and the predecessors to `earlier`."""
+def make_images(binary: pathlib.Path, folder: pathlib.Path) -> None:
     package(binary, folder / "current", "image")
     if released := os.environ.get("CAIRN_RELEASED_BIN"):
         package(released, folder / "earlier", "image")
-    if only_images:
-        return
+
+
+def make_packages(binary: pathlib.Path, folder: pathlib.Path) -> None:
+    """Writes the .debs and the archive to `current`, the files of the first to `unpacked`, and the predecessors to `earlier`."""
+    released = os.environ.get("CAIRN_RELEASED_BIN")
     package(binary, folder / "current", "debian", "archive")
     subprocess.run(["dpkg-deb", "--raw-extract", *folder.glob("current/cairn_*.deb"), folder / "unpacked"], check=True)
     files = shutil.copytree(folder / "unpacked", folder / "changed", symlinks=True)
@@ -98,19 +105,24 @@ def make_packages(binary: pathlib.Path, folder: pathlib.Path, only_images: bool)
     (folder / "earlier").mkdir(exist_ok=True)
     subprocess.check_output(["dpkg-deb", "-Znone", "--build", files, folder / "earlier"])
     shutil.rmtree(files)
-    print(f"the upgrade starts from {version}", flush=True)
+    if released:
+        package(released, folder / "earlier", "archive")
+    else:
+        (archive,) = folder.glob("current/*.tar.gz")
+        os.link(archive, folder / "earlier" / archive.name)
+    print(f"the earlier packages have {version}", flush=True)
 
 
-def passes(name: str, packages: pathlib.Path) -> bool:
+def passes(name: str, packages: pathlib.Path, group: pathlib.Path | None) -> bool:
     began = time.monotonic()
     with folder_in_memory() as folder:
-        site = Site(folder, packages)
+        site = Site(folder, packages, group)
         try:
             with contextlib.closing(site):
                 SCENARIOS[name](site)
-        except (AssertionError, EOFError, LookupError, OSError, RuntimeError, ValueError):
+        except FAILURES:
             report = [f"FAILED: {name}", traceback.format_exc()]
-            for machine in site.machines:
+            for machine in site.shells:
                 report += [f"The journal of {machine.name} ends:", *machine.journal().splitlines()[-12:]]
             print("\n".join(report), flush=True)
             return False
@@ -118,26 +130,53 @@ def passes(name: str, packages: pathlib.Path) -> bool:
     return True
 
 
+def run_trial(binary: pathlib.Path, count: int, script: pathlib.Path) -> int:
+    with folder_in_memory() as packages, folder_in_memory() as folder, cgroups.temporary() as group:
+        make_packages(binary, packages)
+        with contextlib.closing(Site(folder, packages, group)) as site:
+            return trial.run(site, count, script)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
-        "scripts/test/guides", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        "scripts/test/guides",
+        description=__doc__,
+        epilog=trial.__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--binary", type=pathlib.Path, help="[default: CAIRN_BIN, or target/release/cairn]")
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, metavar="NAME", help=", ".join(SCENARIOS))
     parser.add_argument("--part", choices=["docker", "rest"], help="only the Docker guide, or only the others")
     parser.add_argument("--list", action="store_true", help="only print the blocks that cannot run, and why")
+    parser.add_argument("--run", type=pathlib.Path, metavar="SCRIPT", help="a manual trial, as described below")
+    parser.add_argument("--machines", type=int, default=3, metavar="N", help="how many it begins with [default: 3]")
     options = parser.parse_args()
+    os.umask(0o022)
+    # The first process of a namespace would ignore it.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if options.run:
+        if not options.run.is_file():
+            parser.error(f"{options.run} is not a file")
+        sys.exit(run_trial(options.binary, options.machines, options.run.resolve()))
     for place, reason in pages.CANNOT_RUN.items():
         print(f"not executed: {place}: {reason}", flush=True)
     if options.list:
         return
     parts = {name: "docker" if name.startswith("docker-") else "rest" for name in options.only or SCENARIOS}
     names = [name for name, part in parts.items() if options.part in (None, part)]
-    os.umask(0o022)
-    # A scenario mostly waits.
-    with folder_in_memory() as packages, concurrent.futures.ThreadPoolExecutor(3) as pool:
-        make_packages(options.binary, packages, only_images=options.part == "docker")
-        results = list(pool.map(lambda name: passes(name, packages), names))
+    in_containers = [SCENARIOS[name].__module__ in ("in_docker", "swapping") for name in names]
+    with (
+        folder_in_memory() as packages,
+        # A scenario mostly waits.
+        concurrent.futures.ThreadPoolExecutor(3) as pool,
+        # After an interruption, this ends the machines, and thus the scenarios for which the pool waits.
+        contextlib.nullcontext() if all(in_containers) else cgroups.temporary() as group,
+    ):
+        if any(in_containers):
+            make_images(options.binary, packages)
+        if not all(in_containers):
+            make_packages(options.binary, packages)
+        results = list(pool.map(lambda name: passes(name, packages, group), names))
     missed = pages.unaccounted(options.part) if all(results) and not options.only else []
     for block in missed:
         print(f"FAILED: the block at {block.place} is neither executed nor in CANNOT_RUN")

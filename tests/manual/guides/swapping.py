@@ -6,8 +6,9 @@ import shlex
 
 from engine import IMAGE as CAIRN
 from engine import docker_host, wait_until_ready
-from machines import Machine, Site
+from machines import Site
 from pages import MIGRATE, ROOT
+from shells import Shell
 from witness import Witness, etcd_program
 
 LOCAL = "127.0.0.1:2379"
@@ -19,7 +20,7 @@ IMAGES = {
 BACK = MIGRATE.block("Roll back", "compose")
 
 
-def up(host: Machine, image: str, volume: str, environment: list[str]) -> None:
+def up(host: Shell, image: str, volume: str, environment: list[str]) -> None:
     service = {"image": image, "volumes": [volume], "environment": environment, "ports": [f"{LOCAL}:2379"]}
     (host.home / "compose.yaml").write_text(json.dumps({"services": {"etcd": service}}))
     host.run("docker compose up -d")
@@ -36,7 +37,7 @@ def swap_images(site: Site) -> None:
     with_bitnami(host)
 
 
-def with_etcd(host: Machine) -> None:
+def with_etcd(host: Shell) -> None:
     """Cairn also begins on an empty volume, where etcd has to find the data."""
     witness = Witness(host)
     for image in (CAIRN, "etcd", CAIRN):
@@ -50,7 +51,7 @@ def with_etcd(host: Machine) -> None:
         assert "ETCD_ROOT_PASSWORD has no effect" in host.run(f"docker compose {command}")
 
 
-def with_bitnami(host: Machine) -> None:
+def with_bitnami(host: Shell) -> None:
     witness, volume = Witness(host), "/srv/bitnami:/bitnami/etcd"
     host.run("install -d -o 1001 /srv/bitnami")
     up(host, "bitnami", volume, [])

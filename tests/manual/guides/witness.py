@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from machines import Machine
+from shells import Shell
 
 
 def etcd_program(name: str, variable: str = "CAIRN_ETCD_BIN_DIR") -> str:
@@ -20,7 +21,7 @@ def endpoints(machines: Iterable[Machine], scheme: str = "http") -> list[str]:
 
 
 class Witness:
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Shell) -> None:
         self.machine = machine
         self.written: set[str] = set()
         self.login = ""
