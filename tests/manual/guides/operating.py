@@ -116,6 +116,7 @@ def erase_a_secret(site: Site) -> None:
     witness.check_cluster(machines)
     assert DEFAULT_CLUSTER not in first.run("cairn status")
     first.execute(ERASE.block("6.", "backup now"))
+    assert "/var/lib/cairn-leaked/" in first.run(ERASE.block("6.", "grep").commands()[-1]), "the search misses a copy"
     for machine in machines:
         assert machine.execute(ERASE.block("6.", "grep")) == "clean\n"
         assert machine.attempt(f"grep -rl -e {leaked} -e /app/ /var/lib/cairn /srv/backups") == (1, "")
