@@ -80,6 +80,8 @@ def own_ca(site: Site) -> None:
     first.append(SETTINGS, SETTINGS_BLOCK)
     first.attempt(START.text)
     assert "holds no secret" in first.journal(), "the placeholder is accepted as a secret"
+    # systemd would restart it with half of the new settings.
+    first.run("systemctl stop cairn")
 
     configure(*machines)
     configure_tls(site)
