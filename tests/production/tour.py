@@ -79,6 +79,7 @@ LEFT_OUT = {
     ],
     "they are for etcd": ["migrate", "migrate clean", "migrate cluster", "migrate export", "migrate finish"],
     "the cluster needs its backups": ["backup delete", "backup retire"],
+    "it needs machines with SSH": ["apply"],
     "it is a load of its own": ["check linearizability"],
     "runbooks.py runs it": ["replica promote"],
 }

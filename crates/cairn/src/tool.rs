@@ -3,13 +3,11 @@
 //! `offline` does the work on files. This module parses arguments and prints results.
 
 mod backup;
-mod cert;
 mod commands;
 mod completion;
 mod confirm;
 mod dev;
 mod files;
-mod init;
 pub(crate) mod invocation;
 mod line;
 mod man_page;

@@ -90,19 +90,95 @@ fn edits_survive_and_a_new_machine_gets_the_shared_ones() {
         assert_eq!(operator.run(&line).unwrap(), format!("{own},2 a,b,c file:///a&b $c/d\n"));
     }
     assert!(operator.read("prometheus/prometheus.yml").contains(r#"["a:2381", "b:2381", "c:2381"]"#));
-    assert!(operator.read("steps.txt").contains("ReadWritePaths='/a&b $c'"));
 }
 
 #[test]
-fn the_steps_never_put_the_share_into_the_unit() {
-    for (folder, setting) in [
-        ("/srv/share", None),
-        ("/mnt/share/", Some("ReadWritePaths=/mnt")),
-        ("/share", Some("ProtectSystem=full")),
+fn what_people_type_is_corrected() {
+    let operator = Operator::after("cairn init a");
+    let typed = "export AWS_KEY='hidden # x'\nETCD_QUOTA_BACKEND_BYTES=8GiB # more\nETCD_PRE_VOTE = yes\nETCD_LOG_LEVL=warn\nETCD_BACKUP_KEY_FILE=/key\n";
+    let text = format!("\u{feff}{typed}{}", operator.read("cluster.env")).replace('\n', "\r\n");
+    fs::write(operator.path("cluster.env"), text).unwrap();
+    let output = operator
+        .run("echo 'export ETCD_MEMORY_LIMIT=1GiB # small' >> cairn-cluster/a/cairn.env; cairn init 2>&1")
+        .unwrap();
+    for part in [
+        "cluster.env, line 1: AWS_KEY now takes",
+        "ETCD_MEMORY_LIMIT now takes",
+        "line 5: ETCD_BACKUP_KEY_FILE has no effect",
+        "line 4: ETCD_LOG_LEVL is unknown",
     ] {
-        let steps = Operator::after(&format!("cairn init a --backup-url file://{folder}")).read("steps.txt");
-        assert_eq!(steps.split_once("# add ").and_then(|(_, rest)| rest.split(' ').next()), setting);
+        assert!(output.contains(part) && !output.contains("hidden"), "{output}");
     }
+    for line in [
+        "AWS_KEY='hidden # x'",
+        "ETCD_QUOTA_BACKEND_BYTES=8589934592",
+        "ETCD_PRE_VOTE=true",
+        "ETCD_MEMORY_LIMIT=1GiB",
+    ] {
+        assert!(operator.read("a/cairn.env").split('\n').any(|one| one == line), "{line}");
+    }
+    assert!(!operator.run("cairn init 2>&1").unwrap().contains("now takes"));
+}
+
+#[test]
+fn a_wrong_line_is_named_and_nothing_is_written() {
+    let operator = Operator::after("cairn init a");
+    let files = || operator.run("find . -type f -exec cksum {} +").unwrap();
+    for name in ["cluster.env", "a/cairn.env"] {
+        let good = operator.read(name);
+        for (line, reason) in [
+            ("ETCD_QUOTA_BACKEND_BYTES=8GB", "such as 8GiB"),
+            ("ETCD_ELECTION_TIMEOUT=100", "5 times"),
+            ("ETCD_LOG_LEVEL=loud", "unrecognized level"),
+            ("ETCD_BACKUP_URL=/srv", "file://"),
+            ("export ETCD_WAL_DIR=/wal", "move the data"),
+            ("AWS_KEY=hidden # new", "its own line"),
+            ("AWS_KEY='hidden", "closing quote"),
+            ("AWS_KEY: hidden", "NAME=VALUE"),
+        ] {
+            fs::write(operator.path(name), format!("{good}{line}\n")).unwrap();
+            let (before, error) = (files(), operator.run("cairn init").unwrap_err());
+            let place = format!("{name}, line {}: ", good.lines().count() + 1);
+            assert!(error.contains(&place) && error.contains(reason) && !error.contains("hidden"), "{error}");
+            assert_eq!(files(), before);
+        }
+        fs::write(operator.path(name), good + "export ETCD_DATA_DIR=/var/lib/cairn\n").unwrap();
+        operator.run("cairn init").unwrap();
+    }
+    fs::write(operator.path("a/cairn.env"), operator.read("a/cairn.env").replace("# Add this", "#")).unwrap();
+    assert!(operator.run("cairn init").unwrap_err().contains("a/cairn.env has lost the comment"));
+}
+
+#[test]
+fn all_machines_get_the_same_backup_key() {
+    let operator = Operator::after(
+        "cairn init a --backup-url file:///b; cd cairn-cluster; echo ETCD_BACKUP_KEY_FILE=/etc/cairn/key >> cluster.env
+        cairn init 2>&1 | grep 'names key, which the folder lacks'; seq 30 > a/key; cairn init a b --standby c; cmp a/key b/key; cmp a/key c/key",
+    );
+    assert!(operator.run("seq 31 > cairn-cluster/key; cairn init").unwrap_err().contains("needs a new name"));
+}
+
+#[test]
+fn standbys_and_members_change_places_without_new_certificates() {
+    let operator = Operator::after("cairn init a b c");
+    let certificate = operator.read("a/peer.crt");
+    for (words, a, x) in [
+        ("--standby x", "a,b,c/", "/a,b,c"),
+        ("--standby y --remove c", "a,b/", "x,y/a,b"),
+        ("--promoted", "a,b/x,y", "x,y/"),
+    ] {
+        let show =
+            "for host in a x; do (. cairn-cluster/$host/cairn.env; echo $ETCD_JOIN/$ETCD_REPLICA_OF); done";
+        assert_eq!(
+            operator.run(&format!("cairn init {words} > /dev/null; {show}")).unwrap(),
+            format!("{a}\n{x}\n")
+        );
+    }
+    assert!(operator.read("client.env").contains("=https://x:2379,https://y:2379\n"));
+    assert!(
+        operator.read("prometheus/prometheus.yml").contains(r#"["x:2381", "y:2381", "a:2381", "b:2381"]"#)
+    );
+    assert_eq!(operator.read("a/peer.crt"), certificate);
 }
 
 #[test]
@@ -136,6 +212,11 @@ fn wrong_arguments_change_nothing() {
         ("a b c d:2380", "not a plain"),
         ("a b c ../d", "not a plain"),
         ("a b c certs", "cannot name"),
+        ("--remove typo", "has never had"),
+        ("--remove a,b,c", "no member"),
+        ("a b c --remove c", "twice"),
+        ("--standby c", "a member and a standby"),
+        ("--promoted", "no standbys"),
         ("--days 0", "--days"),
         ("--backup-url /srv/backups", "file://"),
         ("--backup-url \"file:///a'b\"", "quote"),
@@ -167,12 +248,7 @@ fn a_ca_of_0_4_0_still_signs_under_its_name() {
 #[test]
 fn a_run_inside_the_folder_continues_its_cluster_and_can_start_backups() {
     let operator = Operator::after("cairn init a b c | grep 'NEW cluster'");
-    let run = || operator.run("cd cairn-cluster; cairn init a b c --backup-url file:///b").unwrap();
-    let output = run();
-    assert!(output.contains("systemctl restart") && !output.contains("NEW cluster"), "{output}");
+    let output = operator.run("cd cairn-cluster; cairn init a b c --backup-url file:///b").unwrap();
+    assert!(output.contains("cairn apply\n") && !output.contains("NEW cluster"), "{output}");
     assert!(operator.read("a/cairn.env").contains("file:///b") && !operator.path("cairn-cluster").exists());
-    assert!(!run().contains("systemctl restart"));
-    operator.run("echo AWS_REGION=x >> cairn-cluster/cluster.env").unwrap();
-    assert!(run().contains("systemctl restart"));
-    assert!(!operator.run("cairn init a b c d").unwrap().contains("systemctl restart"));
 }

@@ -69,11 +69,11 @@ fn a_folder_of_0_5_0_gains_the_lists_and_reports_what_it_cannot_know() {
     assert!(operator.run("cairn cert list").unwrap().contains(GAP));
     assert!(!operator.path("certs/issued.json").exists());
     let output = operator.run("cairn cert revoke shop").unwrap();
-    assert!(output.contains(GAP) && output.contains("does NOT use them yet"), "{output}");
-    assert!(operator.run("cairn init").unwrap().contains("systemctl restart"));
+    assert!(output.contains(GAP) && output.contains("cairn apply"), "{output}");
+    operator.run("cairn init; grep CLIENT_CRL_FILE cairn-cluster/a/cairn.env").unwrap();
     serials.insert(operator.serial("certs/root"));
     let output = operator.run("cairn cert revoke root").unwrap();
-    assert!(output.contains(GAP) && output.contains("cairn-files/*.crl"), "{output}");
+    assert!(output.contains(GAP), "{output}");
     assert_eq!(operator.revoked("a/ca"), serials);
     operator.run("cairn cert revoke a; cairn init x --dir new; cp new/certs/*ca.crt new/certs/*ca.key cairn-cluster/certs").unwrap();
     assert_eq!(operator.revoked("certs/peer-ca").len(), 2);
@@ -116,7 +116,10 @@ fn no_lost_file_undoes_a_revocation() {
     let operator = Operator::after("cairn init a gone; cairn init; cairn cert revoke GONE");
     for accident in ["rm */*.crl", "echo > certs/peer-ca.crl", "rm certs/issued.json"] {
         let output = operator.run(&format!("cd cairn-cluster; {accident}; cairn init")).unwrap();
-        assert!(output.contains("Left out gone") && output.contains("for host in a;"), "{output}");
+        assert!(
+            output.contains("Left out gone") && !operator.read("client.env").contains("gone:"),
+            "{output}"
+        );
         assert_eq!(
             (operator.revoked("a/peer-ca").len(), output.contains(GAP)),
             (2, accident.ends_with("json"))

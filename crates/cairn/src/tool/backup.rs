@@ -148,7 +148,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
         |word: &&String| !word.contains("://") && (word.ends_with(".db") || Path::new(word).is_file());
     if let Some(file) = call.args.first().filter(is_file) {
         let why = "restore needs the URL of scheduled backups, such as file:///srv/backups";
-        let meant = format!("{} snapshot restore {}", call.program(), restore::quoted(file));
+        let meant = format!("{} snapshot restore {}", call.program(), deploy::quoted(file));
         return Err(Failure::from(format!("{why}\nDid you mean {meant}?")));
     }
     let mut options = restore::new_member(call)?;

@@ -7,7 +7,7 @@ use go::flags::{Flag, Kind, flag, switch, text};
 use settings::line::Program;
 
 use super::confirm::{DRY_RUN, YES};
-use super::{backup, cert, completion, dev, files, init, man_page, migration, restore, version};
+use super::{backup, completion, dev, files, man_page, migration, restore, version};
 use crate::proxies;
 
 /// All commands of `cairn`.
@@ -16,7 +16,12 @@ pub(super) static CAIRN: LazyLock<Command> = LazyLock::new(|| ctl::with_etcdctl(
 /// Those that it also has under the name `etcd`. The shared flags are those of the commands for files; see [`ctl::inherited`].
 pub(super) static OWN: LazyLock<Command> = LazyLock::new(|| {
     static SHARED: [Flag; 2] = [WRITE_OUT, flag("timeout", Kind::Duration, "0s", TIMEOUT)];
-    let tables = ctl::CLIENTS.into_iter().flatten().chain([&init::INIT]).chain(&COMMANDS).chain(&PROGRAMS);
+    let tables = ctl::CLIENTS
+        .into_iter()
+        .flatten()
+        .chain([&deploy::INIT, &deploy::APPLY])
+        .chain(&COMMANDS)
+        .chain(&PROGRAMS);
     let below = tables.map(|command| Command { ..*command }).chain(proxies::commands());
     Command {
         usage: "cairn",
@@ -172,7 +177,7 @@ static COMMANDS: [Command; 11] = [
         usage: "cert",
         group: group::CLUSTER,
         short: "Generates, lists and revokes certificates for TLS",
-        below: &cert::COMMANDS,
+        below: &deploy::CERT,
         ..Command::NONE
     },
     dev::DEV,

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use ctl::{Call, Failure};
+use deploy::quoted;
 use settings::config::cluster;
 use settings::config::directories::Directories;
 use settings::config::url::{self, Url};
@@ -140,12 +141,6 @@ fn path_of(path: &str, own: &str, other: &str) -> String {
         Some(rest) => format!("{above}{other}{rest}"),
         None => path.to_owned(),
     }
-}
-
-/// A word for a POSIX shell.
-pub(super) fn quoted(word: &str) -> String {
-    let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(&byte));
-    if is_plain && !word.is_empty() { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ pub use base::command::{Call, Command, Run, group, inherited, is_borrowed, names
 pub use base::failure::{Failure, takes_escapes};
 pub use base::flags::CONNECTION;
 pub use base::output::{require_redirection, table};
+pub use base::password::prompt as prompt_password;
 pub use base::sheet::readable;
 pub use base::{cleanup, default_signals};
 pub use commands::data::backup_now::BACKUP_NOW;

@@ -41,6 +41,7 @@ use crate::logging;
 use crate::note::{Level, Note};
 use security::Security;
 use url::Url;
+pub use yaml::value::spelled;
 
 /// The settings of a member. Each field has the name of its flag, or holds the settings of a crate. Those with a type of
 /// their own are left out (`skip`) and set by `Config::new`.

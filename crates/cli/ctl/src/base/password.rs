@@ -8,7 +8,7 @@ use super::failure::Failure;
 use super::terminal::ModesOff;
 
 /// Prompts for a password. Without a terminal it is the next line of standard input.
-pub(crate) fn prompt(prompt: &str) -> io::Result<String> {
+pub fn prompt(prompt: &str) -> io::Result<String> {
     let mut stdout = io::stdout();
     write!(stdout, "{prompt}")?;
     stdout.flush()?;

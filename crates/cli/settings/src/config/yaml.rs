@@ -7,7 +7,7 @@
 
 mod text;
 mod tree;
-mod value;
+pub(super) mod value;
 
 use crate::flags::{self, Flag, Given, nearest::nearest, retired::Retired};
 use crate::note::{Level, Note};

@@ -45,6 +45,29 @@ pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
     Ok(value)
 }
 
+/// Spells a value as the command line accepts it, if it is one of these other forms.
+///
+/// # Errors
+/// It is invalid in all forms.
+pub fn spelled(flag: &Flag, text: &str) -> Result<String, String> {
+    let Err(why) = flag.parse(text) else { return Ok(text.to_owned()) };
+    let word = text.trim();
+    let (spelled, expected) = match flag.kind {
+        Kind::Bool => (boolean(word).map(|value| value.to_string()), "true or false"),
+        Kind::Duration => (with_days(word).map(go::duration::show), "a duration such as 30s or 8h"),
+        Kind::Unsigned | Kind::Unsigned32 | Kind::Signed | Kind::Millis | Kind::Seconds => {
+            let expected = if counts_bytes(flag) {
+                "a number of bytes, or a size such as 8GiB"
+            } else {
+                "a whole number"
+            };
+            (counted(flag, word).map(|number| number.to_string()), expected)
+        }
+        _ => return Err(why),
+    };
+    spelled.ok_or_else(|| format!("expected {expected}, found {text:?}"))
+}
+
 /// True for a duration in nanoseconds that is so short that another unit was probably intended.
 pub(super) fn is_tiny(flag: &Flag, node: &Node) -> bool {
     let nanos = word(node).and_then(integer);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tls::{Holder, Issued, Serial, Signer};
 
-use super::folder::{PUBLIC, entries, read, write};
+use crate::files::{PUBLIC, entries, read, write};
 
 const FILE: &str = "issued.json";
 /// One holder for each of the two CAs.
@@ -41,7 +41,7 @@ impl Owner {
 
 /// One certificate. Times are in seconds since 1970.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     pub serial: String,
     pub owners: Vec<Owner>,
     pub expires: i64,
@@ -153,8 +153,8 @@ impl Record {
         list.entry(serial).or_insert(chrono::Utc::now().timestamp());
     }
 
-    /// Writes each CA's list beside it, and into the folders of `machines`.
-    pub(crate) fn write_lists(&mut self, machines: &[PathBuf]) -> Result<(), String> {
+    /// Fails if `machines` use a list that the folder has never had.
+    pub(crate) fn check_lists(&self, machines: &[PathBuf]) -> Result<(), String> {
         for (ca, _) in CAS.map(|holder| holder.authority()) {
             let path = format!("/etc/cairn/{ca}.crl");
             let is_setting = |line: &str| {
@@ -163,7 +163,7 @@ impl Record {
             let uses_it = |machine: &PathBuf| {
                 read(&machine.join("cairn.env")).is_ok_and(|text| text.lines().any(is_setting))
             };
-            if self.stored.lists.insert(ca.to_owned()) && machines.iter().any(uses_it) {
+            if !self.stored.lists.contains(ca) && machines.iter().any(uses_it) {
                 return Err(format!(
                     "the machines use {path}, which this folder has not written and would replace. To keep its entries, copy it to {}, \
                      and run this again",
@@ -171,7 +171,26 @@ impl Record {
                 ));
             }
         }
+        Ok(())
+    }
+
+    /// Writes each CA's list beside it, and into the folders of `machines`.
+    pub(crate) fn write_lists(&mut self, machines: &[PathBuf]) -> Result<(), String> {
+        self.check_lists(machines)?;
+        self.stored.lists.extend(CAS.map(|holder| holder.authority().0.to_owned()));
         self.save()?;
+        for (name, list) in self.lists()? {
+            machines
+                .iter()
+                .chain([&self.certs])
+                .try_for_each(|folder| write(folder, &name, &list, PUBLIC))?;
+        }
+        Ok(())
+    }
+
+    /// Each CA's list, by the name of its file.
+    pub(crate) fn lists(&self) -> Result<BTreeMap<String, Vec<u8>>, String> {
+        let mut lists = BTreeMap::new();
         for holder in CAS {
             let (ca, _) = holder.authority();
             if !self.certs.join(format!("{ca}.crt")).exists() {
@@ -183,11 +202,9 @@ impl Record {
             let revoked = revoked.ok_or_else(|| format!("{FILE} has a damaged serial number"))?;
             let list =
                 tls::revocation_list(&self.certs, holder, &revoked).map_err(|error| error.to_string())?;
-            for folder in machines.iter().chain([&self.certs]) {
-                write(folder, &format!("{ca}.crl"), &list, PUBLIC)?;
-            }
+            lists.insert(format!("{ca}.crl"), list);
         }
-        Ok(())
+        Ok(lists)
     }
 
     fn save(&self) -> Result<(), String> {
@@ -199,7 +216,7 @@ impl Record {
         &self.stored.certificates
     }
 
-    pub(super) fn of(&self, owner: &Owner) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn of(&self, owner: &Owner) -> impl Iterator<Item = &Entry> {
         self.all().iter().filter(move |entry| entry.owners.contains(owner))
     }
 

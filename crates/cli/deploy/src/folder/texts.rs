@@ -5,7 +5,17 @@ use std::path::Path;
 
 use ctl::Failure;
 
-use crate::tool::restore::quoted;
+use crate::env_file::{self, assignments};
+use crate::quoted;
+
+pub(crate) const JOIN: &str = "ETCD_JOIN";
+/// The server ignores it.
+pub(crate) const STANDBYS: &str = "CAIRN_STANDBYS";
+pub(crate) const STATE: &str = "ETCD_INITIAL_CLUSTER_STATE";
+pub(crate) const BACKUP_URL: &str = "ETCD_BACKUP_URL";
+pub(crate) const BACKUP_KEY: &str = "ETCD_BACKUP_KEY_FILE";
+/// A member needs no restart when these change.
+pub(crate) const FOR_JOINING: [&str; 4] = [JOIN, STANDBYS, STATE, "ETCD_CLUSTER_SIZE"];
 
 const DEFAULTS: &str = "\
 # The settings of all machines. Each flag of `cairn --help` has a variable.
@@ -22,58 +32,61 @@ ETCD_AUTO_COMPACTION_RETENTION=8h
 ";
 
 /// The variables for the revocation lists, and their values.
-pub(super) const LISTS: [(&str, &str); 2] =
-    [("CLIENT_CRL_FILE", "/etc/cairn/ca.crl"), ("PEER_CRL_FILE", "/etc/cairn/peer-ca.crl")];
+pub(crate) const LISTS: [(&str, &str); 2] =
+    [("ETCD_CLIENT_CRL_FILE", "/etc/cairn/ca.crl"), ("ETCD_PEER_CRL_FILE", "/etc/cairn/peer-ca.crl")];
 
+/// Begins a `cairn.env`.
+pub(super) const HEADER: &str =
+    "# `cairn init` rewrites this part. To change it, edit cluster.env or append to this file.";
 /// Ends the generated part of a `cairn.env`. Later releases must recognize it.
-const OWN_LINES: &str =
+pub(super) const OWN_LINES: &str =
     "# Add this machine's own settings below. `cairn init` keeps them, and a variable's last line counts.";
 
 /// The text of `cluster.env`, which the operator may edit.
-pub(super) struct Shared(pub String);
+pub(crate) struct Shared(pub String);
 
 impl Shared {
-    pub(super) fn new() -> Result<Shared, String> {
+    pub(crate) fn new() -> Result<Shared, String> {
         let random = |words: usize| {
             let hex = (0..words).map(|_| getrandom::u64().map(|word| format!("{word:016x}")));
             hex.collect::<Result<String, _>>().map_err(|error| format!("no random numbers: {error}"))
         };
         let mut shared = Shared(DEFAULTS.to_owned());
-        shared.set("CLUSTER_SECRET", &random(4)?);
+        shared.set("ETCD_CLUSTER_SECRET", &random(4)?);
         // Clusters with the same addresses would otherwise have the same ID.
-        shared.set("INITIAL_CLUSTER_TOKEN", &random(1)?);
+        shared.set("ETCD_INITIAL_CLUSTER_TOKEN", &random(1)?);
         Ok(shared)
     }
 
-    /// The value of `ETCD_{name}`; empty if it has none.
-    pub(super) fn get(&self, name: &str) -> &str {
-        let start = format!("ETCD_{name}=");
-        let value = self.0.lines().rev().find_map(|line| line.strip_prefix(&start));
-        value.unwrap_or_default().trim().trim_matches(['\'', '"'])
+    /// The value of a variable; empty if it has none.
+    pub(crate) fn get(&self, name: &str) -> String {
+        assignments(&self.0)
+            .iter()
+            .rfind(|one| one.name == name)
+            .and_then(|one| one.meant().ok())
+            .unwrap_or_default()
     }
 
-    pub(super) fn set(&mut self, name: &str, value: &str) {
-        if self.get(name) != value {
-            let start = format!("ETCD_{name}=");
-            let others = Vec::from_iter(self.0.lines().filter(|line| !line.starts_with(&start)));
-            self.0 = format!("{}\n{start}{}\n", others.join("\n"), quoted(value));
+    /// Other lines keep their numbers.
+    pub(crate) fn set(&mut self, name: &str, value: &str) {
+        let line = env_file::line(name, value);
+        match assignments(&self.0).into_iter().rfind(|one| one.name == name) {
+            _ if self.get(name) == value => {}
+            Some(last) => self.0.replace_range(last.span, &line),
+            None => self.0 = format!("{}\n{line}\n", self.0.trim_end()),
         }
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
-        self.0.lines().any(|line| line.starts_with(&format!("ETCD_{name}=")))
-    }
-
     /// Keeps a list of the operator's, whose entries would otherwise be valid again.
-    pub(super) fn add_lists(&mut self) {
+    pub(crate) fn add_lists(&mut self) {
         for (name, path) in LISTS {
-            if !self.has(name) {
+            if !assignments(&self.0).iter().any(|one| one.name == name) {
                 self.set(name, path);
             }
         }
     }
 
-    pub(super) fn set_backup_url(&mut self, url: &str) -> Result<(), Failure> {
+    pub(crate) fn set_backup_url(&mut self, url: &str) -> Result<(), Failure> {
         // systemd and shells escape these differently.
         if url.contains(|c: char| c == '\'' || c.is_control()) {
             return Err(Failure::args("--backup-url cannot contain a single quote or a control character"));
@@ -87,30 +100,29 @@ impl Shared {
             }
             Err(error) => return Err(Failure::args(format!("--backup-url: {error}"))),
         }
-        self.set("BACKUP_URL", url);
+        self.set(BACKUP_URL, url);
         Ok(())
     }
 
     /// The API server compacts, and its caches advance by progress notifications.
-    pub(super) fn suit_kubernetes(&mut self) {
-        self.set("AUTO_COMPACTION_RETENTION", "0");
-        self.set("WATCH_PROGRESS_NOTIFY_INTERVAL", "5s");
+    pub(crate) fn suit_kubernetes(&mut self) {
+        self.set("ETCD_AUTO_COMPACTION_RETENTION", "0");
+        self.set("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s");
     }
+}
 
-    /// A machine's `cairn.env`, with the operator's lines from the `earlier` one.
-    pub(super) fn for_machine(&self, host: &str, earlier: &str) -> String {
-        let listen = match host.parse() {
-            // Such members can share a machine.
-            Ok(IpAddr::V4(address)) if address.is_loopback() => host,
-            Ok(IpAddr::V6(_)) => "[::]",
-            _ => "0.0.0.0",
-        };
-        let (client, peer) = (with_port(host, 2379), with_port(host, 2380));
-        let size = if self.get("JOIN") == host { "ETCD_CLUSTER_SIZE=1\n" } else { "" };
-        let shared = self.0.trim_end();
-        let own = earlier.split_once(OWN_LINES).map_or(earlier, |(_, own)| own).trim_start();
-        format!(
-            "# `cairn init` rewrites this part. To change it, edit cluster.env or append to this file.
+/// The lines of a machine's `cairn.env` before and after the shared ones.
+pub(super) fn generated(host: &str, members: &[String], standbys: &[String]) -> [String; 2] {
+    let listen = match host.parse() {
+        // Such members can share a machine.
+        Ok(IpAddr::V4(address)) if address.is_loopback() => host,
+        Ok(IpAddr::V6(_)) => "[::]",
+        _ => "0.0.0.0",
+    };
+    let (client, peer) = (with_port(host, 2379), with_port(host, 2380));
+    let size = if members == [host] { "ETCD_CLUSTER_SIZE=1\n" } else { "" };
+    let before = format!(
+        "{HEADER}
 ETCD_NAME={host}
 ETCD_LISTEN_CLIENT_URLS=https://{listen}:2379
 ETCD_LISTEN_PEER_URLS=https://{listen}:2380
@@ -118,25 +130,25 @@ ETCD_LISTEN_METRICS_URLS=http://{listen}:2381
 ETCD_ADVERTISE_CLIENT_URLS=https://{client}
 ETCD_INITIAL_ADVERTISE_PEER_URLS=https://{peer}
 {size}
-{shared}
+"
+    );
+    if members.iter().any(|member| member == host) {
+        return [before, String::new()];
+    }
+    // After a promotion, the standbys join each other.
+    let join = if standbys.len() > 1 { format!("{JOIN}={}\n", standbys.join(",")) } else { String::new() };
+    [before, format!("# This machine is a standby.\nETCD_REPLICA_OF={}\n{join}\n", members.join(","))]
+}
 
-{OWN_LINES}
-{own}"
-        )
+pub(crate) fn apply_command(dir: &Path) -> String {
+    match dir.to_string_lossy().as_ref() {
+        "." | "cairn-cluster" => "cairn apply".to_owned(),
+        dir => format!("cairn apply --dir {}", quoted(dir)),
     }
 }
 
-/// Whether two versions of a `cairn.env` differ in more than the list of machines.
-pub(super) fn need_restart(earlier: &str, current: &str) -> bool {
-    let counts = |line: &&str| {
-        !line.is_empty()
-            && !["#", "ETCD_JOIN=", "ETCD_CLUSTER_SIZE="].iter().any(|start| line.starts_with(start))
-    };
-    earlier.lines().filter(counts).ne(current.lines().filter(counts))
-}
-
 /// `client.env`.
-pub(super) fn client(hosts: &[String], certs: &Path) -> String {
+pub(crate) fn client(hosts: &[String], certs: &Path) -> String {
     let (endpoints, certs) = (quoted(&endpoints(hosts)), quoted(&certs.to_string_lossy()));
     format!(
         "# `cairn init` rewrites this file. Run it again after moving the folder.
@@ -149,8 +161,8 @@ export ETCDCTL_KEY={certs}/root.key
 }
 
 /// `prometheus.yml`.
-pub(super) fn prometheus(hosts: &[String]) -> String {
-    let targets = Vec::from_iter(hosts.iter().map(|host| with_port(host, 2381)));
+pub(crate) fn prometheus(members: &[String], standbys: &[String]) -> String {
+    let targets = Vec::from_iter(members.iter().chain(standbys).map(|host| with_port(host, 2381)));
     format!(
         "# `cairn init` rewrites this file. Each cluster needs a job of its own, with cairn or etcd in its name.
 rule_files: [cairn-alerts.yml]
@@ -163,7 +175,7 @@ scrape_configs:
     )
 }
 
-pub(super) fn endpoints(hosts: &[String]) -> String {
+pub(crate) fn endpoints(hosts: &[String]) -> String {
     Vec::from_iter(hosts.iter().map(|host| format!("https://{}", with_port(host, 2379)))).join(",")
 }
 

@@ -7,10 +7,11 @@ use ctl::{Call, Command, Failure, Run};
 use go::flags::{Flag, Kind, flag, switch, text};
 use tls::Holder;
 
-use super::folder::{cluster_of, machines};
 use super::record::{Entry, Owner, Record};
-use crate::tool::init;
-use crate::tool::restore::quoted;
+use crate::files::{cluster_of, machines, read};
+use crate::folder::SETTINGS;
+use crate::folder::texts::{LISTS, apply_command};
+use crate::{env_file, quoted};
 
 const DIR: Flag = text("dir", "folder of the CAs or of `cairn init`; by default certs or cairn-cluster");
 
@@ -27,9 +28,9 @@ pub(super) const REVOKE: Command = Command {
     short: "Revokes all certificates of a user or machine",
     long: "Revokes all certificates of a user or machine.
 
-The command writes the revocation lists, and prints how to copy them. It contacts
-no machine. A later certificate for the same name is valid, and root gets one at
-once.",
+The command writes the revocation lists, and contacts no machine: `cairn apply`
+installs them. A later certificate for the same name is valid, and root gets one
+at once.",
     example: "  cairn cert revoke shop\n  cairn cert revoke 10.0.0.3",
     flags: &[
         flag("days", Kind::Uint, "730", "lifetime of root's new certificate"),
@@ -89,7 +90,7 @@ fn revoke(call: &Call) -> Result<String, Failure> {
         }
     };
     let steps = match cluster_of(&certs) {
-        Some(cluster) => init::steps_for_lists(&cluster, &record)?,
+        Some(cluster) => steps(&cluster, &machines)?,
         None => {
             let flag = |entry: &Entry| {
                 format!(
@@ -103,6 +104,29 @@ fn revoke(call: &Call) -> Result<String, Failure> {
         }
     };
     Ok(format!("{text}\nThe revocation takes effect where the new lists are in use.\n{steps}"))
+}
+
+/// How the machines of a folder of `cairn init` get the lists.
+fn steps(dir: &Path, machines: &[PathBuf]) -> Result<String, String> {
+    let (apply, dir) = (apply_command(dir), quoted(&dir.to_string_lossy()));
+    let mut text = String::new();
+    for machine in machines {
+        let variables = env_file::variables(&read(&machine.join(SETTINGS))?);
+        for (name, path) in
+            LISTS.into_iter().filter(|(name, path)| variables.get(*name).is_some_and(|own| own != path))
+        {
+            text = format!(
+                "The machines do NOT use them until you delete your {name} from {dir}/cluster.env and each cairn.env.
+To keep the entries of your own list, copy it over {}.\n",
+                path.replace("/etc/cairn", &format!("{dir}/certs"))
+            );
+        }
+    }
+    Ok(format!(
+        "{text}Install them. Running machines close the revoked connections within ten seconds:
+    {apply}
+Also copy {dir}/certs/*.crl to every proxy, and to replicas that the folder does not list.\n"
+    ))
 }
 
 /// The folder of the CAs. Without `--dir`, only one of the usual places may have any.

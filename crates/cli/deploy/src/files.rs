@@ -1,10 +1,16 @@
 //! The folders of `cairn cert` and `cairn init`, and access to their files.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use sha2::{Digest as _, Sha256};
+
+/// The files of a machine that come from the CAs. A running server reloads them.
+pub(crate) const ISSUED: [&str; 8] =
+    ["ca.crt", "peer-ca.crt", "server.crt", "server.key", "peer.crt", "peer.key", "ca.crl", "peer-ca.crl"];
 pub(crate) const SHARED: &str = "cluster.env";
 
 pub(crate) const PRIVATE: u32 = 0o600;
@@ -35,11 +41,32 @@ pub(crate) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// A missing file counts as empty.
+pub(crate) fn is_public(name: &str) -> bool {
+    ISSUED.contains(&name) && !name.ends_with(".key")
+}
+
+pub(crate) fn digest(bytes: &[u8]) -> String {
+    format!("{:x}", Sha256::digest(bytes))
+}
+
+pub(crate) fn bytes(file: &Path) -> Result<Vec<u8>, String> {
+    fs::read(file).map_err(|error| about(file, &error))
+}
+
+/// The files of a directory, without hidden ones and editors' copies.
+pub(crate) fn all(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, String> {
+    let named = entries(dir).filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)));
+    let wanted =
+        named.filter(|(name, path)| path.is_file() && !name.starts_with('.') && !name.ends_with('~'));
+    wanted.map(|(name, path)| Ok((name, bytes(&path)?))).collect()
+}
+
+/// Reads a text, as any editor saves it. A missing file counts as empty.
 pub(crate) fn read(file: &Path) -> Result<String, String> {
     match fs::read_to_string(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        result => result.map_err(|error| about(file, &error)),
+        Err(error) => Err(about(file, &error)),
+        Ok(text) => Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n")),
     }
 }
 

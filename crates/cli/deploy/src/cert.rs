@@ -1,6 +1,5 @@
 //! `cairn cert`: single certificates, and the flags that use them.
 
-pub(super) mod folder;
 pub(super) mod record;
 mod revoke;
 
@@ -11,14 +10,15 @@ use ctl::{Call, Command, Failure, Run};
 use go::flags::{Flag, Kind, flag, switch};
 use tls::{Error, Holder, Signer};
 
-use super::restore::quoted;
+use crate::{files, quoted};
 use record::{LOOPBACK, Owner, Record};
 
 const DIR: Flag = flag("dir", Kind::Text, "certs", "output directory");
 const DAYS: Flag = flag("days", Kind::Uint, "365", "lifetime of the certificate");
 const FORCE: Flag = switch("force", "overwrite an existing certificate; the CA is kept");
 
-pub(super) static COMMANDS: [Command; 5] = [
+/// The commands below `cairn cert`.
+pub static COMMANDS: [Command; 5] = [
     Command {
         usage: "server [<name or address> ...]",
         short: "Generates a server certificate for a member or proxy",
@@ -74,8 +74,8 @@ fn run(call: &Call) -> Result<String, Failure> {
         _ => call.args.iter().flat_map(|list| list.split(',')).filter_map(host).map(Owner::machine).collect(),
     };
     let certs = Path::new(dir);
-    folder::create(certs, 0o777)?;
-    let mut record = Record::open(certs, &folder::machines(certs))?;
+    files::create(certs, 0o777)?;
+    let mut record = Record::open(certs, &files::machines(certs))?;
     let made =
         record.issue(signer, (certs, name), holder, owners, call.flags.is_set("force")).map_err(|error| {
             match error {
@@ -165,11 +165,12 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::tool::commands::CAIRN;
+
+    static CERT: Command = Command { usage: "cert", below: &COMMANDS, ..Command::NONE };
 
     fn call(line: &[&str]) -> Result<String, Failure> {
-        let line: Vec<String> = [&["cert"], line].concat().into_iter().map(str::to_owned).collect();
-        ctl::perform(&CAIRN, &line)
+        let line: Vec<String> = line.iter().copied().map(str::to_owned).collect();
+        ctl::perform(&CERT, &line)
     }
 
     #[test]

@@ -1,0 +1,236 @@
+//! `cairn apply`: makes the machines match the folder.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `facts`, `refusals`, `plan` | decide, without any I/O |
+//! | `run` | takes one step at a time, on a `World` |
+//! | `site`, `observe`, `cluster`, `ssh`, `remote.sh` | are the real world |
+//! | `model` | is another, which fails at every step |
+
+mod cluster;
+mod facts;
+#[cfg(test)]
+mod model;
+mod observe;
+mod plan;
+mod refusals;
+mod run;
+mod site;
+mod ssh;
+
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal as _};
+use std::path::Path;
+use std::time::Instant;
+
+use ctl::{Call, Command, Failure, Run, group};
+use go::flags::{Kind, flag, switch, text};
+
+use crate::cert::record::Owner;
+use crate::files::{self, SHARED};
+use crate::folder::texts::STATE;
+use crate::folder::{DIR, Files, Folder, parse_hosts};
+use cluster::Cluster;
+use facts::{Goal, Hosts};
+use plan::Plan;
+use run::World as _;
+use site::Site;
+use ssh::Session;
+
+/// `cairn apply`.
+pub static APPLY: Command = Command {
+    usage: "apply",
+    group: group::CLUSTER,
+    short: "Makes the machines match the folder of `cairn init`",
+    long: "Makes the machines match the folder of `cairn init`.
+
+The command examines the machines with ssh and sudo, prints a plan, and asks. It
+installs packages, settings and certificates, and adds and removes members and
+standbys. It restarts one member at a time, and stops if one does not return.
+Run it again to continue.
+
+It never deletes data, forces a quorum, restores or promotes. The exit code is 1
+if a machine is left unlike the folder.",
+    example: "  cairn apply --create --package cairn_*.deb\n  cairn apply --dry-run",
+    flags: &[
+        switch("create", "create the cluster if no machine has data, and enable authentication"),
+        DIR,
+        switch("dry-run", "only print the plan"),
+        switch("files-only", "prepare stopped machines for a restore, and start nothing"),
+        flag(
+            "overwrite",
+            Kind::Words,
+            "",
+            "machines whose own changes, or whose member without data, may be replaced",
+        ),
+        flag(
+            "package",
+            Kind::Words,
+            "",
+            "Debian package or archive for all machines; unlike machines need one of each",
+        ),
+        text("ssh-user", "login on the machines, unless the configuration of ssh has it"),
+        flag("timeout", Kind::Duration, "5m0s", "time for one machine to start and catch up"),
+        switch("yes", "do not ask"),
+    ],
+    run: Some(Run::Files(apply)),
+    ..Command::NONE
+};
+
+fn apply(call: &Call) -> Result<String, Failure> {
+    let (dir, is_dry) = (Folder::named(call), call.flags.is_set("dry-run"));
+    if let Some(word) = call.args.first() {
+        return Err(Failure::args(format!(
+            "unexpected argument {word:?}: the folder lists the machines, and --package takes one file"
+        )));
+    } else if call.flags.is_set("create") && call.flags.is_set("files-only") {
+        return Err(Failure::args("--files-only starts nothing, so it cannot --create"));
+    } else if !dir.join(SHARED).exists() {
+        return Err(Failure::args(format!(
+            "{} has no {SHARED}: run `cairn init` first, or pass --dir",
+            dir.display()
+        )));
+    }
+    let (mut goal, files) = read_folder(call, dir)?;
+    let mut packages = BTreeMap::new();
+    for path in call.flags.words("package") {
+        let bytes = files::bytes(Path::new(&path))?;
+        let why = format!("--package: {path} is damaged, or is neither cairn_*.deb nor cairn-*.tar.gz");
+        goal.packages.push(observe::package(&path, &bytes).ok_or(Failure::args(why))?);
+        packages.insert(path, bytes);
+    }
+    let (cluster, sessions) = (Cluster::new(&dir.join("certs"))?, connect(call, &goal)?);
+    let mut site = Site {
+        dir,
+        goal: &goal,
+        files: &files,
+        sessions,
+        cluster,
+        has_snapshot: false,
+        began: Instant::now(),
+    };
+    let facts = site.observe()?;
+    let mut plan = plan::plan(&goal, &facts).map_err(|why| format!("{why}\nNo machine was changed."))?;
+    print(&mut site, &plan);
+
+    if !is_dry {
+        confirm(call, &plan)?;
+        for (host, _, machine) in
+            goal.reached(&facts).filter(|(host, ..)| plan.steps.iter().any(|step| step.hosts.contains(*host)))
+        {
+            if let Some(package) = goal.new_package(machine) {
+                site.report(&format!("{host}: upload {}", package.path));
+                site.session(host)?
+                    .upload(&packages[&package.path])
+                    .map_err(|why| format!("{host}: the upload failed: {why}"))?;
+            }
+        }
+        plan = run::run(&mut site, &goal, &plan, call.flags.duration("timeout")).map_err(|why| {
+            format!("{why}\nThe run has stopped. Resolve that, and run the same command again.")
+        })?;
+    }
+    if !plan.left.is_empty() {
+        return Err(Vec::from_iter(plan.left.into_values()).join("\n").into());
+    } else if !is_dry && !goal.is_files_only {
+        let mut folder = Folder::open(dir)?;
+        goal.complete(&mut folder.history);
+        folder.save()?;
+    }
+    Ok(if plan.steps.is_empty() { "The machines match the folder.\n" } else { "Nothing was changed.\n" }
+        .to_owned())
+}
+
+/// Also rewrites the derived files, except in a dry run. That records their digests before any machine has them.
+fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>), Failure> {
+    let mut folder = Folder::open(dir)?;
+    let lists = folder.lists()?;
+    let mut hosts = lists.concat();
+    folder.history.removed.retain(|host| !hosts.contains(host));
+    let all = Hosts::from_iter(hosts.iter().chain(&folder.history.removed).cloned());
+    hosts.retain(|host| !folder.is_revoked(host));
+    let overwrite =
+        Hosts::from_iter(parse_hosts(&call.flags.words("overwrite").join(",")).map_err(Failure::args)?);
+    if let Some(host) = overwrite.iter().find(|host| !hosts.contains(host)) {
+        return Err(Failure::args(format!("--overwrite: {host} is not one of the machines")));
+    } else if let Some(host) = hosts.iter().find(|host| !dir.join(host).join("peer.key").exists()) {
+        return Err(format!("{host} has no certificates in the folder: run `cairn init`").into());
+    }
+    folder.record.check_lists(&files::machines(&folder.certs))?;
+    let (mut files, warnings) = folder.settings(&hosts)?;
+    eprint!("{warnings}");
+    folder.complete(&mut files)?;
+    if !call.flags.is_set("dry-run") {
+        folder.write(&files)?;
+    }
+    // Only the step that creates the cluster installs other settings.
+    let exists = folder.shared.get(STATE) == "existing";
+    folder.shared.set(STATE, "existing");
+    let mut configs = BTreeMap::new();
+    for (host, settings) in folder.settings(&hosts)?.0 {
+        let files = files.entry(host.clone()).or_default();
+        files.extend(settings);
+        configs.insert(
+            host,
+            observe::config(
+                files,
+                files.iter().map(|(name, bytes)| (name.clone(), files::digest(bytes))).collect(),
+            )?,
+        );
+    }
+    let serials = |host: &String| {
+        Vec::from_iter(
+            folder.record.of(&Owner::machine(host)).map(|entry| (entry.serial.clone(), host.clone())),
+        )
+    };
+    let goal = Goal {
+        configs,
+        standbys: lists[1].iter().cloned().collect(),
+        revoked: all.iter().filter(|host| folder.is_revoked(host)).cloned().collect(),
+        holders: all.iter().flat_map(serials).collect(),
+        history: folder.history.clone(),
+        exists,
+        packages: Vec::new(),
+        creates: call.flags.is_set("create"),
+        is_files_only: call.flags.is_set("files-only"),
+        overwrite,
+    };
+    Ok((goal, files))
+}
+
+/// One machine after the other, since `ssh` may ask questions.
+fn connect(call: &Call, goal: &Goal) -> Result<BTreeMap<String, Result<Session, String>>, String> {
+    let (mut sessions, mut password) = (BTreeMap::new(), None);
+    for host in goal.contacted() {
+        let mut session = Session::open(host, call.flags.text("ssh-user"), &mut password)?;
+        match &mut session {
+            Ok(_) if call.flags.is_set("dry-run") => {}
+            Ok(session) => _ = session.lock().map_err(|why| format!("{host}: {why}"))?,
+            Err(why) => eprintln!("warning: {host} is unreachable: {why}"),
+        }
+        sessions.insert(host.clone(), session);
+    }
+    Ok(sessions)
+}
+
+fn print(site: &mut Site, plan: &Plan) {
+    if !plan.steps.is_empty() {
+        site.report("Plan:");
+        (1..).zip(&plan.steps).for_each(|(number, step)| site.report(&format!("{number:3}. {}", step.text)));
+        plan.left.values().for_each(|why| site.report(&format!("Not planned: {why}.")));
+    }
+    plan.notes.iter().for_each(|note| site.report(&format!("Note: {note}.")));
+}
+
+fn confirm(call: &Call, plan: &Plan) -> Result<(), String> {
+    if plan.steps.is_empty() || call.flags.is_set("yes") {
+        return Ok(());
+    } else if !io::stdin().is_terminal() {
+        return Err("no machine was changed: without a terminal, pass --yes".to_owned());
+    }
+    eprint!("Apply this plan? [y/N] ");
+    let mut answer = String::new();
+    match io::stdin().read_line(&mut answer).map(|_| answer.trim().to_lowercase()).as_deref() {
+        Ok("y" | "yes") => Ok(()),
+        _ => Err("no machine was changed".to_owned()),
+    }
+}

@@ -1,0 +1,162 @@
+//! The requests of `apply`, as the folder's user `root`. Each observation uses new connections.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use api::UnaryRequest;
+use api::cairnpb::{OverviewRequest, OverviewResponse};
+use api::etcdserverpb::{
+    AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, Member,
+    MemberListRequest, MemberRemoveRequest, RangeRequest,
+};
+use client::{Client, Settings};
+use futures_util::future::join_all;
+use settings::config::url::Url;
+use tokio::runtime::Runtime;
+use tokio::time::Instant;
+
+use super::facts::Server;
+use crate::folder::KUBERNETES;
+use crate::folder::texts::endpoints;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const LOGIN: [(&str, &str); 3] = [("--cacert", "ca.crt"), ("--cert", "root.crt"), ("--key", "root.key")];
+
+pub(super) struct Cluster {
+    runtime: Runtime,
+    settings: Settings,
+    certs: PathBuf,
+}
+
+impl Cluster {
+    pub(super) fn new(certs: &Path) -> Result<Cluster, String> {
+        let [trusted_ca_file, cert_file, key_file] = LOGIN.map(|(_, name)| Some(certs.join(name)));
+        let tls =
+            tls::Client::new(tls::Settings { trusted_ca_file, cert_file, key_file, ..Default::default() });
+        let tls = tls.map_err(|error| format!("{error}: run `cairn init`"))?.speaking(&["h2"]);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| error.to_string())?;
+        let settings = Settings { tls, dial_timeout: Duration::from_secs(3), ..Settings::default() };
+        Ok(Cluster { runtime, settings, certs: certs.to_owned() })
+    }
+
+    pub(super) fn observe(&self, hosts: &[&String]) -> BTreeMap<String, Result<Server, String>> {
+        let visits = self.runtime.block_on(join_all(hosts.iter().map(|host| self.visit(host))));
+        let host_of = |member: &Member| {
+            let url = member.peer_ur_ls.first().and_then(|url| Url::parse(url).ok());
+            match url.map(|url| url.host.trim_matches(['[', ']']).to_ascii_lowercase()) {
+                Some(host) if hosts.contains(&&host) || !hosts.contains(&&member.name) => host,
+                _ => member.name.clone(),
+            }
+        };
+        let server = |(overview, members, server): (OverviewResponse, Vec<Member>, Server)| {
+            let header = overview.header.unwrap_or_default();
+            let is_lost = |member: &&Member| {
+                overview.peers.iter().any(|peer| peer.id == member.id && !peer.is_connected)
+            };
+            Server {
+                cluster: header.cluster_id,
+                is_replica: overview.is_replica,
+                is_leader: overview.leader == header.member_id,
+                members: members.iter().map(|member| (host_of(member), member.id)).collect(),
+                voters: members.iter().filter(|member| !member.is_learner).map(host_of).collect(),
+                disconnected: members.iter().filter(is_lost).map(host_of).collect(),
+                alarms: overview.alarms.iter().map(|alarm| alarm.alarm().as_str_name().to_owned()).collect(),
+                is_fenced: overview.fence.is_some(),
+                bytes_in_use: overview.db_size_in_use.unsigned_abs(),
+                quota: if overview.quota > 0 { overview.quota.unsigned_abs() } else { u64::MAX },
+                version: overview.cairn_version.escape_debug().to_string(),
+                ..server
+            }
+        };
+        hosts.iter().zip(visits).map(|(host, visit)| ((*host).clone(), visit.map(server))).collect()
+    }
+
+    async fn visit(&self, host: &str) -> Result<(OverviewResponse, Vec<Member>, Server), String> {
+        let client = self.connect(host).await?;
+        // After this read, the other responses are current.
+        let is_ready =
+            ask(&client, RangeRequest { key: "health".into(), count_only: true, ..Default::default() })
+                .await
+                .is_ok();
+        let mut server = Server { is_ready, ..Server::default() };
+        let overview = ask(&client, OverviewRequest {}).await?;
+        let mut members = Vec::new();
+        if is_ready && !overview.is_replica {
+            members = ask(&client, MemberListRequest { linearizable: false }).await?.members;
+            server.lacks_authentication =
+                ask(&client, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled);
+        }
+        Ok((overview, members, server))
+    }
+
+    async fn connect(&self, host: &str) -> Result<Client, String> {
+        let endpoint = endpoints(&[host.to_owned()]);
+        client::web::reach(&self.settings, &endpoint).await?;
+        Client::connect(&self.settings.at(&endpoint)).await.map_err(|error| error.to_string())
+    }
+
+    /// Sends a request to `host`. The error `done` means that it has taken effect before.
+    fn change<Q: UnaryRequest + Clone>(
+        &self,
+        host: &str,
+        request: Q,
+        done: Option<api::Error>,
+    ) -> Result<(), String> {
+        self.runtime.block_on(async {
+            let (client, until) = (self.connect(host).await?, Instant::now() + 4 * TIMEOUT);
+            loop {
+                match client.ask(request.clone(), Some(until + TIMEOUT)).await {
+                    Err(error) if done.is_some_and(|done| error.is(done)) => return Ok(()),
+                    // Members must have been connected for five seconds.
+                    Err(error) if error.is_unavailable() && Instant::now() < until => {
+                        tokio::time::sleep(TIMEOUT / 5).await
+                    }
+                    result => return result.map(drop).map_err(|error| error.to_string()),
+                }
+            }
+        })
+    }
+
+    pub(super) fn remove(&self, host: &str, id: u64) -> Result<(), String> {
+        self.change(host, MemberRemoveRequest { id }, Some(api::Error::MemberNotFound))
+    }
+
+    pub(super) fn authenticate(&self, host: &str) -> Result<(), String> {
+        for user in
+            ["root", KUBERNETES].into_iter().filter(|user| self.certs.join(format!("{user}.crt")).exists())
+        {
+            let options = Some(api::authpb::UserAddOptions { no_password: true });
+            self.change(
+                host,
+                AuthUserAddRequest { name: user.into(), options, ..Default::default() },
+                Some(api::Error::UserAlreadyExist),
+            )?;
+            self.change(host, AuthUserGrantRoleRequest { user: user.into(), role: "root".into() }, None)?;
+        }
+        self.change(host, AuthEnableRequest {}, None)
+    }
+
+    pub(super) fn save_snapshot(&self, host: &str, file: &Path) -> Result<(), String> {
+        let mut command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
+        command
+            .env_clear()
+            .envs(std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"ETCDCTL_")));
+        command.args(["ctl", "--endpoints", &endpoints(&[host.to_owned()])]);
+        for (flag, name) in LOGIN {
+            command.arg(flag).arg(self.certs.join(name));
+        }
+        let output =
+            command.args(["snapshot", "save", "--"]).arg(file).output().map_err(|error| error.to_string())?;
+        let why = String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or_default().to_owned();
+        if output.status.success() { Ok(()) } else { Err(format!("cannot save {}: {why}", file.display())) }
+    }
+}
+
+async fn ask<Q: UnaryRequest>(client: &Client, request: Q) -> Result<Q::Response, String> {
+    client.ask(request, Some(Instant::now() + TIMEOUT)).await.map_err(|error| error.to_string())
+}

@@ -1,0 +1,350 @@
+//! The inputs of a plan: what the folder wants, and what was observed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use settings::flags::{self, Value};
+
+use crate::env_file::{Variables, flag_of, value};
+use crate::files::ISSUED;
+use crate::folder::texts::{FOR_JOINING, JOIN};
+use crate::folder::{History, named_files, settings_digest};
+
+pub(super) type Hosts = BTreeSet<String>;
+
+/// The folder and the command line.
+#[derive(Clone, Default)]
+pub(super) struct Goal {
+    /// The members and standbys that are not revoked.
+    pub configs: BTreeMap<String, Config>,
+    pub standbys: Hosts,
+    /// Listed or removed machines that are never contacted, since an intruder may have them.
+    pub revoked: Hosts,
+    /// The machine of each peer certificate, by its serial number.
+    pub holders: BTreeMap<String, String>,
+    pub history: History,
+    /// The folder records that the cluster has run.
+    pub exists: bool,
+    pub packages: Vec<Package>,
+    pub creates: bool,
+    pub is_files_only: bool,
+    pub overwrite: Hosts,
+}
+
+/// The contents of `/etc/cairn`.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Config {
+    pub variables: Variables,
+    /// Of all files but the settings and the revocation lists.
+    pub digests: BTreeMap<String, String>,
+    /// For clients, and for peers.
+    pub tls: [Tls; 2],
+}
+
+/// Certificates appear as their serial numbers.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Tls {
+    pub cas: BTreeSet<String>,
+    /// The one of these that has signed the machine's certificate.
+    pub issuer: Option<String>,
+    pub has_expired: bool,
+    /// None without a readable list.
+    pub revoked: Option<BTreeSet<String>>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Package {
+    pub path: String,
+    pub is_debian: bool,
+    /// As `uname -m` prints it.
+    pub architecture: String,
+    /// The digest of its binary.
+    pub binary: String,
+}
+
+/// An error means that nothing is known.
+#[derive(Default)]
+pub(super) struct Facts {
+    /// From SSH.
+    pub machines: BTreeMap<String, Result<Machine, String>>,
+    /// From the port for clients.
+    pub servers: BTreeMap<String, Result<Server, String>>,
+    /// This run has saved one.
+    pub has_snapshot: bool,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Machine {
+    pub config: Config,
+    /// What the unit sets before and after `cairn.env`.
+    pub around: [Variables; 2],
+    /// The unit passes flags, which this command does not read.
+    pub has_flags: bool,
+    pub is_enabled: bool,
+    pub process: Option<Process>,
+    /// What the service waits for, or why it has exited.
+    pub status: String,
+    /// The digest of the installed binary.
+    pub binary: Option<String>,
+    /// Whether an archive can be installed, and whether a Debian package.
+    pub accepts: [bool; 2],
+    pub architecture: String,
+    /// Of the user `cairn`.
+    pub uid: Option<u32>,
+    pub lacks_address: bool,
+    /// Its clock is so far behind that new certificates are not yet valid.
+    pub has_late_clock: bool,
+    /// In the directories that the folder names.
+    pub data: Data,
+    /// Its present settings name other directories, which have data.
+    pub has_data_elsewhere: bool,
+    /// Identifies the restore from which its data come.
+    pub origin: String,
+    pub share: Share,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Process {
+    pub id: u64,
+    pub variables: Variables,
+    /// It has not served yet.
+    pub is_starting: bool,
+    pub has_old_binary: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Data {
+    #[default]
+    None,
+    Member,
+    Replica,
+    /// Of a member without which the cluster has gone on.
+    Outdated,
+}
+
+/// The folder for backups. It is examined only on a machine without data.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Share {
+    #[default]
+    Unused,
+    Unmounted,
+    HasBackups,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Server {
+    pub cluster: u64,
+    pub is_replica: bool,
+    pub is_leader: bool,
+    /// It has served a linearizable read.
+    pub is_ready: bool,
+    /// The IDs by host, including those of learners.
+    pub members: BTreeMap<String, u64>,
+    pub voters: Hosts,
+    pub disconnected: Hosts,
+    pub alarms: BTreeSet<String>,
+    pub is_fenced: bool,
+    pub lacks_authentication: bool,
+    pub bytes_in_use: u64,
+    pub quota: u64,
+    pub version: String,
+}
+
+impl Facts {
+    pub(super) fn machine(&self, host: &str) -> Option<&Machine> {
+        self.machines.get(host)?.as_ref().ok()
+    }
+
+    pub(super) fn server(&self, host: &str) -> Option<&Server> {
+        self.servers.get(host)?.as_ref().ok()
+    }
+
+    pub(super) fn process(&self, host: &str) -> Option<&Process> {
+        self.machine(host)?.process.as_ref()
+    }
+
+    pub(super) fn is_ready(&self, host: &str) -> bool {
+        self.server(host).is_some_and(|server| server.is_ready)
+            && !self.process(host).is_some_and(|one| one.is_starting)
+    }
+
+    /// The members that have a quorum.
+    pub(super) fn serving(&self) -> impl Iterator<Item = (&String, &Server)> {
+        let all = self.servers.iter().filter_map(|(host, server)| Some((host, server.as_ref().ok()?)));
+        all.filter(|(_, server)| server.is_ready && !server.is_replica)
+    }
+
+    pub(super) fn quorum(&self) -> Option<&Server> {
+        self.serving().next().map(|(_, server)| server)
+    }
+
+    /// Why a machine is not ready.
+    pub(super) fn trouble(&self, host: &str) -> String {
+        match (self.machine(host), self.servers.get(host)) {
+            (Some(machine), _) if machine.process.is_none() => {
+                format!("its service does not run{}", machine.status)
+            }
+            (Some(machine), _) if self.process(host).is_some_and(|one| one.is_starting) => {
+                format!("its service is starting{}", machine.status)
+            }
+            (_, Some(Err(why))) => why.clone(),
+            (_, Some(Ok(server))) if server.is_replica => "it does not follow the members".to_owned(),
+            (_, Some(Ok(_))) => "it has no quorum, or is catching up".to_owned(),
+            (_, None) => "it is revoked".to_owned(),
+        }
+    }
+}
+
+impl Machine {
+    pub(super) fn is_in_use(&self) -> bool {
+        self.data != Data::None || self.has_data_elsewhere || self.process.is_some()
+    }
+
+    /// The environment of the service with these settings.
+    pub(super) fn environment(&self, config: &Config) -> Variables {
+        [&self.around[0], &config.variables, &self.around[1]].into_iter().flat_map(Variables::clone).collect()
+    }
+
+    /// The environment of the service, now or at its next start.
+    pub(super) fn current(&self) -> Variables {
+        self.process.as_ref().map_or_else(|| self.environment(&self.config), |one| one.variables.clone())
+    }
+}
+
+impl Config {
+    pub(super) fn token(&self) -> &str {
+        value(&self.variables, "ETCD_INITIAL_CLUSTER_TOKEN")
+    }
+
+    pub(super) fn quota(&self) -> u64 {
+        let bytes = match flags::Kind::Signed.parse(value(&self.variables, "ETCD_QUOTA_BACKEND_BYTES")) {
+            Ok(Value::Number(bytes)) => i64::try_from(bytes).unwrap_or_default(),
+            _ => 0,
+        };
+        ::apply::Quota::from_flag(bytes).limit().unwrap_or(u64::MAX)
+    }
+
+    /// The files that `installed` lacks, or has with other contents.
+    pub(super) fn new_files<'a>(&'a self, installed: &'a Config) -> impl Iterator<Item = &'a str> {
+        let all = self.digests.iter().filter(|(name, digest)| installed.digests.get(*name) != Some(digest));
+        all.map(|(name, _)| name.as_str())
+    }
+
+    /// Those of them that a running server reloads. Dropping a CA needs a restart, which closes its connections.
+    pub(super) fn new_certificates<'a>(&'a self, installed: &'a Config) -> Vec<&'a str> {
+        let drops = |name: &str| {
+            (0..2).any(|at| name == ISSUED[at] && !installed.tls[at].cas.is_subset(&self.tls[at].cas))
+        };
+        self.new_files(installed).filter(|name| ISSUED.contains(name) && !drops(name)).collect()
+    }
+
+    pub(super) fn has_new_lists(&self, installed: &Config) -> bool {
+        self.tls.iter().zip(&installed.tls).any(|(new, old)| new.revoked != old.revoked)
+    }
+}
+
+/// The names of the variables that differ.
+pub(super) fn differing<'a>(one: &'a Variables, other: &'a Variables) -> BTreeSet<&'a str> {
+    one.keys()
+        .chain(other.keys())
+        .map(String::as_str)
+        .filter(|name| value(one, name) != value(other, name))
+        .collect()
+}
+
+impl Goal {
+    pub(super) fn members(&self) -> impl Iterator<Item = &String> {
+        self.configs.keys().filter(|host| !self.standbys.contains(*host))
+    }
+
+    pub(super) fn contacted(&self) -> impl Iterator<Item = &String> {
+        self.configs.keys().chain(self.history.removed.difference(&self.revoked))
+    }
+
+    /// Records that all machines match. Any earlier file that appears on one is then somebody else's change.
+    pub(super) fn complete(&self, history: &mut History) {
+        let digests = |config: &Config| {
+            config.digests.values().cloned().chain([settings_digest(&config.variables, true)]).collect()
+        };
+        history.written.extend(self.configs.iter().map(|(host, config)| (host.clone(), digests(config))));
+        history.removed = &history.removed - &self.history.removed;
+        history.is_complete = true;
+    }
+
+    pub(super) fn needs_restart(&self, host: &str, machine: &Machine) -> bool {
+        self.new_package(machine).is_some() || !self.changes(host, machine).is_empty()
+    }
+
+    /// The listed machines that SSH reaches.
+    pub(super) fn reached<'a>(
+        &'a self,
+        facts: &'a Facts,
+    ) -> impl Iterator<Item = (&'a String, &'a Config, &'a Machine)> {
+        self.configs.iter().filter_map(|(host, config)| Some((host, config, facts.machine(host)?)))
+    }
+
+    pub(super) fn owns(&self, machine: &Machine) -> bool {
+        !machine.config.variables.is_empty()
+            && self.configs.values().any(|config| config.token() == machine.config.token())
+    }
+
+    pub(super) fn package_for(&self, machine: &Machine) -> Option<&Package> {
+        self.packages.iter().find(|one| {
+            one.architecture == machine.architecture && machine.accepts[usize::from(one.is_debian)]
+        })
+    }
+
+    pub(super) fn new_package(&self, machine: &Machine) -> Option<&Package> {
+        self.package_for(machine).filter(|package| Some(&package.binary) != machine.binary.as_ref())
+    }
+
+    /// The changes that need a restart, without any secret.
+    pub(super) fn changes(&self, host: &str, machine: &Machine) -> Vec<String> {
+        let config = &self.configs[host];
+        let (wanted, mut current) = (machine.environment(config), machine.current());
+        current.retain(|name, _| name.starts_with("ETCD_") || wanted.contains_key(name));
+        let mut names =
+            &differing(&config.variables, &machine.config.variables) | &differing(&wanted, &current);
+        names.retain(|name| !FOR_JOINING.contains(name) || *name == JOIN && machine.data != Data::Member);
+        let shown = |name: &str| match (value(&config.variables, name), flag_of(name)) {
+            ("", _) => format!("no {name}"),
+            (value, Some(flag)) if !flags::is_secret(flag.name, value) => {
+                format!("{name}={}", value.escape_debug())
+            }
+            _ => format!("a new {name}"),
+        };
+        let reloaded = config.new_certificates(&machine.config);
+        let is_read =
+            |name: &&str| !reloaded.contains(name) && named_files(&wanted).any(|(_, file)| file == *name);
+        let files = config.new_files(&machine.config).filter(is_read).map(|name| format!("a new {name}"));
+        let binary = machine
+            .process
+            .iter()
+            .filter(|one| one.has_old_binary)
+            .map(|_| "the installed binary".to_owned());
+        names.into_iter().map(shown).chain(files).chain(binary).collect()
+    }
+
+    /// The machines with a certificate that the new lists would reject, and that cannot get another.
+    pub(super) fn cut_off(&self, facts: &Facts) -> Hosts {
+        let in_use = self.reached(facts).filter(|(.., machine)| machine.is_in_use());
+        let serials = in_use.flat_map(|(_, config, machine)| {
+            let is_new =
+                |serial: &&String| !machine.config.tls[1].revoked.iter().any(|list| list.contains(*serial));
+            config.tls[1].revoked.iter().flatten().filter(is_new)
+        });
+        let hosts = serials.filter_map(|serial| self.holders.get(serial));
+        hosts
+            .filter(|host| !self.configs.contains_key(*host) || facts.machine(host).is_none())
+            .cloned()
+            .collect()
+    }
+}
+
+/// Whether more than half of the voters count.
+pub(super) fn is_majority(voters: &Hosts, counts: impl Fn(&String) -> bool) -> bool {
+    2 * voters.iter().filter(|host| counts(host)).count() > voters.len()
+}
+
+pub(super) fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
+}

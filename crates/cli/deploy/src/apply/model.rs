@@ -1,0 +1,322 @@
+//! Draws folders, machines and jobs. It runs a job once undisturbed, and then with a fault at each of its events, after which an operator
+//! with a stale folder tries too. `model/world.rs` asserts that each step is safe, and this file that plans are true and jobs finish.
+
+#![allow(clippy::unwrap_used)]
+
+mod examples;
+mod world;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use testkit::{Random, seeds};
+
+use super::facts::{Config, Data, Goal, Hosts, Package, Tls};
+use super::plan::{Action, Plan, plan};
+use super::run::{World as _, run};
+use crate::env_file::{Variables, value};
+use crate::folder::settings_digest;
+use crate::folder::texts::{JOIN, STANDBYS, STATE};
+use world::{Fault, Model, Node};
+
+/// A folder.
+#[derive(Clone, Default)]
+struct Operator {
+    goal: Goal,
+    shared: Variables,
+    tls: Tls,
+    /// All [`contents`] that it has had.
+    known: BTreeSet<String>,
+}
+
+fn contents(config: &Config) -> BTreeSet<String> {
+    config.digests.values().chain(config.variables.get("ETCD_LOG_LEVEL")).cloned().collect()
+}
+
+impl Operator {
+    fn set(&mut self, name: &str, value: &str) {
+        self.shared.insert(name.to_owned(), value.to_owned());
+    }
+
+    fn issue(&mut self, host: &str, number: u64) {
+        let serial = format!("{host}-{number}");
+        self.goal.holders.insert(serial.clone(), host.to_owned());
+        self.goal.configs.entry(host.to_owned()).or_default().digests.insert("peer.crt".to_owned(), serial);
+    }
+
+    fn renew(&mut self, number: u64) {
+        self.goal.configs.clone().keys().for_each(|host| self.issue(host, number));
+    }
+
+    fn revoke(&mut self, host: &str) {
+        let serials =
+            self.goal.holders.iter().filter(|(_, holder)| *holder == host).map(|(serial, _)| serial.clone());
+        self.tls.revoked.as_mut().unwrap().extend(serials);
+    }
+
+    fn remove(&mut self, host: &str) {
+        self.goal.configs.remove(host);
+        self.goal.standbys.remove(host);
+        self.goal.history.removed.insert(host.to_owned());
+    }
+
+    fn derive(&mut self) {
+        let members = Vec::from_iter(self.goal.members().cloned()).join(",");
+        let standbys = Vec::from_iter(self.goal.standbys.clone()).join(",");
+        for (host, config) in &mut self.goal.configs {
+            let list = if self.goal.standbys.contains(host) { "ETCD_REPLICA_OF" } else { JOIN };
+            config.variables = self.shared.clone();
+            config
+                .variables
+                .extend([(list.to_owned(), members.clone()), (STANDBYS.to_owned(), standbys.clone())]);
+            config.digests.insert("peer-ca.crt".to_owned(), format!("{:?}", self.tls.cas));
+            config.tls = [
+                Tls { cas: [String::new()].into(), issuer: Some(String::new()), ..Tls::default() },
+                self.tls.clone(),
+            ];
+            let settings = settings_digest(&config.variables, self.goal.history.is_complete);
+            self.goal
+                .history
+                .written
+                .entry(host.clone())
+                .or_default()
+                .extend(config.digests.values().cloned().chain([settings]));
+            self.known.extend(contents(config));
+        }
+    }
+}
+
+impl Model {
+    /// Empty machines, and their folder.
+    fn new(members: usize, standbys: usize) -> Model {
+        let mut model = Model::default();
+        let operator = &mut model.operator;
+        operator.tls = Tls {
+            cas: ["ca".to_owned()].into(),
+            issuer: Some("ca".to_owned()),
+            revoked: Some([].into()),
+            has_expired: false,
+        };
+        operator.set(STATE, "existing");
+        operator.set("ETCD_CLUSTER_SECRET", "s3cret");
+        operator.set("ETCD_PEER_TRUSTED_CA_FILE", "/etc/cairn/peer-ca.crt");
+        (operator.goal.creates, operator.goal.packages) = (true, vec![Package::default()]);
+        (0..members + standbys).for_each(|number| model.add(number >= members));
+        model
+    }
+
+    fn add(&mut self, is_standby: bool) {
+        let host = format!("m{}", self.nodes.len());
+        self.node(&host);
+        self.operator.issue(&host, 0);
+        self.operator.goal.standbys.extend(is_standby.then_some(host));
+    }
+
+    /// Changes the folder or the machines. Returns whether a healthy cluster must finish the job.
+    fn draw_job(&mut self, random: &mut Random) -> bool {
+        let (number, operator) = (random.next_u64(), &mut self.operator);
+        let (host, size) = (
+            random.pick(&Vec::from_iter(operator.goal.configs.keys().cloned())),
+            operator.goal.members().count(),
+        );
+        let (is_standby, mut is_sound) = (operator.goal.standbys.contains(&host), true);
+        match random.below(17) {
+            0 => operator.renew(number),
+            1 => operator.goal.packages[0].binary = number.to_string(),
+            2 => self.add(random.one_in(2)),
+            3 if size > 1 => operator.remove(&host),
+            job @ 4..=6 if size > 1 => {
+                operator.remove(&host);
+                if job == 5 {
+                    operator.revoke(&host);
+                    operator.goal.revoked.insert(host.clone());
+                } else if job == 6 {
+                    self.suffer(Fault::PowerCut, &host);
+                }
+                self.add(is_standby);
+                is_sound = size > 2;
+            }
+            7 => {
+                operator.revoke(&host);
+                operator.issue(&host, number);
+            }
+            8 => {
+                operator.goal.overwrite.insert(host.clone());
+                *self.node(&host) = Node::default();
+                is_sound = size > 2;
+            }
+            9 => {
+                operator.set("ETCD_LOG_LEVEL", random.pick(&["exits", "hangs"]));
+                is_sound = false;
+            }
+            10 => (operator.goal.packages[0].binary, is_sound) = ("exits".to_owned(), false),
+            // The next round of a rotation. Two in one run are too many.
+            11 => {
+                let old = value(&operator.shared, "ETCD_CLUSTER_SECRET").to_owned();
+                operator.set(
+                    "ETCD_CLUSTER_SECRET",
+                    old.split_once(',').map_or(&format!("s3cret{number},{old}"), |(new, _)| new),
+                );
+            }
+            12 => {
+                let newest = operator.tls.cas.last().cloned().unwrap();
+                match operator.tls.cas.len() {
+                    1 => _ = operator.tls.cas.insert(newest + "+"),
+                    _ if operator.tls.issuer.replace(newest.clone()) == Some(newest) => {
+                        _ = operator.tls.cas.pop_first()
+                    }
+                    _ => operator.renew(number),
+                }
+            }
+            13 => {
+                match random.one_in(2) {
+                    true => operator.set("ETCD_CLUSTER_SECRET", "other s3cret"),
+                    false => {
+                        (operator.tls.cas, operator.tls.issuer) =
+                            ([number.to_string()].into(), Some(number.to_string()))
+                    }
+                }
+                operator.renew(number);
+                is_sound = false;
+            }
+            14 => self.nodes.values_mut().for_each(|node| node.machine.process = None),
+            // All disks are unmounted, or all machines are listed anew while the old ones are off.
+            15 if operator.goal.exists => {
+                let is_moved = random.one_in(2);
+                (operator.goal.exists, operator.goal.creates, is_sound) = (random.one_in(2), true, false);
+                operator.goal.overwrite.clear();
+                for host in Vec::from_iter(operator.goal.configs.keys().cloned()) {
+                    self.suffer(if is_moved { Fault::PowerCut } else { Fault::Crash }, &host);
+                    if is_moved {
+                        self.operator.remove(&host);
+                        self.add(false);
+                    } else {
+                        self.node(&host).machine.data = Data::None;
+                    }
+                }
+            }
+            _ => operator.set("ETCD_LOG_LEVEL", &number.to_string()),
+        }
+        is_sound
+    }
+
+    fn dry_run(&mut self) -> Result<Plan, String> {
+        self.operator.derive();
+        self.sessions =
+            self.operator.goal.contacted().filter(|host| self.accepts_ssh(host)).cloned().collect();
+        (self.events, self.performed) = (0, BTreeSet::new());
+        let facts = self.observe()?;
+        plan(&self.operator.goal, &facts)
+    }
+
+    fn apply(&mut self) -> Result<(), String> {
+        let (approved, goal) = (self.dry_run()?, self.operator.goal.clone());
+        let result = run(self, &goal, &approved, Duration::from_secs(40));
+        let hosts = |hosts: &Hosts| if hosts.is_empty() { [String::new()].into() } else { hosts.clone() };
+        let planned = BTreeSet::from_iter(
+            approved
+                .steps
+                .iter()
+                .flat_map(|step| hosts(&step.hosts).into_iter().map(|host| (step.action, host))),
+        );
+        for (action, host) in self.performed.difference(&planned) {
+            let was_to_start =
+                [Action::Start, Action::Join].iter().any(|start| planned.contains(&(*start, host.clone())));
+            assert!(*action == Action::Snapshot || *action != Action::Remove && was_to_start);
+        }
+        if let Some(why) = result?.left.into_values().next() {
+            return Err(why);
+        }
+        assert_eq!(self.voters, goal.members().cloned().collect());
+        for (host, config) in &goal.configs {
+            let machine = &self.nodes[host].machine;
+            assert!(
+                machine.config == *config
+                    && machine.is_enabled
+                    && machine.binary.as_ref() == Some(&goal.packages[0].binary),
+                "{host}"
+            );
+            let process = machine.process.as_ref().filter(|process| !process.is_starting).unwrap();
+            assert!(
+                ["ETCD_LOG_LEVEL", "ETCD_CLUSTER_SECRET"]
+                    .iter()
+                    .all(|name| process.variables.get(*name) == config.variables.get(*name))
+            );
+        }
+        assert!(self.has_authentication);
+        goal.complete(&mut self.operator.goal.history);
+        (self.operator.goal.overwrite, self.operator.goal.creates) = (Hosts::new(), false);
+        Ok(())
+    }
+
+    /// Ends a fault, and lets some time pass.
+    fn heal(&mut self, host: &str, earlier: &Node) {
+        let node = self.node(host);
+        let boots = node.is_off && !earlier.is_off && node.machine.is_enabled;
+        (node.is_off, node.lacks_ssh) = (earlier.is_off, earlier.lacks_ssh);
+        if boots {
+            self.start(host);
+        }
+        (0..3).for_each(|_| self.pause());
+    }
+}
+
+#[test]
+fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
+    let (mut resumed, mut refused) = (0, 0);
+    let sample = seeds::each(0..300, |seed| {
+        let random = &mut Random::new(seed);
+        let mut model = Model::new(random.pick(&[1, 2, 3, 3, 3, 3, 4, 5]), random.pick(&[0, 0, 1, 2]));
+        let (mut stale, mut is_sound) = (model.operator.clone(), true);
+        for _ in 0..random.below(8) {
+            let steps = model.dry_run().unwrap().steps;
+            model.apply().unwrap();
+            assert_eq!(
+                model.performed.len(),
+                steps.iter().map(|step| step.hosts.len().max(1)).sum::<usize>(),
+                "{steps:#?}"
+            );
+            assert!(model.dry_run().unwrap().steps.is_empty());
+            (stale, is_sound) = (model.operator.clone(), model.draw_job(random));
+            if !is_sound {
+                break;
+            }
+        }
+        let hosts = Vec::from_iter(model.operator.goal.contacted().cloned());
+        let faults = [Fault::PowerCut, Fault::Crash, Fault::NoSsh];
+        match random.below(6) {
+            0 if is_sound => _ = model.draw_job(random),
+            1 | 2 => model.suffer(random.pick(&faults), &random.pick(&hosts)),
+            3 => model.cut = [random.pick(&hosts), random.pick(&hosts)].into(),
+            _ => {}
+        }
+        let mut undisturbed = model.clone();
+        let finishes = undisturbed.apply().is_ok() && model.cut.is_empty();
+        for event in 1..=undisturbed.events {
+            for fault in [Fault::Interruption, random.pick(&faults)] {
+                let (mut world, host) = (model.clone(), random.pick(&hosts));
+                world.fault = Some((event, fault, host.clone()));
+                let _ = world.apply();
+                world.fault = None;
+                let mut has_rival_written = false;
+                if random.one_in(2) {
+                    let own = std::mem::replace(&mut world.operator, stale.clone());
+                    world.operator.set("ETCD_LOG_LEVEL", "rival");
+                    refused += u64::from(world.apply().is_err_and(|why| why.contains("newest copy")));
+                    (world.operator, has_rival_written) = (own, !world.performed.is_empty());
+                } else {
+                    let _ = world.apply();
+                }
+                world.heal(&host, &model.nodes[&host]);
+                match world.apply() {
+                    Ok(()) => resumed += 1,
+                    Err(why) => {
+                        assert!(!finishes || has_rival_written, "{fault:?} of {host} at {event}: {why}")
+                    }
+                }
+            }
+        }
+    });
+    sample.reached("resumed jobs", resumed, 2_500);
+    sample.reached("refusals of a stale folder", refused, 500);
+}

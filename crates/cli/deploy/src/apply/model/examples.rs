@@ -1,0 +1,138 @@
+//! Single facts that the model does not draw, each beside the nearest honest use.
+
+use super::*;
+use crate::apply::facts::{Facts, Machine, Server, Share};
+
+/// The members `m0` to `m2` and the standby `m3`.
+struct Case {
+    goal: Goal,
+    facts: Facts,
+}
+
+impl Case {
+    fn machine(&mut self, host: &str) -> &mut Machine {
+        self.facts.machines.get_mut(host).unwrap().as_mut().unwrap()
+    }
+
+    fn servers(&mut self, change: impl Fn(&mut Server)) -> &mut Case {
+        self.facts.servers.values_mut().flatten().for_each(change);
+        self
+    }
+
+    fn wanted(&mut self) -> &mut Config {
+        self.goal.configs.get_mut("m1").unwrap()
+    }
+
+    fn set(&mut self, name: &str, value: &str) {
+        self.wanted().variables.insert(format!("ETCD_{name}"), value.to_owned());
+    }
+
+    fn edit(&mut self, name: &str, value: &str) -> &mut Case {
+        self.machine("m1").config.variables.insert(format!("ETCD_{name}"), value.to_owned());
+        self
+    }
+
+    fn stop(&mut self, hosts: &str) -> &mut Case {
+        for host in hosts.split(' ') {
+            self.machine(host).process = None;
+            self.facts.servers.insert(host.to_owned(), Err(String::new()));
+        }
+        self
+    }
+
+    fn overwrite(&mut self) {
+        self.goal.overwrite.insert("m1".to_owned());
+    }
+
+    fn lose_ssh(&mut self, hosts: &str) {
+        self.facts.machines.extend(hosts.split(' ').map(|host| (host.to_owned(), Err(String::new()))));
+    }
+
+    fn keys(&mut self, wanted: &[(&str, &str)]) {
+        self.edit("BACKUP_KEY_FILE", "/etc/cairn/key")
+            .machine("m1")
+            .config
+            .digests
+            .insert("key".into(), "old".into());
+        let settings = settings_digest(&self.machine("m1").config.variables, true);
+        self.goal.history.written.get_mut("m1").unwrap().extend([settings, "old".into()]);
+        self.set("BACKUP_KEY_FILE", "/etc/cairn/key");
+        self.wanted()
+            .digests
+            .extend(wanted.iter().map(|(name, digest)| (name.to_string(), digest.to_string())));
+    }
+}
+
+type Example = (&'static str, fn(&mut Case));
+
+fn check(mut model: Model, examples: &[Example]) {
+    model.dry_run().unwrap();
+    for (expected, change) in examples {
+        let mut case = Case { goal: model.operator.goal.clone(), facts: model.observe().unwrap() };
+        change(&mut case);
+        let lines = |plan: Plan| {
+            String::from_iter(plan.steps.into_iter().map(|step| step.text).chain(plan.left.into_values()))
+        };
+        let text = plan(&case.goal, &case.facts).map_or_else(|why| why, lines);
+        assert!(text.starts_with(expected), "{expected}: {text}");
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_running_cluster() {
+    let mut model = Model::new(3, 1);
+    model.apply().unwrap();
+    check(model, &[
+        ("m1 belongs to another cluster", |c| c.edit("INITIAL_CLUSTER_TOKEN", "x").overwrite()),
+        ("m1 runs a server or has data", |c| { c.machine("m1").config = Config::default(); c.overwrite() }),
+        ("m1 has files that this folder has not written, and differs in ETCD_CORS.", |c| _ = c.edit("CORS", "x")),
+        ("m1: restart with no ETCD_CORS", |c| c.edit("CORS", "x").overwrite()),
+        ("m1 has revocations", |c| { c.machine("m1").config.tls[1].revoked = Some(["1".into()].into()); c.overwrite() }),
+        ("m1: install the revocation lists", |c| c.machine("m1").config.tls[1].revoked = None),
+        ("m1 has files", |c| _ = c.machine("m1").config.digests.insert("peer.crt".into(), "x".into())),
+        ("m1 has another key", |c| c.keys(&[("key", "new")])),
+        ("m1: restart with", |c| c.keys(&[("key", "new"), ("old.key", "old")])),
+        ("m1: restart with", |c| c.keys(&[])),
+        ("m1 lacks the key", |c| c.set("BACKUP_KEY_FILE", "/etc/cairn/key")),
+        ("m1 would start with ETCD_FORCE", |c| c.set("FORCE_NEW_CLUSTER", "true")),
+        ("m1: restart with ETCD_FORCE", |c| c.set("FORCE_NEW_CLUSTER", "false")),
+        ("m1 has its data in another", |c| c.machine("m1").has_data_elsewhere = true),
+        ("m1 would get another", |c| c.set("INITIAL_ADVERTISE_PEER_URLS", "x")),
+        ("m1 has settings in", |c| c.set("CONFIG_FILE", "x")),
+        ("m1 would get an ETCD_QUOTA", |c| c.servers(|s| (s.bytes_in_use, s.quota) = (9, 20)).set("QUOTA_BACKEND_BYTES", "8")),
+        ("m1: restart", |c| c.servers(|s| (s.bytes_in_use, s.quota) = (9, 8)).set("QUOTA_BACKEND_BYTES", "8")),
+        ("m1: restart with a new ETCD_DISCOVERY_PASSWORD", |c| c.set("DISCOVERY_PASSWORD", "x")),
+        ("m1: restart with the installed binary", |c| c.machine("m1").process.as_mut().unwrap().has_old_binary = true),
+        ("m1 runs a server outside", |c| c.machine("m1").process = None),
+        ("m1 needs Cairn's Debian package for arm", |c| c.machine("m1").architecture = "arm".into()),
+        ("m1 has no valid certificates", |c| c.wanted().tls[0].has_expired = true),
+        ("m0 and m1 serve as two", |c| c.facts.servers.get_mut("m1").unwrap().as_mut().unwrap().cluster = 2),
+        ("a promotion has fenced", |c| _ = c.servers(|s| s.is_fenced = true)),
+        ("m2 is a member that this folder does not list", |c| _ = c.goal.configs.remove("m2")),
+        ("m1 is a member without data", |c| c.stop("m1").machine("m1").data = Data::None),
+        ("m1 has data that is not of a present member", |c| c.stop("m1").machine("m1").data = Data::Outdated),
+        ("m3 is a member, and", |c| c.stop("m0 m1 m2 m3").machine("m3").data = Data::Member),
+        ("m0 stays stopped, since m3", |c| c.stop("m0 m1 m2 m3").lose_ssh("m3")),
+        ("m0 stays stopped, since only", |c| c.stop("m0 m1 m2").machine("m1").origin = "x".into()),
+        ("m0, m1: install the files, and start", |c| c.stop("m0 m1 m2").lose_ssh("m2")),
+        ("SSH reaches no majority", |c| c.lose_ssh("m1 m2")),
+        ("m1 runs, and --files-only", |c| { c.goal.is_files_only = true; c.set("CORS", "x") }),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn empty_machines() {
+    check(Model::new(3, 1), &[
+        ("m0, m1, m2: install the files, and create", |c| c.machine("m3").share = Share::Unmounted),
+        ("m1 has no working mount", |c| c.machine("m1").share = Share::Unmounted),
+        (" has backups", |c| c.machine("m1").share = Share::HasBackups),
+        ("no machine has data. For", |c| c.goal.creates = false),
+        ("no machine that responds has data, but m3", |c| c.lose_ssh("m3")),
+        ("this cluster has run", |c| c.goal.exists = true),
+        ("m0: install the files, and start nothing", |c| (c.goal.exists, c.goal.is_files_only) = (true, true)),
+        ("m1 is not an address", |c| c.machine("m1").lacks_address = true),
+        ("m1 has a clock", |c| c.machine("m1").has_late_clock = true),
+    ]);
+}

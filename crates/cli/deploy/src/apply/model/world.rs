@@ -1,0 +1,329 @@
+//! Machines and a cluster in memory. They do whatever they are told, and assert that it was safe.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Operator;
+use crate::apply::facts::{Config, Data, Facts, Hosts, Machine, Process, Server, is_majority};
+use crate::apply::plan::Action;
+use crate::apply::run::World;
+use crate::env_file::value;
+use crate::folder::texts::{JOIN, STATE};
+
+#[derive(Clone, Default)]
+pub(super) struct Node {
+    pub machine: Machine,
+    pub is_off: bool,
+    pub lacks_ssh: bool,
+    earlier: Config,
+    serves_at: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fault {
+    Interruption,
+    PowerCut,
+    Crash,
+    NoSsh,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Model {
+    pub nodes: BTreeMap<String, Node>,
+    pub voters: Hosts,
+    pub has_authentication: bool,
+    /// Two machines that cannot reach each other.
+    pub cut: Hosts,
+    pub operator: Operator,
+    pub sessions: Hosts,
+    /// It happens at this number of `events`.
+    pub fault: Option<(usize, Fault, String)>,
+    pub events: usize,
+    pub performed: BTreeSet<(Action, String)>,
+    /// No run can know of a fault after its last observation.
+    is_observed: bool,
+    now: u64,
+}
+
+impl Model {
+    pub(super) fn node(&mut self, host: &str) -> &mut Node {
+        self.nodes.entry(host.to_owned()).or_default()
+    }
+
+    pub(super) fn start(&mut self, host: &str) {
+        self.now += 1;
+        let (id, node) = (self.now, self.node(host));
+        let Machine { config, binary, process, .. } = &mut node.machine;
+        let exits =
+            value(&config.variables, "ETCD_LOG_LEVEL") == "exits" || binary.as_deref() == Some("exits");
+        *process = (!exits).then(|| Process {
+            id,
+            variables: config.variables.clone(),
+            is_starting: true,
+            has_old_binary: false,
+        });
+        node.serves_at = id + 1 + id % 3 * 8;
+    }
+
+    fn setting(&self, host: &str, name: &str) -> &str {
+        self.nodes[host].machine.process.as_ref().map_or("", |process| value(&process.variables, name))
+    }
+
+    fn runs(&self, host: &str) -> bool {
+        let node = &self.nodes[host];
+        node.machine.process.is_some()
+            && self.now >= node.serves_at
+            && self.setting(host, "ETCD_LOG_LEVEL") != "hangs"
+    }
+
+    fn are_linked(&self, one: &str, other: &str) -> bool {
+        let accepts = |one: &str, other: &str| {
+            let (own, theirs) = (&self.nodes[one].machine.config.tls[1], &self.nodes[other].machine.config);
+            own.cas.contains(theirs.tls[1].issuer.as_ref().unwrap())
+                && !own.revoked.as_ref().unwrap().contains(&theirs.digests["peer.crt"])
+        };
+        let secrets = |host| self.setting(host, "ETCD_CLUSTER_SECRET").split(',');
+        self.runs(one)
+            && self.runs(other)
+            && (one == other || !self.cut.contains(one) || !self.cut.contains(other))
+            && accepts(one, other)
+            && accepts(other, one)
+            && secrets(one).any(|secret| secrets(other).any(|second| secret == second))
+    }
+
+    /// The machines that reach a leader.
+    fn served(&self) -> Hosts {
+        let reached = |one: &String| {
+            Hosts::from_iter(self.nodes.keys().filter(|other| self.are_linked(one, other)).cloned())
+        };
+        let votes = |host: &String| self.nodes[host].machine.data == Data::Member;
+        let all = self.voters.iter().filter(|host| votes(host)).map(reached);
+        all.filter(|reached| is_majority(&self.voters, |host| reached.contains(host) && votes(host)))
+            .max_by_key(Hosts::len)
+            .unwrap_or_default()
+    }
+
+    /// What the servers do by themselves.
+    fn advance(&mut self) {
+        for host in Vec::from_iter(
+            self.nodes
+                .keys()
+                .filter(|host| self.runs(host) && self.nodes[*host].machine.data == Data::None)
+                .cloned(),
+        ) {
+            let (served, listed) =
+                (self.served(), Hosts::from_iter(self.setting(&host, JOIN).split(',').map(str::to_owned)));
+            let founds = |one: &String| {
+                self.runs(one)
+                    && self.nodes[one].machine.data == Data::None
+                    && self.setting(one, STATE) == "new"
+            };
+            if !self.setting(&host, "ETCD_REPLICA_OF").is_empty() {
+                self.node(&host).machine.data =
+                    if served.contains(&host) { Data::Replica } else { Data::None };
+            } else if served.contains(&host)
+                && served.is_superset(&self.voters)
+                && !listed.is_disjoint(&self.voters)
+            {
+                self.node(&host).machine.data = Data::Member;
+                self.voters.insert(host);
+            } else if listed.iter().all(founds) {
+                assert!(self.voters.is_empty(), "a second cluster");
+                listed.iter().for_each(|one| self.node(one).machine.data = Data::Member);
+                self.voters = listed;
+            }
+        }
+        for host in self.served() {
+            let is_voter = self.voters.contains(&host);
+            let machine = &mut self.node(&host).machine;
+            machine.process.as_mut().unwrap().is_starting = machine.data == Data::None;
+            machine.process.take_if(|_| machine.data == Data::Member && !is_voter);
+        }
+    }
+
+    pub(super) fn suffer(&mut self, fault: Fault, host: &str) {
+        self.is_observed = false;
+        let node = self.node(host);
+        match fault {
+            Fault::Interruption => {}
+            Fault::PowerCut => (node.is_off, node.machine.process) = (true, None),
+            Fault::Crash => node.machine.process = None,
+            Fault::NoSsh => node.lacks_ssh = true,
+        }
+    }
+
+    pub(super) fn accepts_ssh(&self, host: &str) -> bool {
+        !self.nodes[host].is_off && !self.nodes[host].lacks_ssh
+    }
+
+    fn event(&mut self) -> Result<(), String> {
+        self.events += 1;
+        match self.fault.clone() {
+            Some((at, Fault::Interruption, _)) if at <= self.events => return Err("interrupted".to_owned()),
+            Some((at, fault, host)) if at == self.events => self.suffer(fault, &host),
+            _ => {}
+        }
+        self.sessions
+            .iter()
+            .find(|host| !self.accepts_ssh(host))
+            .map_or(Ok(()), |host| Err(format!("{host} is lost")))
+    }
+
+    /// Asserts what holds for every change.
+    fn guarded(&mut self, host: &str, change: impl FnOnce(&mut Model)) -> Result<(), String> {
+        self.event()?;
+        let (served, voters) = (self.served(), self.voters.clone());
+        change(self);
+        if self.is_observed && voters.len() >= 3 && !served.is_empty() {
+            assert!(!self.served().is_empty(), "the quorum is lost at {host}");
+            let is_disturbed = self.voters.contains(host) && served.contains(host) && !self.runs(host);
+            assert!(
+                !is_disturbed || served.is_superset(&voters),
+                "{host} is the second voter that does not serve"
+            );
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, action: Action, host: &str, seen: &Machine) {
+        assert!(self.sessions.contains(host), "{host} is not locked");
+        let (goal, old) = (&self.operator.goal, self.nodes[host].machine.config.clone());
+        let (wanted, mut new) = (&goal.configs[host], old.clone());
+        match action {
+            Action::Certificates => {
+                for name in wanted.new_certificates(&old) {
+                    new.digests.insert(name.to_owned(), wanted.digests[name].clone());
+                    match name {
+                        "peer.crt" => new.tls[1].issuer = wanted.tls[1].issuer.clone(),
+                        _ => new.tls[1].cas = wanted.tls[1].cas.clone(),
+                    }
+                }
+            }
+            Action::Lists => new.tls[1].revoked = wanted.tls[1].revoked.clone(),
+            Action::Upgrade => {}
+            _ => new = wanted.clone(),
+        }
+        new.variables.extend((action == Action::Create).then(|| (STATE.to_owned(), "new".to_owned())));
+        for lost in super::contents(&old).difference(&super::contents(&new)) {
+            assert!(
+                self.operator.known.contains(lost) || goal.overwrite.contains(host),
+                "{host} loses another operator's {lost}"
+            );
+        }
+        let [before, after] = [&old, &new].map(|config| config.tls[1].revoked.clone().unwrap_or_default());
+        assert!(before.is_subset(&after), "a list gets shorter");
+        for machine in
+            goal.configs.keys().map(|other| &self.nodes[other].machine).filter(|machine| machine.is_in_use())
+        {
+            assert!(
+                action != Action::Lists || !(&after - &before).contains(&machine.config.digests["peer.crt"]),
+                "a list precedes a certificate"
+            );
+        }
+        let installs = action.starts() && action != Action::Restart;
+        let (binary, restarts) = (
+            goal.new_package(seen).filter(|_| installs).map(|one| one.binary.clone()),
+            action.restarts(goal, host, seen),
+        );
+        let node = self.node(host);
+        (node.earlier, node.machine.config, node.machine.binary) = (old, new, binary.or(seen.binary.clone()));
+        node.machine.is_enabled |= !matches!(action, Action::Certificates | Action::Lists | Action::Upgrade);
+        if restarts {
+            self.start(host);
+        }
+    }
+}
+
+impl World for Model {
+    fn observe(&mut self) -> Result<Facts, String> {
+        self.event()?;
+        self.is_observed = true;
+        let served = self.served();
+        let mut facts = Facts {
+            has_snapshot: self.performed.contains(&(Action::Snapshot, String::new())),
+            ..Facts::default()
+        };
+        for host in self.operator.goal.contacted() {
+            let machine = Machine { accepts: [true; 2], ..self.nodes[host].machine.clone() };
+            let server = machine.process.as_ref().filter(|process| !process.is_starting).map(|_| Server {
+                is_replica: machine.data == Data::Replica,
+                is_leader: served.first() == Some(host),
+                is_ready: served.contains(host),
+                members: self.voters.iter().map(|voter| (voter.clone(), 1)).collect(),
+                voters: self.voters.clone(),
+                disconnected: self
+                    .voters
+                    .iter()
+                    .filter(|other| !self.are_linked(host, other))
+                    .cloned()
+                    .collect(),
+                lacks_authentication: !self.has_authentication,
+                ..Server::default()
+            });
+            facts.servers.insert(host.clone(), server.ok_or("no response".to_owned()));
+            facts.machines.insert(
+                host.clone(),
+                self.sessions.contains(host).then_some(machine).ok_or("no route".to_owned()),
+            );
+        }
+        Ok(facts)
+    }
+
+    fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String> {
+        self.guarded(host, |model| {
+            assert!(model.performed.insert((action, host.to_owned())), "{action:?} is repeated");
+            let goal = &model.operator.goal;
+            match action {
+                Action::Authenticate => model.has_authentication = true,
+                Action::Snapshot => {}
+                Action::Remove => {
+                    let is_emptied =
+                        goal.overwrite.contains(host) && model.nodes[host].machine.data == Data::None;
+                    assert!((goal.history.removed.contains(host) || is_emptied) && facts.quorum().is_some());
+                    assert!(model.voters.remove(host));
+                    model.node(host).machine.process = None;
+                }
+                Action::Disable => {
+                    assert!(goal.history.removed.contains(host) && !model.voters.contains(host));
+                    let machine = &mut model.node(host).machine;
+                    (machine.is_enabled, machine.process) = (false, None);
+                }
+                _ => {
+                    let seen = facts.machine(host).unwrap();
+                    let is_founder = action == Action::Create && model.voters.is_empty();
+                    assert!(
+                        !action.starts() || seen.data != Data::None || facts.quorum().is_some() || is_founder,
+                        "{host} starts empty"
+                    );
+                    model.change(action, host, seen);
+                }
+            }
+        })
+    }
+
+    fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String> {
+        self.guarded(host, |model| {
+            model.node(host).machine.config = model.nodes[host].earlier.clone();
+            if restarts {
+                model.start(host);
+            }
+        })
+    }
+
+    fn record(&mut self) -> Result<(), String> {
+        self.event().map(|()| self.operator.goal.exists = true)
+    }
+
+    fn report(&mut self, line: &str) {
+        assert!(!line.contains("s3cret"), "{line}");
+    }
+
+    fn pause(&mut self) {
+        self.now += 11;
+        self.advance();
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_secs(self.now)
+    }
+}

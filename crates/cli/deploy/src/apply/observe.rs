@@ -1,0 +1,210 @@
+//! Turns files and the output of `remote.sh` into facts.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::net::IpAddr;
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::Value;
+use tls::{Issued, Serial};
+
+use super::facts::{Config, Data, Machine, Package, Process, Share, Tls};
+use super::ssh::Session;
+use crate::env_file::{self, Variables, value};
+use crate::files::{self, ISSUED};
+use crate::folder::texts::BACKUP_URL;
+use crate::folder::{Files, SETTINGS};
+
+/// `files` needs only the settings and the public ones.
+pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Result<Config, String> {
+    let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+    for (name, bytes) in files.iter().filter(|(name, _)| files::is_public(name)) {
+        std::fs::write(dir.path().join(name), bytes).map_err(|error| error.to_string())?;
+    }
+    let tls = [("ca", "server"), ("peer-ca", "peer")].map(|(ca, own)| {
+        let [cas, own] = [ca, own].map(|name| Issued::in_file(&dir.path().join(format!("{name}.crt"))));
+        let revoked = Serial::revoked_by(&dir.path().join(format!("{ca}.crl"))).ok();
+        Tls {
+            cas: cas.iter().map(|ca| ca.serial().to_string()).collect(),
+            issuer: cas
+                .iter()
+                .find(|ca| own.iter().any(|own| own.is_below(ca)))
+                .map(|ca| ca.serial().to_string()),
+            has_expired: own.iter().any(|own| own.expiry() < chrono::Utc::now().timestamp()),
+            revoked: revoked.map(|serials| serials.iter().map(Serial::to_string).collect()),
+        }
+    });
+    digests.retain(|name, _| name != SETTINGS && !ISSUED[6..].contains(&name.as_str()));
+    Ok(Config { variables: env_file::variables(&text(files, SETTINGS)), digests, tls })
+}
+
+/// `wanted` is None for a machine that leaves.
+pub(super) fn machine(session: &mut Session, host: &str, wanted: Option<&Config>) -> Result<Machine, String> {
+    let found = ask(session, vec!["service_facts", host])?;
+    let get = |name| text(&found, name).trim().to_owned();
+    let (unit, digests) = (pairs(&get("unit"), '\n'), get("digests"));
+    let digests = digests.split('\0').filter_map(|line| line.split_once("  /etc/cairn/"));
+    let process = value(&unit, "MainPID").parse().ok().filter(|id| *id != 0).map(|id| Process {
+        id,
+        variables: pairs(&get("environment"), '\0'),
+        is_starting: value(&unit, "ActiveState") != "active",
+        has_old_binary: get("running") != get("installed"),
+    });
+    let status =
+        if process.is_some() { value(&unit, "StatusText").to_owned() } else { last_error(&get("log")) };
+    let (is_debian, is_missing) = (get("installed") == "/usr/bin/cairn", get("binary").is_empty());
+    let is_unfinished = is_debian && !get("package").ends_with(" installed") && !get("package").is_empty();
+    let [resolved, own] = ["resolved", "addresses"]
+        .map(|name| Vec::from_iter(get(name).split_whitespace().flat_map(str::parse::<IpAddr>)));
+    let command = value(&unit, "ExecStart").split(" ; ").find_map(|part| part.strip_prefix("argv[]="));
+    let mut machine = Machine {
+        config: config(&found, digests.map(|(digest, name)| (name.to_owned(), digest.to_owned())).collect())?,
+        around: [unit_variables(value(&unit, "Environment")), env_file::variables(&get("others"))],
+        has_flags: command.is_some_and(|command| command.contains(' ')),
+        is_enabled: value(&unit, "UnitFileState") == "enabled",
+        process,
+        status: if status.is_empty() {
+            status
+        } else {
+            format!(": {}", status.replace(char::is_control, " "))
+        },
+        binary: (!is_missing && !is_unfinished).then(|| get("binary")),
+        accepts: [
+            is_missing || get("installed") == "/usr/local/bin/cairn",
+            !get("apt").is_empty() && (is_missing || is_debian),
+        ],
+        architecture: get("architecture"),
+        uid: get("uid").parse().ok(),
+        has_late_clock: get("clock")
+            .parse()
+            .is_ok_and(|clock: i64| clock < chrono::Utc::now().timestamp() - 3600),
+        ..Machine::default()
+    };
+    let current = machine.current();
+    let wanted = wanted.map_or(current.clone(), |config| machine.environment(config));
+    (machine.data, machine.origin) = data(session, &wanted)?;
+    let is_moving = directories(&current).map(Path::new) != directories(&wanted).map(Path::new);
+    machine.has_data_elsewhere = is_moving && data(session, &current)?.0 != Data::None;
+    if !machine.is_in_use() {
+        let is_own = |address: &IpAddr| address.is_loopback() || own.contains(address);
+        machine.lacks_address = !own.is_empty() && !resolved.is_empty() && !resolved.iter().any(is_own);
+        machine.share =
+            match share(&wanted).map(|path| session.call(&[vec!["share", path]])).transpose()?.as_deref() {
+                Some("used") => Share::HasBackups,
+                Some("unmounted") => Share::Unmounted,
+                _ => Share::Unused,
+            };
+    }
+    Ok(machine)
+}
+
+/// The data directory, and the WAL directory if it is set.
+pub(super) fn directories(variables: &Variables) -> [&str; 2] {
+    [
+        variables.get("ETCD_DATA_DIR").map_or("/var/lib/cairn", String::as_str),
+        value(variables, "ETCD_WAL_DIR"),
+    ]
+}
+
+pub(super) fn share(variables: &Variables) -> Option<&str> {
+    value(variables, BACKUP_URL).strip_prefix("file://")
+}
+
+/// As for the server, the unused database of a failed first start is no data.
+fn data(session: &mut Session, variables: &Variables) -> Result<(Data, String), String> {
+    let found = ask(session, [&["data_facts"][..], &directories(variables)].concat())?;
+    let [replica, origin] = ["replica", "origin"]
+        .map(|name| serde_json::from_str::<Value>(&text(&found, name)).unwrap_or_default());
+    let names = text(&found, "names");
+    let has = |wanted: &&str| {
+        names.lines().any(|name| name == *wanted || wanted.starts_with('.') && name.ends_with(wanted))
+    };
+    let data = if has(&"outdated") {
+        Data::Outdated
+    } else if replica["stage"] == "Fetched"
+        || replica["stage"].get("Following").is_some()
+        || has(&"handed-over")
+    {
+        Data::Replica
+    } else if [".wal", "db", "directory-ids", "repair.json", "replica"].iter().any(has) {
+        Data::Member
+    } else {
+        Data::None
+    };
+    Ok((data, origin["state"].to_string()))
+}
+
+/// The last complaint in a server log.
+fn last_error(log: &str) -> String {
+    let complaint = |line: &str| match serde_json::from_str::<Value>(line) {
+        Ok(entry) if entry["level"] == "fatal" || entry["error"].is_string() => {
+            Some(Vec::from_iter(["msg", "error"].iter().filter_map(|field| entry[field].as_str())).join(": "))
+        }
+        _ => None,
+    };
+    log.lines().rev().find_map(complaint).unwrap_or_default()
+}
+
+fn ask(session: &mut Session, call: Vec<&str>) -> Result<Files, String> {
+    let output = session.call(&[call])?;
+    let lines = output.lines().filter_map(|line| line.split_once(' '));
+    Ok(lines
+        .filter_map(|(name, value)| Some((name.to_owned(), BASE64_STANDARD.decode(value).ok()?)))
+        .collect())
+}
+
+fn text(files: &Files, name: &str) -> String {
+    files.get(name).map(|bytes| String::from_utf8_lossy(bytes).into_owned()).unwrap_or_default()
+}
+
+/// `systemctl show` separates them by spaces, and quotes those that have special characters.
+fn unit_variables(shown: &str) -> Variables {
+    let (mut text, mut chars, mut is_quoted) = (String::new(), shown.chars(), false);
+    while let Some(c) = chars.next() {
+        match c {
+            '"' => is_quoted = !is_quoted,
+            '\\' => text.extend(chars.next()),
+            ' ' if !is_quoted => text.push('\0'),
+            _ => text.push(c),
+        }
+    }
+    pairs(&text, '\0')
+}
+
+fn pairs(text: &str, separator: char) -> Variables {
+    let pairs = text.split(separator).filter_map(|pair| pair.split_once('='));
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
+/// None unless `bytes` are Cairn's Debian package or archive.
+pub(super) fn package(path: &str, bytes: &[u8]) -> Option<Package> {
+    let (is_debian, mut packed) = (bytes.starts_with(b"!<arch>"), Vec::new());
+    let mut parts = ar::Archive::new(bytes);
+    while let Some(Ok(mut part)) = parts.next_entry() {
+        if part.header().identifier() == b"data.tar.gz" {
+            part.read_to_end(&mut packed).ok()?;
+        }
+    }
+    let mut unpacked = Vec::new();
+    flate2::read::GzDecoder::new(if is_debian { &packed[..] } else { bytes })
+        .read_to_end(&mut unpacked)
+        .ok()?;
+    let binary = tar::Archive::new(&unpacked[..]).entries().ok()?.flatten().find_map(|mut entry| {
+        let mut binary = Vec::new();
+        entry.read_to_end(&mut binary).ok()?;
+        (entry.path_bytes().ends_with(b"/cairn") && binary.starts_with(b"\x7fELF")).then_some(binary)
+    })?;
+    // The machine in the ELF header.
+    let architecture = match binary.get(18)? {
+        62 => "x86_64",
+        183 => "aarch64",
+        _ => return None,
+    };
+    Some(Package {
+        path: path.to_owned(),
+        is_debian,
+        architecture: architecture.to_owned(),
+        binary: files::digest(&binary),
+    })
+}

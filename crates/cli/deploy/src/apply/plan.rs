@@ -1,0 +1,450 @@
+//! The plan: a pure function of the folder and the facts.
+//!
+//! Each step assumes that those before it have succeeded. So only the first rests on facts alone, and a run takes only that one before it
+//! observes and plans again.
+
+use std::collections::BTreeMap;
+
+use super::facts::{Data, Facts, Goal, Hosts, Machine, Share, is_majority, listed};
+use super::refusals;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Action {
+    Certificates,
+    Lists,
+    /// Installs any package and all files, and starts nothing.
+    Prepare,
+    /// Like `Start`, with settings that allow a new cluster.
+    Create,
+    /// Installs any package and all files, and starts the service unless it runs with them.
+    Start,
+    /// The same for a machine that is no member yet.
+    Join,
+    Authenticate,
+    Remove,
+    Disable,
+    Snapshot,
+    /// Installs the package, and restarts.
+    Upgrade,
+    /// Installs all files, and restarts.
+    Restart,
+    /// Installs all files, and enables the service.
+    Files,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Step {
+    pub action: Action,
+    /// Empty if it concerns the cluster.
+    pub hosts: Hosts,
+    pub text: String,
+}
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub steps: Vec<Step>,
+    /// Why the steps leave a machine unlike the folder.
+    pub left: BTreeMap<String, String>,
+    pub notes: Vec<String>,
+}
+
+const MOVE_ASIDE: &str = "To let it copy the cluster's data, stop its service, move `member` out of its data directory, empty any \
+                          ETCD_WAL_DIR, and apply again";
+
+pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
+    refusals::check(goal, facts)?;
+    let mut planner = Planner::new(goal, facts);
+    for host in goal.configs.keys().filter(|host| facts.machine(host).is_none()) {
+        planner.leave(host, "is skipped, since SSH fails".to_owned());
+    }
+    if goal.is_files_only {
+        planner.prepare();
+        return Ok(planner.plan);
+    }
+    planner.certificates();
+    planner.start();
+    if planner.expects_quorum() {
+        // A member that its settings keep from serving would block all that follows.
+        planner.roll(&Vec::from_iter(planner.voters.difference(&planner.ready).cloned()));
+        planner.authenticate();
+        planner.change_members();
+        planner.start_standbys();
+        let mut order = Vec::from_iter(goal.configs.keys().cloned());
+        order.sort_by_key(|host| {
+            (!goal.standbys.contains(host), facts.server(host).is_some_and(|one| one.is_leader))
+        });
+        planner.roll(&order);
+        planner.finish();
+    }
+    Ok(planner.plan)
+}
+
+/// Whether a machine can restart now.
+pub(super) fn may_restart(goal: &Goal, facts: &Facts, host: &str) -> bool {
+    let planner = Planner::new(goal, facts);
+    facts.process(host).is_none()
+        || !planner.voters.contains(host)
+        || planner.voters.len() < 3
+        || planner.missing(host).is_none()
+}
+
+struct Planner<'a> {
+    goal: &'a Goal,
+    facts: &'a Facts,
+    plan: Plan,
+    /// After the steps so far. Without a quorum, the listed members that may have data.
+    voters: Hosts,
+    /// After the steps so far.
+    ready: Hosts,
+}
+
+impl<'a> Planner<'a> {
+    fn new(goal: &'a Goal, facts: &'a Facts) -> Self {
+        let may_vote =
+            |host: &&String| facts.machine(host).is_none_or(|machine| machine.data == Data::Member);
+        let voters = facts
+            .quorum()
+            .map_or_else(|| goal.members().filter(may_vote).cloned().collect(), |one| one.voters.clone());
+        let ready = facts.servers.keys().filter(|host| facts.is_ready(host)).cloned().collect();
+        Planner { goal, facts, plan: Plan::default(), voters, ready }
+    }
+
+    fn prepare(&mut self) {
+        for (host, config, machine) in self.goal.reached(self.facts) {
+            let differs = config.variables != machine.config.variables
+                || config.new_files(&machine.config).next().is_some();
+            if differs || config.has_new_lists(&machine.config) || self.goal.new_package(machine).is_some() {
+                match machine.process {
+                    Some(_) => self.leave(host, "runs, and --files-only is for stopped machines".to_owned()),
+                    None => self.add(Action::Prepare, [host], "install the files, and start nothing"),
+                }
+            }
+        }
+    }
+
+    /// These need no quorum.
+    fn certificates(&mut self) {
+        let mut outdated = Vec::new();
+        for (host, config, machine) in
+            self.goal.reached(self.facts).filter(|(.., machine)| machine.is_in_use())
+        {
+            let files = config.new_certificates(&machine.config);
+            if !files.is_empty() {
+                self.add(
+                    Action::Certificates,
+                    [host],
+                    &format!("install {}, without a restart", listed(files)),
+                );
+                if machine.process.is_some() && machine.config.tls.iter().any(|tls| tls.has_expired) {
+                    self.ready.insert(host.clone());
+                }
+            }
+            outdated.extend(config.has_new_lists(&machine.config).then_some(host));
+        }
+        if !outdated.is_empty() {
+            self.add(Action::Lists, outdated, "install the revocation lists");
+            self.ready = &self.ready - &self.goal.cut_off(self.facts);
+        }
+    }
+
+    /// Creates the cluster, or starts its stopped members together.
+    fn start(&mut self) {
+        let Planner { goal, facts, .. } = *self;
+        if refusals::is_empty(goal, facts) {
+            self.voters = goal.members().cloned().collect();
+            return self.add(
+                Action::Create,
+                goal.members(),
+                "install the files, and create an empty cluster",
+            );
+        }
+        // No member can have a quorum that this run does not see.
+        let is_down = facts.quorum().is_none()
+            && goal.members().all(|host| {
+                let is_waiting =
+                    |machine: &Machine| machine.process.as_ref().is_none_or(|one| one.is_starting);
+                facts.server(host).is_some() || facts.machine(host).is_some_and(is_waiting)
+            });
+        let (mut stopped, mut origins) = (Vec::new(), Hosts::new());
+        for (host, machine) in self.members().filter(|(_, machine)| machine.data == Data::Member) {
+            origins.insert(machine.origin.clone());
+            let is_stuck = is_down
+                && facts.process(host).is_some_and(|one| one.is_starting)
+                && goal.needs_restart(host, machine);
+            if self.may_be_member(host) && (machine.process.is_none() || is_stuck) {
+                stopped.push(host);
+            }
+        }
+        let unknown =
+            goal.standbys.iter().find(|host| facts.machine(host).is_none() && !goal.revoked.contains(*host));
+        let doubt = match unknown {
+            _ if facts.quorum().is_some() => None,
+            Some(standby) => Some(format!("stays stopped, since {standby} may have been promoted")),
+            None => (origins.len() > 1).then(|| {
+                "stays stopped, since only some members have the same restore: see docs/restore.md".to_owned()
+            }),
+        };
+        match doubt {
+            Some(doubt) => stopped.iter().for_each(|host| self.leave(host, doubt.clone())),
+            None if stopped.is_empty() => {}
+            None => self.add(Action::Start, stopped, "install the files, and start with the existing data"),
+        }
+    }
+
+    fn expects_quorum(&mut self) -> bool {
+        let facts = self.facts;
+        if facts.quorum().is_some() {
+            return true;
+        }
+        if !self.plan.steps.is_empty() && !self.ready.is_disjoint(&self.voters) {
+            self.ready.extend(self.goal.configs.keys().filter(|host| facts.process(host).is_some()).cloned());
+            return true;
+        }
+        for host in self.goal.members() {
+            self.leave(host, format!("is not ready: {}", facts.trouble(host)));
+        }
+        self.plan.notes.push(
+            "No member responds with a quorum. If most have lost their data, see docs/replace-a-disk.md"
+                .to_owned(),
+        );
+        false
+    }
+
+    fn authenticate(&mut self) {
+        let is_open = self.facts.quorum().map(|quorum| quorum.lacks_authentication);
+        if self.goal.creates && is_open != Some(false) {
+            self.add(Action::Authenticate, [], "add the user root, and enable authentication");
+        } else if is_open == Some(true) {
+            self.plan.notes.push("Authentication is off. With --create, this command enables it".to_owned());
+        }
+    }
+
+    /// Removes dead members, adds new ones, and then removes living ones.
+    fn change_members(&mut self) {
+        let Planner { goal, facts, .. } = *self;
+        let leaving = goal.history.removed.iter().filter(|host| self.may_be_member(host));
+        let (living, mut dead): (Vec<_>, Vec<_>) = leaving.partition(|host| self.ready.contains(*host));
+        let mut new = Vec::new();
+        for (host, machine) in self.members() {
+            match (machine.data, machine.process.is_some(), self.voters.contains(host)) {
+                _ if self.has(host, &[Action::Create, Action::Start]) => _ = self.voters.insert(host.clone()),
+                (Data::Member, _, true) => {}
+                (Data::None, false, true) if !goal.overwrite.contains(host) => {
+                    self.leave(host, format!("is a member without data. Mount its disk, or pass --overwrite {host} to replace that member"));
+                }
+                (Data::None, false, true) => {
+                    [&mut dead, &mut new].into_iter().for_each(|list| list.push(host))
+                }
+                (Data::None, ..) => new.push(host),
+                (Data::Member, true, _) if self.may_be_member(host) => new.push(host),
+                (Data::Replica, true, _) if self.ready.contains(host) => new.push(host),
+                _ => self.leave(host, format!("has data that is not of a present member. {MOVE_ASIDE}")),
+            }
+        }
+        for host in dead {
+            let others = self.voters.iter().filter(|other| *other != host).cloned().collect();
+            let is_safe = is_majority(&others, |other| self.ready.contains(other));
+            self.remove(
+                host,
+                self.missing(host).filter(|_| !is_safe),
+                "remove the member, which does not serve",
+            );
+        }
+        // A cluster accepts one learner at a time.
+        new.sort_by_key(|host| !self.may_be_member(host));
+        for host in new {
+            match self.missing(host) {
+                Some(why) => self.leave(host, format!("cannot join while {why}")),
+                None if !goal.members().any(|other| other != host && self.voters.contains(other)) => {
+                    self.leave(
+                        host,
+                        "would not find the cluster: keep one present member listed until it has joined"
+                            .to_owned(),
+                    );
+                }
+                None => {
+                    self.voters.insert(host.clone());
+                    self.add(Action::Join, [host], "install the files, and join as a member");
+                }
+            }
+        }
+        for host in living {
+            let absent = goal
+                .members()
+                .find(|other| !self.voters.contains(*other))
+                .map(|other| format!("{other} has not joined"));
+            self.remove(host, absent.or(self.missing(host)), "remove the member");
+        }
+        for host in &goal.history.removed {
+            match facts.machine(host) {
+                _ if self.voters.contains(host) || goal.revoked.contains(host) => {}
+                Some(machine) if goal.owns(machine) && (machine.is_enabled || machine.process.is_some()) => {
+                    self.add(Action::Disable, [host], "stop and disable the service, and keep the data");
+                }
+                Some(_) => {}
+                None if facts.server(host).is_some() => {
+                    self.leave(host, "keeps its service, since SSH fails".to_owned())
+                }
+                None => self.plan.notes.push(format!(
+                    "{host} keeps its service and its keys. If it may return, run `cairn cert revoke {host}`"
+                )),
+            }
+        }
+    }
+
+    fn remove(&mut self, host: &String, obstacle: Option<String>, text: &str) {
+        match obstacle {
+            Some(why) => self.leave(host, format!("stays a member while {why}")),
+            None => {
+                self.voters.remove(host);
+                self.add(Action::Remove, [host], text);
+            }
+        }
+    }
+
+    fn start_standbys(&mut self) {
+        let goal = self.goal;
+        for (host, _, machine) in goal.reached(self.facts).filter(|(host, ..)| goal.standbys.contains(*host))
+        {
+            if matches!(machine.data, Data::Member | Data::Outdated) {
+                self.leave(host, format!("has the data of a former member, perhaps with writes that the cluster lacks. {MOVE_ASIDE}"));
+            } else if machine.process.as_ref().is_none_or(|one| one.is_starting) {
+                self.add(Action::Start, [host], "install the files, and start as a standby");
+            }
+        }
+    }
+
+    /// Restarts one at a time: all for the package first, since an older release may not know the new settings.
+    fn roll(&mut self, order: &[String]) {
+        let Planner { goal, facts, .. } = *self;
+        for (action, host) in [Action::Upgrade, Action::Restart]
+            .into_iter()
+            .flat_map(|action| order.iter().map(move |host| (action, host)))
+        {
+            let is_done = self.has(host, &[Action::Create, Action::Start, Action::Join, action])
+                || self.plan.left.contains_key(host);
+            let is_listed = |machine: &&Machine| {
+                goal.configs.contains_key(host) && machine.process.is_some() && machine.data != Data::None
+            };
+            let Some(machine) = facts.machine(host).filter(is_listed).filter(|_| !is_done) else { continue };
+            let mut text = match (action, goal.new_package(machine), goal.changes(host, machine)) {
+                (Action::Upgrade, Some(package), _) => {
+                    let version = facts.server(host).map_or("the package", |server| &server.version);
+                    format!("replace {version} by {}, and restart", package.path)
+                }
+                (Action::Restart, _, changes) if !changes.is_empty() => {
+                    format!("restart with {}", listed(changes))
+                }
+                _ => continue,
+            };
+            if self.voters.contains(host) {
+                if let Some(why) = self.missing(host) {
+                    // One that is not ready gets a second turn, after the removal of dead members.
+                    if self.ready.contains(host) {
+                        self.leave(host, format!("cannot restart while {why}"));
+                    }
+                    continue;
+                }
+                text += if self.voters.len() < 3 { ". The cluster is UNAVAILABLE meanwhile" } else { "" };
+            }
+            if action == Action::Upgrade
+                && !facts.has_snapshot
+                && !self.plan.steps.iter().any(|step| step.action == Action::Snapshot)
+            {
+                self.add(Action::Snapshot, [], "save a snapshot in the folder");
+            }
+            self.add(action, [host], &text);
+        }
+    }
+
+    fn finish(&mut self) {
+        for (host, config, machine) in self.goal.reached(self.facts) {
+            let is_written = self.has(host, &[Action::Start, Action::Join, Action::Restart])
+                || self.plan.left.contains_key(host);
+            let has_others =
+                config.new_files(&machine.config).count() > config.new_certificates(&machine.config).len();
+            if !self.ready.contains(host) {
+                self.leave(host, format!("is not ready: {}", self.facts.trouble(host)));
+            } else if self.has(host, &[Action::Create]) {
+                self.add(Action::Files, [host], "record that the cluster exists");
+            } else if !is_written && (has_others || config.variables != machine.config.variables) {
+                self.add(Action::Files, [host], "update the files, without a restart");
+            } else if !is_written && !machine.is_enabled {
+                self.add(Action::Files, [host], "enable the service");
+            }
+            self.plan
+                .notes
+                .extend((machine.share == Share::Unmounted).then(|| refusals::unmounted(host, config)));
+        }
+        for host in self.goal.revoked.difference(&self.goal.history.removed) {
+            self.plan.notes.push(format!(
+                "{host} is revoked, and still listed. Run `cairn init --remove {host}`, and apply again"
+            ));
+        }
+    }
+
+    /// Why the other voters are not all ready and connected.
+    fn missing(&self, host: &str) -> Option<String> {
+        let others = || self.voters.iter().filter(|other| *other != host);
+        if let Some(other) = others().find(|other| !self.ready.contains(*other)) {
+            return Some(format!("{other} is not ready. If that is lost, run `cairn init --remove {other}`"));
+        }
+        let now = || others().filter(|other| self.facts.is_ready(other));
+        now().find_map(|one| {
+            let other = now().find(|other| {
+                self.facts.server(one).is_some_and(|server| server.disconnected.contains(*other))
+            })?;
+            Some(format!("{one} does not reach {other}"))
+        })
+    }
+
+    fn members(&self) -> impl Iterator<Item = (&'a String, &'a Machine)> + use<'a> {
+        let facts = self.facts;
+        self.goal.members().filter_map(move |host| Some((host, facts.machine(host)?)))
+    }
+
+    fn may_be_member(&self, host: &str) -> bool {
+        let may_have_data = self.facts.machine(host).is_none_or(|machine| machine.data == Data::Member);
+        self.facts.quorum().map_or(may_have_data, |quorum| quorum.members.contains_key(host))
+    }
+
+    fn has(&self, host: &str, actions: &[Action]) -> bool {
+        self.plan.steps.iter().any(|step| actions.contains(&step.action) && step.hosts.contains(host))
+    }
+
+    fn add<'h>(&mut self, action: Action, hosts: impl IntoIterator<Item = &'h String>, text: &str) {
+        let hosts = Hosts::from_iter(hosts.into_iter().cloned());
+        let mut text =
+            format!("{}: {text}", if hosts.is_empty() { "cluster".to_owned() } else { listed(&hosts) });
+        if matches!(action, Action::Prepare | Action::Create | Action::Start | Action::Join) {
+            let mut extras = Hosts::new();
+            for (host, _, machine) in self.goal.reached(self.facts).filter(|(host, ..)| hosts.contains(*host))
+            {
+                extras.extend(self.goal.new_package(machine).map(|package| package.path.clone()));
+                extras.extend(self.goal.changes(host, machine).into_iter().filter(|_| machine.is_in_use()));
+            }
+            text.extend((!extras.is_empty()).then(|| format!(", with {}", listed(extras))));
+        }
+        if action.starts() {
+            self.ready.extend(hosts.clone());
+        }
+        self.plan.steps.push(Step { action, hosts, text });
+    }
+
+    fn leave(&mut self, host: &str, why: String) {
+        self.plan.left.entry(host.to_owned()).or_insert(format!("{host} {why}"));
+    }
+}
+
+impl Action {
+    /// A machine that is copying the data with the right settings is left to finish.
+    pub(super) fn restarts(self, goal: &Goal, host: &str, machine: &Machine) -> bool {
+        self.starts()
+            && (self == Action::Create || machine.process.is_none() || goal.needs_restart(host, machine))
+    }
+
+    /// Whether its machines must be ready afterwards.
+    pub(super) fn starts(self) -> bool {
+        matches!(self, Action::Create | Action::Start | Action::Join | Action::Upgrade | Action::Restart)
+    }
+}

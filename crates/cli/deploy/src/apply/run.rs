@@ -1,0 +1,185 @@
+//! Carries out an approved plan. It observes before each step, and checks the result after it.
+
+use std::time::Duration;
+
+use super::facts::{Facts, Goal, listed};
+use super::plan::{Action, Plan, Step, may_restart, plan};
+use super::refusals::is_empty;
+
+/// How long a machine must be ready before the next is disturbed.
+const PROBATION: Duration = Duration::from_secs(10);
+/// How long the facts may contradict the plan, as they do during an election.
+const SETTLING: Duration = Duration::from_secs(30);
+
+/// The machines, the cluster and the folder, or the model's.
+pub(super) trait World {
+    /// Fails if a machine's session is lost, and with it the lock.
+    fn observe(&mut self) -> Result<Facts, String>;
+    /// `host` is empty for an action on the cluster.
+    fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String>;
+    /// Puts back the files that [`Action::Restart`] has replaced.
+    fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String>;
+    /// Records in the folder that the cluster exists.
+    fn record(&mut self) -> Result<(), String>;
+    fn report(&mut self, line: &str);
+    fn pause(&mut self);
+    fn now(&self) -> Duration;
+}
+
+/// Returns the final plan, which has no steps. Each approved step is taken at most once.
+pub(super) fn run(
+    world: &mut dyn World,
+    goal: &Goal,
+    approved: &Plan,
+    timeout: Duration,
+) -> Result<Plan, String> {
+    let (mut taken, mut is_recorded, mut since) = (Vec::new(), goal.exists, world.now());
+    loop {
+        let facts = world.observe()?;
+        let mut plan = match plan(goal, &facts).and_then(|plan| within(plan, &taken, approved)) {
+            Ok(plan) => plan,
+            Err(why) if world.now() > since + SETTLING => return Err(why),
+            Err(_) => {
+                world.pause();
+                continue;
+            }
+        };
+        if !is_recorded && !is_empty(goal, &facts) {
+            world.record()?;
+            is_recorded = true;
+        }
+        if plan.steps.is_empty() {
+            return Ok(plan);
+        }
+        let step = plan.steps.remove(0);
+        let planned =
+            approved.steps.iter().find(|one| (one.action, &one.hosts) == (step.action, &step.hosts));
+        let number = taken.len() + 1;
+        world.report(&format!("[{number}/{}] {}", number + plan.steps.len(), planned.unwrap_or(&step).text));
+        take(world, goal, &step, &facts, timeout)?;
+        taken.push(step);
+        since = world.now();
+    }
+}
+
+fn covers(approved: &Step, step: &Step) -> bool {
+    // A machine that was to be started may have come up by itself, with its earlier files.
+    let is_part = matches!(approved.action, Action::Start | Action::Join)
+        && matches!(
+            step.action,
+            Action::Join | Action::Snapshot | Action::Upgrade | Action::Restart | Action::Files
+        );
+    (approved.action == step.action || is_part) && approved.hosts.is_superset(&step.hosts)
+}
+
+/// Fails if a plan has an obstacle, or begins with a step, that the operator has not seen.
+fn within(plan: Plan, taken: &[Step], approved: &Plan) -> Result<Plan, String> {
+    let new = Vec::from_iter(
+        plan.left.iter().filter(|(host, _)| !approved.left.contains_key(*host)).map(|(_, why)| why.as_str()),
+    );
+    match plan.steps.first() {
+        _ if !new.is_empty() => Err(new.join("\n")),
+        Some(step)
+            if taken.iter().any(|one| one.action == step.action && one.hosts.is_superset(&step.hosts)) =>
+        {
+            Err(format!("a step has not lasted. {}", step.text))
+        }
+        Some(step) if !approved.steps.iter().any(|one| covers(one, step)) => {
+            Err(format!("the machines now need a step that was not planned. {}", step.text))
+        }
+        _ => Ok(plan),
+    }
+}
+
+fn take(
+    world: &mut dyn World,
+    goal: &Goal,
+    step: &Step,
+    before: &Facts,
+    timeout: Duration,
+) -> Result<(), String> {
+    if step.hosts.is_empty() {
+        return world.perform(step.action, "", before);
+    }
+    for host in &step.hosts {
+        world.perform(step.action, host, before).map_err(|why| format!("{host}: {why}"))?;
+    }
+    let Err(why) = verify(world, step, before, timeout) else { return Ok(()) };
+    match step.hosts.first() {
+        Some(host) if step.action == Action::Restart => {
+            // Without facts, another restart could cost the quorum.
+            let restarts = world.observe().is_ok_and(|facts| may_restart(goal, &facts, host));
+            world.report(&format!("      {why}\n      {host} gets its earlier settings back"));
+            let outcome = match world.put_back(host, restarts) {
+                Err(error) => format!("Its earlier settings could not be put back: {error}"),
+                Ok(()) if !restarts => "It has its earlier settings again from its next start".to_owned(),
+                Ok(()) => match verify(world, step, before, timeout) {
+                    Ok(()) => "It serves with its earlier settings again".to_owned(),
+                    Err(why) => format!("With its earlier settings, {why}"),
+                },
+            };
+            Err(format!("{why}\n{outcome}"))
+        }
+        _ => Err(why),
+    }
+}
+
+/// Waits until started machines have served for a while, and until those with new certificates accept a connection.
+fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration) -> Result<(), String> {
+    let starts = step.action.starts();
+    if !starts && !matches!(step.action, Action::Certificates | Action::Lists) {
+        return Ok(());
+    }
+    let is_well = |facts: &Facts, host: &str| match starts {
+        true => facts.is_ready(host),
+        false => facts.server(host).is_some() || before.server(host).is_none(),
+    };
+    let (began, mut first) = (world.now(), None);
+    let (mut ready_since, mut reported) = (None, began);
+    loop {
+        let (facts, now) = (world.observe()?, world.now());
+        let processes = Vec::from_iter(step.hosts.iter().map(|host| facts.process(host).map(|one| one.id)));
+        for ((host, id), first) in
+            step.hosts.iter().zip(&processes).zip(first.get_or_insert(processes.clone()))
+        {
+            if starts && (id.is_none() || id != first) {
+                let status = facts.machine(host).map_or("", |machine| &machine.status);
+                return Err(format!(
+                    "the service on {host} has exited{status}\n`sudo journalctl -u cairn` there has its log"
+                ));
+            }
+        }
+        if let Some((old, new)) =
+            before.quorum().zip(facts.quorum()).filter(|(old, new)| !new.alarms.is_subset(&old.alarms))
+        {
+            return Err(format!(
+                "the cluster has the new alarm {}",
+                listed(new.alarms.difference(&old.alarms))
+            ));
+        }
+        match step.hosts.iter().find(|host| !is_well(&facts, host)) {
+            None if !starts
+                || step.action == Action::Create
+                || now >= *ready_since.get_or_insert(now) + PROBATION =>
+            {
+                return Ok(());
+            }
+            None => {}
+            Some(host) => {
+                let why = format!(
+                    "{host} is not ready after {} s: {}",
+                    (now - began).as_secs(),
+                    facts.trouble(host)
+                );
+                if now > began + timeout {
+                    return Err(why);
+                } else if now > reported + 2 * PROBATION {
+                    world.report(&format!("      {why}"));
+                    reported = now;
+                }
+                ready_since = None;
+            }
+        }
+        world.pause();
+    }
+}

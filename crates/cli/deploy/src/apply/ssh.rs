@@ -1,0 +1,144 @@
+//! A root shell on a machine, through the system's `ssh`.
+//!
+//! The command line of `ssh` is constant. Passwords, files and arguments travel on its standard input, each once the other side has asked
+//! for it, so none appears in a process list or in sudo's log.
+
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::Duration;
+
+use crate::quoted;
+
+/// Every login shell reads this alike.
+const LOGIN: &str = r#"exec sh -c '[ "$(id -u)" = 0 ] || set -- sudo -S -p @"password"@; exec "$@" sh -c "printf @%s@ ok; exec sh" 2>&1'"#;
+const MARKS: [&str; 3] = ["@ok@", "@failed@", "@password@"];
+/// The longest silence of a command. `ssh` notices a dead machine sooner.
+const PATIENCE: Duration = Duration::from_secs(300);
+
+pub(super) struct Session {
+    ssh: Child,
+    input: Option<ChildStdin>,
+    output: Receiver<Vec<u8>>,
+}
+
+impl Session {
+    /// The inner error means that the machine cannot be used. The outer one ends the run, since more attempts could lock the account.
+    pub(super) fn open(
+        host: &str,
+        user: &str,
+        password: &mut Option<String>,
+    ) -> Result<Result<Session, String>, String> {
+        let mut session = Session::spawn(host, user).map_err(|error| format!("cannot run ssh: {error}"))?;
+        let mut is_rejected = false;
+        loop {
+            match session.receive() {
+                Ok(("@password@", _)) if is_rejected && !io::stdin().is_terminal() => break,
+                Ok(("@password@", _)) => {}
+                Ok(_) => return Ok(session.send(include_bytes!("remote.sh")).map(|()| session)),
+                Err(_) if is_rejected => break,
+                Err(why) => return Ok(Err(why)),
+            }
+            if is_rejected || password.is_none() {
+                *password = ctl::prompt_password(&format!("Password for sudo on {host}: "))
+                    .ok()
+                    .filter(|typed| !typed.is_empty());
+            }
+            let typed = password
+                .as_ref()
+                .ok_or(format!("sudo on {host} needs a password: type it, or pass it on standard input"))?;
+            session.send(format!("{typed}\n").as_bytes())?;
+            is_rejected = true;
+        }
+        Err(format!("sudo on {host} has refused the password or the user"))
+    }
+
+    fn spawn(host: &str, user: &str) -> io::Result<Session> {
+        let (mut reader, writer) = io::pipe()?;
+        let mut ssh = Command::new("ssh")
+            .args([
+                "-T",
+                "-a",
+                "-oConnectTimeout=10",
+                "-oServerAliveInterval=5",
+                "-oServerAliveCountMax=6",
+                "-oRemoteCommand=none",
+            ])
+            .args((!user.is_empty()).then_some(["-l", user]).into_iter().flatten())
+            .args(["--", host, LOGIN])
+            .stdin(Stdio::piped())
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            .spawn()?;
+        let (sender, output) = mpsc::sync_channel(16);
+        std::thread::spawn(move || {
+            let mut buffer = vec![0; 1 << 16];
+            while let Ok(length @ 1..) = reader.read(&mut buffer)
+                && sender.send(buffer[..length].to_vec()).is_ok()
+            {}
+        });
+        Ok(Session { input: ssh.stdin.take(), ssh, output })
+    }
+
+    /// Calls functions of `remote.sh` until one fails, and returns their output. The shell reads all calls before it begins, and finishes
+    /// them even if the connection breaks.
+    pub(super) fn call(&mut self, calls: &[Vec<&str>]) -> Result<String, String> {
+        let lines = calls.iter().map(|words| Vec::from_iter(words.iter().map(|word| quoted(word))).join(" "));
+        self.exchange(format!("call {}\n", quoted(&Vec::from_iter(lines).join("\n"))).as_bytes())
+    }
+
+    /// Holds the machine's lock until the session ends.
+    pub(super) fn lock(&mut self) -> Result<String, String> {
+        self.exchange(b"lock\n")
+    }
+
+    pub(super) fn upload(&mut self, package: &[u8]) -> Result<String, String> {
+        self.exchange(format!("upload {} {}\n", package.len(), crate::files::digest(package)).as_bytes())?;
+        self.exchange(package)
+    }
+
+    fn exchange(&mut self, bytes: &[u8]) -> Result<String, String> {
+        match self.send(bytes).and_then(|()| self.receive()) {
+            Ok(("@ok@", output)) => Ok(output),
+            Ok((_, output)) => Err(output),
+            Err(why) => {
+                // A late response must not pass for that of the next call.
+                self.input = None;
+                Err(format!("the SSH session is lost: {why}"))
+            }
+        }
+    }
+
+    fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
+        self.input.as_mut().ok_or("it is closed")?.write_all(bytes).map_err(|error| go::system_words(&error))
+    }
+
+    /// The next mark, and the text before it.
+    fn receive(&mut self) -> Result<(&'static str, String), String> {
+        let mut text = String::new();
+        loop {
+            match self.output.recv_timeout(PATIENCE) {
+                Ok(bytes) => text.extend(
+                    String::from_utf8_lossy(&bytes).chars().filter(|c| *c == '\n' || !c.is_control()),
+                ),
+                Err(RecvTimeoutError::Timeout) => return Err("the machine does not respond".to_owned()),
+                Err(_) => return Err(text.trim().lines().last().unwrap_or("ssh has exited").to_owned()),
+            }
+            if let Some((mark, (before, _))) =
+                MARKS.into_iter().find_map(|mark| Some((mark, text.split_once(mark)?)))
+            {
+                return Ok((mark, before.trim().to_owned()));
+            }
+        }
+    }
+}
+
+impl Drop for Session {
+    /// Lets the shell release the lock before the next run asks for it.
+    fn drop(&mut self) {
+        self.input = None;
+        let _ = self.output.recv_timeout(Duration::from_secs(2));
+        let _ = self.ssh.kill();
+        let _ = self.ssh.wait();
+    }
+}

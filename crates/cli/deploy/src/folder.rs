@@ -1,0 +1,211 @@
+//! The folder of a cluster.
+//!
+//! Its state is `cluster.env`, the machines' own lines, the certificates with their record, and `machines.json`. Every run derives the
+//! other files from them, so it also completes an interrupted one.
+
+mod check;
+pub(crate) mod texts;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use ctl::Call;
+use go::flags::{Flag, Kind, flag};
+use serde::{Deserialize, Serialize};
+
+use crate::cert::{self, record::Owner, record::Record};
+use crate::env_file::{self, Variables};
+use crate::files::{self, PRIVATE, PUBLIC, SHARED, digest, entries, read, write};
+use texts::{JOIN, STANDBYS, Shared};
+
+pub(crate) const DIR: Flag = flag("dir", Kind::Text, "cairn-cluster", "folder for the files of this cluster");
+pub(crate) const SETTINGS: &str = "cairn.env";
+/// The user of kube-apiserver.
+pub(crate) const KUBERNETES: &str = "kubernetes";
+
+const ALERTS: &str = include_str!("../../../../docs/reference/alerts.yml");
+const DASHBOARD: &str = include_str!("../../../../docs/reference/dashboard.json");
+const HISTORY: &str = "machines.json";
+/// What only the first run creates.
+const STATE: [&str; 5] = [SHARED, "certs/ca.crt", "certs/ca.key", "certs/peer-ca.crt", "certs/peer-ca.key"];
+/// What lies beside the machines' folders.
+const RESERVED: [&str; 6] = [SHARED, HISTORY, "certs", "client.env", "prometheus", "steps.txt"];
+
+/// The contents of a machine's `/etc/cairn`, by file name.
+pub(crate) type Files = BTreeMap<String, Vec<u8>>;
+
+/// The contents of [`HISTORY`].
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct History {
+    /// The machines that `apply` has yet to remove.
+    pub removed: BTreeSet<String>,
+    /// The digests of the files that the folder has had for each machine, since all machines last matched it.
+    pub written: BTreeMap<String, BTreeSet<String>>,
+    /// Whether they ever have. Until then, they can have earlier certificates and lists of machines, which 0.5.0 did not record.
+    pub is_complete: bool,
+}
+
+pub(crate) struct Folder {
+    pub dir: PathBuf,
+    /// An absolute path.
+    pub certs: PathBuf,
+    pub shared: Shared,
+    pub history: History,
+    pub record: Record,
+}
+
+impl Folder {
+    /// `--dir`, or the working directory if that is such a folder.
+    pub(crate) fn named(call: &Call) -> &Path {
+        let is_inside = !call.flags.is_given("dir") && STATE.iter().all(|name| Path::new(name).exists());
+        Path::new(if is_inside { "." } else { call.flags.text("dir") })
+    }
+
+    /// Locks and reads a folder, or begins a new one. Fails if a part of the state is lost, since the members would reject its replacement.
+    pub(crate) fn open(dir: &Path) -> Result<Folder, String> {
+        let certs = std::path::absolute(dir).map_err(|error| format!("--dir: {error}"))?.join("certs");
+        let record = Record::open(&certs, &files::machines(&certs))?;
+        // A first run that is interrupted before it has written the settings leaves only certificates.
+        let is_used = RESERVED.iter().any(|name| *name != "certs" && dir.join(name).exists())
+            || entries(dir).any(|entry| files::is_machine(&entry));
+        let advice = "restore it from your copy of the folder";
+        for file in STATE.map(|name| dir.join(name)) {
+            if is_used && read(&file)?.is_empty() {
+                let file = file.display();
+                return Err(format!(
+                    "{file} is missing or empty: {advice}, or choose another --dir for a new cluster"
+                ));
+            }
+        }
+        let mut shared = if is_used { Shared(read(&dir.join(SHARED))?) } else { Shared::new()? };
+        check::corrected(&dir.join(SHARED), &shared.0)?;
+        shared.add_lists();
+        let history = match read(&dir.join(HISTORY))?.as_str() {
+            "" => History::default(),
+            text => serde_json::from_str(text)
+                .map_err(|error| format!("{HISTORY} is damaged ({error}): {advice}, or delete it"))?,
+        };
+        let mut folder = Folder { dir: dir.to_owned(), certs, shared, history, record };
+        // They may have been copied by hand.
+        for machine in files::machines(&folder.certs) {
+            folder
+                .remember(&machine.file_name().unwrap_or_default().to_string_lossy(), &files::all(&machine)?);
+        }
+        Ok(folder)
+    }
+
+    /// The members and the standbys.
+    pub(crate) fn lists(&self) -> Result<[Vec<String>; 2], String> {
+        let [members, standbys] = [JOIN, STANDBYS].map(|name| self.shared.get(name));
+        parse_hosts(&format!("{members},{standbys}"))
+            .map_err(|why| format!("{JOIN} or {STANDBYS} in {SHARED}: {why}"))?;
+        Ok([parse_hosts(&members)?, parse_hosts(&standbys)?])
+    }
+
+    pub(crate) fn is_revoked(&self, host: &str) -> bool {
+        self.record.is_revoked(&Owner::machine(host))
+    }
+
+    /// Derives and checks the settings of `hosts`, with the shared files that they name. Also returns warnings.
+    pub(crate) fn settings(&self, hosts: &[String]) -> Result<(BTreeMap<String, Files>, String), String> {
+        let ([members, standbys], mut warnings) = (self.lists()?, BTreeSet::new());
+        let mut all = BTreeMap::new();
+        for host in hosts {
+            let around = texts::generated(host, &members, &standbys);
+            all.insert(host.clone(), check::machine(self, host, hosts, &around, &mut warnings)?);
+        }
+        Ok((all, String::from_iter(warnings.iter().map(|warning| format!("warning: {warning}\n")))))
+    }
+
+    /// Adds the CAs, the revocation lists and all other files of each machine's folder.
+    pub(crate) fn complete(&mut self, machines: &mut BTreeMap<String, Files>) -> Result<(), String> {
+        let mut common = self.record.lists()?;
+        for ca in ["ca.crt", "peer-ca.crt"] {
+            common.insert(ca.to_owned(), read(&self.certs.join(ca))?.into());
+        }
+        for (host, files) in machines {
+            *files = files::all(&self.dir.join(host))?
+                .into_iter()
+                .chain(common.clone())
+                .chain(files.clone())
+                .collect();
+            self.remember(host, files);
+        }
+        Ok(())
+    }
+
+    fn remember(&mut self, host: &str, files: &Files) {
+        let written = self.history.written.entry(host.to_owned()).or_default();
+        for (name, bytes) in files {
+            if name == SETTINGS {
+                let variables = env_file::variables(&String::from_utf8_lossy(bytes));
+                written.insert(settings_digest(&variables, self.history.is_complete));
+            } else {
+                written.insert(digest(bytes));
+            }
+        }
+    }
+
+    pub(crate) fn write(&mut self, machines: &BTreeMap<String, Files>) -> Result<(), String> {
+        self.record.write_lists(&[])?;
+        self.save()?;
+        for (host, files) in machines {
+            let folder = self.dir.join(host);
+            let earlier = files::all(&folder)?;
+            for (name, bytes) in files.iter().filter(|(name, bytes)| earlier.get(*name) != Some(bytes)) {
+                write(&folder, name, bytes, if files::is_public(name) { PUBLIC } else { PRIVATE })?;
+            }
+        }
+        let [mut members, mut standbys] = self.lists()?;
+        [&mut members, &mut standbys]
+            .iter_mut()
+            .for_each(|list| list.retain(|host| machines.contains_key(host)));
+        write(&self.dir, "client.env", &texts::client(&members, &self.certs), PRIVATE)?;
+        let prometheus = self.dir.join("prometheus");
+        write(&prometheus, "prometheus.yml", &texts::prometheus(&members, &standbys), PUBLIC)?;
+        write(&prometheus, "cairn-alerts.yml", ALERTS, PUBLIC)?;
+        write(&prometheus, "dashboard.json", DASHBOARD, PUBLIC)
+    }
+
+    /// Writes `cluster.env` and the history.
+    pub(crate) fn save(&self) -> Result<(), String> {
+        if read(&self.dir.join(SHARED))? != self.shared.0 {
+            write(&self.dir, SHARED, &self.shared.0, PRIVATE)?;
+        }
+        let text = serde_json::to_string_pretty(&self.history).map_err(|error| error.to_string())?;
+        write(&self.dir, HISTORY, &(text + "\n"), PRIVATE)
+    }
+}
+
+/// Identifies settings, whatever their spelling, and whether or not they may create a cluster.
+pub(crate) fn settings_digest(variables: &Variables, counts_lists: bool) -> String {
+    let counts = |name: &str| name != texts::STATE && (counts_lists || !texts::FOR_JOINING.contains(&name));
+    let pairs = variables.iter().filter(|(name, _)| counts(name));
+    digest(String::from_iter(pairs.map(|(name, value)| format!("{name}={value}\0"))).as_bytes())
+}
+
+/// The files that the settings name, each with its variable.
+pub(crate) fn named_files(variables: &Variables) -> impl Iterator<Item = (&str, &str)> {
+    variables.iter().flat_map(|(name, value)| {
+        let files = value.split([',', '=']).filter_map(|path| path.strip_prefix("/etc/cairn/"));
+        files.filter(|file| !file.is_empty() && !file.contains('/')).map(move |file| (name.as_str(), file))
+    })
+}
+
+pub(crate) fn parse_hosts(list: &str) -> Result<Vec<String>, String> {
+    let mut hosts = Vec::new();
+    for host in list.split(',').map(|item| item.trim().to_ascii_lowercase()).filter(|item| !item.is_empty()) {
+        let why = if cert::host(&host) != Some(&host) || host.starts_with(['*', '-']) {
+            "is not a plain DNS name or IP address; leave out any user, scheme, brackets and port"
+        } else if RESERVED.contains(&host.as_str()) {
+            "cannot name a machine's folder; use its full DNS name or its address"
+        } else if hosts.contains(&host) {
+            "is listed twice"
+        } else {
+            hosts.push(host);
+            continue;
+        };
+        return Err(format!("{host:?} {why}"));
+    }
+    Ok(hosts)
+}

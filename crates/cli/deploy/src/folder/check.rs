@@ -1,0 +1,166 @@
+//! Derives a machine's settings, and checks them with the server's parser. Each complaint names its file and line.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use settings::config::load::{System, Verdict, load};
+use settings::flags::{FLAGS, Flag, nearest::nearest};
+use settings::line::Line;
+
+use super::texts::{BACKUP_KEY, BACKUP_URL, HEADER, JOIN, OWN_LINES};
+use super::{Files, Folder, SETTINGS, named_files};
+use crate::env_file::{self, Assignment, Variables, assignments, flag_of, value};
+use crate::files::{self, SHARED, read};
+
+pub(super) fn corrected(file: &Path, text: &str) -> Result<String, String> {
+    env_file::corrected(text).map_err(|(line, why)| format!("{}, line {line}: {why}", file.display()))
+}
+
+/// What the operator has written for a machine, each with its place.
+struct Lines(Vec<(String, Assignment)>);
+
+impl Lines {
+    /// Puts before a message the place of the last line that it is about.
+    fn place(&self, host: &str, message: &str) -> String {
+        let words = Vec::from_iter(message.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c)));
+        let is_named = |one: &Assignment| {
+            let flag = flag_of(&one.name).map(|flag| flag.name).filter(|name| name.contains('-'));
+            words.iter().any(|word| *word == one.name || Some(word.trim_start_matches('-')) == flag)
+        };
+        let named = self.0.iter().rfind(|(_, one)| is_named(one));
+        match named.or_else(|| self.0.iter().rfind(|(_, one)| message.contains(&format!("{:?}", one.value))))
+        {
+            Some((place, _)) => format!("{place}: {message}"),
+            None => format!("{SHARED} or {host}/{SETTINGS}: {message}"),
+        }
+    }
+}
+
+/// Returns the `cairn.env` of `host`, and the files that it gets from elsewhere in the folder.
+pub(super) fn machine(
+    folder: &Folder,
+    host: &str,
+    hosts: &[String],
+    [before, after]: &[String; 2],
+    warnings: &mut BTreeSet<String>,
+) -> Result<Files, String> {
+    let (shared_file, own_file) = (folder.dir.join(SHARED), folder.dir.join(host).join(SETTINGS));
+    let earlier = read(&own_file)?;
+    let (generated, own) = earlier.split_once(OWN_LINES).unwrap_or(("", &earlier));
+    if own.contains(HEADER) {
+        return Err(format!(
+            "{} has lost the comment that ends its generated part, which would now override {SHARED}. Delete all but your own lines from it",
+            own_file.display()
+        ));
+    }
+    // This keeps the numbers of the lines.
+    let own = "\n".repeat(generated.matches('\n').count()) + own;
+    let (mut shared, mine) =
+        (corrected(&shared_file, &format!("{}\n", folder.shared.0.trim_end()))?, corrected(&own_file, &own)?);
+    // A standby has a list of its own.
+    for one in assignments(&shared).into_iter().rev().filter(|one| one.name == JOIN && !after.is_empty()) {
+        shared.replace_range(one.span, "");
+    }
+    let text = format!("{before}{shared}\n{after}{OWN_LINES}\n{}", mine.trim_start());
+    let (variables, earlier) = (env_file::variables(&text), env_file::variables(&earlier));
+    let lines = [(&shared_file, &folder.shared.0), (&own_file, &own)].into_iter().flat_map(|(file, text)| {
+        assignments(text).into_iter().map(move |one| (format!("{}, line {}", file.display(), one.line), one))
+    });
+    let lines = Lines(lines.collect());
+
+    let mut unexported = env_file::variables(&format!("{}\n{own}", folder.shared.0));
+    unexported.entry("ETCD_DATA_DIR".to_owned()).or_insert("/var/lib/cairn".to_owned());
+    for (place, Assignment { name, .. }) in lines.0.iter().filter(|(_, one)| one.is_exported) {
+        let locates_data = ["ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_CONFIG_FILE"].contains(&name.as_str());
+        if locates_data && value(&variables, name) != value(&unexported, name) {
+            return Err(format!(
+                "{place}: systemd ignores lines with `export`, so {name} would now move the data. Delete the line, or before \
+                 the first start only that word"
+            ));
+        } else if !earlier.is_empty() && variables.get(name) != earlier.get(name) {
+            warnings.insert(format!(
+                "{place}: {name} now takes effect, although systemd ignores lines with `export`"
+            ));
+        }
+    }
+
+    let mut files = Files::from([(SETTINGS.to_owned(), text.into_bytes())]);
+    let mut keys = Vec::new();
+    for (name, file) in named_files(&variables).filter(|(_, file)| !files::ISSUED.contains(file)) {
+        // All machines need the same backup key.
+        let holders = hosts.iter().filter(|other| *other == host || name == BACKUP_KEY);
+        let mut places = Vec::from_iter(holders.map(|other| folder.dir.join(other).join(file)));
+        places.insert(0, folder.dir.join(file));
+        places.retain(|place| place.is_file());
+        let Some(source) = places.first() else {
+            warnings.insert(lines.place(
+                host,
+                &format!("{name} names {file}, which the folder lacks: put it beside {SHARED}"),
+            ));
+            continue;
+        };
+        let bytes = files::bytes(source)?;
+        if name == BACKUP_KEY {
+            let differs = |place: &&PathBuf| {
+                files::bytes(place).is_ok_and(|other| other.trim_ascii_end() != bytes.trim_ascii_end())
+            };
+            if let Some(other) = places.iter().find(differs) {
+                let (one, other) = (source.display(), other.display());
+                return Err(format!(
+                    "{one} and {other} differ. A new backup key needs a new name, since backups need the old one"
+                ));
+            }
+            keys.push(source.display().to_string());
+        }
+        files.insert(file.to_owned(), bytes);
+    }
+    // The parser opens keys and buckets, so those that only the machines have get stand-ins.
+    let mut local = variables.clone();
+    if !value(&variables, BACKUP_KEY).is_empty() {
+        let keys = if keys.is_empty() { shared_file.display().to_string() } else { keys.join(",") };
+        local.insert(BACKUP_KEY.to_owned(), keys);
+    }
+    if matches!(value(&variables, BACKUP_URL).split_once("://"), Some(("s3" | "gs" | "az", _))) {
+        local.insert(BACKUP_URL.to_owned(), "file:///bucket".to_owned());
+    }
+    let complaints = parse(host, local, &files).map_err(|why| lines.place(host, &why))?;
+    warnings.extend(complaints.iter().map(|why| lines.place(host, why)));
+    Ok(files)
+}
+
+/// Runs the server's parser, and returns its warnings about variables without an effect.
+fn parse(host: &str, mut variables: Variables, files: &Files) -> Result<Vec<String>, String> {
+    variables.retain(|_, value| !value.is_empty());
+    // The unit sets these.
+    for name in ["ETCD_DATA_DIR", "HOME"] {
+        variables.entry(name.to_owned()).or_insert("/var/lib/cairn".to_owned());
+    }
+    let lacks_file = Cell::new(false);
+    let read = |path: &Path| {
+        let found = path.strip_prefix("/etc/cairn").ok().and_then(|name| files.get(name.to_str()?));
+        lacks_file.set(found.is_none());
+        found.cloned().ok_or(std::io::ErrorKind::NotFound.into())
+    };
+    let system = System { read: &read, is_own_host: &|other| other == host, ..System::EMPTY };
+    let loaded = load(&Line::read(&["cairn".to_owned()], |_| false), &Vec::from_iter(variables), &system);
+    let (known, mut warnings) = (Vec::from_iter(FLAGS.iter().map(Flag::variable)), Vec::new());
+    for note in &loaded.notes {
+        match Vec::from_iter(note.fields.iter().filter_map(|(name, value)| Some((*name, value.as_str()?))))[..]
+        {
+            [("error", why)] if !matches!(loaded.verdict, Verdict::Serve(_)) && !lacks_file.get() => {
+                return Err(why.to_owned());
+            }
+            [("setting", name), ("reason", why)] => {
+                warnings.push(format!("{name} has no effect, since {why}"))
+            }
+            [("environment-variable", name)] => {
+                let hint = nearest(name, known.iter().map(String::as_str))
+                    .map(|meant| format!(". Did you mean {meant}?"));
+                warnings.push(format!("{name} is unknown, and has no effect{}", hint.unwrap_or_default()));
+            }
+            _ => {}
+        }
+    }
+    Ok(warnings)
+}

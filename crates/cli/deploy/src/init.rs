@@ -1,0 +1,195 @@
+//! `cairn init`: changes the machines of a folder, and issues their certificates.
+
+mod steps;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use ctl::{Call, Command, Failure, Run, group};
+use go::flags::{Kind, flag, switch, text};
+use tls::Holder;
+
+use crate::cert;
+use crate::cert::record::{LOOPBACK, Owner};
+use crate::files::{self, PRIVATE, entries, write};
+use crate::folder::texts::{JOIN, STANDBYS};
+use crate::folder::{DIR, Folder, KUBERNETES, parse_hosts};
+use steps::Steps;
+
+/// `cairn init`.
+pub static INIT: Command = Command {
+    usage: "init [<host> ...]",
+    group: group::CLUSTER,
+    short: "Prepares the certificates and settings of a production cluster",
+    long: "Prepares the certificates and settings of a production cluster.
+
+Pass the IP addresses or DNS names of all members. The command writes a folder
+for each, your client settings and Prometheus' files. It contacts no machine:
+`cairn apply` does that. The members have mutual TLS, compaction and automatic
+repair, and use the ports 2379, 2380 and 2381.
+
+Run it again with the old and new hosts to add members. A run that changes no
+list of machines renews all certificates. It keeps the CAs, the cluster secret
+and the settings, and leaves out revoked users and machines.",
+    example: "  cairn init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups
+  cairn init 10.0.0.1 10.0.0.2 10.0.0.4 --remove 10.0.0.3
+  cairn init --standby 10.1.0.1,10.1.0.2,10.1.0.3",
+    flags: &[
+        text("backup-url", "shared folder or bucket for continuous backups"),
+        flag("days", Kind::Uint, "730", "lifetime of the certificates"),
+        DIR,
+        switch("kubernetes", "leave compaction to kube-apiserver, and issue a certificate for it"),
+        switch("promoted", "swap the members and the standbys, after `cairn replica promote`"),
+        flag("reissue", Kind::Words, "", "revoked machines that get certificates again"),
+        flag("remove", Kind::Words, "", "members or standbys that leave the cluster"),
+        flag("standby", Kind::Words, "", "machines to add as standbys"),
+    ],
+    run: Some(Run::Files(run)),
+    ..Command::NONE
+};
+
+fn run(call: &Call) -> Result<String, Failure> {
+    let dir = Folder::named(call);
+    let mut folder = Folder::open(dir)?;
+    let (certs, known) = (folder.certs.clone(), folder.lists()?);
+    let signer = cert::signer(call, &certs)?;
+    change_lists(call, &mut folder)?;
+    let lists = folder.lists()?;
+    let renews = lists == known && !call.flags.is_given("remove") || call.flags.is_given("days");
+    if call.flags.is_given("backup-url") {
+        folder.shared.set_backup_url(call.flags.text("backup-url"))?;
+    }
+    let mut users = users(&certs);
+    if call.flags.is_set("kubernetes") {
+        folder.shared.suit_kubernetes();
+        users.insert(KUBERNETES.to_owned());
+    }
+
+    let (mut hosts, reissued, mut notes) = (lists.concat(), listed(call, "reissue")?, String::new());
+    if let Some(host) = reissued.iter().find(|host| !hosts.contains(host)) {
+        return Err(Failure::args(format!("--reissue: {host} is not one of the machines")));
+    }
+    for host in hosts.extract_if(.., |host| folder.is_revoked(host) && !reissued.contains(host)) {
+        notes += &format!(
+            "Left out {host}, which is revoked. Pass it in --remove, or to use it again in --reissue.\n"
+        );
+    }
+    if hosts.is_empty() {
+        return Err(Failure::args("all machines are revoked: name those to use again with --reissue"));
+    }
+    users.retain(|user| {
+        let is_renewed = user == "root" || !folder.record.is_revoked(&Owner::User(user.clone()));
+        if !is_renewed {
+            notes += &format!(
+                "Left out {user}, which is revoked. `cairn cert client` issues a new certificate.\n"
+            );
+        }
+        is_renewed
+    });
+    notes += folder.record.gap().unwrap_or_default();
+    let (mut machines, warnings) = folder.settings(&hosts)?;
+    eprint!("{warnings}");
+    folder.record.check_lists(&files::machines(&certs))?;
+
+    let mut issue = |dir: &Path, name: &str, holder: Holder<'_>, owner, is_new: bool| {
+        if renews || is_new || !dir.join(format!("{name}.crt")).exists() {
+            files::create(dir, 0o700)?;
+            folder
+                .record
+                .issue(signer, (dir, name), holder, vec![owner], true)
+                .map_err(|error| error.to_string())?;
+        }
+        Ok::<_, String>(())
+    };
+    for user in &users {
+        issue(&certs, user, Holder::Client(user), Owner::User(user.clone()), known[0].is_empty())?;
+    }
+    for host in &hosts {
+        let names = Vec::from_iter([host.as_str()].into_iter().chain(LOOPBACK).map(str::to_owned));
+        let is_new = reissued.contains(host) || !known.concat().contains(host);
+        issue(&dir.join(host), "server", Holder::Server(&names), Owner::machine(host), is_new)?;
+        issue(&dir.join(host), "peer", Holder::Peer(&names), Owner::machine(host), is_new)?;
+    }
+    folder.complete(&mut machines)?;
+    let is_new = !dir.join(files::SHARED).exists();
+    folder.write(&machines)?;
+
+    let steps = Steps { folder: &folder, lists: &lists, has_kubernetes: users.contains(KUBERNETES) };
+    write(dir, "steps.txt", &steps.create(), PRIVATE)?;
+    let next = if is_new { steps.create() } else { steps.change(&known, renews) };
+    Ok(format!("{}{notes}\n{next}", steps.summary(is_new, &expiry(&certs))))
+}
+
+fn listed(call: &Call, flag: &str) -> Result<Vec<String>, Failure> {
+    hosts_in(&call.flags.words(flag))
+}
+
+fn hosts_in(words: &[String]) -> Result<Vec<String>, Failure> {
+    parse_hosts(&words.join(",")).map_err(Failure::args)
+}
+
+/// A list of members must be complete, or the machines of a second cluster would join the first.
+fn change_lists(call: &Call, folder: &mut Folder) -> Result<(), Failure> {
+    let ([mut members, mut standbys], dir) = (folder.lists()?, folder.dir.display());
+    let (given, added, removed) = (hosts_in(&call.args)?, listed(call, "standby")?, listed(call, "remove")?);
+    hosts_in(&[&given[..], &added, &removed].concat())?;
+    if call.flags.is_set("promoted") {
+        if standbys.is_empty() {
+            return Err(Failure::args(format!("--promoted: {dir} has no standbys")));
+        }
+        std::mem::swap(&mut members, &mut standbys);
+    }
+    let is_known = |host: &String| {
+        members.contains(host)
+            || standbys.contains(host)
+            || folder.record.of(&Owner::machine(host)).next().is_some()
+    };
+    if let Some(host) = removed.iter().find(|host| !is_known(host)) {
+        return Err(Failure::args(format!("--remove: {dir} has never had {host}")));
+    }
+    for (list, more) in [(&mut members, &given), (&mut standbys, &added)] {
+        list.retain(|host| !removed.contains(host));
+        list.extend(Vec::from_iter(more.iter().filter(|host| !list.contains(host)).cloned()));
+    }
+    if let Some(host) = members.iter().find(|host| standbys.contains(host)) {
+        return Err(Failure::args(format!(
+            "{host} cannot be a member and a standby: remove it first, or after a promotion pass --promoted"
+        )));
+    } else if members.is_empty() && !removed.is_empty() {
+        return Err(Failure::args("--remove would leave no member"));
+    } else if members.is_empty() {
+        return Err(Failure::args(format!(
+            "{dir} has no cluster yet: list its machines, as in `cairn init 10.0.0.1 10.0.0.2 10.0.0.3`, or pass --dir"
+        )));
+    } else if let Some(missing) = members.iter().find(|host| !given.is_empty() && !given.contains(host)) {
+        return Err(Failure::args(format!(
+            "{dir} has a cluster with {missing}, which you have not listed.
+To add machines, list all: {}
+To remove or replace it, add --remove {missing}.
+For another cluster, choose another --dir.",
+            members.join(" ")
+        )));
+    }
+    folder.shared.set(JOIN, &members.join(","));
+    folder.shared.set(STANDBYS, &standbys.join(","));
+    folder.history.removed.extend(removed);
+    folder.history.removed.retain(|host| !members.contains(host) && !standbys.contains(host));
+    Ok(())
+}
+
+/// `root`, and the users that have a certificate of `cairn cert client`.
+fn users(certs: &Path) -> BTreeSet<String> {
+    let user = |file: PathBuf| {
+        let name = file.file_name()?.to_str()?.strip_suffix(".crt")?;
+        (tls::common_names(&file).ok()? == [name]).then(|| name.to_owned())
+    };
+    entries(certs).filter_map(user).chain(["root".to_owned()]).collect()
+}
+
+/// The day on which the new certificates expire, or their CA if that is sooner.
+fn expiry(certs: &Path) -> String {
+    let [cert_file, trusted_ca_file] = ["root.crt", "ca.crt"].map(|name| Some(certs.join(name)));
+    let files =
+        tls::CertificateFiles::of(&tls::Settings { cert_file, trusted_ca_file, ..Default::default() });
+    when::Time::local(files.expiries(0).iter().map(|expiry| expiry.time).min().unwrap_or_default()).date()
+}

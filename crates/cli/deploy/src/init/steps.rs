@@ -1,0 +1,91 @@
+//! What `cairn init` prints. `scripts/test/guides` executes the lines that begin with four spaces.
+
+use crate::folder::texts::{BACKUP_URL, STATE, apply_command, endpoints};
+use crate::folder::{Folder, KUBERNETES};
+use crate::quoted;
+
+pub(super) struct Steps<'a> {
+    pub folder: &'a Folder,
+    /// The members and the standbys.
+    pub lists: &'a [Vec<String>; 2],
+    pub has_kubernetes: bool,
+}
+
+impl Steps<'_> {
+    fn dir(&self) -> String {
+        quoted(&self.folder.dir.to_string_lossy())
+    }
+
+    pub(super) fn summary(&self, is_new: bool, expiry: &str) -> String {
+        let (dir, [members, standbys], url) = (self.dir(), self.lists, self.folder.shared.get(BACKUP_URL));
+        let mut text = format!("Wrote {dir} for {}.\n", members.join(", "));
+        if !standbys.is_empty() {
+            text += &format!("Its standbys are {}.\n", standbys.join(", "));
+        }
+        text += "Keep this folder private, and back it up: it has the CAs' keys and the secret.\n";
+        text +=
+            &format!("The certificates expire on {expiry}. To renew them, run this again without hosts.\n");
+        text += &match url.strip_prefix("file://") {
+            Some(path) => format!("Each machine needs the same shared folder at {}.\n", quoted(path)),
+            None if url.is_empty() => {
+                "The cluster has no backups. To add them, run this again with --backup-url.\n".to_owned()
+            }
+            None => format!("The bucket's credentials, if it needs any, belong in {dir}/cluster.env.\n"),
+        };
+        if members.len() < 3 {
+            text += "A cluster needs three members to tolerate the failure of one.\n";
+        }
+        if is_new {
+            text +=
+                "This is a NEW cluster with new CAs. For one that exists, run this with its --dir instead.\n";
+        } else if self.folder.shared.get(STATE) != "existing" {
+            text += &format!("If the cluster has not been started yet, follow {dir}/steps.txt.\n");
+        }
+        text
+    }
+
+    pub(super) fn create(&self) -> String {
+        let (dir, apply) = (self.dir(), apply_command(&self.folder.dir));
+        let backup =
+            if self.folder.shared.get(BACKUP_URL).is_empty() { "" } else { "    cairn backup now\n" };
+        let mut text = format!(
+            "Install and start the cluster over SSH. For machines without apt, pass the archive:
+    {apply} --create --package cairn_*.deb
+
+Check it:
+    . {dir}/client.env
+{backup}    cairn status
+    cairn check cluster
+
+Add the job and the rules in {dir}/prometheus to your Prometheus.
+"
+        );
+        if self.has_kubernetes {
+            text += &format!(
+                "
+Give kube-apiserver these flags, and copy their files from {dir}/certs to a folder DIR:
+  --etcd-servers={}
+  --etcd-cafile=DIR/ca.crt --etcd-certfile=DIR/{KUBERNETES}.crt --etcd-keyfile=DIR/{KUBERNETES}.key
+",
+                endpoints(&self.lists[0])
+            );
+        }
+        text
+    }
+
+    /// `known` are the lists before the run.
+    pub(super) fn change(&self, known: &[Vec<String>; 2], has_renewed: bool) -> String {
+        let (dir, apply) = (self.dir(), apply_command(&self.folder.dir));
+        let adds = self.lists.concat().iter().any(|host| !known.concat().contains(host));
+        let package = if adds { " --package cairn_*.deb" } else { "" };
+        let mut text = format!("Review and make the changes on the machines:\n    {apply}{package}\n");
+        if self.lists != known {
+            text += &format!("    . {dir}/client.env\n");
+            text += &format!("Update your clients' endpoints, and your Prometheus from {dir}/prometheus.\n");
+        }
+        if has_renewed {
+            text += &format!("Give your applications their new certificates from {dir}/certs.\n");
+        }
+        text
+    }
+}
