@@ -200,10 +200,10 @@ def upgrade(site: Site) -> None:
     witness = start_cluster(site)
     # The rollback has the same steps.
     for folder in ("current", "earlier"):
-        upgraded[0].execute(UPGRADE.block("Upgrade", "snapshot save"))
+        upgraded[0].execute(UPGRADE.block("By hand", "snapshot save"))
         for machine in upgraded:
             download(site, machine, folder)
-            machine.execute(UPGRADE.block("Upgrade", "apt install"))
+            machine.execute(UPGRADE.block("By hand", "apt install"))
             expect_version_of_package(machine)
             witness.check(*endpoints(site.machines))
         upgraded[0].run("etcdctl version && etcd --version")

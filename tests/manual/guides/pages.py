@@ -45,6 +45,7 @@ class Page:
 # tests/manual/main.rs replays the pages that are not named here.
 GUIDES = [
     PRODUCTION := Page("docs/production.md"),
+    CHANGE := Page("docs/change.md"),
     CONFIGURATION := Page("docs/configuration-file.md"),
     DOCKER := Page("docs/docker.md"),
     GROW := Page("docs/grow.md"),
@@ -60,7 +61,7 @@ GUIDES = [
 REPLACE_A_DISK = Page("docs/replace-a-disk.md").block("With `--join`")
 
 CANNOT_RUN = {
-    PRODUCTION.block("Install", "scripts/package").place: "builds the server; the suite runs it with --binary",
+    PRODUCTION.block("Apply", "scripts/package").place: "builds the server; the suite runs it with --binary",
     DOCKER.block("Run in", "scripts/package").place: "builds the server; the suite runs it with --binary",
     MIGRATE.block("RKE2").place: "needs RKE2",
     UPGRADE.block("With Helm").place: "needs kubelets; scripts/test/kubeadm upgrades and rolls back",
@@ -68,9 +69,18 @@ CANNOT_RUN = {
 }
 
 
+def part_of(block: Block) -> str:
+    """The part of the suite that must execute it."""
+    if block in DOCKER.blocks:
+        return "docker"
+    is_of_init = block.heading in ("Init", "Apply", "Check", "Connect an application", "Install", "Copy", "Start")
+    is_applied = block in PRODUCTION.blocks and is_of_init or "cairn apply" in block.text
+    return "apply" if is_applied or block in CHANGE.blocks + REVOKE.blocks else "rest"
+
+
 def unaccounted(part: str | None) -> list[Block]:
     """The blocks that have not been executed, and are not listed with a reason."""
     blocks = [REPLACE_A_DISK, *(block for page in GUIDES for block in page.blocks)]
     if part:
-        blocks = [block for block in blocks if (block in DOCKER.blocks) == (part == "docker")]
+        blocks = [block for block in blocks if part_of(block) == part]
     return [block for block in blocks if not block.is_executed and block.place not in CANNOT_RUN]

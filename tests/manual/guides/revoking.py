@@ -6,24 +6,13 @@ import os
 import re
 from collections.abc import Iterator
 
-from deploying import SETTINGS, link_package, new_machine
-from five_steps import printed
+import applying
+from applying import printed
+from deploying import SETTINGS, install
 from machines import Machine, Site, in_background
-from pages import PRODUCTION, REVOKE, Block
+from pages import PRODUCTION, REVOKE, UPGRADE, Block
 from suite import until
-from witness import Witness, endpoints, etcd_program
-
-# Each write has new connections, with the files that the application has by then.
-LOAD = """(
-export ETCDCTL_ENDPOINTS=https://10.0.0.1:2379,https://10.0.0.2:2379
-for round in $(seq 100000); do
-  [ ! -e stop ] || break
-  own=$(readlink application)
-  ETCDCTL_CACERT=$own/ca.crt ETCDCTL_CERT=$own/load.crt ETCDCTL_KEY=$own/load.key cairn put load/$round value &&
-    echo load/$round >> written
-  sleep 0.05
-done > /dev/null 2>> errors
-) & load=$!"""
+from witness import etcd_program
 
 WEBSOCKET = (
     r"GET /v3/watch HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nAuthorization: {token}\r\n"
@@ -34,40 +23,12 @@ READY = "curl -sS --fail-with-body 127.0.0.1:2381/readyz"
 MEMBER, PROXY = "10.0.0.1:2379", "127.0.0.1:23790"
 
 
-class Cluster:
-    """Three members after the steps of `cairn init`, and an application that writes."""
-
-    def __init__(self, site: Site, released: str | None = None, has_lists: bool = True) -> None:
-        operator = self.operator = site.operator
-        link_package(site, operator)
-        self.members = [new_machine(site) for _ in range(3)]
-        steps = printed(operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3"))
-        for machine in self.members[1:] if released else []:
-            machine.run(f"cp --remove-destination {released} /usr/bin/cairn")
-        if not has_lists:
-            operator.run("(cd cairn-cluster; rm -f */*.crl certs/issued.json; sed -i /CRL_FILE/d *.env */*.env)")
-        operator.execute(steps)
-        operator.run("ln -s cairn-cluster/certs . && touch written")
-        operator.execute(PRODUCTION.block("Connect"))
-        for user in ("ann", "load"):
-            operator.run(f"cairn cert client {user}")
-            operator.run(f"cairn user add {user} --no-password")
-            operator.run(f"cairn user grant-role {user} root")
-        self.hand_out()
-        operator.run(LOAD)
-        operator.execute(REVOKE.block("Before you begin"))
-
-    def copy_folder(self) -> str:
-        return self.operator.run("to=$(mktemp -dp .) && cp -r cairn-cluster/* $to && echo $to").strip()
-
-    def hand_out(self) -> None:
-        self.operator.run(f"ln -s {self.copy_folder()}/certs next && mv -T next application")
-
-    def await_writes(self) -> list[str]:
-        written = self.operator.home / "written"
-        count = len(written.read_text().split())
-        until("the application writes", lambda: len(written.read_text().split()) > count + 1)
-        return written.read_text().split()
+class Cluster(applying.Cluster):
+    def admit_users(self, members: list[Machine]) -> None:
+        self.members = members
+        self.operator.execute(PRODUCTION.block("Connect"))
+        self.add_administrator("ann")
+        self.operator.execute(REVOKE.block("Before you begin"))
 
     def admits(self, pair: str, address: str, machine: Machine | None = None) -> bool:
         path = self.operator.home / pair
@@ -94,28 +55,34 @@ class Cluster:
         until(f"{name} is served", (self.operator.home / name).read_bytes)
 
     def finish(self) -> None:
-        written = self.await_writes()
-        errors = self.operator.run("touch stop; wait $load; cat errors")
+        self.stop_writing()
+        errors = self.operator.run("cat errors")
         # A restart or an election can fail a write, but TLS must not.
         assert not re.search("certificate|alert|x509|permission", errors), errors
-        witness = Witness(self.operator)
-        witness.check_cluster(self.members, "https")
-        for endpoint in endpoints(self.members, "https"):
-            assert set(written) <= set(witness.etcdctl(endpoint, "get load/ --prefix --keys-only").split())
-        print(f"{len(written)} writes are kept, and {errors.count('Error:')} have failed", flush=True)
+        self.check(self.members)
 
 
 def revoke(site: Site) -> None:
     cluster, operator = Cluster(site), site.operator
+    # `apply` continues what was begun by hand.
+    members = [install(site, how) for how in ("apt install", "apt install", "tar -xf")]
+    operator.run("cairn init 10.0.0.1 10.0.0.2 10.0.0.3")
+    operator.execute(PRODUCTION.block("Copy"))
+    operator.execute(PRODUCTION.block("Start", "ssh"))
+    cluster.admit_users(members)
+    cluster.start_writing()
     lose_a_key(cluster)
     with cluster.excluding("certs/ann", "certs/root"):
-        operator.run("cairn cert revoke ann && hosts='10.0.0.1 10.0.0.2' copy '*.crl'")
+        operator.run("cairn cert revoke ann")
+        cluster.members[2].run("systemctl stop ssh")
+        cluster.fail("10.0.0.3 is skipped")
+        cluster.members[2].run("systemctl start ssh")
         until("a missed member is reported", lambda: "It rejects only" in operator.run("cairn status"))
         operator.execute(REVOKE.block("An administrator"))
     assert "It rejects only" not in operator.run("cairn status")
     lose_the_leader(site, cluster)
     with cluster.excluding("certs/root", "certs/load", "10.0.0.1/server") as old:
-        for part in ("unused", ".key", "restart"):
+        for part in ("unused", ".key", "rm -r"):
             operator.execute(REVOKE.block("Replace the CAs", part))
             cluster.await_writes()
             cluster.hand_out()
@@ -175,35 +142,54 @@ def check_with_openssl(operator: Machine, ca: str, valid: str, revoked: str) -> 
 def lose_the_leader(site: Site, cluster: Cluster) -> None:
     """It goes on running, and never gets the lists."""
     operator, lost = cluster.operator, cluster.members.pop()
-    operator.run("cairn move-leader $(cairn member list | awk -F ', ' '/10.0.0.3/ {print $1}') # repeat until it leads")
+    cluster.lead(lost)
+    other = cluster.copy_folder()
+    operator.run(f"cairn cert revoke 10.0.0.2 --dir {other} && cairn cert revoke 10.0.0.3 --dir {other}")
+    cluster.refuse("would cost the quorum", f"--dir {other}")
     with cluster.excluding("10.0.0.3/server"):
         # The lists alone must cut it off, before it is removed.
         operator.execute(printed(operator.run("cairn cert revoke 10.0.0.3")))
     until("it has no leader", lambda: "\netcd_server_has_leader 0" in lost.run("curl -s 127.0.0.1:2381/metrics"))
     later = cluster.await_writes()[-1]
     assert operator.run(f"ETCDCTL_ENDPOINTS=https://10.0.0.3:2379 cairn get {later} --consistency s") == ""
-    operator.execute(REVOKE.block("A machine is lost", "revoke"))
+    cluster.members.append(site.add())
+    operator.execute(REVOKE.block("A machine is lost"))
+    operator.run(". cairn-cluster/client.env")
+    lost.power_off()
     check_with_openssl(operator, "peer-ca", "cairn-cluster/10.0.0.1/peer", "cairn-cluster/10.0.0.3/peer")
-    steps = printed(operator.execute(REVOKE.block("A machine is lost", "init")))
-    cluster.members.append(new_machine(site))
-    operator.execute(steps)
 
 
-def gain_lists(site: Site) -> None:
-    """With CAIRN_RELEASED_BIN, that release has written the folder, and two members go on running it."""
-    cluster, operator = Cluster(site, os.environ.get("CAIRN_RELEASED_BIN"), has_lists=False), site.operator
-    standby = new_machine(site)
+def adopt(site: Site) -> None:
+    """A cluster with a standby, set up by hand. With CAIRN_RELEASED_BIN, that release writes the folder and runs it."""
+    cluster, operator, released = Cluster(site), site.operator, os.environ.get("CAIRN_RELEASED_BIN")
+    members = [install(site, "apt install", "earlier") for _ in range(3)]
+    for machine in members:
+        machine.execute(PRODUCTION.block("Install", "/srv/backups"))
+    steps = printed(operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups"))
+    if released:
+        operator.execute(steps)
+        # The machines keep certificates that the folder has lost.
+        operator.run(f"{released} init")
+    else:
+        operator.run("(cd cairn-cluster; rm -f */*.crl {.,certs}/*.json; sed -i /CRL_FILE/d *.env */*.env)")
+        operator.execute(PRODUCTION.block("Copy"))
+        operator.execute(PRODUCTION.block("Start", "ssh"))
+    cluster.admit_users(members)
+    cluster.start_writing()
+    standby = install(site, "apt install", "earlier")
     for kind in ("server", "peer"):
         operator.run(f"cairn cert {kind} {standby.address} --dir cairn-cluster/certs --days 730 --force")
     start_standby(operator, standby, "{*ca.crt,server.*,peer.*}")
+    operator.run(f"cairn init --standby {standby.address}")
     with cluster.excluding("certs/ann"):
-        output = operator.run("cairn cert revoke ann")
-        assert "Only a new CA" in output
-        operator.execute(printed(operator.execute(printed(output))))
-    operator.execute(REVOKE.block("A folder of"))
-    standby.run(f"{READY} # repeat until it is current")
-    start_standby(operator, standby, "*.crl")
+        assert "Only a new CA" in operator.run("cairn cert revoke ann")
+        cluster.apply(f"--overwrite {standby.address}")
     assert [cluster.admits(f"certs/{user}", f"{standby.address}:2379") for user in ("shop", "ann")] == [True, False]
+    operator.execute(UPGRADE.block("Upgrade"))
+    for machine in site.machines:
+        machine.run(f"cmp /proc/$(systemctl show -P MainPID cairn)/exe {site.packages}/unpacked/usr/bin/cairn")
+    if released:
+        operator.run("cairn snapshot status cairn-cluster/before-upgrade-*.db")
     with cluster.excluding("certs/server"):
         operator.execute(printed(operator.run(f"cairn cert revoke {standby.address}")))
     until("the standby is cut off", lambda: standby.attempt(READY)[0] != 0)

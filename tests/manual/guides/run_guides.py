@@ -21,9 +21,10 @@ import time
 import traceback
 from collections.abc import Iterator
 
+import accidents
 import cgroups
+import changing
 import deploying
-import five_steps
 import in_docker
 import migrating
 import operating
@@ -42,9 +43,12 @@ SCENARIOS = {
     for scenario in (
         in_docker.docker_compose,
         revoking.revoke,
-        revoking.gain_lists,
+        changing.production,
+        changing.standbys,
+        revoking.adopt,
+        accidents.accidents,
+        changing.archives,
         migrating.migrate_a_cluster,
-        five_steps.production,
         recovering.restore,
         recovering.lost_disks,
         operating.upgrade,
@@ -57,7 +61,6 @@ SCENARIOS = {
         in_docker.docker_upgrade,
         deploying.own_ca,
         deploying.configuration_file,
-        five_steps.init_for_kubernetes,
         migrating.migrate_a_server,
         swapping.swap_images,
         recovering.lost_region,
@@ -146,7 +149,7 @@ def main() -> None:
     )
     parser.add_argument("--binary", type=pathlib.Path, help="[default: CAIRN_BIN, or target/release/cairn]")
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, metavar="NAME", help=", ".join(SCENARIOS))
-    parser.add_argument("--part", choices=["docker", "rest"], help="only the Docker guide, or only the others")
+    parser.add_argument("--part", choices=["apply", "docker", "rest"], help="only the jobs of `cairn apply`, only the Docker guide, or only the others")
     parser.add_argument("--list", action="store_true", help="only print the blocks that cannot run, and why")
     parser.add_argument("--run", type=pathlib.Path, metavar="SCRIPT", help="a manual trial, as described below")
     parser.add_argument("--machines", type=int, default=3, metavar="N", help="how many it begins with [default: 3]")
@@ -162,13 +165,14 @@ def main() -> None:
         print(f"not executed: {place}: {reason}", flush=True)
     if options.list:
         return
-    parts = {name: "docker" if name.startswith("docker-") else "rest" for name in options.only or SCENARIOS}
+    modules = {"in_docker": "docker", "accidents": "apply", "changing": "apply", "revoking": "apply"}
+    parts = {name: modules.get(SCENARIOS[name].__module__, "rest") for name in options.only or SCENARIOS}
     names = [name for name, part in parts.items() if options.part in (None, part)]
     in_containers = [SCENARIOS[name].__module__ in ("in_docker", "swapping") for name in names]
     with (
         folder_in_memory() as packages,
         # A scenario mostly waits.
-        concurrent.futures.ThreadPoolExecutor(3) as pool,
+        concurrent.futures.ThreadPoolExecutor(6 if options.part == "apply" else 3) as pool,
         # After an interruption, this ends the machines, and thus the scenarios for which the pool waits.
         contextlib.nullcontext() if all(in_containers) else cgroups.temporary() as group,
     ):

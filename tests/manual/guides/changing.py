@@ -1,0 +1,147 @@
+"""Follows the guides that create and change a cluster with `cairn apply`."""
+
+import os
+import re
+
+from applying import PASSWORD, Cluster, environment, printed
+from deploying import SETTINGS, SETTINGS_BLOCK
+from machines import Machine, Site
+from pages import CHANGE, PRODUCTION
+from suite import until
+from witness import etcd_program
+
+
+def production(site: Site) -> None:
+    cluster, operator, machines = Cluster(site), site.operator, site.machines
+    for _ in range(3):
+        site.add().require_sudo_password(PASSWORD)
+    steps = printed(operator.execute(PRODUCTION.block("Init")))
+    create, plan = PRODUCTION.block("Apply", "--create"), PRODUCTION.block("Apply", "Plan:")
+    assert steps.text == create.text + PRODUCTION.block("Check", "status").text, steps.text
+    cluster.refuse("pass --create", "--package cairn_*.deb")
+    output = operator.execute(create)
+    plan.is_executed = plan.text.strip() in re.sub(r"cairn_\S+deb", "cairn_VERSION_amd64.deb", output)
+    assert plan.is_executed and output.count("Password for sudo") == 1, output
+    operator.execute(PRODUCTION.block("Check", "status"))
+    operator.run(f"ln -s {os.environ['CAIRN_PROMETHEUS']} /usr/local/bin/prometheus")
+    operator.execute(PRODUCTION.block("Check", "prometheus"))
+    check_machines(machines)
+    check_access(operator)
+    cluster.start_writing()
+    for typed, reason in (("wrong", "has refused the password"), ('"$PASSWORD"', "The machines match")):
+        assert reason in operator.attempt(f"command cairn apply <<< {typed}")[1], operator.output()
+
+    renew(cluster)
+    operator.execute(CHANGE.block("Change a setting"))
+    assert {environment(machine)["ETCD_QUOTA_BACKEND_BYTES"] for machine in machines} == {str(8 << 30)}
+    api = "curl -fsS 127.0.0.1:9090/api/v1"
+    until("all are scraped", lambda: operator.attempt(f"{api}/query?query=etcd_server_id")[1].count(":2381") == 3)
+    assert "CairnCertificateExpires" in operator.run(f"{api}/rules")
+
+    fourth, first_run = site.add(), environment(machines[0])["INVOCATION_ID"]
+    operator.execute(CHANGE.block("Add a machine"))
+    cluster.lead(fourth)
+    operator.execute(CHANGE.block("Remove a machine"))
+    fourth.run("! systemctl is-enabled cairn && ! systemctl is-active cairn && ls /var/lib/cairn/member/cairn.redb")
+    cluster.lead(machines[0])
+    machines[2].power_off()
+    fifth = site.add()
+    operator.execute(CHANGE.block("Replace a machine", "--remove"))
+    machines[1].rebuild()
+    cluster.refuse("is a member without data", "--package cairn_*.deb")
+    operator.execute(CHANGE.block("Replace a machine", "--overwrite"))
+    assert environment(machines[0])["INVOCATION_ID"] == first_run, "a member has restarted"
+    cluster.stop_writing()
+    cluster.check([*machines[:2], fifth])
+
+
+def assignments(text: str) -> dict[str, str]:
+    return dict(re.findall(r"^(\w+)=(.*)", text, re.MULTILINE))
+
+
+def check_machines(machines: list[Machine]) -> None:
+    # tests/production runs with these settings.
+    by_hand = assignments(SETTINGS_BLOCK.text + PRODUCTION.block("Add TLS", "ETCD_CERT_FILE").text)
+    del by_hand["ETCD_CLUSTER_SECRET"]
+    for machine in machines:
+        assert by_hand.items() <= assignments(machine.run(f"cat {SETTINGS}")).items()
+        assert machine.run("find /srv/backups ! -user cairn") == "", "the users' IDs differ"
+        assert machine.run("find /etc/cairn -type f ! -name '*.dpkg-*' -perm /077; find ~ -name '*.key'") == "", "a secret is exposed"
+    machines[0].run("cairn backup verify file:///srv/backups")
+
+
+def check_access(operator: Machine) -> None:
+    operator.execute(PRODUCTION.block("Connect"))
+    as_shop = f"ETCDCTL_CERT=certs/shop.crt ETCDCTL_KEY=certs/shop.key {etcd_program('etcdctl')}"
+    operator.run(f"{as_shop} put /shop/1 value")
+    assert "permission denied" in operator.attempt(f"{as_shop} get witness/0")[1]
+    for port, login in ((2379, ""), (2380, "--cert certs/shop.crt --key certs/shop.key")):
+        assert operator.attempt(f"curl -sSk {login} https://10.0.0.1:{port}/version")[0] != 0, f"{port} is open"
+
+
+def renew(cluster: Cluster) -> None:
+    operator, before, earlier = cluster.operator, cluster.states(), cluster.copy_folder()
+    operator.execute(CHANGE.block("Renew"))
+    assert cluster.states() == before, "a member has restarted, or has other settings"
+    assert not re.search("certificate|alert|x509", operator.run("cat errors"))
+    for machine in cluster.site.machines:
+        for name, port in (("server", 2379), ("peer", 2380)):
+            old, new = (operator.run(f"cat {top}/{machine.address}/{name}.crt") for top in (earlier, "cairn-cluster"))
+            shown = operator.attempt(f"openssl s_client -connect {machine.address}:{port} 2> /dev/null")[1]
+            assert new != old and new in shown, f"{machine.name} does not present its new {name}.crt"
+
+
+def standbys(site: Site) -> None:
+    """The cluster moves to its standbys, which are then lost."""
+    cluster, operator = Cluster(site), site.operator
+    first, second = cluster.create(), [site.add() for _ in range(3)]
+    operator.execute(CHANGE.block("Add standbys"))
+    stale = cluster.copy_folder()
+    operator.run("cairn init --promoted")
+    cluster.refuse("lists it as a standby")
+    operator.run("cairn init --promoted")
+    operator.execute(CHANGE.block("Promote"))
+    assert ["ETCD_REPLICA_OF" in environment(machine) for machine in site.machines] == [True] * 3 + [False] * 3
+    cluster.refuse("newest copy", f"--dir {stale}")
+    cluster.stop_writing()
+
+    operator.run("cairn get current --endpoints https://10.0.0.1:2379")
+    for machine in second:
+        machine.power_off()
+    operator.run("cairn replica promote --endpoints https://10.0.0.1:2379 && cairn init --promoted")
+    operator.run("cairn init --remove 10.0.0.5,10.0.0.6")
+    second[0].power_on()
+    output = cluster.fail("move `member`", "--dry-run")
+    for machine in (*first[1:], second[0]):
+        assert re.search(f"{machine.address} has .*move `member`", output), output
+        machine.run("systemctl stop cairn && mv /var/lib/cairn/member /var/lib/aside")
+    cluster.apply()
+    cluster.check(first)
+
+
+def archives(site: Site) -> None:
+    """One member with a DNS name and its own directories, which is upgraded, and moves to another machine."""
+    cluster, operator = Cluster(site), site.operator
+    first, second, folder = site.add(), site.add(), "--dir 'my cluster'"
+    for machine in site.machines:
+        machine.run("mkdir /share /disk && mount --bind /srv/backups /share")
+    output = operator.run(f"cairn init {first.dns_name} --kubernetes {folder} --backup-url file:///share/cairn")
+    cluster.set("ETCD_DATA_DIR='/disk/my data'\nETCD_WAL_DIR=/var/lib/cairn-wal", "my*/cluster.env")
+    cluster.apply(f"{folder} --create --package {site.packages}/earlier/cairn-*.tar.gz")
+    servers, ca, cert, key = re.findall(r"--etcd-\w+=(?:DIR/)?(\S+)", output)
+    flags = f"--endpoints {servers} --cacert {ca} --cert {cert} --key {key}"
+    for words in ("put /registry/a kept", "compact 2"):
+        operator.run(f"env -i -C 'my cluster/certs' {etcd_program('etcdctl')} {flags} {words}")
+    cluster.refuse("needs Cairn's archive", f"{folder} --package cairn_*.deb")
+    output = cluster.apply(f"{folder} --package cairn-*.tar.gz")
+    assert "UNAVAILABLE" in output or "CAIRN_RELEASED_BIN" not in os.environ, output
+    first.run(f"cmp /proc/$(systemctl show -P MainPID cairn)/exe {site.packages}/unpacked/usr/bin/cairn")
+
+    operator.run(f"cairn init {first.dns_name} {second.address} {folder}")
+    cluster.apply(f"{folder} --package cairn_*.deb --package cairn-*.tar.gz")
+    assert not re.search("CLUSTER_SIZE|RETENTION=8h", first.run(f"cat {SETTINGS}"))
+    operator.execute(printed(operator.run(f"cairn init --remove {first.dns_name} {folder}")))
+    second.power_on()
+    second.run("mount --bind /srv/backups /share && systemctl start cairn && ls /disk/my*/member /var/lib/cairn-wal/*.wal")
+    assert "kept" in operator.run("cairn get /registry/a")
+    operator.run("cairn backup now # repeat until it sees the share")
