@@ -595,3 +595,21 @@ async fn commands_about_members_refuse_a_grpc_proxy() -> Result<()> {
     }
     run(&format!("cairn du {at}"))?.ok().map(drop)
 }
+
+#[test]
+fn a_flag_wins_over_its_variable_except_in_etcdctl() -> Result<()> {
+    let (directory, closed) = (tempfile::tempdir()?, tests::Port::reserve()?);
+    let server = Server::start(directory.path(), &["--bcrypt-cost=4"])?;
+    let variables = format!("ETCDCTL_ENDPOINTS={} ETCDCTL_USER=ann ETCDCTL_PASSWORD=hers", closed.url());
+    let flags =
+        format!("--endpoints {} --user root:word --dial-timeout 1m --command-timeout 1m", server.endpoint());
+    for line in
+        ["user add root:word", "user grant-role root root", "auth enable", "put a b", "status", "lease list"]
+    {
+        let ran = run(&format!("{variables} cairn {line} {flags}"))?;
+        ensure!(ran.code == 0, "{line}: {ran:?}");
+    }
+    let ran = run(&format!("{variables} cairn ctl lease list {flags}"))?;
+    ensure!(ran.code == 1 && ran.err.contains("conflicting environment variable"), "{ran:?}");
+    Ok(())
+}

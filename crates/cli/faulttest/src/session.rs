@@ -79,7 +79,7 @@ async fn start(options: &Options, external: Option<Settings>) -> Result<(Rc<Run>
         return Ok((run, None));
     }
     if std::env::var_os("ETCDCTL_ENDPOINTS").is_some() {
-        progress("ETCDCTL_ENDPOINTS is ignored. To test that cluster, unset it and use --endpoints.");
+        progress("ETCDCTL_ENDPOINTS is ignored. To test that cluster, use --endpoints.");
     }
     let cluster = Cluster::prepare(options)?;
     let (names, endpoints) =

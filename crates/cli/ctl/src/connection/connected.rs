@@ -28,7 +28,7 @@ impl Call {
     /// # Errors
     /// They are invalid.
     pub(crate) async fn settings(&mut self) -> Result<(Settings, Output), Failure> {
-        let settings = settings::read(&mut self.flags).await?;
+        let settings = settings::read(self).await?;
         Ok((settings, Output::new(&self.flags)?))
     }
 

@@ -7,6 +7,7 @@ use discovery::Resolver;
 use go::flags::Flags;
 use tls::Client as Tls;
 
+use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::log::{self, Field};
 use crate::base::password;
@@ -70,8 +71,8 @@ impl<'a> Secure<'a> {
 ///
 /// # Errors
 /// They contradict each other, or a file is invalid.
-pub(crate) async fn read(flags: &mut Flags) -> Result<Settings, Failure> {
-    environment(flags)?;
+pub(crate) async fn read(Call { flags, path, .. }: &mut Call) -> Result<Settings, Failure> {
+    environment(flags, path.first().is_some_and(|root| root.name() == "etcdctl"))?;
     if flags.is_set("debug") {
         let mut known = flags.known().to_vec();
         known.sort_by_key(|flag| flag.name);
@@ -161,13 +162,16 @@ fn variable(name: &str) -> String {
 /// Sets flags that are not on the command line from environment variables.
 ///
 /// # Errors
-/// A flag is given in both places. etcdctl exits then, too.
-fn environment(flags: &mut Flags) -> Result<(), Failure> {
+/// `etcdctl` has a flag in both places, which etcd's refuses too.
+fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Failure> {
     let known: Vec<_> =
         flags.known().iter().copied().filter(|flag| crate::base::flags::is_inherited(flag)).collect();
     let is_bound = flags.known().iter().any(|flag| flag.name == "cluster-id")
         && (flags.is_given("cluster") || flags.is_given("cluster-id"))
         && flags.is_given("endpoints");
+    let replaces_login = flags.text("user").contains(':')
+        && std::env::var_os("ETCDCTL_USER")
+            .is_some_and(|user| !user.is_empty() && user != flags.text("user"));
     for (name, value) in std::env::vars_os() {
         let (Some(name), value) = (name.to_str(), value.to_string_lossy()) else { continue };
         if !name.starts_with("ETCDCTL_") || value.is_empty() {
@@ -175,13 +179,16 @@ fn environment(flags: &mut Flags) -> Result<(), Failure> {
         }
         match known.iter().find(|flag| variable(flag.name) == name) {
             // A printed command names its cluster, and must work in any shell.
-            Some(flag) if is_bound && (flags.is_given(flag.name) || flag.name == "discovery-srv") => {}
+            Some(flag) if is_bound && flag.name == "discovery-srv" => {}
+            Some(flag) if !is_etcdctl && flags.is_given(flag.name) => {}
             Some(flag) if flags.is_given(flag.name) => {
                 let message = "conflicting environment variable is shadowed by corresponding command-line flag \
                              (either unset environment variable or disable flag))";
                 log::write("fatal", "", message, &[("environment-variable", Field::Text(name))]);
                 return Err(Failure::reported(ERROR));
             }
+            // It belongs to the user of the variable.
+            Some(flag) if replaces_login && flag.name == "password" => {}
             Some(flag) => {
                 if let Err(message) = flags.set(flag, &value) {
                     log::warn("", &message, &[("environment-variable", Field::Text(name))]);

@@ -32,7 +32,7 @@ async fn check(mut call: Call) -> Result<u8, Failure> {
     faulttest::become_server(&call.flags, &call.args).map_err(failure)?;
     let options = Options::read(&call.flags, &call.args).map_err(failure)?;
     if !options.is_recorded {
-        let external = if options.is_external { Some(settings::read(&mut call.flags).await?) } else { None };
+        let external = if options.is_external { Some(settings::read(&mut call).await?) } else { None };
         let mut signals = Signals::catch()?;
         // Not under `nohup`, which redirects the output.
         let mut hangup = is_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
