@@ -13,15 +13,34 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// The time for a send to a manager that does not read.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Held while a wait is reported, so that none follows the readiness.
+static IS_READY: Mutex<bool> = Mutex::new(false);
+
+/// Shows in `systemctl status` why the member does not serve yet. Any thread may call this, so it hardly waits for the manager.
+pub(crate) fn waiting(reason: &str) {
+    let is_ready = IS_READY.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|_| !*is_ready) {
+        // A line break would begin another variable, and systemd drops messages above 4 KiB.
+        let state = format!("STATUS={:.1000}", reason.replace(char::is_control, " "));
+        let _ = send(&socket, &state, Duration::from_millis(1));
+    }
+}
+
 /// Reports that the member serves clients.
 pub(crate) fn ready() {
+    *IS_READY.lock().unwrap_or_else(PoisonError::into_inner) = true;
     match notify("READY=1") {
-        Ok(true) => tracing::info!("successfully notified init daemon"),
+        Ok(true) => {
+            // The last wait may be from before the process replaced itself.
+            let _ = notify("STATUS=");
+            tracing::info!("successfully notified init daemon");
+        }
         Ok(false) => {}
         Err(error) => {
             tracing::error!(
@@ -53,12 +72,12 @@ pub(crate) fn stopping() {
 /// Sends a state. False if there is no service manager.
 fn notify(state: &str) -> io::Result<bool> {
     match std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) {
-        Some(socket) => send(&socket, state).map(|()| true),
+        Some(socket) => send(&socket, state, SEND_TIMEOUT).map(|()| true),
         None => Ok(false),
     }
 }
 
-fn send(socket: &OsStr, state: &str) -> io::Result<()> {
+fn send(socket: &OsStr, state: &str, limit: Duration) -> io::Result<()> {
     let address = match socket.as_bytes() {
         [b'@', name @ ..] => platform::abstract_address(name)?,
         [b'/', ..] => SocketAddr::from_pathname(socket)?,
@@ -68,7 +87,7 @@ fn send(socket: &OsStr, state: &str) -> io::Result<()> {
         }
     };
     let datagram = UnixDatagram::unbound()?;
-    datagram.set_write_timeout(Some(SEND_TIMEOUT))?;
+    datagram.set_write_timeout(Some(limit))?;
     loop {
         match datagram.send_to_addr(state.as_bytes(), &address) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -82,6 +101,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+
+    fn send(socket: &OsStr, state: &str) -> io::Result<()> {
+        super::send(socket, state, SEND_TIMEOUT)
+    }
 
     fn received(by: &UnixDatagram) -> String {
         by.set_read_timeout(Some(Duration::from_secs(10))).unwrap();

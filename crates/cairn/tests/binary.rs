@@ -261,13 +261,14 @@ impl Member {
         member
     }
 
-    /// The next message to the service manager.
+    /// The next message to the service manager, other than a text for people.
     fn next_message(&self) -> String {
         let mut bytes = [0; 64];
         loop {
             match self.manager.recv(&mut bytes) {
                 // The test process may have been stopped for a while.
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                Ok(_) if bytes.starts_with(b"STATUS=") => {}
                 heard => return text(&bytes[..heard.unwrap()]),
             }
         }

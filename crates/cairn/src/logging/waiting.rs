@@ -1,4 +1,4 @@
-//! Remembers what the process waits for, so that `cairn status` can ask before it serves.
+//! Remembers what the process waits for, for `cairn status` and `systemctl status` before it serves.
 //!
 //! That is the last event whose message begins with `waiting`, with its field `reason` or `error`,
 //! whatever `--log-level` is. So a wait that is logged needs no other report.
@@ -20,7 +20,8 @@ pub(crate) fn reason() -> String {
 pub(super) fn observe(event: &Event<'_>) {
     let mut wait = Wait(None);
     event.record(&mut wait);
-    if wait.0.is_some() {
+    if let Some(text) = &wait.0 {
+        crate::systemd::waiting(text);
         *LAST.lock().unwrap_or_else(PoisonError::into_inner) = wait.0;
     }
 }

@@ -23,7 +23,7 @@ mod search;
 
 pub use admission::{
     AdmissionError, Admissions, CAUGHT_UP_PERCENT, HEALTHY, JoinRequest, admit, admit_expected,
-    has_caught_up, promote_learners,
+    has_caught_up, promote_learners, removal,
 };
 pub use bootstrap::{Applicant, Known, Probe};
 pub use repair::{

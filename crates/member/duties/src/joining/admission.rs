@@ -116,7 +116,14 @@ pub async fn admit(
             membership::remove(leader, id).await?;
         }
     }
-    let (learner, members) = membership::add(leader, &request.peer_urls, true).await?;
+    let (learner, members) = match membership::add(leader, &request.peer_urls, true).await {
+        Err(error @ ChangeError::Unhealthy) => {
+            let cluster = leader.cluster();
+            let advice = about_dead(&cluster, cluster.voters(), |id| uptime(leader, id));
+            return Err(AdmissionError::Refused(format!("{error}{advice}")));
+        }
+        added => added?,
+    };
     *last = Some(Admitted { process: request.process, id: learner.id });
     tracing::info!(
         "local-member-id" = format!("{:x}", leader.id()),
@@ -240,11 +247,16 @@ fn judge(
     // Planted: two-join-at-once.
     if !planted::is("two-join-at-once") {
         if let Some(id) = others().find(is_joining).map(|member| member.id).or(repaired) {
-            return Verdict::Refuse(format!("one at a time: {id:x} is joining"));
+            let advice = about_dead(cluster, [id], &connected_for);
+            return Verdict::Refuse(format!("one at a time: {id:x} is joining{advice}"));
         }
         // Checked before the former member is removed.
-        if others().filter(|member| member.is_learner).count() >= learners.limit {
-            return Verdict::Refuse("the cluster has as many learners as --max-learners allows".to_owned());
+        let standing = Vec::from_iter(others().filter(|member| member.is_learner).map(|member| member.id));
+        if standing.len() >= learners.limit {
+            let advice = about_dead(cluster, standing, &connected_for);
+            return Verdict::Refuse(format!(
+                "the cluster has as many learners as --max-learners allows{advice}"
+            ));
         }
     }
     let voters = cluster.voters().len();
@@ -256,6 +268,33 @@ fn judge(
         ));
     }
     former.map_or(Verdict::Add, |former| Verdict::Replace(former.id))
+}
+
+/// The end of a refusal: the next step for each of the members `ids` that is not connected.
+fn about_dead(
+    cluster: &Cluster,
+    ids: impl IntoIterator<Item = u64>,
+    connected_for: impl Fn(u64) -> Option<Duration>,
+) -> String {
+    let dead =
+        ids.into_iter().filter(|id| connected_for(*id).is_none()).filter_map(|id| cluster.members.get(&id));
+    let advise = |Member { id, peer_urls, .. }: &Member| {
+        let (urls, removal) = (peer_urls.join(","), removal(cluster, *id));
+        format!("; the member at {urls} is not connected: start it, or run {removal} if it is gone for good")
+    };
+    dead.map(advise).collect()
+}
+
+/// The command that removes a member, in backticks. It has the ID if the command or a shell could misread the name.
+pub fn removal(cluster: &Cluster, id: u64) -> String {
+    let is_clear = |name: &String| {
+        name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c))
+            && !name.chars().all(|c| c.is_ascii_hexdigit())
+            && cluster.members.values().filter(|member| member.name == *name).count() == 1
+    };
+    let name = cluster.members.get(&id).map(|member| member.name.clone()).filter(is_clear);
+    format!("`cairn member remove {}`", name.unwrap_or_else(|| format!("{id:x}")))
 }
 
 fn urls_meet(some: &[String], others: &[String]) -> bool {
@@ -381,6 +420,33 @@ mod tests {
         assert_eq!(judged(2, &[2, 3, 4]), Verdict::Replace(1));
         assert!(matches!(judged(1, &[2, 3, 4]), Verdict::Refuse(words) if words.contains("--max-learners")));
         assert!(matches!(judged(2, &[2, 4]), Verdict::Refuse(words) if words.contains("no quorum")));
+    }
+
+    #[test]
+    fn a_learner_that_blocks_is_to_be_removed_only_if_it_is_dead() {
+        for (are_promoted, is_dead) in [(true, true), (true, false), (false, true), (false, false)] {
+            let verdict = judge(
+                &cluster("abcX"),
+                &request("e", "e"),
+                None,
+                Learners { limit: 1, are_promoted },
+                |id| (id < 4 || !is_dead).then_some(LONG),
+            );
+            assert!(
+                matches!(verdict, Verdict::Refuse(words) if words.contains("`cairn member remove x`") == is_dead)
+            );
+        }
+    }
+
+    #[test]
+    fn a_removal_has_the_id_if_the_name_could_be_misread() {
+        for (name, word) in
+            [("10.0.0.3", "10.0.0.3"), ("db1", "2"), ("", "2"), ("x", "2"), ("-x", "2"), ("x y", "2")]
+        {
+            let mut two = cluster("xy");
+            two.members.get_mut(&2).unwrap().name = name.to_owned();
+            assert_eq!(removal(&two, 2), format!("`cairn member remove {word}`"));
+        }
     }
 
     #[test]
