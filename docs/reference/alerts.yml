@@ -267,6 +267,11 @@ groups:
     for: 15m
     labels: { severity: warning }
     annotations: { summary: "The members would not notice the promotion of a replica.", description: "Set its `--listen-peer-urls` to an address that the members reach." }
+  - alert: CairnStandbyUnusable
+    expr: cairn_problem{name="StandbyUnusable"} == 1
+    for: 15m
+    labels: { severity: warning }
+    annotations: { summary: "A standby has a member's name or URL, or clients cannot reach it.", description: "Give it a name and URLs of its own, and make it reachable there." }
 - name: cairn-tenants
   rules:
   - alert: CairnTenantRulesDiffer

@@ -11,6 +11,9 @@ use tempfile::TempDir;
 use tests::support::get;
 use tests::{Plan, Port, Server, TIMEOUT, wait_for};
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::survey::says;
 
 /// The variable with the secret that members share.
 const SECRET: &str = "ETCD_CLUSTER_SECRET";
@@ -486,4 +489,42 @@ async fn the_disk_of_a_lone_member_grows_on_another_of_its_machines() -> Result<
     let moved = machine(path, "a", &ports[1], &join).await?;
     let _new = machine(path, "b", &ports[0], &join).await?;
     voters(&mut moved.client().await?, &["a", "b"]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs time"]
+async fn a_machine_that_waits_for_a_dead_member_names_the_removal() -> Result<()> {
+    const REMOVAL: &str = "`cairn member remove z`";
+    let directory = tempfile::tempdir()?;
+    let (path, ports) = (directory.path(), [Port::reserve()?, Port::reserve()?, Port::reserve()?]);
+    let join = ports.each_ref().map(Port::url).join(",");
+    let start = |name, at| machine(path, name, &ports[at], &join);
+    let (x, _y, z) = tokio::try_join!(start("x", 0), start("y", 1), start("z", 2))?;
+    drop(z);
+
+    let (socket, log) = (path.join("notify"), path.join("log"));
+    let manager = tokio::net::UnixDatagram::bind(&socket)?;
+    let receive = async |is_wanted: fn(&str) -> bool| {
+        let mut bytes = [0; 4096];
+        loop {
+            let length = manager.recv(&mut bytes).await?;
+            if is_wanted(std::str::from_utf8(&bytes[..length])?) {
+                return anyhow::Ok(());
+            }
+        }
+    };
+    let (client, peer) = (Port::reserve()?, Port::reserve()?);
+    let mut flags = testkit::member_flags("new", &path.join("new"), &client.url(), &peer.url(), "");
+    flags.retain(|flag| flag != "--initial-cluster=");
+    flags.extend([format!("--join={join}"), format!("--log-outputs={}", log.display())]);
+    let environment = [("NOTIFY_SOCKET".to_owned(), socket.display().to_string())];
+    let _new = testkit::Process::spawn(tests::binary(), &flags, &environment)?;
+    timeout(TIMEOUT, receive(|state| state.starts_with("STATUS=waiting") && state.contains(REMOVAL)))
+        .await??;
+    says("status", &[x.endpoint()], 0, REMOVAL).await?;
+    says("member remove z", &[x.endpoint()], 0, "removed").await?;
+    timeout(TIMEOUT, receive(|state| state == "READY=1")).await??;
+    timeout(TIMEOUT, receive(|state| state == "STATUS=")).await??;
+    ensure!(std::fs::read_to_string(log)?.contains(REMOVAL));
+    Ok(())
 }

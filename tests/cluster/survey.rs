@@ -13,7 +13,7 @@ fn plan(system: System, size: usize) -> Plan {
 }
 
 /// Repeats a command until it has this exit code and these words. Returns its output.
-async fn says(command: &str, endpoints: &[String], code: i32, words: &str) -> Result<String> {
+pub(crate) async fn says(command: &str, endpoints: &[String], code: i32, words: &str) -> Result<String> {
     let line = format!("cairn {command} --endpoints {} 2>&1", endpoints.join(","));
     let is_right = async || run(&line).ok().filter(|ran| ran.code == code && ran.out.contains(words));
     match wait_for(words, is_right).await {
@@ -187,5 +187,81 @@ async fn twins_of_etcd_are_two_clusters() -> Result<()> {
         says(command, &[one.endpoint(0), twin.endpoint(0)], 1, "different clusters with the same ID").await?;
         says(command, &[one.endpoint(0), one.endpoint(0).replace("http://", "")], 0, "m0").await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs time"]
+async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_check() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(plan(System::Cairn, 1)).await?;
+    let (at, files) = (cluster.endpoints(&[0]), cluster.directory().to_owned());
+    // They expire within a day.
+    certificates(&files);
+    let (files, closed) = (files.display(), tests::Port::reserve()?);
+    let mut add = async |source, more: &[&str]| {
+        let (index, usual) = (cluster.expect_replica(&[source])?, cluster.flags_mut().len());
+        let listen = format!("--listen-client-urls={},https://127.0.0.1:0", cluster.endpoint(index));
+        let tls =
+            [listen, format!("--cert-file={files}/member.crt"), format!("--key-file={files}/member.key")];
+        cluster.flags_mut().extend(tls.into_iter().chain(more.iter().map(|flag| (*flag).to_owned())));
+        cluster.restart(index).await?;
+        cluster.flags_mut().truncate(usual);
+        anyhow::Ok(index)
+    };
+    // As in the chart: the peer URL is local, and the client URL leads nowhere from here.
+    let reader = add(0, &[&format!("--advertise-client-urls=unix://{files}/service")]).await?;
+    let page = says("status", &at, 0, "[warning: CertificateExpires]").await?;
+    ensure!(!page.contains("Standby"), "{page}");
+
+    let (url, list) = (
+        format!("--advertise-client-urls={}", closed.url()),
+        format!("--client-crl-file={files}/revoked.crl"),
+    );
+    let standby = add(reader, &["--name=m0", &url, &list]).await?;
+    for words in [
+        "[error: CertificateExpires]",
+        "the --name of member m0",
+        "cannot be reached from here",
+        "m1: It rejects only 0 of 1",
+    ] {
+        says("status", &at, 0, words).await?;
+    }
+    let page = says("status", &cluster.endpoints(&[0, standby]), 0, "the --name of member m0").await?;
+    ensure!(page.matches("cannot be reached from here").count() == 1, "{page}");
+    says("status -w json", &at, 0, "cannot be reached from here").await?;
+    let tunnel = says("status", &[at[0].replace("127.0.0.1", "localhost")], 0, "the --name").await?;
+    ensure!(!tunnel.contains("from here"), "{tunnel}");
+    says("check cluster", &at, 1, "WRONG  certificates: m0: ").await?;
+
+    cluster.kill(standby)?;
+    let passes = async || {
+        let page = run(&format!("cairn check cluster --endpoints {}", at[0])).ok()?.out;
+        (page.contains("ok     certificates") && page.contains("warning: m1: The client")).then_some(())
+    };
+    wait_for("a standby that has left fails no check", passes).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_silent_standby_is_no_problem_and_a_promoted_one_reports_its_backups() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(plan(System::Cairn, 1)).await?;
+    let (silent, files) =
+        (TcpListener::bind("127.0.0.1:0").await?, cluster.directory().display().to_string());
+    std::fs::write(format!("{files}/key"), "k".repeat(64))?;
+    std::fs::create_dir(format!("{files}/backups"))?;
+    cluster.flags_mut().extend([
+        format!("--advertise-client-urls=http://{}", silent.local_addr()?),
+        format!("--backup-url=file://{files}/backups"),
+        format!("--backup-key-file={files}/key"),
+        "--restore-if-empty".to_owned(),
+    ]);
+    let standby = cluster.add_replica(&[0]).await?;
+    let page =
+        says("status", &cluster.endpoints(&[0, standby]), 0, "no response from here within 1s: m1").await?;
+    ensure!(!page.contains("StandbyUnusable") && !page.contains("RestoreWouldFail"), "{page}");
+
+    let at = cluster.endpoints(&[standby]);
+    says("replica promote --planned", &at, 0, "Promoted").await?;
+    let page = says("status", &at, 0, "\n  encrypted\n").await?;
+    ensure!(page.contains("Remove --replica-of") && !page.contains("of member"), "{page}");
     Ok(())
 }

@@ -103,6 +103,7 @@ problems! {
     ReplicaBehind: Warning, "Resolve the reason that `cairn status` names at the replica.";
     ReplicaGone: Warning, "Start it. If you have removed it, the alert ends after a day.";
     StandbyUnreachable: Warning, "Set its `--listen-peer-urls` to an address that the members reach.";
+    StandbyUnusable: Warning, "Give it a name and URLs of its own, and make it reachable there.";
 
     TenantRulesDiffer: Error, "Upgrade that member, and run `cairn tenant set NAME` with all of its flags.";
     TenantNearlyFull: Warning, "Delete some of its keys, or run `cairn tenant set NAME --quota SIZE`.";

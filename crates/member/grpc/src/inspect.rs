@@ -45,6 +45,7 @@ pub(crate) use browse::{browse, permissions};
 pub(crate) use cluster::{members, report_to_peers};
 pub(crate) use diff::diff;
 pub(crate) use log::log;
+pub(crate) use overview::examine_replica;
 pub use overview::scrape;
 pub(crate) use render::render;
 pub(crate) use tenant::change_tenant;

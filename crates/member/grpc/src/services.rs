@@ -1,7 +1,7 @@
 //! The steps that every call takes, whether it arrives as gRPC or through the JSON gateway.
 
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use admission::Resource;
 use api::error::Error as Etcd;
@@ -117,6 +117,22 @@ impl Services {
     /// Ends streams that require a leader when there is none for too long. Runs until the member stops.
     pub async fn monitor_leader(self) {
         self.0.leader.clone().monitor(Arc::clone(&self.0.member)).await;
+    }
+
+    /// Keeps the problems in a replica's reports current, until it stops. Returns at once on a member.
+    pub async fn monitor_replica(self) {
+        const INTERVAL: Duration = Duration::from_secs(2);
+        let member = &*self.0.member;
+        let examining = async {
+            while member.replication.is_replica() {
+                server::report(member, crate::inspect::examine_replica).await;
+                duties::sleep_until_aligned_tick(member, INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = examining => {}
+            () = member.stopping() => {}
+        }
     }
 
     /// Starts a new period of the counts for `cairn top` at each interval. Runs until the member stops.

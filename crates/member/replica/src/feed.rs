@@ -202,7 +202,12 @@ impl Feed {
                 {
                     let lag = if overdue.is_zero() { replica.lag } else { replica.lag + age.as_secs_f64() };
                     let is_current = replica.is_current && overdue.is_zero();
-                    newest.insert(identity, Replica { silence, lag, is_current, ..replica.clone() });
+                    let mut aged = Replica { silence, lag, is_current, ..replica.clone() };
+                    if !overdue.is_zero() {
+                        // It may have been switched off on purpose.
+                        (aged.problems, aged.revoked, aged.is_standby) = Default::default();
+                    }
+                    newest.insert(identity, aged);
                 }
             }
         }

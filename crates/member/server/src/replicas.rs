@@ -10,6 +10,7 @@
 //! | `follower` | connects the pipeline of a replica to its source |
 //! | `record`, `directory` | the role of a data directory, and its changes at a start |
 //! | `hashes` | compares the data of a replica with the cluster's |
+//! | `standby` | the problems that a replica reports to its source |
 //! | `promotion`, `checks` | the steps of `cairn replica promote`, and the checks before them |
 //! | `retirement`, `rejoin` | makes a member that has handed over a replica of its successor, and a member again |
 
@@ -24,6 +25,7 @@ pub(crate) mod record;
 mod rejoin;
 pub(crate) mod retirement;
 pub(crate) mod source;
+pub mod standby;
 mod transfers;
 
 use std::io;

@@ -117,6 +117,7 @@ impl MemberPorts {
         server::serve_peers(Arc::clone(&self.0.member), listeners.peer);
         tokio::spawn(self.0.answer.services().clone().monitor_leader());
         tokio::spawn(self.0.answer.services().clone().monitor_load());
+        tokio::spawn(self.0.answer.services().clone().monitor_replica());
         for listener in listeners.metrics {
             let answer = self.0.answer.for_monitoring();
             self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer });

@@ -55,6 +55,11 @@ impl Keys {
         files.into_iter().map(|file| Key::read(Path::new(file))).collect::<Result<_, _>>().map(Keys)
     }
 
+    /// Whether new objects are encrypted.
+    pub fn encrypts(&self) -> bool {
+        self.first().is_some()
+    }
+
     /// The key that encrypts new objects.
     pub(crate) fn first(&self) -> Option<&Key> {
         self.0.first()

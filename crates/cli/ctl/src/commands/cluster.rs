@@ -6,6 +6,7 @@ pub(crate) mod linearizability;
 mod problems;
 mod promote;
 mod replicas;
+mod standbys;
 mod status;
 mod tenant;
 mod top;
@@ -19,8 +20,8 @@ use crate::base::flags::{flag, switch, text};
 const STATUS: &str = r#"Shows all members of the cluster: the leader, how far the others are behind, the
 sizes of the stores, the memory budgets, and problems, the worst first.
 
-One endpoint is enough, because every member knows the others. Name standbys and
-former members too, to have them checked. The exit code is 1 if the cluster
+One endpoint is enough, because every member knows the others and the replicas.
+Name former members too, to check them. The exit code is 1 if the cluster
 cannot serve reads and writes, or if the endpoints lead to several clusters."#;
 
 const TOP: &str = r#"Shows who reads, writes, lists and watches most, summed over all members. The

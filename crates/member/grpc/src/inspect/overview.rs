@@ -21,11 +21,28 @@ pub fn scrape(member: &Member) -> Vec<u8> {
     server::scrape(member, &judged(member, false).problems)
 }
 
+/// Renews the problems that this replica reports to its source.
+pub(crate) fn examine_replica(member: &Member) {
+    let overview = figures(member, false);
+    let revoked = overview.certificates.as_ref().and_then(|all| all.revoked);
+    server::standby::report(member, problems::of_replica(member, &overview), revoked);
+}
+
 fn judged(member: &Member, with_progress: bool) -> OverviewResponse {
+    let mut overview = figures(member, with_progress);
+    overview.problems = problems::of(member, &overview);
+    overview.advice = overview.problems.iter().map(|one| one.text.clone()).collect();
+    let tasks =
+        overview.problems.iter().filter(|one| one.is(Kind::TaskBlocked) || one.is(Kind::TaskPanicked));
+    overview.blocked_tasks = tasks.map(|one| one.text.clone()).collect();
+    overview
+}
+
+fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
     let (raft, store, backend) = (member.raft(), member.store(), member.backend());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    let mut overview = OverviewResponse {
+    OverviewResponse {
         header: Some(member.header(0)),
         name: member.config().duties.name.clone(),
         cairn_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -63,20 +80,14 @@ fn judged(member: &Member, with_progress: bool) -> OverviewResponse {
         process: member.peers().process(),
         lists_problems: true,
         ..OverviewResponse::default()
-    };
-    overview.problems = problems::of(member, &overview);
-    overview.advice = overview.problems.iter().map(|one| one.text.clone()).collect();
-    let tasks =
-        overview.problems.iter().filter(|one| one.is(Kind::TaskBlocked) || one.is(Kind::TaskPanicked));
-    overview.blocked_tasks = tasks.map(|one| one.text.clone()).collect();
-    overview
+    }
 }
 
-/// How the scheduled backups go, which only the leader knows. Other members report only that they have a schedule.
+/// How the scheduled backups go, which only the leader knows. Other members report only their settings.
 fn backup(member: &Member) -> Option<Backup> {
-    member.config().backup.as_ref()?;
+    let is_encrypted = Some(member.config().backup.as_ref()?.keys.encrypts());
     if !member.raft().is_leader() {
-        return Some(Backup::default());
+        return Some(Backup { is_encrypted, ..Backup::default() });
     }
     let status = member.scheduled_backups.status();
     let (oldest, newest) = (status.oldest.unwrap_or_default(), status.newest.unwrap_or_default());
@@ -88,6 +99,7 @@ fn backup(member: &Member) -> Option<Backup> {
         oldest_time: oldest.time,
         oldest_revision: oldest.revision,
         drill_time: status.drilled.unwrap_or(0),
+        is_encrypted,
     })
 }
 

@@ -37,7 +37,7 @@ impl Found {
 /// All that is wrong, or will be: the worst first.
 pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     let mut found = Found::default();
-    for judge in [availability, storage, process, history] {
+    for judge in [availability, standby, storage, authentication, process, history] {
         judge(member, overview, &mut found);
     }
     found.add(Kind::BackupNotRestored, member.scheduled_backups.unrestored());
@@ -45,6 +45,20 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     found.0.extend(server::backup_problems(member));
     found.0.sort_by_key(Problem::rank);
     found.0
+}
+
+/// The problems of a replica that the members neither share nor see.
+pub(super) fn of_replica(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
+    let mut found = Found::default();
+    for judge in [standby, storage, process] {
+        judge(member, overview, &mut found);
+    }
+    found.0
+}
+
+fn standby(member: &Member, _: &OverviewResponse, found: &mut Found) {
+    found.add(Kind::StandbyUnreachable, server::standby_advice(member));
+    found.add(Kind::StandbyUnusable, server::standby::mistakes(member));
 }
 
 fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found) {
@@ -66,7 +80,6 @@ fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found)
             .0
             .extend(secret.into_iter().chain(about_peer(member, overview, peer)).map(|one| one.about(&name)));
     }
-    found.add(Kind::StandbyUnreachable, server::standby_advice(member));
     if !overview.is_replica {
         let members = member.cluster().members.len();
         found.add(Kind::MachinesMissing, about_missing_machines(members, member.config().duties.join.len()));
@@ -111,13 +124,16 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     }
 }
 
-fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
+fn authentication(member: &Member, _: &OverviewResponse, found: &mut Found) {
     if let Some(advice) = server::password_advice(member) {
         found.add(Kind::PasswordIgnored, [advice]);
     } else if member.auth().read(|store| !store.is_enabled() && !store.users().is_empty()) {
         let fact = "Users exist, but authentication is off, so every client can read and change everything.";
         found.0.push(Kind::AuthenticationOff.advise(fact));
     }
+}
+
+fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     found.0.extend(server::waits(member));
     if member.memory().budget().is_short() {
         let text = "The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.";
@@ -239,8 +255,16 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
         let error =
             member.peers().dial_failure(peer.id).map(|error| format!(" ({error})")).unwrap_or_default();
         let urls = member.cluster().members.get(&peer.id)?.peer_urls.join(",");
+        // A removal needs a quorum.
+        let removal = match overview.leader {
+            0 => String::new(),
+            _ => format!(
+                " If it is gone for good, run {}, so that a new machine can join.",
+                duties::joining::removal(&member.cluster(), peer.id)
+            ),
+        };
         return Some(Kind::MemberDisconnected.with(format!(
-            "Member {who} is not connected to this one: it does not run, or cannot be reached{error}. Start it, or make it reachable at its peer URL {urls}."
+            "Member {who} is not connected to this one: it does not run, or cannot be reached{error}. Start it, or make it reachable at its peer URL {urls}.{removal}"
         )));
     }
     if member.has_bad_link(peer.id) {

@@ -292,7 +292,7 @@ fn is_hidden_by_default(own: &[String], members: &[String]) -> bool {
 }
 
 /// Whether a URL means another machine on each machine.
-fn is_local(url: &str) -> bool {
+pub(super) fn is_local(url: &str) -> bool {
     let Some(host) = url.parse::<http::Uri>().ok().and_then(|url| Some(url.host()?.to_owned())) else {
         return false;
     };

@@ -55,6 +55,8 @@ pub(crate) struct Follower {
     pub(super) as_member: BTreeMap<String, String>,
     /// Its machine was a member until the cluster moved.
     pub(crate) was_member: bool,
+    /// The part of its report that [`super::standby::report`] sets.
+    pub(super) condition: Mutex<Replica>,
     pub(super) stop: Latch,
 }
 
@@ -84,6 +86,7 @@ impl Follower {
             quota,
             was_member,
             as_member,
+            condition: Mutex::default(),
             stop: Latch::default(),
         }
     }
@@ -338,7 +341,8 @@ impl ReplicaHost for Member {
     fn details(&self) -> Replica {
         let (name, client_urls) =
             (self.config().duties.name.clone(), self.config().duties.client_urls.clone());
-        Replica { name, client_urls, watchers: self.metrics().watchers.get(), ..Replica::default() }
+        let condition = of(self).condition.lock().clone();
+        Replica { name, client_urls, watchers: self.metrics().watchers.get(), ..condition }
     }
 }
 

@@ -63,12 +63,16 @@ impl ScheduledBackups {
         self.status().timeline.and(self.unrestored.lock().clone())
     }
 
-    /// The leader's warning that `--restore-if-empty` would not bring this cluster back.
+    /// The warning that `--restore-if-empty` would not bring this cluster back.
     pub fn forecast(&self, member: &Member) -> Option<String> {
         let config = member.config();
+        if config.restore_if_empty && !config.replica_of.is_empty() && !member.replication.is_replica() {
+            let text = "This member was started with --replica-of, so without its disk it would wait for a source, and \
+                        --restore-if-empty would do nothing. Remove --replica-of; the warning ends with the next restart.";
+            return Some(text.to_owned());
+        }
         self.status().timeline.filter(|_| config.restore_if_empty)?;
-        // A promoted replica ignores --join for as long as it has --replica-of.
-        let needs_joins = backups::members(member).len() > 1 && config.replica_of.is_empty();
+        let needs_joins = backups::members(member).len() > 1;
         let lacking = if needs_joins && config.duties.join.is_empty() {
             "--join in place of --initial-cluster"
         } else if needs_joins && member.auth().is_enabled() && !config.duties.secret.is_set() {

@@ -128,6 +128,13 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         findings.push(finding);
     }
     findings.push(certificates(&call, &members).await);
+    let untested = super::standbys::examine(&cluster.settings, &mut rows).await;
+    for (check, seen) in [
+        ("backups", super::problems::encryption(&rows)),
+        ("warning", untested.map(|note| format!("standbys with {note}"))),
+    ] {
+        findings.extend(seen.map(|seen| Finding { check, seen, wrong: Vec::new(), advice: "" }));
+    }
     super::problems::of(&rows).iter().for_each(|(names, problem)| add(&mut findings, names, problem));
     match output.format {
         Format::Json => output::line(&json(&findings))?,

@@ -17,10 +17,14 @@ pub(super) fn of(rows: &[Row]) -> Vec<(String, Problem)> {
     let own =
         rows.iter().flat_map(|row| of_member(row, rows).into_iter().map(|one| (row.name.as_str(), one)));
     let tree = Tree::new(answers(rows));
-    let replicas = tree.problems().map(|(name, text)| (name, Kind::ReplicaBehind.with(text)));
     let mut found: Vec<(String, Problem)> = Vec::new();
-    for (name, problem) in own.chain(replicas) {
-        match found.iter_mut().find(|(_, known)| identity(&known.text) == identity(&problem.text)) {
+    for (name, problem) in own.chain(tree.problems()) {
+        // A read replica reports as a warning what is an error elsewhere.
+        let is_as_urgent = |known: &Problem| known.rank() == problem.rank() || known.name != problem.name;
+        match found
+            .iter_mut()
+            .find(|(_, known)| identity(&known.text) == identity(&problem.text) && is_as_urgent(known))
+        {
             Some((names, known)) => {
                 *names += &format!(", {name}");
                 if known.name.is_empty() && !problem.name.is_empty() {
@@ -84,18 +88,34 @@ pub(super) fn of_member(row: &Row, rows: &[Row]) -> Vec<Problem> {
                 .advise(format!("It has --backup-url, but the leader {name} writes no backups.")),
         );
     }
-    let revoked = |one: &OverviewResponse| one.certificates.as_ref()?.revoked;
-    if let Some((count, most)) =
-        revoked(own).zip(answers(rows).filter_map(revoked).max()).filter(|(count, most)| count < most)
-    {
-        found.push(
-            Kind::RevocationsDiffer
-                .advise(format!("It rejects only {count} of {most} revoked certificates.")),
-        );
-    }
+    found
+        .extend(lacks_revocations(own.certificates.as_ref().and_then(|all| all.revoked), most_revoked(rows)));
     let alike = answers(rows).filter(|one| one.is_replica == own.is_replica);
     found.extend(tenant::disagreement(own, alike).map(|text| Kind::TenantRulesDiffer.with(text)));
     found
+}
+
+/// The length of the longest revocation list that a member or a replica uses.
+pub(super) fn most_revoked(rows: &[Row]) -> u64 {
+    let of_replicas = answers(rows).flat_map(|one| &one.replicas).filter_map(|one| one.revoked);
+    answers(rows).filter_map(|one| one.certificates.as_ref()?.revoked).chain(of_replicas).max().unwrap_or(0)
+}
+
+pub(super) fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
+    let count = count.filter(|count| *count < most)?;
+    Some(Kind::RevocationsDiffer.advise(format!("It rejects only {count} of {most} revoked certificates.")))
+}
+
+/// Whether the leader encrypts its backups. None if it writes none, or runs a release up to 0.5.0.
+pub(super) fn encryption(rows: &[Row]) -> Option<String> {
+    let encrypts = |one: &OverviewResponse| one.backup.as_ref()?.is_encrypted;
+    let lacking = rows.iter().filter(|row| row.said.as_ref().is_ok_and(|own| encrypts(own) == Some(false)));
+    let lacking = Vec::from_iter(lacking.map(|row| row.name.as_str())).join(" or ");
+    Some(match encrypts(leader(rows)?.1)? {
+        true if lacking.is_empty() => "encrypted".to_owned(),
+        true => format!("encrypted, but not when {lacking} leads (--backup-key-file)"),
+        false => "not encrypted (--backup-key-file)".to_owned(),
+    })
 }
 
 /// etcd and releases up to 0.4.0 list no problems. The serious ones follow from their figures, and their other sentences stay
@@ -133,6 +153,30 @@ fn of_earlier(own: &OverviewResponse) -> Vec<Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backups_are_called_encrypted_only_as_far_as_members_report_it() {
+        let row = |(member_id, is_encrypted)| Row {
+            name: format!("m{member_id}"),
+            endpoint: String::new(),
+            absence: None,
+            listed: Default::default(),
+            said: Ok(OverviewResponse {
+                header: Some(api::etcdserverpb::ResponseHeader { member_id, ..Default::default() }),
+                leader: 1,
+                backup: Some(api::cairnpb::Backup { is_encrypted, ..Default::default() }),
+                ..Default::default()
+            }),
+        };
+        for (leader, follower, expected) in [
+            (None, Some(false), None),
+            (Some(true), None, Some("encrypted")),
+            (Some(true), Some(false), Some("encrypted, but not when m2 leads (--backup-key-file)")),
+            (Some(false), Some(true), Some("not encrypted (--backup-key-file)")),
+        ] {
+            assert_eq!(encryption(&[(1, leader), (2, follower)].map(row)).as_deref(), expected);
+        }
+    }
 
     #[test]
     fn an_earlier_release_is_judged_by_its_figures_and_keeps_its_sentences() {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use api::cairnpb::{OverviewResponse, Replica};
+use api::cairnpb::{OverviewResponse, Problem, Replica};
+use api::problems::Kind;
 
 use crate::base::sheet::{self, Sheet};
 
@@ -83,18 +84,20 @@ impl<'a> Tree<'a> {
         Some(table).filter(|table| !table.rows.is_empty())
     }
 
-    /// The names of the replicas that are not current and have not reported themselves, each with a sentence.
-    pub(super) fn problems(&self) -> impl Iterator<Item = (&'a str, String)> {
-        let late = self
-            .replicas
-            .values()
-            .filter(|replica| !replica.is_current && !self.members.contains_key(&replica.id));
-        late.map(|replica| {
-            let sentence = match replica.applied_index == 0 && replica.silence < SILENT {
-                true => "This replica is fetching its data.".to_owned(),
-                false => format!("This replica is stopped, cut off or behind, by {}.", lag(replica)),
-            };
-            (replica.name.as_str(), sentence)
+    pub(super) fn reports(&self) -> impl Iterator<Item = &'a Replica> {
+        self.replicas.values().copied()
+    }
+
+    /// The problems of the replicas that have not responded themselves, each with the replica's name.
+    pub(super) fn problems(&self) -> impl Iterator<Item = (&'a str, Problem)> {
+        self.reports().filter(|replica| !self.members.contains_key(&replica.id)).flat_map(|replica| {
+            let late =
+                (!replica.is_current).then(|| match replica.applied_index == 0 && replica.silence < SILENT {
+                    true => "This replica is fetching its data.".to_owned(),
+                    false => format!("This replica is stopped, cut off or behind, by {}.", lag(replica)),
+                });
+            let late = late.map(|text| Kind::ReplicaBehind.with(text));
+            late.into_iter().chain(replica.problems.clone()).map(|one| (replica.name.as_str(), one))
         })
     }
 }

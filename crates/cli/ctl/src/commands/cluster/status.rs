@@ -8,9 +8,9 @@ use go::json_string;
 use when::Time;
 
 use super::budget::Budgets;
-use super::problems::{answers, leader};
+use super::problems::{answers, encryption, leader};
 use super::replicas::Tree;
-use super::tenant;
+use super::{standbys, tenant};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::{self, Format, text};
@@ -32,11 +32,14 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     // A missing permission is an error of the command, not the silence of every member.
     let first = cluster.link().overview().await.map_err(failure)?;
     let Census { members, replicas, names_member, findings } = &survey.census;
+    let mut rows = [&members[..], replicas].concat();
+    let untested = standbys::examine(&cluster.settings, &mut rows).await;
+    let (members, replicas) = rows.split_at(members.len());
     let (mut asked, beside) = match names_member {
-        true => (members.clone(), &replicas[..]),
+        true => (members.to_vec(), replicas),
         // The members' client ports may be closed to the site of a replica.
-        false if members.iter().all(|row| row.absence.is_some()) => (replicas.clone(), &[][..]),
-        false => (replicas.clone(), &members[..]),
+        false if members.iter().all(|row| row.absence.is_some()) => (replicas.to_vec(), &[][..]),
+        false => (replicas.to_vec(), members),
     };
     let outage = outage(&cluster, &first, &asked).await;
     if cluster.output.format == Format::Json {
@@ -53,6 +56,9 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
         if let Some(replicas) = Tree::new(answers(&all)).table() {
             text("\n")?;
             replicas.show(&cluster.output, String::new)?;
+        }
+        if let Some(note) = untested {
+            text(&format!("Standbys with {note}\n"))?;
         }
         if !names_member {
             text(&members_behind(members))?;
@@ -273,7 +279,7 @@ fn round_trips(asked: &[Row], is_terminal: bool) -> String {
 /// The state of the backups, which only a leader that runs Cairn knows.
 fn backups(asked: &[Row]) -> String {
     let Some((name, leader)) = leader(asked) else { return "\n".to_owned() };
-    match &leader.backup {
+    let state = match &leader.backup {
         None if is_etcd(leader) => {
             format!("\nBackups: none are written, because the leader {name} runs etcd\n")
         }
@@ -283,7 +289,8 @@ fn backups(asked: &[Row]) -> String {
         None => "\nBackups: none are scheduled (--backup-url)\n".to_owned(),
         Some(backup) if backup.time == 0 => "\nBackups: this leader has written none yet\n".to_owned(),
         Some(backup) => restorable(backup),
-    }
+    };
+    state + &encryption(asked).map(|words| format!("  {words}\n")).unwrap_or_default()
 }
 
 /// What can be restored, and whether a drill has proved it. A leader of an earlier release reports only the end of the range.
@@ -439,6 +446,7 @@ mod tests {
             oldest_time: 1,
             oldest_revision: 11_345_678,
             drill_time: time,
+            is_encrypted: Some(false),
             ..Backup::default()
         };
         let member = |id: u64| Row {

@@ -1,0 +1,111 @@
+//! The problems that a replica reports to its source. They travel with its lag, so `status` has them from any member, without a
+//! connection to the replica.
+//!
+//! A *standby* is a replica that could be promoted, since other machines can use its peer URL.
+
+use api::cairnpb::{Problem, Replica};
+use api::problems::{Kind, Severity};
+use apply::Cluster;
+use duties::DutySettings;
+
+use super::checks::is_local;
+use crate::member::Member;
+
+/// Sets the problems and the number of revoked certificates in the next reports.
+pub fn report(member: &Member, mut problems: Vec<Problem>, revoked: Option<u64>) {
+    let Some(follower) = &member.replication.follower else { return };
+    let is_standby = is_standby(&member.config().duties, &member.cluster());
+    for problem in &mut problems {
+        // The cluster loses no safeguard with a read replica, and any replica may have a cheap or temporary disk.
+        if !is_standby || problem.is(Kind::DiskSlow) || problem.is(Kind::NoVolume) {
+            Severity::Warning.name().clone_into(&mut problem.severity);
+        }
+    }
+    *follower.condition.lock() = Replica { problems, revoked, is_standby, ..Replica::default() };
+}
+
+/// A text for each setting that makes this standby unusable.
+pub fn mistakes(member: &Member) -> Vec<String> {
+    let cluster = member.cluster();
+    let is_current = member.replication.upstream().is_some_and(|upstream| upstream.is_current(member.now()));
+    // A former member is in its own member list until it has caught up with the move.
+    match is_current && cluster.lineage.fence.is_none() {
+        true => compare(&member.config().duties, &cluster),
+        false => Vec::new(),
+    }
+}
+
+fn are_local(urls: &[String]) -> bool {
+    urls.iter().all(|url| is_local(url))
+}
+
+fn is_standby(own: &DutySettings, cluster: &Cluster) -> bool {
+    let is_one_machine =
+        are_local(&own.client_urls) && cluster.members.values().all(|one| are_local(&one.peer_urls));
+    !are_local(&own.peer_urls) || is_one_machine
+}
+
+fn compare(own: &DutySettings, cluster: &Cluster) -> Vec<String> {
+    if !is_standby(own, cluster) {
+        return Vec::new();
+    }
+    // The default URLs mean another process on each machine.
+    let meet = |some: &[String], others: &[String]| {
+        some.iter().any(|url| others.contains(url) && !url.contains("//localhost:"))
+    };
+    let members = || cluster.members.values();
+    // A URL that all members or several have may be that of a load balancer.
+    let owners = Vec::from_iter(members().filter(|one| meet(&one.client_urls, &own.client_urls)));
+    let taken = [
+        ("name", members().find(|one| one.name == own.name)),
+        ("initial-advertise-peer-urls", members().find(|one| meet(&one.peer_urls, &own.peer_urls))),
+        (
+            "advertise-client-urls",
+            owners.first().copied().filter(|_| owners.len() == 1 && members().len() > 1),
+        ),
+    ];
+    let mut found = Vec::from_iter(taken.into_iter().filter_map(|(flag, owner)| {
+        Some(format!("This standby has the --{flag} of member {}. Restart it with its own.", owner?.name))
+    }));
+    if are_local(&own.client_urls) && !members().any(|one| are_local(&one.client_urls)) {
+        found.push(
+            "This standby advertises only a loopback address to clients. Set its --advertise-client-urls."
+                .to_owned(),
+        );
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// From a name, the host for peers and the host for clients.
+    fn process(words: &str) -> apply::Member {
+        let words = Vec::from_iter(words.split(' '));
+        let [peer_urls, client_urls] = [1, 2].map(|at| vec![format!("http://{}:{at}", words[at])]);
+        apply::Member { name: words[0].to_owned(), peer_urls, client_urls, ..Default::default() }
+    }
+
+    #[test]
+    fn only_a_standby_needs_a_name_and_urls_of_its_own() {
+        for (members, own, expected) in [
+            ("a a a,b b b", "s s s", &[][..]),
+            ("a a a,b b b", "a a s", &["--name of member a", "peer-urls of member a"]),
+            ("a a a,b b b", "s s b", &["client-urls of member b"]),
+            ("a a a,b b b", "s s localhost", &["loopback"]),
+            ("a a a,b b b", "a 127.0.0.1 localhost", &[]),
+            ("a a balancer,b b balancer", "s s balancer", &[]),
+            ("a a balancer", "s s balancer", &[]),
+            ("a localhost localhost", "s localhost localhost", &[]),
+            ("a a localhost,b b localhost", "s s localhost", &[]),
+        ] {
+            let members = (1..).zip(members.split(',').map(process)).collect();
+            let apply::Member { name, peer_urls, client_urls, .. } = process(own);
+            let settings = DutySettings { name, peer_urls, client_urls, ..Default::default() };
+            let found = compare(&settings, &Cluster { members, ..Cluster::default() });
+            assert_eq!(found.len(), expected.len(), "{own}: {found:?}");
+            assert!(found.iter().zip(expected).all(|(text, part)| text.contains(part)), "{own}: {found:?}");
+        }
+    }
+}
