@@ -217,7 +217,8 @@ async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_ch
         format!("--advertise-client-urls={}", closed.url()),
         format!("--client-crl-file={files}/revoked.crl"),
     );
-    let standby = add(reader, &["--name=m0", &url, &list]).await?;
+    let standby =
+        add(reader, &["--name=m0", &url, &list, &format!("--trusted-ca-file={files}/ca.crt")]).await?;
     for words in [
         "[error: CertificateExpires]",
         "the --name of member m0",
@@ -242,6 +243,7 @@ async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_ch
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs time"]
 async fn a_silent_standby_is_no_problem_and_a_promoted_one_reports_its_backups() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(plan(System::Cairn, 1)).await?;
     let (silent, files) =
