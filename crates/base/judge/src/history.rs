@@ -90,9 +90,9 @@ impl<'a> Operation<'a> {
 
     /// True if it goes through the log.
     pub(crate) fn is_write(&self) -> bool {
-        let appends = |part: &Value<'_>| matches!(part.list(), Some([Value::Keyword("append"), ..]));
+        let writes = |part: &Value<'_>| matches!(part.list(), Some([Value::Keyword("append" | "w"), ..]));
         match self.function {
-            "txn" => self.input.list().is_some_and(|parts| parts.iter().any(appends)),
+            "txn" => self.input.list().is_some_and(|parts| parts.iter().any(writes)),
             "read" | "final-read" | "leader" | "observe" | "watch" | "renew" => false,
             _ => true,
         }

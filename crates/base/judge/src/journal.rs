@@ -5,9 +5,13 @@
 //! | `:setup` | a map of the settings |
 //! | `:fault` | `{:name :target :begun :error}`, written when the fault ends |
 //! | `:exit` | `{:node :status :log}` of a server that exited by itself |
+//! | `:allowed-exit` | the same with `:cause`, of a member that was damaged, removed or joining |
+//! | `:damage` | a sentence about a changed file |
 //! | `:doubt`, `:note` | a sentence; a doubt rules out a passing verdict |
 //! | `:stop` | nil: the clients stop |
 //! | `:end` | the number of lines of each workload, as a map |
+
+use std::collections::BTreeMap;
 
 use crate::edn::Value;
 use crate::{Workload, history};
@@ -32,10 +36,12 @@ pub struct Journal {
     pub faults: Vec<String>,
     /// The mistakes that the clients made on purpose.
     pub planted: Vec<String>,
-    /// All attempts to inject a fault.
+    /// All attempts to inject a fault, by their beginning.
     pub injections: Vec<Injection>,
     /// Servers that exited by themselves.
     pub exits: Vec<Exit>,
+    /// The number of exits that do not affect the verdict, by their cause.
+    pub allowed_exits: BTreeMap<String, u64>,
     /// Remarks that do not affect the verdict.
     pub notes: Vec<String>,
     /// When the clients stopped.
@@ -79,6 +85,7 @@ impl Journal {
         if let Some(at) = history::lines(text).position(|line| journal.add(line).is_none()) {
             journal.doubts.push(format!("{JOURNAL}: line {} is invalid", at + 1));
         }
+        journal.injections.sort_by_key(|injection| injection.begun);
         journal
     }
 
@@ -112,6 +119,8 @@ impl Journal {
                 status: value.take("status").text()?,
                 log: value.take("log").text()?,
             }),
+            "allowed-exit" => *self.allowed_exits.entry(value.take("cause").text()?).or_default() += 1,
+            "damage" => {}
             "doubt" => self.doubts.push(value.text()?),
             "note" => self.notes.push(value.text()?),
             "stop" => self.stopped = time,

@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | `registers/`, `locks/`, `elections/` | operations for which an order is searched | `models`, `observers` |
 //! | `appends/` | transactions on lists | `lists` |
+//! | `transactions/` | transactions that read and overwrite keys | `transactions` |
 //! | `watches/`, `kubernetes/` | writes, reads and watches with revisions | `revisions` |
 //! | `set/` | elements that are added and never removed | `set` |
 //! | `leases/` | keys with leases | `leases` |
@@ -32,6 +33,7 @@ mod set;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod transactions;
 mod verdict;
 mod workload;
 

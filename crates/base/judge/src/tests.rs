@@ -86,6 +86,29 @@ fn transactions_are_strictly_serializable() {
 }
 
 #[test]
+fn transactions_take_effect_at_their_revisions() {
+    let cases = "txn nil > [[:r 0 [1 4]] [:r 2 nil]] @4; txn [[:r 0 [1 4]] [:w 0 3] [:r 0 [3 9]]] @9 > ok |
+        txn [[:w 0 3] [:r 1 nil]] > ?; txn nil > [[:r 0 [1 4]]] @7; txn nil > [[:r 0 [3 8]]] @9 |
+        txn [[:w 0 3] [:w 1 4]] > ?; txn [[:w 1 5]] @7 > ok; txn nil > [[:r 0 [3 5]] [:r 1 [5 7]]] @7 |
+        ~txn [[:w 0 3]] @6 > ok; txn [[:w 0 4]] @5 > ok; txn nil > [[:r 0 [3 6]]] @6 |
+        txn [[:w 0 3] [:r 0 [1 4]]] @5 > ok | txn-read
+        txn [[:r 0 [3 5]] [:w 0 3]] @5 > ok | txn-read
+        txn [[:w 0 3] [:w 1 4]] > ?; txn nil > [[:r 0 [3 5]] [:r 1 [2 4]]] @5 | txn-read
+        txn [[:w 0 3] [:w 1 4]] > ?; txn nil > [[:r 0 [3 5]] [:r 1 [4 6]]] @6 | txn-read
+        ~txn [[:r 0 [1 4]] [:w 1 3]] @5 > ok; ~txn [[:r 1 [2 4]] [:w 0 4]] @6 > ok | txn-read
+        txn [[:w 0 3]] > !; txn nil > [[:r 0 [3 5]]] @5 | txn-read
+        txn nil > [[:r 0 nil]] @4 | txn-read
+        txn nil > [[:r 0 nil]] @3 | revision-decreased
+        txn nil > [[:r 0 [3 5]]] @5; txn [[:w 0 3]] > ? | revision-decreased
+        txn [[:w 2 3]] @4 > ok | diverged";
+    expect(
+        Workload::Transactions,
+        "txn [[:w 0 1] [:w 1 2]] :revision 4 > ok",
+        &cases.replace('@', ":revision "),
+    );
+}
+
+#[test]
 fn only_the_holder_writes() {
     let cases = "write [10 3] > ok; campaign 4 > 12; write [10 5] > !; read nil > 3; leader nil > 4 |
         campaign 3 > ?; leader nil > 3; observe nil > [[10 1] [10 2] [12 3]] |
@@ -198,6 +221,7 @@ fn a_run_that_shows_too_little_never_passes() {
     ];
     for (old, new, doubt) in [
         ("", "", ""),
+        (":f :stop", r#":f :allowed-exit :value {:node "m1" :cause "damaged"}"#, ""),
         (files[1].1, "", "were not compared"),
         (":ok, :process 1,", ":fail, :process 1,", "too little succeeded"),
         (":begun 1", ":begun 1 :error \"no leader\"", "no chosen fault"),

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::findings::Findings;
 use crate::history::{self, Operation, Outcome};
 use crate::{Finding, JOURNAL, Journal, MEMBERS, NodeTraffic, SECOND, Traffic, Workload};
-use crate::{leases, lists, members, models, observers, revisions, set};
+use crate::{leases, lists, members, models, observers, revisions, set, transactions};
 
 /// The result of a run. Its number is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -236,6 +236,7 @@ pub(crate) fn check(
                 u64::from(!operations.iter().any(|one| one.function == "final-read" && one.is_ok()));
             set::check(operations, findings)
         }
+        Workload::Transactions => transactions::check(operations, findings),
         Workload::Leases => leases::check(operations, findings),
     }
 }

@@ -12,11 +12,12 @@ pub enum Workload {
     Set,
     Leases,
     Kubernetes,
+    Transactions,
 }
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Registers,
         Self::Appends,
         Self::Locks,
@@ -25,6 +26,7 @@ impl Workload {
         Self::Set,
         Self::Leases,
         Self::Kubernetes,
+        Self::Transactions,
     ];
 
     /// Its name in `--workloads`, and that of its directory.
@@ -38,6 +40,7 @@ impl Workload {
             Self::Set => "set",
             Self::Leases => "leases",
             Self::Kubernetes => "kubernetes",
+            Self::Transactions => "transactions",
         }
     }
 

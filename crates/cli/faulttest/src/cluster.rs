@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api::etcdserverpb::StatusRequest;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 use judge::edn::string;
 use rig::{Links, Member, Port, Process, Signal};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::run::Run;
 use crate::{Options, child, progress};
@@ -60,7 +60,34 @@ impl Server {
     }
 }
 
+/// Where a server is in a change of members. Only a regular one must never exit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    Regular,
+    /// Its removal has been requested.
+    Removed,
+    Damaged,
+    /// It is stopped, and nothing starts it.
+    Retired,
+    /// It has not served yet, and exits if it reaches no other member.
+    Joining,
+}
+
+impl Standing {
+    /// Why a server with this log was allowed to exit. etcd panics to refuse something, but a panic of Cairn is a bug.
+    fn excuse(self, log: &[String]) -> Option<&'static str> {
+        match self {
+            Self::Regular | Self::Retired => None,
+            Self::Damaged => Some("damaged"),
+            _ if log.iter().any(|line| line.contains("panic") && line.contains(".rs:")) => None,
+            Self::Removed => Some("removed"),
+            Self::Joining => Some("joining"),
+        }
+    }
+}
+
 struct Node {
+    standing: Cell<Standing>,
     process: RefCell<Option<Process>>,
     settings: RefCell<Member>,
     id: Cell<u64>,
@@ -117,7 +144,12 @@ impl Cluster {
             all.push(member);
         }
         Member::found(&mut all[..members]);
-        let node = |member: Member| Node { process: None.into(), settings: member.into(), id: 0.into() };
+        let node = |member: Member| Node {
+            standing: Standing::Regular.into(),
+            process: None.into(),
+            settings: member.into(),
+            id: 0.into(),
+        };
         Ok(Self { nodes: all.into_iter().map(node).collect(), servers, members, links, data })
     }
 
@@ -162,9 +194,36 @@ impl Cluster {
         self.links.identify(id, index);
     }
 
-    /// Whether another member runs the same binary. Otherwise its removal could raise the cluster's version above its own.
-    pub(crate) fn is_replaceable(&self, index: usize) -> bool {
-        (0..self.members).any(|other| other != index && self.server(other).path == self.server(index).path)
+    pub(crate) fn directory(&self, index: usize) -> PathBuf {
+        self.nodes[index].settings.borrow().directory.clone()
+    }
+
+    /// The members that no change concerns. There is always one.
+    pub(crate) fn regular(&self) -> Vec<usize> {
+        (0..self.members).filter(|&index| self.nodes[index].standing.get() == Standing::Regular).collect()
+    }
+
+    pub(crate) fn is_present(&self, index: usize) -> bool {
+        self.nodes[index].standing.get() != Standing::Retired
+    }
+
+    pub(crate) fn is_running(&self, index: usize) -> bool {
+        self.nodes[index].process.borrow().as_ref().is_some_and(|process| process.ended().is_none())
+    }
+
+    pub(crate) fn set_standing(&self, run: &Run, index: usize, standing: Standing) {
+        self.record_exits(run);
+        self.nodes[index].standing.set(standing);
+        let mut absent = run.hints.absent.borrow_mut();
+        absent.retain(|other| *other != index);
+        absent.extend(matches!(standing, Standing::Retired | Standing::Joining).then_some(index));
+    }
+
+    /// The first `count` members, except the last that runs each binary. Its removal could raise the cluster's version above its own.
+    pub(crate) fn replaceable(&self, members: Vec<usize>, count: usize) -> Vec<usize> {
+        let path = |at: usize| &self.server(members[at]).path;
+        let has_twin = |&at: &usize| (at + 1..members.len()).any(|later| path(later) == path(at));
+        (0..members.len()).filter(has_twin).map(|at| members[at]).take(count).collect()
     }
 
     /// The number of entries after which a leader has certainly dropped the first from its log.
@@ -180,11 +239,11 @@ impl Cluster {
 
     /// Starts all servers, and waits until they have a leader. If one then completes no reads, the report shows that.
     pub(crate) async fn boot(&self, run: &Run) -> Result<()> {
-        self.heal()?;
+        self.revive()?;
         let deadline = Instant::now() + rig::TIMEOUT;
         while self.leader(run).await.is_none() {
-            if let Some((name, status, log)) = self.take_exit() {
-                bail!("{name} did not start ({status}). Its log ends:\n{log}");
+            if let Some((index, status, log)) = self.take_exit() {
+                bail!("{} did not start ({status}). Its log ends:\n{}", self.name(index), excerpt(&log));
             }
             let logs = run.options.directory.join("logs");
             ensure!(Instant::now() < deadline, "the cluster did not become ready; see {}", logs.display());
@@ -193,15 +252,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// Opens all links, resumes paused servers, and starts those that do not run.
-    pub(crate) fn heal(&self) -> Result<()> {
-        self.links.heal();
+    /// Resumes paused servers, and starts those that do not run.
+    pub(crate) fn revive(&self) -> Result<()> {
         for (index, node) in self.nodes.iter().enumerate() {
-            let Server { path, flags, .. } = self.server(index);
-            match &mut *node.process.borrow_mut() {
-                Some(process) => child::signal(process, Signal::CONT)?,
-                stopped => *stopped = Some(child::wrap(node.settings.borrow().launch(path, flags))?.spawn()?),
-            }
+            node.process.borrow().iter().try_for_each(|process| child::signal(process, Signal::CONT))?;
+            self.start(index)?;
+        }
+        Ok(())
+    }
+
+    /// Starts a server, unless it has a process or is retired.
+    pub(crate) fn start(&self, index: usize) -> Result<()> {
+        let (node, Server { path, flags, .. }) = (&self.nodes[index], self.server(index));
+        if self.is_present(index) && node.process.borrow().is_none() {
+            node.process.replace(Some(child::wrap(node.settings.borrow().launch(path, flags))?.spawn()?));
         }
         Ok(())
     }
@@ -210,11 +274,11 @@ impl Cluster {
         self.nodes.iter().any(|node| node.process.borrow().is_none())
     }
 
+    /// Fails if none of these servers is running.
     pub(crate) fn signal(&self, indexes: &[usize], signal: Signal) -> Result<()> {
+        ensure!(indexes.iter().any(|&index| self.is_running(index)), "the server was not running");
         indexes.iter().try_for_each(|&index| {
-            let process = self.nodes[index].process.borrow();
-            let running = process.as_ref().filter(|process| process.ended().is_none());
-            child::signal(running.context("the server was not running")?, signal)
+            self.nodes[index].process.borrow().iter().try_for_each(|process| child::signal(process, signal))
         })
     }
 
@@ -226,28 +290,57 @@ impl Cluster {
         result
     }
 
-    /// Prepares a killed member to join with a new ID and without data.
+    /// Kills a member if it runs, and keeps it stopped.
+    pub(crate) fn retire(&self, run: &Run, index: usize) {
+        let _ = self.kill(run, &[index]);
+        self.set_standing(run, index, Standing::Retired);
+    }
+
+    /// Prepares a retired member to join with a new ID and without data.
     pub(crate) fn wipe(&self, index: usize, id: u64) -> Result<()> {
         self.identify(index, id);
+        let members = self.regular().into_iter().chain([index]);
+        let members = Vec::from_iter(members.map(|one| format!("{}={}", self.name(one), self.peer_url(one))));
         let mut settings = self.nodes[index].settings.borrow_mut();
+        settings.founders = members.join(",");
         settings.state = "existing";
         Ok(std::fs::remove_dir_all(&settings.directory)?)
     }
 
-    /// The name, the status and the last log lines of a server that has exited by itself.
-    fn take_exit(&self) -> Option<(String, String, String)> {
+    /// The index, the status and the log of a server that has exited by itself.
+    fn take_exit(&self) -> Option<(usize, String, Vec<String>)> {
         self.nodes.iter().enumerate().find_map(|(index, node)| {
             let process = node.process.borrow_mut().take_if(|process| process.ended().is_some())?;
-            Some((self.name(index), process.ended()?.to_string(), excerpt(&process.log())))
+            Some((index, process.ended()?.to_string(), process.log()))
         })
     }
 
     pub(crate) fn record_exits(&self, run: &Run) {
-        while let Some((name, status, log)) = self.take_exit() {
-            progress(&format!("{name} exited by itself ({status})"));
-            let [name, status, log] = [name, status, log].map(|text| string(&text));
-            run.recorder.journal("exit", &format!("{{:node {name}, :status {status}, :log {log}}}"));
+        while let Some((index, status, log)) = self.take_exit() {
+            let name = self.name(index);
+            let cause = self.nodes[index].standing.get().excuse(&log);
+            let [node, code, log] = [&name, &status, &excerpt(&log)].map(|text| string(text));
+            let exit = format!(":node {node}, :status {code}, :log {log}");
+            if let Some(cause) = cause {
+                run.recorder.journal("allowed-exit", &format!("{{:cause {}, {exit}}}", string(cause)));
+            } else {
+                progress(&format!("{name} exited by itself ({status})"));
+                run.recorder.journal("exit", &format!("{{{exit}}}"));
+            }
         }
+    }
+
+    /// The first member that claims to lead. During a fault, another one may have deposed it.
+    pub(crate) async fn claimant(&self, run: &Run) -> Option<usize> {
+        let claim = async |index| loop {
+            let status = async { run.connect(index).await?.ask(StatusRequest {}).await }.await;
+            if status.is_ok_and(|status| status.leader == self.id(index)) {
+                return index;
+            }
+            sleep(HEARTBEAT).await;
+        };
+        let claims = select_all((0..self.members).map(|index| Box::pin(claim(index))));
+        timeout(2 * run.limit(), claims).await.ok().map(|(index, ..)| index)
     }
 
     /// The leader, if all members agree on it and all servers respond.

@@ -1,4 +1,4 @@
-//! Records each member's revision and hash at the end of a run.
+//! Records each member's revision and hash at the end of a run, and those of damaged members before they are replaced.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -8,9 +8,9 @@ use judge::MEMBERS;
 use judge::edn::vector;
 
 use crate::requests::{get, put, revision};
-use crate::run::{Connection, LONG_LIMIT};
+use crate::run::{Connection, LONG_LIMIT, Run};
 use crate::worker::Undone::Failed;
-use crate::worker::{Worker, done};
+use crate::worker::{PROCESSES, Worker, done};
 
 /// A compaction between two requests makes their hashes incomparable.
 const ATTEMPTS: usize = 3;
@@ -38,6 +38,11 @@ pub(crate) async fn compare(worker: &mut Worker) {
         run.recorder.note("With one endpoint, members cannot be compared with each other.");
     }
     obstacles.iter().for_each(|sentence| run.recorder.note(sentence));
+}
+
+/// Compares some members once, as far as they respond.
+pub(crate) async fn sample(run: &Rc<Run>, members: &[usize]) {
+    let _ = attempt(&mut Worker::new(run, PROCESSES - 2, None), members).await;
 }
 
 async fn attempt(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {

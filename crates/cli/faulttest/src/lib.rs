@@ -11,7 +11,7 @@
 //! | `run`, `recorder` | what the clients share, and the files that they write |
 //! | `worker`, `workloads/`, `requests` | the clients |
 //! | `cluster`, `child` | the servers of the run |
-//! | `schedule`, `nemesis` | which faults come when, and how each is injected |
+//! | `schedule`, `nemesis/` | which faults come when, and how each is injected |
 //! | `comparison` | the members' revisions and hashes at the end |
 //! | `summary`, `report/` | the result on the terminal, and `report.html` |
 

@@ -1,27 +1,32 @@
-//! Injects the faults of the schedule, one at a time, and compacts beside them.
+//! Injects the faults of the schedule, and compacts beside them.
 //!
 //! A fault counts only if its effect was seen: a running process got the signal, a link obstructed traffic, or the server
-//! confirmed the request. The next one begins when all servers answer again.
+//! confirmed the request. The next group of faults begins when all servers answer again.
+//!
+//! Within a group, each [`Layer`] has one fault at a time, and healing it leaves the other layers as they are. Faults of processes and
+//! of the network end by the clock, so a change of members can wait for them.
+
+mod damage;
+mod membership;
+mod targets;
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use api::UnaryRequest;
-use api::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest,
-    MoveLeaderRequest, StatusRequest,
-};
-use futures_util::future::join_all;
+use api::etcdserverpb::{CompactionRequest, DefragmentRequest, MoveLeaderRequest, StatusRequest};
+use futures_util::future::{join_all, try_join_all};
 use judge::edn::string;
 use rig::{Link, Random, Signal};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, HEARTBEAT};
 use crate::requests::{delete, put, revision};
 use crate::run::{LIMIT, LONG_LIMIT, Run};
-use crate::schedule::{Fault, Turn, turns};
+use crate::schedule::{Fault, Layer, Turn, groups};
 use crate::{progress, workloads};
 
 /// The time in which a healed cluster must serve again.
@@ -30,12 +35,18 @@ const RECOVERY: Duration = Duration::from_secs(40);
 const MISSED_WRITES: u64 = 50;
 /// The time that a cluster gets to serve at both ends of a cut link.
 const DETOUR: Duration = Duration::from_secs(6);
+/// About the time that a change of members needs besides its length.
+const CHANGE: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Nemesis<'a> {
     run: &'a Rc<Run>,
     cluster: &'a Cluster,
     may_compact: Cell<bool>,
+    /// The fault that is in force holds the lock of its layer.
+    layers: [Mutex<()>; 3],
+    /// When the last fault ended.
+    healed: Cell<Instant>,
 }
 
 impl<'a> Nemesis<'a> {
@@ -44,41 +55,118 @@ impl<'a> Nemesis<'a> {
     /// # Errors
     /// The cluster does not recover.
     pub(crate) async fn run(run: &'a Rc<Run>, cluster: &'a Cluster) -> Result<()> {
-        let nemesis = Self { run, cluster, may_compact: true.into() };
+        let nemesis = Self {
+            run,
+            cluster,
+            may_compact: true.into(),
+            layers: Default::default(),
+            healed: Instant::now().into(),
+        };
         tokio::try_join!(nemesis.follow_schedule(), nemesis.keep_compacting())?;
         nemesis.recover().await.map(drop)
     }
 
     async fn follow_schedule(&self) -> Result<()> {
-        let Self { run, cluster, .. } = self;
+        let run = self.run;
         // A member that is cut off is sure to have stale data.
         let first = run.options.plants("serializable").then_some(Fault::Partition);
-        for turn in turns(&run.options.faults, run.options.seed, first) {
-            let turn = Turn { calm: self.stretch(turn.calm), length: self.stretch(turn.length), ..turn };
-            run.rest(turn.calm / 2).await;
-            // Watches on a lagging member survive its snapshot only if their history is kept.
-            self.may_compact.set(turn.fault != Fault::Snapshot);
+        for mut group in groups(&run.options.faults, run.options.seed, first) {
+            for turn in &mut group {
+                (turn.delay, turn.length) = (self.stretch(turn.delay), self.stretch(turn.length));
+            }
+            let calm = std::mem::take(&mut group[0].delay);
+            run.rest(calm / 2).await;
+            // Watches on a lagging member survive its snapshot only if their history is kept, and hashes need one compacted revision.
+            let needs_history =
+                |turn: &Turn| matches!(turn.fault, Fault::Snapshot | Fault::Bitflip | Fault::Truncate);
+            self.may_compact.set(!group.iter().any(needs_history));
             run.hints.turn.update(|number| number + 1);
-            run.rest(turn.calm / 2).await;
+            run.rest(calm / 2).await;
             let leader = self.recover().await?;
-            // The clients need time to see what the last fault has done.
-            if run.is_stopped() || run.recorder.now() + turn.length + LIMIT / 2 > run.options.length {
+            if run.is_stopped() {
                 break;
             }
-            let mut random = Random::new(turn.seed);
-            let targets = self.targets(turn.fault, leader, &mut random);
-            let names = targets.iter().map(|&index| cluster.name(index)).collect::<Vec<_>>().join(" ");
-            let target = if targets == [leader] { format!("{names} (leader)") } else { names };
-            let begun = run.recorder.now();
-            progress(&format!("{:5.1} s  {} {target}", begun.as_secs_f64(), turn.fault.name()));
-            let result = self.inject(turn, leader, &targets, random).await;
-            run.hints.is_held.set(false);
-            cluster.heal()?;
-            self.record(turn.fault, &target, begun, result);
-            self.recover().await.with_context(|| format!("after {} {target}", turn.fault.name()))?;
+            // In this order, a busy machine still begins a fault that is due before it heals the first.
+            let turns = group.iter().enumerate().rev();
+            let turns =
+                turns.map(|(at, turn)| self.take_turn(*turn, (at == 0).then_some(leader), group.len() == 1));
+            let injected = Vec::from_iter(try_join_all(turns).await?.into_iter().rev().flatten()).join(", ");
+            self.recover().await.with_context(|| format!("after {injected}"))?;
         }
         self.may_compact.set(true);
         Ok(())
+    }
+
+    /// Injects, heals and records a fault if there is time for it, and returns its description. Only the first of a group has a `leader`.
+    async fn take_turn(
+        &self,
+        turn: Turn,
+        mut leader: Option<usize>,
+        is_alone: bool,
+    ) -> Result<Option<String>> {
+        let Self { run, cluster, .. } = self;
+        let (fault, name) = (turn.fault, turn.fault.name());
+        let layer = fault.layer().expect("it has a turn");
+        if leader.is_none() {
+            run.rest(turn.delay).await;
+        }
+        let _in_force = self.layers[layer as usize].lock().await;
+        if leader.is_none() {
+            // A recovery that has only just begun gets some way.
+            sleep((turn.length / 5).saturating_sub(self.healed.get().elapsed())).await;
+            if matches!(fault, Fault::KillLeader | Fault::PauseLeader | Fault::PartitionLeader) {
+                leader = cluster.claimant(run).await;
+            }
+        }
+        // The clients need time to see what the last fault has done.
+        let margin = if matches!(fault, Fault::Resize | Fault::Bitflip | Fault::Truncate) {
+            CHANGE
+        } else {
+            LIMIT / 2
+        };
+        let begun = run.recorder.now();
+        if run.is_stopped() || begun + turn.length + margin > run.options.length {
+            return Ok(None);
+        }
+        let mut random = Random::new(turn.seed);
+        let mut target = String::new();
+        let result = async {
+            let targets = self.targets(fault, leader, is_alone, &mut random)?;
+            target = Vec::from_iter(targets.iter().map(|&index| cluster.name(index))).join(" ");
+            target += if targets == leader.as_slice() { " (leader)" } else { "" };
+            self.print(&format!("{name} {target}"));
+            self.inject(turn, leader, &targets, random).await
+        }
+        .await;
+        match layer {
+            Layer::Processes => {
+                run.hints.is_held.set(false);
+                cluster.revive()?;
+            }
+            Layer::Network => cluster.links.heal(),
+            Layer::Members if cluster.regular().len() < cluster.members => {
+                self.record(fault, &target, begun, Ok(()));
+                return result.map(|()| None).with_context(|| format!("during {name} {target}"));
+            }
+            Layer::Members => {}
+        }
+        self.healed.set(Instant::now());
+        if let Err(error) = &result {
+            self.print(&format!("  {name} hit nobody: {error:#}"));
+        }
+        self.record(fault, &target, begun, result);
+        Ok(Some(format!("{name} {target}")))
+    }
+
+    /// Whether a fault is in force that can hold up a change of members.
+    fn is_disturbed(&self) -> bool {
+        [Layer::Processes, Layer::Network]
+            .iter()
+            .any(|layer| self.layers[*layer as usize].try_lock().is_err())
+    }
+
+    fn print(&self, text: &str) {
+        progress(&format!("{:5.1} s  {text}", self.run.recorder.now().as_secs_f64()));
     }
 
     /// Lengthens a time as much as the distance has lengthened the election timeout.
@@ -106,7 +194,7 @@ impl<'a> Nemesis<'a> {
             if self.cluster.has_stopped_server() {
                 restarts += 1;
                 ensure!(restarts <= 2, "a server exits again after each restart");
-                self.cluster.heal()?;
+                self.cluster.revive()?;
             }
             if !self.run.probe().await.contains(&false)
                 && let Some(leader) = self.cluster.leader(self.run).await
@@ -119,28 +207,21 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    fn targets(&self, fault: Fault, leader: usize, random: &mut Random) -> Vec<usize> {
-        let members = self.cluster.members;
-        let first = random.below(members);
-        let mut candidates = (first..members).chain(0..first);
-        match fault {
-            Fault::KillAll | Fault::PauseAll => (0..self.cluster.size()).collect(),
-            Fault::KillLeader | Fault::PauseLeader | Fault::PartitionLeader => vec![leader],
-            Fault::Bridge | Fault::Snapshot | Fault::Transfer => {
-                Vec::from_iter(candidates.find(|index| *index != leader))
-            }
-            Fault::Link => [leader].into_iter().chain(candidates.find(|index| *index != leader)).collect(),
-            Fault::Replace => Vec::from_iter(candidates.find(|index| self.cluster.is_replaceable(*index))),
-            _ => vec![random.below(self.cluster.size())],
-        }
-    }
-
     /// Returns when the fault is to be healed, or with the reason why it had no effect.
-    async fn inject(&self, turn: Turn, leader: usize, targets: &[usize], mut random: Random) -> Result<()> {
+    async fn inject(
+        &self,
+        turn: Turn,
+        leader: Option<usize>,
+        targets: &[usize],
+        mut random: Random,
+    ) -> Result<()> {
         let Self { run, cluster, .. } = self;
         let links = &cluster.links;
-        let target = *targets.first().context("no member is suitable")?;
-        let others: Vec<usize> = (0..cluster.size()).filter(|other| *other != target).collect();
+        let (target, leader) = (targets[0], leader.context("no member was the leader"));
+        let others: Vec<usize> = (0..cluster.size()).filter(|other| !targets.contains(other)).collect();
+        let cut = |pairs: Vec<_>| {
+            pairs.into_iter().for_each(|(one, other)| links.set_both(one, other, Link::Stalled))
+        };
         let obstructions = links.obstructions();
         match turn.fault {
             Fault::Kill | Fault::KillLeader | Fault::KillAll => {
@@ -175,21 +256,25 @@ impl<'a> Nemesis<'a> {
                 self.hold(turn).await;
                 return Ok(());
             }
-            Fault::Snapshot => return self.leave_behind(target, leader).await,
-            Fault::Compact => unreachable!("compactions are not in the schedule"),
+            Fault::Snapshot => return self.leave_behind(target, leader?).await,
+            Fault::Compact | Fault::Overlap => unreachable!("it has no turn"),
             Fault::Defrag => return self.ask(target, DefragmentRequest {}).await.map(drop),
             Fault::Transfer => {
-                return self.ask(leader, MoveLeaderRequest { target_id: cluster.id(target) }).await.map(drop);
+                return self
+                    .ask(leader?, MoveLeaderRequest { target_id: cluster.id(target) })
+                    .await
+                    .map(drop);
             }
-            Fault::Replace => return self.replace(target).await,
-            Fault::Partition | Fault::PartitionLeader => {
-                links.set_around(target, cluster.size(), Link::Stalled)
+            Fault::Replace => return self.replace(targets).await,
+            Fault::Resize => return self.resize(turn, targets).await,
+            Fault::Bitflip | Fault::Truncate => return self.damage(turn, targets, random).await,
+            Fault::Partition | Fault::PartitionLeader | Fault::Split => {
+                cut(targets::between(targets, &others))
             }
+            Fault::Ring => cut(targets::across_ring(targets)),
             Fault::Bridge => {
                 let (left, right) = others.split_at(others.len() / 2);
-                for &one in left {
-                    right.iter().for_each(|&other| links.set_both(one, other, Link::Stalled));
-                }
+                cut(targets::between(left, right));
             }
             Fault::Link => {
                 links.set_both(target, targets[1], Link::Stalled);
@@ -222,12 +307,16 @@ impl<'a> Nemesis<'a> {
         let writes = &self.run.hints.writes;
         let goal = writes.get() + MISSED_WRITES;
         sleep(turn.length).await;
-        let leaves_one_out =
-            matches!(turn.fault, Fault::Partition | Fault::PartitionLeader | Fault::PauseLeader);
+        let leaves_one_out = matches!(
+            turn.fault,
+            Fault::Partition | Fault::PartitionLeader | Fault::PauseLeader | Fault::Split
+        );
         if leaves_one_out && self.cluster.members >= 3 {
             let deadline =
                 (self.run.recorder.now() + 2 * self.run.limit()).min(self.run.options.length - LIMIT / 2);
-            while writes.get() < goal && self.run.recorder.now() < deadline {
+            // Beside another fault, the others may have no quorum.
+            let is_alone = || self.layers.iter().filter(|layer| layer.try_lock().is_err()).count() == 1;
+            while writes.get() < goal && is_alone() && self.run.recorder.now() < deadline {
                 sleep(POLL).await;
             }
         }
@@ -254,44 +343,6 @@ impl<'a> Nemesis<'a> {
             join_all((0..100).map(|_| self.ask(leader, nothing.clone()))).await;
         }
         Ok(())
-    }
-
-    /// Kills a member, removes it, and adds one with an empty disk at its address.
-    async fn replace(&self, index: usize) -> Result<()> {
-        let Self { run, cluster, .. } = self;
-        let old = cluster.id(index);
-        let urls = vec![cluster.peer_url(index)];
-        cluster.kill(run, &[index])?;
-        let deadline = Instant::now() + RECOVERY;
-        let mut others = (0..cluster.members).filter(|other| *other != index).peekable();
-        let mut new = old;
-        // A request may take effect despite an error, so the member list decides what comes next. Every other member must
-        // know the new one before it starts.
-        while let Some(&other) = others.peek() {
-            let step = async {
-                let list = self.ask(other, MemberListRequest { linearizable: true }).await?;
-                match list.members.iter().find(|member| member.peer_ur_ls == urls) {
-                    Some(member) if member.id != old => return anyhow::Ok(Some(member.id)),
-                    Some(_) => _ = self.ask(other, MemberRemoveRequest { id: old }).await?,
-                    None => {
-                        _ = self
-                            .ask(other, MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: false })
-                            .await?
-                    }
-                }
-                Ok(None)
-            };
-            match step.await {
-                Ok(Some(id)) => {
-                    new = id;
-                    others.next();
-                }
-                _ if Instant::now() < deadline => sleep(POLL).await,
-                Ok(None) => bail!("the member list did not change"),
-                Err(error) => return Err(error),
-            }
-        }
-        cluster.wipe(index, new)
     }
 
     /// Compacts about once a second: at a deletion, or shortly before the current revision.

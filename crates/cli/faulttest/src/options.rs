@@ -18,9 +18,10 @@ Flags after -- go to the servers.
 With --endpoints, it uses your cluster instead: it injects no faults, and removes its keys at the end.
 The exit code is 0 for no violation, 1 for a violation, and 2 for no verdict or an error.
 
-Workloads: registers, appends, locks, elections, watches, set, leases, kubernetes
+Workloads: registers, appends, locks, elections, watches, set, leases, kubernetes, transactions
 Faults: kill, kill-leader, kill-all, kill-defrag, kill-compact, pause, pause-leader, pause-all, partition,
-partition-leader, bridge, link, one-way, slow, snapshot, compact, defrag, transfer, replace";
+partition-leader, bridge, link, one-way, slow, snapshot, compact, defrag, transfer, replace, resize,
+split, ring, bitflip, truncate, overlap";
 
 /// The examples of `--help`.
 pub const EXAMPLES: &str = "  cairn check linearizability
@@ -84,6 +85,8 @@ pub struct Options {
     pub(crate) servers: Vec<PathBuf>,
     pub(crate) server_flags: Vec<String>,
     pub(crate) faults: Vec<Fault>,
+    /// Whether the user has listed them.
+    pub(crate) names_faults: bool,
     pub(crate) seed: u64,
     pub(crate) rate: u32,
     pub(crate) prefix: String,
@@ -126,6 +129,7 @@ impl Options {
             servers,
             server_flags: server_flags.to_vec(),
             faults: faults(flags, members)?,
+            names_faults: flags.is_given("faults") && flags.text("faults") != "all",
             seed,
             rate: match (flags.is_given("rate"), is_external) {
                 (true, _) => number("rate", 50..=10_000)? as u32,
@@ -228,6 +232,10 @@ fn faults(flags: &Flags, members: usize) -> Result<Vec<Fault>> {
         None => Fault::ALL.map(|(fault, _)| fault).into(),
     };
     faults.retain(|fault| fault.min_members() <= members);
+    ensure!(
+        !faults.contains(&Fault::Overlap) || faults.iter().any(|fault| fault.can_follow()),
+        "overlap needs a fault that can begin during another, such as kill or partition"
+    );
     Ok(faults)
 }
 
@@ -273,6 +281,8 @@ mod tests {
             ("--endpoints x -- --pre-vote", "-- --pre-vote"),
             ("--history d --seconds 5", "--history d --workloads set"),
             ("--members 1 --faults bridge", "--members 1"),
+            ("--faults ring", "--faults ring --members 5"),
+            ("--faults overlap,compact", "--faults overlap,kill"),
             ("--members 2 --faults link", "--faults link"),
             ("--members 1 --server a --server b", "--server a --server b"),
             ("--workloads sets", "--workloads all"),

@@ -5,14 +5,14 @@ mod charts;
 use judge::{Finding, Injection, Judgment, seconds};
 
 use crate::schedule::Fault;
-use crate::summary::{counted, facts, headline, latencies, word};
+use crate::summary::{counted, facts, headline, latencies, overlaps, word};
 
 const STYLE: &str = include_str!("report/style.css");
 
 const NEVER_INJECTED: [&str; 4] = [
     "Loss of unsynced writes, as in a power failure. After SIGKILL, the kernel still writes them.",
     "Clock faults: jumps, drift, and skew between members.",
-    "Disk faults: errors, corruption, and full or slow disks.",
+    "Disk faults: errors, and full or slow disks.",
     "Faults between clients and members, and corrupted messages.",
 ];
 
@@ -108,13 +108,14 @@ fn faults(judgment: &Judgment) -> String {
     let is_scheduled = |fault: &&Injection| fault.name != Fault::Compact.name();
     let scheduled: Vec<&Injection> = journal.injections.iter().filter(is_scheduled).collect();
     let outage = |fault: &Injection| {
-        let next = scheduled.partition_point(|other| other.begun <= fault.begun);
+        let next = scheduled.partition_point(|other| other.begun <= fault.ended);
         let until = scheduled.get(next).map_or(journal.stopped, |next| next.begun);
         if is_scheduled(&fault) {
             return Some(traffic.longest_outage(fault.begun, until, until));
         }
         // A compaction is not to blame for the outage of a fault beside it.
-        let is_alone = scheduled[..next].last().is_none_or(|last| last.ended + judge::SECOND < fault.begun);
+        let is_alone =
+            scheduled[..next].iter().rev().take(3).all(|last| last.ended + judge::SECOND < fault.begun);
         is_alone.then(|| traffic.longest_outage(fault.begun, fault.ended, until))
     };
     let rows = journal.faults.iter().filter_map(|name| {
@@ -126,7 +127,7 @@ fn faults(judgment: &Judgment) -> String {
     });
     format!(
         "\n<h2>Unavailability</h2><p class=dim>The longest time in which no member acknowledged a write, from a fault to the \
-         next one. It includes the fault itself, the clients' pauses, and their timeout of 2 s and four round trips.\
+         next one after its end. It includes the fault itself, those that overlap it, the clients' pauses, and their timeout of 2 s and four round trips.\
          <table><tr><th>Fault<th>Injected<th>Longest unavailability{}</table>",
         rows.collect::<String>()
     )
@@ -161,6 +162,7 @@ fn omissions(judgment: &Judgment) -> String {
             .and_then(|fault| fault.error.as_ref())
         {
             Some(error) => items.push(format!("{name} was tried, but did not take effect: {error}.")),
+            None if *name == Fault::Overlap.name() && overlaps(journal) > 0 => {}
             None => left_out.push(*name),
         }
     }

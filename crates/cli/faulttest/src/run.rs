@@ -1,6 +1,6 @@
 //! What the clients and the nemesis of a run share.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -50,6 +50,8 @@ pub(crate) struct Hints {
     pub(crate) writes: Cell<u64>,
     /// Grows shortly before each fault.
     pub(crate) turn: Cell<u64>,
+    /// The members that are out of the cluster. Their clients use the next one.
+    pub(crate) absent: RefCell<Vec<usize>>,
     /// While this is set, clients begin no operation.
     pub(crate) is_held: Cell<bool>,
 }
@@ -80,8 +82,11 @@ impl Run {
 
     /// Whether each endpoint completes a linearizable read.
     pub(crate) async fn probe(&self) -> Vec<bool> {
-        let read = async |index| self.connect(index).await?.revision(&self.options.prefix, false).await;
-        join_all((0..self.names.len()).map(read)).await.iter().map(Result::is_ok).collect()
+        join_all((0..self.names.len()).map(|index| self.serves(index))).await
+    }
+
+    pub(crate) async fn serves(&self, index: usize) -> bool {
+        async { self.connect(index).await?.revision(&self.options.prefix, false).await }.await.is_ok()
     }
 
     pub(crate) fn stop(&self) {

@@ -1,6 +1,8 @@
 //! The result in words, for the terminal and the report.
 
-use judge::{Judgment, Latencies, Tally, Verdict, Workload, seconds};
+use std::collections::BTreeMap;
+
+use judge::{Journal, Judgment, Latencies, Tally, Verdict, Workload, seconds};
 
 use crate::schedule::Fault;
 
@@ -47,7 +49,7 @@ pub(crate) fn text(judgment: &Judgment) -> String {
 fn row(workload: Workload, verdict: Verdict, tally: &Tally) -> String {
     let Tally { reads, writes, failed, unknown, .. } = tally;
     let (name, word) = (workload.name(), word(verdict));
-    format!("{name:<11} {word:<10} {:>7} succeeded, {failed} failed, {unknown} unknown", reads + writes)
+    format!("{name:<12} {word:<10} {:>7} succeeded, {failed} failed, {unknown} unknown", reads + writes)
 }
 
 /// The result for a single history. It gets no report, so the contradicting operations are listed here.
@@ -125,6 +127,7 @@ pub(crate) fn facts(judgment: &Judgment) -> Vec<String> {
     };
     let outage = seconds(traffic.longest_outage(0, journal.stopped, journal.stopped));
     let mut facts = vec![format!("{injected} The longest time without a write was {outage:.1} s.")];
+    facts.extend(fault_facts(journal));
     facts.extend(traffic.without_reads().iter().map(|name| format!("{name} completed no reads.")));
     if *agreeing > 1 {
         facts.push(format!("At the end, {agreeing} members had the same revision and hash."));
@@ -137,6 +140,66 @@ pub(crate) fn facts(judgment: &Judgment) -> Vec<String> {
     facts
 }
 
+/// Which faults overlapped or hit nobody, and which exits they caused.
+fn fault_facts(journal: &Journal) -> Vec<String> {
+    let mut facts = Vec::new();
+    if journal.faults.iter().any(|name| name == Fault::Overlap.name()) {
+        facts.push(format!("{} began during another one.", counted(overlaps(journal), "fault")));
+    }
+    let mut misses = BTreeMap::new();
+    for fault in journal.injections.iter().filter(|fault| fault.name != Fault::Compact.name()) {
+        let (missed, tried) = misses.entry(&fault.name).or_insert((0, 0));
+        *missed += u64::from(fault.error.is_some());
+        *tried += 1;
+    }
+    misses.retain(|_, (missed, _)| *missed > 0);
+    let misses = misses.iter().map(|(name, (missed, tried))| format!("{name} ({missed} of {tried})"));
+    let exits = journal.allowed_exits.iter().map(|(cause, count)| format!("{count} {cause}"));
+    for (start, items) in [
+        ("Faults that hit nobody", Vec::from_iter(misses)),
+        ("Members that exited, as they may", Vec::from_iter(exits)),
+    ] {
+        facts.extend(items.first().map(|_| format!("{start}: {}.", items.join(", "))));
+    }
+    facts
+}
+
+/// The number of faults that began while another one was in force.
+pub(crate) fn overlaps(journal: &Journal) -> u64 {
+    let faults = journal.effective().filter(|fault| fault.name != Fault::Compact.name());
+    faults
+        .fold((0, 0), |(count, until), fault| {
+            (count + u64::from(fault.begun < until), fault.ended.max(until))
+        })
+        .0
+}
+
 pub(crate) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+#[test]
+fn a_fault_that_hit_nobody_is_named_and_overlaps_with_nothing() {
+    let mut journal = Journal::default();
+    journal.faults.push("overlap".to_owned());
+    for (name, begun, ended, error) in [
+        ("ring", 0, 5, None),
+        ("kill", 1, 2, None),
+        ("compact", 2, 9, None),
+        ("kill", 3, 9, Some(String::new())),
+        ("pause", 6, 7, None),
+    ] {
+        journal.injections.push(judge::Injection {
+            name: name.to_owned(),
+            target: String::new(),
+            begun,
+            ended,
+            error,
+        });
+    }
+    assert_eq!(
+        fault_facts(&journal),
+        ["1 fault began during another one.", "Faults that hit nobody: kill (1 of 2)."]
+    );
 }

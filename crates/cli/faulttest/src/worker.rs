@@ -73,7 +73,11 @@ impl Worker {
     pub(crate) fn endpoint(&self) -> usize {
         let served = self.run.served();
         let turn = (self.process % PROCESSES + self.run.round(STAY)) as usize;
-        self.pinned.unwrap_or(served.start + turn % served.len())
+        let usual = served.start + turn % served.len();
+        let absent = self.run.hints.absent.borrow();
+        self.pinned
+            .or((usual..served.end).chain(served).find(|index| !absent.contains(index)))
+            .unwrap_or(usual)
     }
 
     /// Performs and records an operation, and returns whether it succeeded.
@@ -93,8 +97,9 @@ impl Worker {
             &format!("{head} {value}, :node {}", string(&self.run.names[endpoint])),
         );
         let outcome = work(connection).await;
-        let writes =
-            matches!(function, "write" | "cas" | "add" | "grant" | "update") || value.contains(":append");
+        let writes = matches!(function, "write" | "cas" | "add" | "grant" | "update")
+            || value.contains(":append")
+            || value.contains(":w ");
         self.run.hints.writes.update(|count| count + u64::from(writes && outcome.is_ok()));
         self.complete(file, &head, value, outcome)
     }

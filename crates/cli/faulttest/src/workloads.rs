@@ -6,6 +6,7 @@ mod leases;
 mod registers;
 pub(crate) mod set;
 mod tenures;
+mod transactions;
 mod watchers;
 
 use std::rc::Rc;
@@ -40,6 +41,7 @@ fn roles(workload: Workload) -> &'static [Role] {
             |worker, _| Box::pin(keys::write(worker)),
             |worker, kind| Box::pin(watchers::resume(worker, kind)),
         ],
+        Workload::Transactions => &[|worker, _| Box::pin(transactions::run(worker))],
         Workload::Set => &[|worker, _| Box::pin(set::run(worker))],
         Workload::Leases => {
             &[|worker, _| Box::pin(leases::hold(worker)), |worker, _| Box::pin(leases::read(worker))]

@@ -20,9 +20,9 @@ const MAX_LABELS: usize = 45;
 /// The class that gives a fault its color.
 pub(super) fn family(name: &str) -> &'static str {
     match name.split('-').next() {
-        Some("kill") => "kill",
+        Some("kill" | "bitflip" | "truncate") => "kill",
         Some("pause") => "pause",
-        Some("compact" | "defrag" | "transfer" | "replace") => "upkeep",
+        Some("compact" | "defrag" | "transfer" | "replace" | "resize") => "upkeep",
         _ => "network",
     }
 }

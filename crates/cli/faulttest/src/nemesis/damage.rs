@@ -1,0 +1,153 @@
+//! Damages the files of a minority. Such a member may refuse to start or exit later, but its responses are judged like all others.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use judge::edn::string;
+use rig::Random;
+use tokio::time::{sleep, timeout};
+
+use super::{Nemesis, POLL};
+use crate::cluster::Standing;
+use crate::comparison;
+use crate::schedule::{Fault, Turn};
+
+const BLOCK: usize = 4_096;
+
+impl Nemesis<'_> {
+    /// The members are replaced afterwards even if they serve, or unnoticed damage would add up to a majority.
+    pub(super) async fn damage(&self, turn: Turn, targets: &[usize], random: Random) -> Result<()> {
+        targets.iter().for_each(|&index| self.cluster.retire(self.run, index));
+        // Raft assumes that voters forget nothing, so the others must first have all that these have acknowledged.
+        self.retry("serve without", targets[0], async || self.agreed_id(targets[0]).await).await?;
+        let result = self.run_damaged(turn, targets, random).await;
+        self.replace(targets).await.and(result)
+    }
+
+    async fn run_damaged(&self, turn: Turn, targets: &[usize], mut random: Random) -> Result<()> {
+        let Self { run, cluster, .. } = self;
+        for &index in targets {
+            let directory = cluster.directory(index);
+            let file = choose(&directory, run.options.names_faults, &mut random)?;
+            let (path, own) = (directory.join(&file), random.fork());
+            let change = tokio::task::spawn_blocking(move || alter(&path, turn.fault, own)).await??;
+            let sentence = format!("{}: {} {change}", cluster.name(index), file.display());
+            self.print(&format!("  {sentence}"));
+            run.recorder.journal("damage", &string(&sentence));
+            cluster.set_standing(run, index, Standing::Damaged);
+            cluster.start(index)?;
+        }
+        let mut compared = vec![random.pick(&cluster.regular())];
+        for &index in targets {
+            let exits = async {
+                while cluster.is_running(index) {
+                    sleep(POLL).await;
+                }
+            };
+            let serves = async {
+                while !run.serves(index).await {
+                    sleep(POLL).await;
+                }
+            };
+            tokio::select! {
+                _ = timeout(4 * run.limit(), exits) => {}
+                () = serves => compared.push(index),
+            }
+        }
+        if compared.len() > 1 {
+            run.rest(turn.length).await;
+            // The clients read only recent keys, but a hash covers all.
+            comparison::sample(run, &compared).await;
+        }
+        Ok(())
+    }
+}
+
+/// The last segment of the WAL, or the database. etcd's has no checksums, so it is chosen only on request.
+fn choose(directory: &Path, is_requested: bool, random: &mut Random) -> Result<PathBuf> {
+    let wal = Path::new("member/wal");
+    let entries = directory.join(wal).read_dir().into_iter().flatten().flatten();
+    let names = entries.map(|entry| wal.join(entry.file_name()));
+    let segment = names.filter(|name| name.extension().is_some_and(|extension| extension == "wal")).max();
+    let databases = ["member/cairn.redb"].into_iter().chain(is_requested.then_some("member/snap/db"));
+    let database = databases.map(PathBuf::from).find(|name| directory.join(name).is_file());
+    let files = Vec::from_iter(segment.into_iter().chain(database));
+    ensure!(!files.is_empty(), "{} has no WAL and no database", directory.display());
+    Ok(random.pick(&files))
+}
+
+/// Truncates a file or flips some of its bits, and says where. Most of a file can be reserved space, so zeros are not chosen.
+fn alter(path: &Path, fault: Fault, mut random: Random) -> Result<String> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let length = file.metadata()?.len();
+    let read = |start: u64| {
+        let mut block = [0; BLOCK];
+        file.read_exact_at(&mut block[..(length - start).min(BLOCK as u64) as usize], start).map(|()| block)
+    };
+    let mut used = Vec::new();
+    for start in (0..length).step_by(BLOCK) {
+        used.extend((read(start)? != [0; BLOCK]).then_some(start));
+    }
+    let last = *used.last().with_context(|| format!("{} has no data", path.display()))?;
+    // Damage at the end is the hardest to distinguish from a torn write.
+    if random.one_in(3) {
+        used = vec![last];
+    }
+    let mut places = BTreeSet::new();
+    for _ in 0..random.pick(&[1, 1, 4, 16]) {
+        let start = random.pick(&used);
+        places
+            .insert(random.pick(&Vec::from_iter((start..).zip(read(start)?).filter(|(_, byte)| *byte != 0))));
+    }
+    if let (Fault::Truncate, Some(&(at, _))) = (fault, places.last()) {
+        file.set_len(at)?;
+        return Ok(format!("is cut from {length} to {at} bytes"));
+    }
+    for &(at, byte) in &places {
+        file.write_all_at(&[byte ^ 1 << random.below(8_u8)], at)?;
+    }
+    Ok(format!("has a flipped bit in the bytes {:?}", Vec::from_iter(places.iter().map(|(at, _)| at))))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn damage_hits_data_or_fails() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for seed in 0..40 {
+            let mut random = Random::new(seed);
+            let fault = random.pick(&[Fault::Bitflip, Fault::Truncate]);
+            let mut bytes = vec![0; 1 + random.below(3 * BLOCK)];
+            std::fs::write(&file, &bytes).unwrap();
+            assert!(alter(file.path(), fault, random.fork()).is_err());
+            let at = random.below(bytes.len());
+            bytes[at] = 1;
+            std::fs::write(&file, &bytes).unwrap();
+            alter(file.path(), fault, random).unwrap();
+            let flipped = std::fs::read(&file).unwrap().get(at).map(|byte| (byte ^ 1).count_ones());
+            assert_eq!(flipped, (fault == Fault::Bitflip).then_some(1), "{seed}");
+        }
+    }
+
+    #[test]
+    fn the_database_of_etcd_is_damaged_only_on_request() {
+        let directory = tempfile::tempdir().unwrap();
+        let names =
+            ["member/snap/db", "member/wal/1.wal", "member/wal/0.wal", "member/wal/2.tmp"].map(PathBuf::from);
+        for path in names.iter().map(|name| directory.path().join(name)) {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            File::create(path).unwrap();
+        }
+        for (is_requested, expected) in [(false, &names[1..2]), (true, &names[..2])] {
+            let chosen =
+                (0..20).map(|seed| choose(directory.path(), is_requested, &mut Random::new(seed)).unwrap());
+            assert!(BTreeSet::from_iter(chosen).iter().eq(expected));
+        }
+    }
+}
