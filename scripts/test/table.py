@@ -88,6 +88,8 @@ ALONE = float("inf")
 OPTIMISED = """build --release --package=sim --package=server --package=backend --features=sim/planted
     --package=aging --example=aging --example=sim --test=server-tests --test=backend-tests
     --config=profile.release.overflow-checks=true --config=profile.release.package."*".overflow-checks=false"""
+# A server in which the variable PLANTED chooses a bug.
+PLANTED_SERVER = "build --package=cairn --package=sim --features=sim/planted --bin=cairn"
 SIM = '"$BUILT/release/examples/sim"'
 AGING = '"$BUILT/release/examples/aging"'
 # Each of these faults must fail an assertion, which exits with 101.
@@ -138,6 +140,7 @@ TOOLS = {
     "release-0.2.0": Tool(["scripts/install/release", "0.2.0"]),
     "older-release": Tool(["scripts/install/release", "0.1.0"], "CAIRN_OLDER_BIN", CACHE / "cairn-0.1.0/cairn"),
     "optimised": Tool(["cargo", *OPTIMISED.split(), "--locked"]),
+    "planted": Tool(["cargo", *PLANTED_SERVER.split(), f"--target-dir={TARGET}/planted", "--locked"]),
     "etcd-suites": Tool(["scripts/test/etcd-suites", "--install"]),
     "fuzz": Tool(["scripts/test/fuzz", "--install"]),
 }
@@ -261,6 +264,8 @@ SUITES = {
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [
         Step(HISTORIES.format(""), 6, LIGHT, "members", release=True),
         Step(HISTORIES.format("--replicas"), 6, 1, "replicas", release=True),
+        Step(HISTORIES.format("--members 5 --rate 300"), 6, 1, "five"),
+        Step('scripts/test/linearizability "$LOGS/histories" "$BUILT/planted/debug/cairn"', 3.5, 1, "bugs", tools=["planted"]),
     ], paths="""scripts/test/linearizability tests/history/ crates/cli/faulttest/ crates/base/judge/ crates/base/linearizability/
         crates/base/rig/ crates/raft/ crates/member/engine/ crates/member/service/ crates/state/ crates/disk/ Cargo."""),
     "kubeadm": Suite(["kubeadm"], long=[

@@ -228,7 +228,10 @@ impl Leader {
         let me = state.config.id;
         let progress = &self.progress;
         let heard = |id| Some(id == me || progress.get(&id).is_some_and(|p| p.active));
-        let verdict = verdict_jointly(state.membership.sides(), heard);
+        let verdict = match planted::is("one-follower-confirms") && progress.values().any(|p| p.active) {
+            true => Verdict::Won,
+            false => verdict_jointly(state.membership.sides(), heard),
+        };
         for progress in self.progress.values_mut() {
             progress.active = false;
         }
@@ -339,6 +342,10 @@ impl Leader {
             true => newest,
             // Planted: read-without-round.
             false if planted::is("read-without-round") => newest,
+            // Planted: one-follower-confirms, which is right for three voters.
+            false if planted::is("one-follower-confirms") => {
+                progress.values().map(|p| p.round).max().unwrap_or(0)
+            }
             false => progress.get(&id).map_or(0, |p| p.round),
         };
         let confirmed = reached_jointly(state.membership.sides(), echoed).min(newest);

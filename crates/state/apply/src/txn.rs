@@ -256,6 +256,15 @@ impl<'a> Writing<'a> {
         let mut responses = Vec::with_capacity(ops.len());
         for op in ops {
             let response = match &op.request {
+                // Planted: a read of one key misses the earlier writes of its transaction.
+                Some(Request::RequestRange(range))
+                    if planted::is("txn-misses-own-writes")
+                        && range.revision == 0
+                        && range.range_end.is_empty() =>
+                {
+                    let range = RangeRequest { revision: self.txn.base_revision(), ..range.clone() };
+                    Some(Response::ResponseRange(checked(read::range(&self.txn, &range, &mut self.lists))?))
+                }
                 Some(Request::RequestRange(range)) => {
                     Some(Response::ResponseRange(checked(read::range(&self.txn, range, &mut self.lists))?))
                 }
