@@ -77,9 +77,13 @@ pub fn bytes(bits: &[u8]) -> Option<&[u8]> {
     bits.split_first().filter(|(unused, _)| **unused == 0).map(|(_, bytes)| bytes)
 }
 
-/// An object identifier in dotted form.
+/// An object identifier in dotted form, or else in hexadecimal. Different contents have different texts.
 pub fn id(contents: &[u8]) -> String {
-    ObjectIdentifier::from_bytes(contents).map_or_else(|_| format!("{contents:02x?}"), |id| id.to_string())
+    // The library drops leading zeros and all bits above the 32nd, so it would read 2.5.4.4294967299 as a common name.
+    let mut arcs = contents.split_inclusive(|byte| *byte < 0x80);
+    let is_exact = !arcs.any(|arc| matches!(arc, [0x80, ..] | [0x90..=0xff, _, _, _, _, ..]));
+    let id = ObjectIdentifier::from_bytes(contents).ok().filter(|_| is_exact);
+    id.map_or_else(|| format!("{contents:02x?}"), |id| id.to_string())
 }
 
 /// The bytes of an integer without leading zeros.

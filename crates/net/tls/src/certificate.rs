@@ -233,6 +233,22 @@ mod tests {
     }
 
     #[test]
+    fn an_attribute_with_a_similar_id_is_not_the_common_name() {
+        let value = |tag: u8, contents: &[u8]| [&[tag, contents.len() as u8], contents].concat();
+        let part = |id, name| value(SET, &value(SEQUENCE, &[value(OBJECT, id), value(12, name)].concat()));
+        for (id, name) in [
+            (&b"\x55\x04\x03"[..], "root"),
+            (b"\x55\x04\x80\x03", "ann"),
+            (b"\x55\x04\x90\x80\x80\x80\x03", "ann"),
+        ] {
+            assert_eq!(
+                common_name(&[part(b"\x55\x04\x03", b"ann"), part(id, b"root")].concat()).unwrap(),
+                name
+            );
+        }
+    }
+
+    #[test]
     fn names_are_read_in_any_character_set() {
         for (tag, bytes, read) in [
             (12, "jörg".as_bytes(), Some("jörg")),
