@@ -306,8 +306,9 @@ fn rsa(pkcs1: &[u8]) -> Result<PrivateKey, String> {
     let public = RsaPublicKey { modulus: number(modulus)?, public_exponent: number(exponent)? };
     let public = PublicKey { kind: Kind::Rsa, bytes: public.to_der().map_err(|_| DAMAGED)? };
     let signer = match RsaKeyPair::from_der(pkcs1) {
-        Ok(key) => Signer::Ring(key),
-        Err(_) => {
+        // ring notices damaged CRT exponents only when it signs.
+        Ok(key) if with_ring(&key, &RSA_PKCS1_SHA256, b"").is_some() => Signer::Ring(key),
+        _ => {
             let key = rsa::PrivateKey::from_pkcs1_der(pkcs1);
             let odd = |_| format!("its RSA key of {bits} bits is damaged, or of a form that nobody uses");
             Signer::Rsa(Box::new(key.map_err(odd)?))

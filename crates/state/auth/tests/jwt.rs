@@ -1,5 +1,6 @@
 //! Signed tokens of Cairn and of etcd.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -56,6 +57,7 @@ fn tokens_are_verified_with_the_public_key() {
         let ann = Some(Caller { user: "ann".into(), revision: 7 });
         assert_eq!(checks.caller(&token, NOW), ann, "{method} {private}");
         assert_eq!(signs.caller(&token, NOW), ann, "{method} {private}");
+        assert_eq!(Jwt::revision_of(&token), Some(7));
         assert_eq!(checks.caller(&token, NOW + Duration::from_secs(299)), ann);
         assert_eq!(checks.caller(&token, NOW + Duration::from_secs(300)), None, "five minutes are over");
         // With any letter changed, the token is invalid.
@@ -224,23 +226,37 @@ fn keys_of_all_forms_sign_tokens() {
     assert!(locked.contains("locked.key") && locked.contains("openssl pkey"), "{locked}");
 }
 
-/// Damaged key files give an error.
+/// A changed letter can give another valid key, which only the other half of the pair reveals, or be outside the key.
 #[test]
 fn damaged_keys_are_refused() {
+    let mut seen = BTreeSet::new();
     for (method, private, public) in KEYS.into_iter().filter(|(_, _, public)| !public.is_empty()) {
-        for file in [private, public] {
+        let (_, checks) = both(method, private, public);
+        let pair = [("sign-method", method), ("priv-key", private), ("pub-key", public)];
+        for &(option, file) in pair[1..].iter().filter(|(_, file)| seen.insert(*file)) {
             let whole = read(file).unwrap();
-            let option = if file == private { "priv-key" } else { "pub-key" };
-            for at in (0..whole.len()).step_by(11) {
-                for damaged in [whole[..at].to_vec(), {
-                    let mut bytes = whole.clone();
-                    bytes[at] ^= 0x15;
-                    bytes
-                }] {
-                    // The changed letter may have only unused bits, so the result does not matter.
-                    let _ = Jwt::new(&[("sign-method", method), (option, file)], |_| Ok(damaged.clone()));
+            let alone = |bytes: &[u8]| Jwt::new(&[pair[0], (option, file)], |_| Ok(bytes.to_vec()));
+            for at in (0..whole.trim_ascii_end().len()).step_by(11) {
+                assert!(alone(&whole[..at]).is_err(), "{file} cut at {at}");
+                let mut changed = whole.clone();
+                changed[at] ^= 0x15;
+                // Signatures are slow, so only a sample of the accepted keys is used.
+                if alone(&changed).is_err() || at % 5 != 0 {
+                    continue;
+                }
+                match Jwt::new(&pair, |name| if name == file { Ok(changed.clone()) } else { read(name) }) {
+                    Err(error) => assert!(error.ends_with("keys don't match"), "{file} at {at}: {error}"),
+                    Ok(jwt) => {
+                        let token = jwt.sign("ann", 7, NOW).unwrap_or_default();
+                        assert!(checks.caller(&token, NOW).is_some(), "{file} at {at}");
+                    }
                 }
             }
         }
     }
+}
+
+#[test]
+fn debug_output_has_the_method_and_no_key() {
+    assert_eq!(format!("{:?}", both("HS256", "hmac.key", "").0), "Jwt { method: HS256 }");
 }
