@@ -4,6 +4,9 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value};
 
+/// YAML requires `? ` before a longer key.
+const MAX_IMPLICIT_KEY: usize = 1024;
+
 pub(crate) fn document(object: &Map<String, Value>) -> String {
     let mut out = String::new();
     mapping(&mut out, object, 0);
@@ -16,7 +19,13 @@ fn mapping(out: &mut String, object: &Map<String, Value>, indent: usize) {
         if at > 0 {
             pad(out, indent);
         }
+        let start = out.len();
         string(out, key);
+        if out.len() - start > MAX_IMPLICIT_KEY {
+            out.insert_str(start, "? ");
+            out.push('\n');
+            pad(out, indent);
+        }
         out.push(':');
         match value {
             Value::Object(fields) if !fields.is_empty() => {
