@@ -19,6 +19,8 @@
 mod compression;
 mod container;
 mod decode;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod keys;
 mod mask;
 mod schema;

@@ -41,6 +41,8 @@ mod coalesce;
 mod connections;
 pub mod drain_body;
 mod frames;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod handler;
 mod head_timeout;
 mod http1;

@@ -52,6 +52,8 @@ mod connection_limit;
 mod error;
 mod expiry;
 mod extensions;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
 mod gate;
 mod issue;
 mod issued;

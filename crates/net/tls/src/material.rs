@@ -171,22 +171,24 @@ pub(crate) struct Revoked(pub(crate) HashSet<Vec<u8>>);
 impl Revoked {
     /// Reads the revocation lists of a file: in DER as for etcd, or in PEM, of version 1 or 2.
     pub(crate) fn read(path: &Path) -> Result<Revoked, Error> {
-        let file = read(path)?;
-        let blocks = pem::blocks(&file);
-        let lists = blocks.into_iter().filter(|block| block.kind == Kind::RevocationList);
+        let malformed = "x509: malformed crl: it is no revocation list, or a damaged one";
+        Revoked::parse(&read(path)?).ok_or_else(|| Error::content(path, malformed))
+    }
+
+    pub(crate) fn parse(file: &[u8]) -> Option<Revoked> {
+        let lists = pem::blocks(file).into_iter().filter(|block| block.kind == Kind::RevocationList);
         let mut lists: Vec<Vec<u8>> = lists.map(|block| block.der.unwrap_or_default()).collect();
         if lists.is_empty() {
-            lists.push(file);
+            lists.push(file.to_vec());
         }
         let mut revoked = HashSet::new();
         for list in lists {
             // A file may have the lists of several authorities.
-            let all = der::values(&list).filter(|all| !all.is_empty());
-            let serials = all.and_then(|all| all.into_iter().map(serials).collect::<Option<Vec<_>>>());
-            let malformed = "x509: malformed crl: it is no revocation list, or a damaged one";
-            revoked.extend(serials.ok_or_else(|| Error::content(path, malformed))?.into_iter().flatten());
+            for one in der::values(&list).filter(|all| !all.is_empty())? {
+                revoked.extend(serials(one)?);
+            }
         }
-        Ok(Revoked(revoked))
+        Some(Revoked(revoked))
     }
 
     /// Whether a serial number without leading zeros is among them.
