@@ -142,6 +142,7 @@ mod tests {
             assert!(!known(wrong), "{wrong:?}");
         }
         assert_eq!(SimpleTokens::index_of("x.77"), Some(77));
+        assert_eq!(SimpleTokens::index_of(&format!("x.{}", u64::MAX)), None, "no entry follows it");
         assert_eq!(SimpleTokens::index_of("header.claims.signature"), None);
     }
 

@@ -14,7 +14,7 @@ fn add(store: &mut Store, name: &str) {
 }
 
 /// `root` and `ann`, with authentication enabled.
-fn users() -> Auth {
+pub(crate) fn users() -> Auth {
     let auth = Auth::new(Store::default(), Duration::from_secs(300));
     auth.change(|store| {
         add(store, "root");

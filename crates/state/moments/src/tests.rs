@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod age;
+mod clock;
 
 use super::*;
 
@@ -48,6 +49,18 @@ fn a_revision_is_found_by_its_time_and_its_time_by_it() {
     assert_eq!((moments.written(101), moments.written(199)), (Some(1_010), Some(1_990)));
     let spans: Vec<_> = moments.spans(198, 199).iter().map(|span| (span.from, span.until)).collect();
     assert_eq!(spans, [(1_981, 1_990), (1_991, 1_999)]);
+    assert_eq!(moments.spans(198, 198)[0].moment(), Moment { time: 1_981, index: 198, revision: 198 });
+}
+
+#[test]
+fn a_revision_after_the_last_note_has_a_time_only_on_a_member_that_is_up_to_date() {
+    let moments = Moments::default();
+    assert_eq!(moments.written(101), None);
+    run(&moments, 1_000..1_005);
+    moments.applied(101, 101);
+    assert_eq!(moments.written(101), Some(1_004));
+    moments.fall_behind();
+    assert_eq!(moments.written(101), None);
 }
 
 #[test]
@@ -208,4 +221,26 @@ fn times_that_contradict_a_members_own_are_not_inherited() {
         assert_eq!([1_055, 1_155].map(|time| revision_at(&own, time)), [Some(105), None]);
         assert_eq!(own.written(115), None);
     }
+}
+
+#[test]
+fn idle_seconds_that_a_wrong_clock_has_skipped_are_not_inherited() {
+    let (own, other) = (Moments::default(), Moments::default());
+    own.applied(7, 7);
+    other.applied(7, 7);
+    (1_000..1_100).chain(500..510).chain(1_110..1_200).for_each(|time| own.catch_up(time));
+    (500..1_200).for_each(|time| other.catch_up(time));
+    assert!(!own.inherit(&other.share(0)));
+    assert_eq!(own.revision_ago(Duration::from_secs(210)), None);
+}
+
+#[test]
+fn an_entry_between_two_notes_has_its_own_revision_and_the_later_time() {
+    let moments = Moments::default();
+    for index in 1..=9 {
+        moments.applied(index, 10 + index as i64);
+        moments.note(1_000 + index as i64 / 3);
+        moments.catch_up(1_000 + index as i64 / 3);
+    }
+    assert_eq!(moments.first_known(4, moments.newest(1_003)), Moment { time: 1_001, index: 4, revision: 14 });
 }

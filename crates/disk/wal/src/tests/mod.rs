@@ -125,7 +125,9 @@ fn other_failures_to_prepare_a_file_end_the_log() {
     let full: Vec<_> = (1..=20).map(|index| entry(1, index, &[7; 100])).collect();
     wal.append(None, &full).unwrap();
     wal.sync().unwrap();
-    assert!(wal.prepare().is_err());
+    let error = wal.prepare().unwrap_err();
+    let cause = std::error::Error::source(&error).unwrap().downcast_ref::<std::io::Error>().unwrap();
+    assert_eq!(cause.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
     assert!(matches!(wal.append(None, &[entry(1, 21, b"")]), Err(WalError::Poisoned(_))));
 }
 
@@ -144,5 +146,47 @@ fn a_reader_reads_little_more_than_it_returns() {
         assert!(found == entries[10..10 + count]);
         let read = disk.bytes_read.load(Ordering::SeqCst);
         assert!(read < (count + 20) * 10_000, "{read} bytes for {count} entries");
+    }
+}
+
+#[test]
+fn a_segment_on_a_real_disk_has_its_full_length_from_the_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { segment_bytes: 1 << 16 };
+    let wal = Wal::create_with(Arc::new(crate::RealDisk), &dir.path().join("wal"), b"m", options).unwrap();
+    assert_eq!(wal.reader().view().tail.size().unwrap(), 1 << 16);
+}
+
+#[test]
+fn sizes_predict_what_a_release_leaves() {
+    let six_segments = || {
+        let mut wal = create(&Arc::default(), 1_000);
+        for index in 1..=6 {
+            wal.append(None, &[entry(1, index, &[7; 1_000])]).unwrap();
+            let written = wal.reader().written() + wal.buffered_bytes() as u64;
+            wal.sync().unwrap();
+            assert_eq!(wal.reader().written(), written);
+        }
+        wal
+    };
+    for index in 1..=6 {
+        let mut wal = six_segments();
+        let predicted = wal.size_after(Index(index));
+        wal.release_to(Index(index)).unwrap();
+        assert_eq!([predicted, wal.size()], [(7 - index) * 1_000; 2]);
+    }
+    for (bytes, kept, left) in [(0, 0, 2), (3_999, 0, 3), (0, 3_001, 4)] {
+        let mut wal = six_segments();
+        wal.keep(kept);
+        wal.release_to(wal.excess(bytes).unwrap()).unwrap();
+        assert_eq!((wal.segment_count(), wal.excess(bytes)), (left, None));
+    }
+}
+
+#[test]
+fn the_tenth_byte_of_a_number_holds_one_bit() {
+    for (tenth, reason) in [(0, "malformed"), (1, "without bound"), (2, "malformed")] {
+        let marker = [&[0x08][..], &[0xff; 9], &[tenth, 0x10, 1]].concat();
+        assert!(crate::record::decode_snapshot(&marker).unwrap_err().ends_with(reason), "{tenth}");
     }
 }

@@ -30,6 +30,7 @@ fn old_times_are_rounded_down_and_gaps_stay_refused() {
         moments.applied(time as u64, time);
         moments.catch_up(time);
     }
+    assert_eq!(moments.written(end + 1), Some(end), "the search that thins the notes knows the present");
     for moments in [&restored(&saved(&moments)), &moments] {
         assert!(moments.map().notes().len() < KEPT * 3 / 5);
         let old = BEGIN + 12_000;
