@@ -225,3 +225,39 @@ impl DiskFile for UnsyncedFile {
         self.0.is_at(path)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_keeps_its_kind_contents_mode_and_owner() -> io::Result<()> {
+        let temporary = tempfile::tempdir()?;
+        let [file, directory, link] = ["file", "directory", "link"].map(|name| temporary.path().join(name));
+        fs::write(&file, "data")?;
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
+        DirBuilder::new().mode(0o700).create(&directory)?;
+        symlink("file", &link)?;
+        let describe = |path: &Path| {
+            let about = path.symlink_metadata()?;
+            io::Result::Ok((
+                Local::SYNCED.kind(path)?,
+                fs::read(path).ok(),
+                about.mode(),
+                about.uid(),
+                about.gid(),
+            ))
+        };
+        for (owner, from) in (1..).zip([file, directory, link]) {
+            if geteuid().is_root() {
+                lchown(&from, Some(owner), Some(owner + 10))?;
+            }
+            let to = from.with_extension("copy");
+            Local::SYNCED.copy(&from, &to)?;
+            assert_eq!(describe(&to)?, describe(&from)?);
+        }
+        Ok(())
+    }
+}
