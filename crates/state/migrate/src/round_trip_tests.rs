@@ -34,7 +34,8 @@ fn a_member_keeps_its_data_and_its_log_wherever_that_is() {
         let before = held(&dir);
         export(&dir, &path("copy"), &mut |_, _, _| {}).unwrap();
         assert_eq!(held(&DataDir::new(&path("copy"), None)), before);
-        export_in_place(&dir, &mut |_, _, _| {}).unwrap();
+        let convert = || format!("{:?}", export_in_place(&dir, &mut |_, _, _| {}).unwrap());
+        assert_eq!(convert(), convert(), "a repeated call returns the same result");
         assert!(dir.is_etcd() && held(&dir) == before);
         take_over(&dir, V2Keys::Refuse, &mut |_, _, _| {}).unwrap();
         assert!(!dir.is_etcd() && held(&dir) == before);
@@ -57,4 +58,22 @@ fn only_a_restored_directory_gets_an_origin_and_it_is_that_of_cairns_restore() {
         take_over(&dir, V2Keys::Refuse, &mut |_, _, _| {}).unwrap();
         assert_eq!(backup::Origin::read(&dir).unwrap().state, is_restored.then_some(digest));
     }
+}
+
+#[test]
+fn without_a_snapshot_file_the_members_come_from_etcds_database() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = DataDir::new(temporary.path(), None);
+    create_member(&dir);
+    let members = || {
+        let backend = Backend::open(Storage::File(dir.database()), backend::Options::default()).unwrap();
+        let cluster = apply::Machine::open(backend, apply::Options::default()).unwrap().1.cluster.get();
+        (cluster.members.clone(), cluster.conf_state.clone())
+    };
+    let before = (members(), held(&dir));
+    export_in_place(&dir, &mut |_, _, _| {}).unwrap();
+    let mut files = fs::read_dir(dir.member().join("snap")).unwrap().map(|entry| entry.unwrap().path());
+    fs::remove_file(files.find(|path| path.extension() == Some("snap".as_ref())).unwrap()).unwrap();
+    take_over(&dir, V2Keys::Refuse, &mut |_, _, _| {}).unwrap();
+    assert_eq!((members(), held(&dir)), before);
 }
