@@ -99,3 +99,15 @@ async fn a_downgrade_is_validated_enabled_and_cancelled_at_any_member() -> Resul
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_downgrade_command_has_its_own_effect() -> Result<()> {
+    let cluster = Cluster::start(Plan { systems: vec![System::Cairn], ..Plan::of(0) }).await?;
+    speaks(&cluster, NOW, false).await?;
+    let flags = format!("--command-timeout 1m --dial-timeout 1m --endpoints {}", cluster.endpoint(0));
+    for (command, version) in [("validate 3.6", NOW), ("enable 3.6", BEFORE), ("cancel", NOW)] {
+        crate::commands::run(&format!("cairn ctl downgrade {command} {flags}"))?.ok()?;
+        speaks(&cluster, version, version == BEFORE).await?;
+    }
+    Ok(())
+}

@@ -86,6 +86,26 @@ fn values(entries: &BTreeMap<String, (String, i64)>) -> BTreeMap<&str, &str> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn a_mirror_follows_a_cluster_past_the_loss_of_its_leader() -> Result<()> {
+    mirror_past_the_loss_of_a_leader(etcdctl).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cairns_mirror_follows_a_cluster_past_the_loss_of_its_leader() -> Result<()> {
+    mirror_past_the_loss_of_a_leader(|endpoints| {
+        let mut command = Command::new(tests::binary());
+        command.args([
+            "ctl",
+            "--dial-timeout=1m",
+            "--command-timeout=1m",
+            "--endpoints",
+            &endpoints.join(","),
+        ]);
+        command
+    })
+    .await
+}
+
+async fn mirror_past_the_loss_of_a_leader(etcdctl: fn(&[String]) -> Command) -> Result<()> {
     let mut source = Cluster::start(Plan::of(3)).await?;
     let target = Cluster::start(Plan::of(1)).await?;
     let command = etcdctl(&source.endpoints(&[0, 1, 2]));

@@ -333,3 +333,20 @@ async fn an_import_asks_and_keeps_what_was_written_during_the_question() -> Resu
     assert_eq!(desk.ok("get / --prefix")?, "/a\nfile\n/b\nother\n");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_deletes_only_its_own_keys_and_keeps_the_history() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let client = &mut desk.server.client().await?;
+    for key in ["/free", "/free0", "/used/a"] {
+        put(client, key, "v").await?;
+    }
+    for check in ["perf", "datascale"] {
+        let ran = desk.run(&format!("ctl check {check} --prefix /used/"))?;
+        ensure!(ran.code != 0 && ran.err.contains("has keys"), "{ran:?}");
+    }
+    ensure!(desk.ok("ctl check datascale --prefix /free/")?.contains("PASS"));
+    assert_eq!(desk.ok("get / --prefix")?, "/free\nv\n/free0\nv\n/used/a\nv\n");
+    assert_eq!(desk.ok("get / --prefix --rev 2")?, "/free\nv\n");
+    Ok(())
+}
