@@ -796,3 +796,48 @@ async fn a_namespace_comes_back_from_a_backup_of_any_moment_of_its_deletion() ->
     assert_eq!(registry(client).await?, wanted);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_whose_lease_ends_during_the_question_becomes_permanent_only_on_request() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let flags = format!("--command-timeout 1m --dial-timeout 1m --endpoints {}", server.endpoint());
+    let live = client.lease_grant(600, None).await?.id();
+    for (flag, code, message, leases) in [
+        ("", 1, "1 key is left out because the lease is gone", &[live, 0][..]),
+        ("--without-lease", 0, "1 key that had a lease will never expire", &[0, live, 0]),
+    ] {
+        let ending = client.lease_grant(600, None).await?.id();
+        for (key, lease) in [("/a/ending", ending), ("/a/live", live)] {
+            client.put(key, "v", Some(PutOptions::new().with_lease(lease))).await?;
+        }
+        let to = put(client, "/a/plain", "v").await?;
+        client.delete("/a/", Some(DeleteOptions::new().with_prefix())).await?;
+        let undo = until_question(&format!("cairn undo /a/ --to {to} --include-leased {flag} {flags}"))?;
+        client.lease_revoke(ending).await?;
+        let ran = type_and_wait(undo, "y\n")?;
+        ensure!(ran.code == code && ran.out.contains(message), "{ran:?}");
+        let found = client.get("/a/", Some(GetOptions::new().with_prefix())).await?;
+        assert_eq!(Vec::from_iter(found.kvs().iter().map(etcd_client::KeyValue::lease)), leases);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_writes_nothing_after_a_reconnection_if_its_history_is_compacted() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let client = &mut server.client().await?;
+    let to = put(client, "/shop/a", "good").await?;
+    put(client, "/shop/b", "bad").await?;
+    let flags = format!("--command-timeout 1m --dial-timeout 1m --endpoints {}", server.endpoint());
+    let undo = until_question(&format!("cairn undo /shop/ --to {to} {flags}"))?;
+    let newest = put(client, "/other", "v").await?;
+    client.compact(newest, None).await?;
+    let server = server.kill()?.start()?;
+    let ran = type_and_wait(undo, "y\n")?;
+    ensure!(ran.code == 1 && ran.out.contains("that identify the cluster are compacted"), "{ran:?}");
+    assert_eq!(count(&mut server.client().await?, "/shop/").await?, 2);
+    Ok(())
+}
