@@ -408,3 +408,30 @@ async fn the_lock_command_avoids_a_frozen_endpoint() -> Result<()> {
     assert_eq!((ran.code, ran.out.trim(), ran.err.contains("retrying")), (0, "held", false), "{ran:?}");
     Ok(())
 }
+
+/// A client that retries at another member leaves two calls with one key.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_campaign_that_waits_at_two_members_wins_with_its_value_and_lease() -> Result<()> {
+    let cluster = Cluster::start(Plan::of(2)).await?;
+    let Session { mut client, lease: first } = Session::new(cluster.client(&[0]).await?, DAY).await?;
+    client.campaign(ELECTION, "first", first).await?;
+    let lease = client.lease_grant(DAY, None).await?.id();
+    let (key, mut calls) = (format!("{ELECTION}/{lease:x}"), Vec::new());
+    for (member, version) in [(0, 1), (1, 2)] {
+        let mut caller = cluster.client(&[member]).await?;
+        calls.push(tokio::spawn(async move { caller.campaign(ELECTION, "second", lease).await }));
+        wait_for("the call has written its key", async || {
+            (client.get(key.as_str(), None).await.ok()?.kvs().first()?.version() == version).then_some(())
+        })
+        .await?;
+    }
+    client.lease_revoke(first).await?;
+    for call in calls {
+        let won = tokio::time::timeout(TIMEOUT, call).await???;
+        assert_eq!(won.leader().context("no leader")?.key_str()?, key);
+    }
+    let leader = client.leader(ELECTION).await?.take_kv().context("no leader")?;
+    assert_eq!((leader.value_str()?, leader.lease()), ("second", lease));
+    ensure!(leader.version() > 2, "the member that wrote last could delete the key of the winner");
+    Ok(())
+}

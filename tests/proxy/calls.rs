@@ -311,3 +311,34 @@ async fn serializable_ordering_keeps_reads_from_going_back() -> Result<()> {
     assert!(!seen(&in_order).await?.contains(&false));
     Ok(())
 }
+
+crate::test_with_both!(elections_and_transactions_stay_within_the_namespace);
+async fn elections_and_transactions_stay_within_the_namespace(system: System) -> Result<()> {
+    use etcd_client::{ProclaimOptions, ResignOptions, Txn, TxnOp, TxnOpResponse};
+
+    let proxied = Proxied::start(system, &[], &["--namespace", "n/"])?;
+    let (mut client, mut direct) = (proxied.proxy.client().await?, proxied.server.client().await?);
+    // With one lease, the keys of both elections differ only in the namespace.
+    let lease = direct.lease_grant(600, None).await?.id();
+    let key = format!("e/{lease:x}");
+    direct.campaign("e", "outside", lease).await?;
+    let leader = client.campaign("e", "first", lease).await?.take_leader().context("a leader")?;
+    assert_eq!(leader.key_str()?, key);
+    client.proclaim("inside", Some(ProclaimOptions::new().with_leader(leader.clone()))).await?;
+
+    let asked = client.leader("e").await?.take_kv();
+    let observed = client.observe("e").await?.message().await?.context("a leader")?.take_kv();
+    let txn = Txn::new().and_then([TxnOp::get(key.as_str(), None)]);
+    let read = match client.txn(txn).await?.op_responses().pop() {
+        Some(TxnOpResponse::Get(found)) => found.kvs().first().cloned(),
+        _ => None,
+    };
+    for pair in [asked, observed, read] {
+        let pair = pair.context("a pair")?;
+        assert_eq!((pair.key_str()?, pair.value_str()?), (key.as_str(), "inside"));
+    }
+    client.resign(Some(ResignOptions::new().with_leader(leader))).await?;
+    let left = direct.get("", Some(GetOptions::new().with_all_keys())).await?;
+    assert_eq!(Vec::from_iter(left.kvs().iter().map(etcd_client::KeyValue::value)), [b"outside"]);
+    Ok(())
+}
