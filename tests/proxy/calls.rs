@@ -169,6 +169,11 @@ async fn a_namespace_hides_all_other_keys(system: System) -> Result<()> {
     assert_eq!(told.events()[0].kv().context("a pair")?.key(), b"k");
     let previous = client.put("k", "2", Some(PutOptions::new().with_prev_key())).await?;
     assert_eq!(previous.prev_key().context("a pair")?.key(), b"k");
+    let mut kv = KvClient::new(channel(proxied.proxy.endpoint()).await?);
+    let mut parts =
+        kv.range_stream(RangeRequest { key: "k".into(), ..Default::default() }).await?.into_inner();
+    let part = parts.message().await?.and_then(|part| part.range_response).context("a part")?;
+    assert_eq!((&part.kvs[0].key[..], &part.kvs[0].value[..]), (&b"k"[..], &b"2"[..]));
     let lock = client.lock("l", None).await?;
     assert!(lock.key().starts_with(b"l/"));
     assert_eq!(direct.get([b"n/", lock.key()].concat(), None).await?.kvs().len(), 1);
