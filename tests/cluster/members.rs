@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use etcd_client::{Client, GetOptions, PutOptions};
+use etcd_client::{AlarmAction, AlarmType, Client, GetOptions, PutOptions};
 use tests::support::{count, get, refusal};
 use tests::{Cluster, Plan, System, TIMEOUT, wait_for};
 use tokio::task::JoinSet;
@@ -347,5 +347,26 @@ async fn a_member_of_another_cluster_at_a_members_address_is_refused() -> Result
     load.progress(WRITES).await?;
     assert_eq!(cluster.leader_and_term_of(&others).await?, (leader, term));
     load.finish(&cluster, &others).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_raises_its_alarm_when_a_write_at_another_exceeds_its_quota() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let leader = cluster.leader().await?;
+    let small = cluster.others(leader)[0];
+    cluster.kill(small)?;
+    cluster.flags_mut().push("--quota-backend-bytes=500000".to_owned());
+    cluster.restart(small).await?;
+    let id = cluster.client(&[small]).await?.status().await?.header().context("a header")?.member_id();
+    let mut client = cluster.client(&[leader]).await?;
+    client.put("large", vec![b'v'; 600_000], None).await?;
+    let alarm = wait_for("the alarm is raised", async || {
+        client.alarm(AlarmAction::Get, AlarmType::None, None).await.ok()?.alarms().first().cloned()
+    })
+    .await?;
+    assert_eq!((alarm.member_id(), alarm.alarm()), (id, AlarmType::Nospace));
+    let refused = client.put("k", "v", None).await.err().context("a refusal")?;
+    assert!(refused.to_string().contains("database space exceeded"), "{refused}");
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use etcd_client::WatchOptions;
+use etcd_client::{DeleteOptions, WatchOptions};
 use tests::{Cluster, Link, Plan, System, connect_as, wait_for};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -177,4 +177,27 @@ async fn watchers_of_a_member_that_is_sent_a_snapshot_miss_nothing() -> Result<(
         cluster.leader().await?;
     }
     compare(&cluster, load, followers, &[0, 1, 2]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revision_that_exceeds_a_step_through_history_arrives_whole() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(1)).await?;
+    let mut client = cluster.client(&[0]).await?;
+    // Long keys make the deletion itself long.
+    let keys = Vec::from_iter((10..45).map(|number| format!("/{number}{}", "k".repeat(100_000))));
+    for key in &keys {
+        client.put(key.as_str(), "v", None).await?;
+    }
+    let deleted = client.delete("/", Some(DeleteOptions::new().with_prefix())).await?;
+    let revision = deleted.header().context("a header")?.revision();
+    // After a restart, only the database has the events.
+    cluster.terminate(0).await?;
+    cluster.restart(0).await?;
+    let options = WatchOptions::new().with_prefix().with_start_revision(revision);
+    let mut stream = cluster.client(&[0]).await?.watch("/", Some(options)).await?;
+    ensure!(stream.message().await?.context("a response")?.created());
+    let response = tokio::time::timeout(tests::TIMEOUT, stream.message()).await??.context("the events")?;
+    let received = response.events().iter().filter_map(|event| event.kv()?.key_str().ok());
+    ensure!(received.eq(&keys), "{} events", response.events().len());
+    Ok(())
 }
