@@ -31,9 +31,9 @@ export ETCDCTL_ENDPOINTS=$(echo https://10.0.0.{1..6}:2379 | tr ' ' ,)
 for round in $(seq 10000); do
   [ ! -e stop ] || break
   own=$(readlink application)
-  cairn put load/$round value --command-timeout 2s --cacert $own/ca.crt --cert $own/load.crt --key $own/load.key &&
-    echo load/$round $EPOCHREALTIME >> written &
-  sleep 0.3
+  export ETCDCTL_CACERT=$own/ca.crt ETCDCTL_CERT=$own/load.crt ETCDCTL_KEY=$own/load.key
+  cairn ctl put load/$round value --command-timeout 2s && echo load/$round $EPOCHREALTIME >> written &
+  sleep 0.5
 done > /dev/null 2>> errors
 wait
 ) & load=$!"""
@@ -116,9 +116,6 @@ class Cluster:
     def stop_writing(self) -> None:
         self.await_writes()
         self.operator.run("touch stop; wait $load")
-        pause = max(later - earlier for earlier, later in itertools.pairwise(sorted(self.written().values())))
-        print(f"{len(self.written())} writes, with a longest pause of {pause:.1f} s", flush=True)
-        assert pause <= LONGEST_PAUSE, f"the writes paused for {pause:.1f} s"
 
     def check(self, members: list[Machine]) -> None:
         """These members have every write. Each run has done what it planned, and has shown no secret."""
@@ -136,7 +133,10 @@ class Cluster:
             assert not re.search(f"sesame|PRIVATE KEY|{secret}", text), "a secret is exposed"
         for machine in members:
             left = "ls -d /pwned /{run,var/tmp}/cairn-apply.?????? 2> /dev/null; find /etc/cairn -type f -perm /007"
-            assert machine.run(left) == ""
+            assert machine.run(left) == "", machine.output()
+        pause = max(later - earlier for earlier, later in itertools.pairwise(sorted(self.written().values())))
+        print(f"{len(self.written())} writes are kept, and the longest pause was {pause:.1f} s", flush=True)
+        assert pause <= LONGEST_PAUSE
 
 
 def environment(machine: Machine) -> dict[str, str]:

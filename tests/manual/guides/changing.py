@@ -44,6 +44,8 @@ def production(site: Site) -> None:
     operator.execute(CHANGE.block("Remove a machine"))
     fourth.run("! systemctl is-enabled cairn && ! systemctl is-active cairn && ls /var/lib/cairn/member/cairn.redb")
     cluster.lead(machines[0])
+    machines[2].run("systemctl stop cairn && rm -r /var/lib/cairn/member && ln -s member /var/lib/cairn/")
+    cluster.refuse("10.0.0.3 is skipped: /var/lib/cairn/member is unreadable", "--overwrite 10.0.0.3")
     machines[2].power_off()
     fifth = site.add()
     operator.execute(CHANGE.block("Replace a machine", "--remove"))
@@ -133,8 +135,11 @@ def archives(site: Site) -> None:
     for words in ("put /registry/a kept", "compact 2"):
         operator.run(f"env -i -C 'my cluster/certs' {etcd_program('etcdctl')} {flags} {words}")
     cluster.refuse("needs Cairn's archive", f"{folder} --package cairn_*.deb")
-    output = cluster.apply(f"{folder} --package cairn-*.tar.gz")
-    assert "UNAVAILABLE" in output or "CAIRN_RELEASED_BIN" not in os.environ, output
+    if "CAIRN_RELEASED_BIN" in os.environ:
+        first.run("sed -i '/^Group=/a Environment=OWN=1' /etc/systemd/system/cairn.service")
+        cluster.refuse("would replace your edits", f"{folder} --package cairn-*.tar.gz")
+        first.run("sed -i /OWN=/d /etc/systemd/system/cairn.service")
+        assert "UNAVAILABLE" in cluster.apply(f"{folder} --package cairn-*.tar.gz")
     first.run(f"cmp /proc/$(systemctl show -P MainPID cairn)/exe {site.packages}/unpacked/usr/bin/cairn")
 
     operator.run(f"cairn init {first.dns_name} {second.address} {folder}")

@@ -54,8 +54,10 @@ const MOVE_ASIDE: &str = "To let it copy the cluster's data, stop its service, m
 pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     refusals::check(goal, facts)?;
     let mut planner = Planner::new(goal, facts);
-    for host in goal.configs.keys().filter(|host| facts.machine(host).is_none()) {
-        planner.leave(host, "is skipped, since SSH fails".to_owned());
+    for host in goal.configs.keys() {
+        if let Some(Err(why)) = facts.machines.get(host) {
+            planner.leave(host, format!("is skipped: {why}"));
+        }
     }
     if goal.is_files_only {
         planner.prepare();
@@ -82,7 +84,7 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
 /// Whether a machine can restart now.
 pub(super) fn may_restart(goal: &Goal, facts: &Facts, host: &str) -> bool {
     let planner = Planner::new(goal, facts);
-    facts.process(host).is_none()
+    facts.machine(host).is_some_and(|machine| machine.process.is_none())
         || !planner.voters.contains(host)
         || planner.voters.len() < 3
         || planner.missing(host).is_none()
@@ -179,7 +181,9 @@ impl<'a> Planner<'a> {
             goal.standbys.iter().find(|host| facts.machine(host).is_none() && !goal.revoked.contains(*host));
         let doubt = match unknown {
             _ if facts.quorum().is_some() => None,
-            Some(standby) => Some(format!("stays stopped, since {standby} may have been promoted")),
+            Some(standby) => Some(format!(
+                "stays stopped, since {standby} may have been promoted. If it was not, run `systemctl start cairn` on the members"
+            )),
             None => (origins.len() > 1).then(|| {
                 "stays stopped, since only some members have the same restore: see docs/restore.md".to_owned()
             }),
@@ -204,7 +208,7 @@ impl<'a> Planner<'a> {
             self.leave(host, format!("is not ready: {}", facts.trouble(host)));
         }
         self.plan.notes.push(
-            "No member responds with a quorum. If most have lost their data, see docs/replace-a-disk.md"
+            "No member responds with a quorum. Check that you reach their port 2379. If most have lost their data, see docs/replace-a-disk.md"
                 .to_owned(),
         );
         false
@@ -283,7 +287,7 @@ impl<'a> Planner<'a> {
                 }
                 Some(_) => {}
                 None if facts.server(host).is_some() => {
-                    self.leave(host, "keeps its service, since SSH fails".to_owned())
+                    self.leave(host, "still serves: stop its service by hand".to_owned())
                 }
                 None => self.plan.notes.push(format!(
                     "{host} keeps its service and its keys. If it may return, run `cairn cert revoke {host}`"
@@ -343,6 +347,10 @@ impl<'a> Planner<'a> {
                     if self.ready.contains(host) {
                         self.leave(host, format!("cannot restart while {why}"));
                     }
+                    continue;
+                }
+                if self.voters.len() < 3 && goal.members().count() >= 3 && self.ready.contains(host) {
+                    self.leave(host, "cannot restart until a third member has joined".to_owned());
                     continue;
                 }
                 text += if self.voters.len() < 3 { ". The cluster is UNAVAILABLE meanwhile" } else { "" };

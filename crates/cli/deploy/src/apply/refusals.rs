@@ -256,7 +256,10 @@ fn creation(goal: &Goal, facts: &Facts) -> Result<(), String> {
         "this cluster has run, but no machine that responds has data. Mount their disks, or see docs/restore.md. To begin empty, \
          delete {STATE} from cluster.env"
     );
-    refuse_if!(!unknown.is_empty(), "no machine that responds has data, but {unknown} may have");
+    refuse_if!(
+        !unknown.is_empty(),
+        "no machine that responds has data, but {unknown} may have. For a mistyped address of a new cluster, begin with a new folder"
+    );
     refuse_if!(!goal.creates, "no machine has data. For a new cluster, pass --create");
     for (host, config, machine) in goal.reached(facts).filter(|(host, ..)| !goal.standbys.contains(*host)) {
         refuse_if!(

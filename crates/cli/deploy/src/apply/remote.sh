@@ -80,7 +80,8 @@ binary_digest() {
 # DATA WAL. It fails if a directory cannot be read, which must not pass for an empty one.
 data_facts() {
   for dir in "$1" "$1/member" "$1/member/snap" "${2:-$1/member/wal}"; do
-    ls -A -- "$dir/" 2> "$work/error" || grep -q 'No such file' "$work/error" || fail "$(cat "$work/error")" >&2
+    timeout -s KILL 15 ls -A -- "$dir/" 2> "$work/error" 9>&- || grep -q 'No such file' "$work/error" ||
+      fail "$dir is unreadable or hangs. $(cat "$work/error")" >&2
   done > "$work/names"
   fact names cat "$work/names"
   fact replica head -n 1 -- "$1/member/replica"
@@ -138,10 +139,12 @@ commit() {
 provide() {
   # shellcheck disable=SC2016
   as_cairn mkdir -pm 0700 "$1" && as_cairn test -w "$1" || timeout -s KILL 5 sh -c '[ -d "$(dirname "$0")" ] &&
-    ! ls -A "$0" | grep -qvx lost+found && install -d -o cairn -g cairn -m 0700 "$0"' "$1" > /dev/null 2>&1 9>&- || :
+    ! ls -A "$0" | grep -qvx lost+found && install -d -o cairn -g cairn -m 0700 "$0"' "$1" > /dev/null 2>&1 9>&- ||
+    fail "cannot give $1 to the user cairn: create or mount the folder above it, or correct its owner"
 }
 
-provide_share() { if is_mounted "$1"; then provide "$1"; fi; }
+# A member also serves without its backups.
+provide_share() { (is_mounted "$1" && provide "$1") > /dev/null || :; }
 
 # LINES of the unit that make the directories writable.
 allow() {
@@ -160,7 +163,9 @@ install_archive() {
   tar -xzf "$uploads/cairn.deb" -C "$uploads" --strip-components 1 --no-same-owner
   install -D "$uploads/cairn" /usr/local/bin/.cairn
   /usr/local/bin/.cairn --version > /dev/null
-  # An operator may have edited the unit.
+  # An operator may have edited the unit, and these lines decide where the data is.
+  ! grep -sE '^ *(Environment|User)' /etc/systemd/system/cairn.service | grep -qvxFf "$uploads/cairn.service" ||
+    fail 'the archive would replace your edits of cairn.service. Move them to "systemctl edit cairn"'
   install -C --backup=numbered -m 0644 "$uploads/cairn.service" /etc/systemd/system/
   sync /usr/local/bin/.cairn /etc/systemd/system/cairn.service
   systemctl daemon-reload

@@ -66,14 +66,13 @@ impl Site<'_> {
             ]);
         }
         if installs {
-            calls.extend(
-                directories(&variables)
-                    .into_iter()
-                    .filter(|dir| dir.starts_with('/'))
-                    .map(|dir| vec!["provide", dir]),
-            );
+            let is_stopped = machine.process.is_none();
+            let places = directories(&variables).into_iter().filter(|dir| is_stopped && dir.starts_with('/'));
+            calls.extend(places.map(|dir| vec!["provide", dir]));
             calls.extend(share(&variables).map(|path| vec!["provide_share", path]));
-            let has_new_places = !machine.is_in_use() || share(&variables) != share(&machine.current());
+            let has_new_places = !machine.is_in_use()
+                || is_stopped && writable.contains("ReadWritePaths")
+                || share(&variables) != share(&machine.current());
             calls.extend((has_new_places && !writable.is_empty()).then(|| vec!["allow", &writable]));
             calls.push(vec!["mark"]);
             calls.extend(
@@ -114,8 +113,11 @@ impl World for Site<'_> {
             let visits = Vec::from_iter(self.sessions.iter_mut().map(|(host, session)| {
                 scope.spawn(move || {
                     let machine = match session {
-                        Ok(session) => Ok(observe::machine(session, host, goal.configs.get(host))
-                            .map_err(|why| format!("{host}: {why}"))?),
+                        Ok(session) => match observe::machine(session, host, goal.configs.get(host)) {
+                            Err(why) if session.is_lost() => return Err(format!("{host}: {why}")),
+                            // A failed disk must not block its replacement.
+                            result => result,
+                        },
                         Err(why) => Err(why.clone()),
                     };
                     Ok((host.clone(), machine))

@@ -97,6 +97,10 @@ impl Session {
         self.exchange(package)
     }
 
+    pub(super) fn is_lost(&self) -> bool {
+        self.input.is_none()
+    }
+
     fn exchange(&mut self, bytes: &[u8]) -> Result<String, String> {
         match self.send(bytes).and_then(|()| self.receive()) {
             Ok(("@ok@", output)) => Ok(output),

@@ -174,11 +174,15 @@ impl Model {
         self.event()?;
         let (served, voters) = (self.served(), self.voters.clone());
         change(self);
+        let is_restarted = self.voters.contains(host) && served.contains(host) && !self.runs(host);
+        assert!(
+            !is_restarted || voters.len() >= self.operator.goal.members().count().min(3),
+            "an avoidable outage"
+        );
         if self.is_observed && voters.len() >= 3 && !served.is_empty() {
             assert!(!self.served().is_empty(), "the quorum is lost at {host}");
-            let is_disturbed = self.voters.contains(host) && served.contains(host) && !self.runs(host);
             assert!(
-                !is_disturbed || served.is_superset(&voters),
+                !is_restarted || served.is_superset(&voters),
                 "{host} is the second voter that does not serve"
             );
         }
