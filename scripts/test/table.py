@@ -253,12 +253,13 @@ SUITES = {
         Step(f"{ETCD_SUITES} e2e", 12, 2, "e2e"),
         Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness"),
     ]),
-    "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 8)]),
+    "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 11)]),
     "guides": Suite(["etcd", "etcd-3.5.1", "docker", "prometheus"], [
         Step(f"scripts/test/guides {BINARY} --part docker", 1.2, LIGHT, "docker", ci=True),
         Step(f"scripts/test/guides {BINARY} --part rest", 2, 1, "rest", tools=["machine"]),
     ], [
-        Step(f"scripts/test/guides {BINARY}", 3, tools=["machine", "release"]),
+        Step(f"scripts/test/guides {BINARY} --part docker && scripts/test/guides {BINARY} --part rest", 3, tools=["machine", "release"]),
+        Step(f"scripts/test/guides {BINARY} --part apply", 7, ALONE, "apply", tools=["machine", "release"], gate=True),
     ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ crates/cli/settings/ scripts/package scripts/debian/
         scripts/systemd/ scripts/container/ scripts/install/machine"""),
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [

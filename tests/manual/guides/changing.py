@@ -68,7 +68,9 @@ def check_machines(machines: list[Machine]) -> None:
     for machine in machines:
         assert by_hand.items() <= assignments(machine.run(f"cat {SETTINGS}")).items()
         assert machine.run("find /srv/backups ! -user cairn") == "", "the users' IDs differ"
-        assert machine.run("find /etc/cairn -type f ! -name '*.dpkg-*' -perm /077; find ~ -name '*.key'") == "", "a secret is exposed"
+        assert machine.run("find /etc/cairn -type f ! -name '*.dpkg-*' -perm /077; find ~ -name '*.key'") == "", (
+            "a secret is exposed"
+        )
     machines[0].run("cairn backup verify file:///srv/backups")
 
 
@@ -147,6 +149,8 @@ def archives(site: Site) -> None:
     assert not re.search("CLUSTER_SIZE|RETENTION=8h", first.run(f"cat {SETTINGS}"))
     operator.execute(printed(operator.run(f"cairn init --remove {first.dns_name} {folder}")))
     second.power_on()
-    second.run("mount --bind /srv/backups /share && systemctl start cairn && ls /disk/my*/member /var/lib/cairn-wal/*.wal")
+    second.run(
+        "mount --bind /srv/backups /share && systemctl start cairn && ls /disk/my*/member /var/lib/cairn-wal/*.wal"
+    )
     assert "kept" in operator.run("cairn get /registry/a")
     operator.run("cairn backup now # repeat until it sees the share")

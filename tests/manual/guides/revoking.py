@@ -165,7 +165,9 @@ def adopt(site: Site) -> None:
     members = [install(site, "apt install", "earlier") for _ in range(3)]
     for machine in members:
         machine.execute(PRODUCTION.block("Install", "/srv/backups"))
-    steps = printed(operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups"))
+    steps = printed(
+        operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups")
+    )
     if released:
         operator.execute(steps)
         # The machines keep certificates that the folder has lost.

@@ -149,7 +149,11 @@ def main() -> None:
     )
     parser.add_argument("--binary", type=pathlib.Path, help="[default: CAIRN_BIN, or target/release/cairn]")
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, metavar="NAME", help=", ".join(SCENARIOS))
-    parser.add_argument("--part", choices=["apply", "docker", "rest"], help="only the jobs of `cairn apply`, only the Docker guide, or only the others")
+    parser.add_argument(
+        "--part",
+        choices=["apply", "docker", "rest"],
+        help="only the jobs of `cairn apply`, only the Docker guide, or only the others",
+    )
     parser.add_argument("--list", action="store_true", help="only print the blocks that cannot run, and why")
     parser.add_argument("--run", type=pathlib.Path, metavar="SCRIPT", help="a manual trial, as described below")
     parser.add_argument("--machines", type=int, default=3, metavar="N", help="how many it begins with [default: 3]")
