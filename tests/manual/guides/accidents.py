@@ -45,10 +45,10 @@ def bad_settings(cluster: Cluster) -> None:
         cluster.set(line)
         cluster.refuse(reason)
         cluster.undo()
-    # No parser knows that sshd has this port.
+    # No parser knows that the service may not use this port.
     before = cluster.states()
     cluster.set("ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:22")
-    assert "already in use" in cluster.fail("It serves with its earlier settings again"), cluster.operator.output()
+    assert "bind: permission denied" in cluster.fail("It serves with its earlier settings again"), cluster.operator.output()
     assert len(set(before) & set(cluster.states())) == 2, "not exactly one member has restarted"
     cluster.undo()
 
