@@ -23,7 +23,7 @@ exit [lindex [wait] 3]
 """
 AT_A_TERMINAL = r"""cairn() {
   [ "$1" = apply ] || { command cairn "$@"; return; }
-  expect -f ~/answer -- "$@" < /dev/null | tr -d '\r' | tee -a ~/transcript
+  expect -f ~/answer -- "$@" < /dev/null | stdbuf -oL tr -d '\r' | tee -a ~/transcript
 }"""
 # Each write has new connections, with the files that the application has by then.
 LOAD = """(

@@ -285,13 +285,13 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
         let hosts = Vec::from_iter(model.operator.goal.contacted().cloned());
         let faults = [Fault::PowerCut, Fault::Crash, Fault::NoSsh];
         match random.below(6) {
-            0 if is_sound => _ = model.draw_job(random),
+            0 if is_sound => is_sound = model.draw_job(random),
             1 | 2 => model.suffer(random.pick(&faults), &random.pick(&hosts)),
             3 => model.cut = [random.pick(&hosts), random.pick(&hosts)].into(),
             _ => {}
         }
         let mut undisturbed = model.clone();
-        let finishes = undisturbed.apply().is_ok() && model.cut.is_empty();
+        let finishes = undisturbed.apply().is_ok() && is_sound && model.cut.is_empty();
         for event in 1..=undisturbed.events {
             for fault in [Fault::Interruption, random.pick(&faults)] {
                 let (mut world, host) = (model.clone(), random.pick(&hosts));

@@ -145,7 +145,7 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
             if starts && (id.is_none() || id != first) {
                 let status = facts.machine(host).map_or("", |machine| &machine.status);
                 return Err(format!(
-                    "the service on {host} has exited{status}\n`sudo journalctl -u cairn` there has its log"
+                    "the service on {host} has exited{status}. `sudo journalctl -u cairn` there has its log"
                 ));
             }
         }
