@@ -124,7 +124,7 @@ def standbys(site: Site) -> None:
 
 
 def archives(site: Site) -> None:
-    """One member with a DNS name and its own directories, which is upgraded, and moves to another machine."""
+    """One member with a DNS name and its own directories, which is upgraded, moved and rolled back."""
     cluster, operator = Cluster(site), site.operator
     first, second, folder = site.add(), site.add(), "--dir 'my cluster'"
     for machine in site.machines:
@@ -148,6 +148,8 @@ def archives(site: Site) -> None:
     cluster.apply(f"{folder} --package cairn_*.deb --package cairn-*.tar.gz")
     assert not re.search("CLUSTER_SIZE|RETENTION=8h", first.run(f"cat {SETTINGS}"))
     operator.execute(printed(operator.run(f"cairn init --remove {first.dns_name} {folder}")))
+    cluster.apply(f"{folder} --package {site.packages}/earlier/cairn_*.deb")
+    second.run(f"dpkg-deb -x {site.packages}/earlier/cairn_*.deb . && cmp usr/bin/cairn /usr/bin/cairn")
     second.power_on()
     second.run(
         "mount --bind /srv/backups /share && systemctl start cairn && ls /disk/my*/member /var/lib/cairn-wal/*.wal"

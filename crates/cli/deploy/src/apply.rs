@@ -115,6 +115,7 @@ fn apply(call: &Call) -> Result<String, Failure> {
 
     if !is_dry {
         confirm(call, &plan)?;
+        let has_steps = !plan.steps.is_empty();
         for (host, _, machine) in
             goal.reached(&facts).filter(|(host, ..)| plan.steps.iter().any(|step| step.hosts.contains(*host)))
         {
@@ -128,6 +129,9 @@ fn apply(call: &Call) -> Result<String, Failure> {
         plan = run::run(&mut site, &goal, &plan, call.flags.duration("timeout")).map_err(|why| {
             format!("{why}\nThe run has stopped. Resolve that, and run the same command again.")
         })?;
+        if has_steps {
+            print(&mut site, &plan);
+        }
     }
     if !plan.left.is_empty() {
         return Err(Vec::from_iter(plan.left.into_values()).join("\n").into());

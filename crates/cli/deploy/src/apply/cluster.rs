@@ -66,6 +66,7 @@ impl Cluster {
                 voters: members.iter().filter(|member| !member.is_learner).map(host_of).collect(),
                 disconnected: members.iter().filter(is_lost).map(host_of).collect(),
                 alarms: overview.alarms.iter().map(|alarm| alarm.alarm().as_str_name().to_owned()).collect(),
+                problems: overview.problems.iter().map(|one| one.name.escape_debug().to_string()).collect(),
                 is_fenced: overview.fence.is_some(),
                 bytes_in_use: overview.db_size_in_use.unsigned_abs(),
                 quota: if overview.quota > 0 { overview.quota.unsigned_abs() } else { u64::MAX },

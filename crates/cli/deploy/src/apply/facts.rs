@@ -121,7 +121,7 @@ pub(super) enum Data {
     Outdated,
 }
 
-/// The folder for backups. It is examined only on a machine without data.
+/// The folder for backups. It is examined only if it is new to the machine.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Share {
     #[default]
@@ -142,6 +142,8 @@ pub(super) struct Server {
     pub voters: Hosts,
     pub disconnected: Hosts,
     pub alarms: BTreeSet<String>,
+    /// Their names.
+    pub problems: BTreeSet<String>,
     pub is_fenced: bool,
     pub lacks_authentication: bool,
     pub bytes_in_use: u64,

@@ -89,6 +89,8 @@ pub(super) fn machine(session: &mut Session, host: &str, wanted: Option<&Config>
     if !machine.is_in_use() {
         let is_own = |address: &IpAddr| address.is_loopback() || own.contains(address);
         machine.lacks_address = !own.is_empty() && !resolved.is_empty() && !resolved.iter().any(is_own);
+    }
+    if !machine.is_in_use() || share(&wanted) != share(&current) {
         machine.share =
             match share(&wanted).map(|path| session.call(&[vec!["share", path]])).transpose()?.as_deref() {
                 Some("used") => Share::HasBackups,
@@ -182,14 +184,14 @@ pub(super) fn package(path: &str, bytes: &[u8]) -> Option<Package> {
     let (is_debian, mut packed) = (bytes.starts_with(b"!<arch>"), Vec::new());
     let mut parts = ar::Archive::new(bytes);
     while let Some(Ok(mut part)) = parts.next_entry() {
-        if part.header().identifier() == b"data.tar.gz" {
+        if part.header().identifier().starts_with(b"data.tar") {
             part.read_to_end(&mut packed).ok()?;
         }
     }
-    let mut unpacked = Vec::new();
-    flate2::read::GzDecoder::new(if is_debian { &packed[..] } else { bytes })
-        .read_to_end(&mut unpacked)
-        .ok()?;
+    let mut unpacked = if is_debian { packed } else { bytes.to_vec() };
+    if unpacked.starts_with(b"\x1f\x8b") {
+        flate2::read::GzDecoder::new(&std::mem::take(&mut unpacked)[..]).read_to_end(&mut unpacked).ok()?;
+    }
     let binary = tar::Archive::new(&unpacked[..]).entries().ok()?.flatten().find_map(|mut entry| {
         let mut binary = Vec::new();
         entry.read_to_end(&mut binary).ok()?;

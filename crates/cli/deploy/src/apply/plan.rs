@@ -3,7 +3,7 @@
 //! Each step assumes that those before it have succeeded. So only the first rests on facts alone, and a run takes only that one before it
 //! observes and plans again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::facts::{Data, Facts, Goal, Hosts, Machine, Share, is_majority, listed};
 use super::refusals;
@@ -77,6 +77,17 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
         });
         planner.roll(&order);
         planner.finish();
+    }
+    // Machines that match the folder need not be healthy.
+    let problems = BTreeSet::from_iter(facts.servers.values().flatten().flat_map(|server| &server.problems));
+    if !problems.is_empty() {
+        planner.plan.notes.push(format!("The cluster reports {}: see `cairn status`", listed(problems)));
+    }
+    if facts.quorum().is_some_and(|quorum| quorum.alarms.contains("NOSPACE")) {
+        planner.plan.notes.push(
+            "The alarm NOSPACE refuses writes. Once all members have room, `cairn alarm disarm` ends it"
+                .to_owned(),
+        );
     }
     Ok(planner.plan)
 }

@@ -71,7 +71,9 @@ fn check(mut model: Model, examples: &[Example]) {
         let mut case = Case { goal: model.operator.goal.clone(), facts: model.observe().unwrap() };
         change(&mut case);
         let lines = |plan: Plan| {
-            String::from_iter(plan.steps.into_iter().map(|step| step.text).chain(plan.left.into_values()))
+            String::from_iter(
+                plan.steps.into_iter().map(|step| step.text).chain(plan.left.into_values()).chain(plan.notes),
+            )
         };
         let text = plan(&case.goal, &case.facts).map_or_else(|why| why, lines);
         assert!(text.starts_with(expected), "{expected}: {text}");
@@ -116,6 +118,8 @@ fn a_running_cluster() {
         ("m0 stays stopped, since m3", |c| c.stop("m0 m1 m2 m3").lose_ssh("m3")),
         ("m0 stays stopped, since only", |c| c.stop("m0 m1 m2").machine("m1").origin = "x".into()),
         ("m0, m1: install the files, and start", |c| c.stop("m0 m1 m2").lose_ssh("m2")),
+        ("The cluster reports BackupFails:", |c| _ = c.servers(|s| s.problems = ["BackupFails".into()].into())),
+        ("The alarm NOSPACE", |c| _ = c.servers(|s| s.alarms = ["NOSPACE".into()].into())),
         ("SSH reaches no majority", |c| c.lose_ssh("m1 m2")),
         ("m1 runs, and --files-only", |c| { c.goal.is_files_only = true; c.set("CORS", "x") }),
     ]);
