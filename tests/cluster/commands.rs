@@ -609,6 +609,8 @@ fn a_flag_wins_over_its_variable_except_in_etcdctl() -> Result<()> {
         let ran = run(&format!("{variables} cairn {line} {flags}"))?;
         ensure!(ran.code == 0, "{line}: {ran:?}");
     }
+    let ran = run(&format!("{variables} cairn lease list {}", flags.replace(":word", "")))?;
+    ensure!(format!("{ran:?}").contains("Password"), "it has used the password of ann: {ran:?}");
     let ran = run(&format!("{variables} cairn ctl lease list {flags}"))?;
     ensure!(ran.code == 1 && ran.err.contains("conflicting environment variable"), "{ran:?}");
     Ok(())

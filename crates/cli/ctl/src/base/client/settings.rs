@@ -169,7 +169,7 @@ fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Failure> {
     let is_bound = flags.known().iter().any(|flag| flag.name == "cluster-id")
         && (flags.is_given("cluster") || flags.is_given("cluster-id"))
         && flags.is_given("endpoints");
-    let replaces_login = flags.text("user").contains(':')
+    let replaces_login = flags.is_given("user")
         && std::env::var_os("ETCDCTL_USER")
             .is_some_and(|user| !user.is_empty() && user != flags.text("user"));
     for (name, value) in std::env::vars_os() {
