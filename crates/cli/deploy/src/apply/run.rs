@@ -142,7 +142,9 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
         for ((host, id), first) in
             step.hosts.iter().zip(&processes).zip(first.get_or_insert(processes.clone()))
         {
-            if starts && (id.is_none() || id != first) {
+            if let Some(Err(why)) = facts.machines.get(host) {
+                return Err(format!("{host}: {why}"));
+            } else if starts && (id.is_none() || id != first) {
                 let status = facts.machine(host).map_or("", |machine| &machine.status);
                 return Err(format!(
                     "the service on {host} has exited{status}. `sudo journalctl -u cairn` there has its log"
