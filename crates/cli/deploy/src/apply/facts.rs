@@ -179,6 +179,16 @@ impl Facts {
         self.serving().next().map(|(_, server)| server)
     }
 
+    /// Whether one of the voters that count reaches enough others of them for a majority.
+    pub(super) fn could_elect(&self, voters: &Hosts, counts: impl Fn(&String) -> bool) -> bool {
+        let is_cut = |one: &str, other: &str| {
+            self.server(other).and(self.server(one)).is_some_and(|server| server.disconnected.contains(other))
+        };
+        voters
+            .iter()
+            .any(|one| counts(one) && is_majority(voters, |other| counts(other) && !is_cut(one, other)))
+    }
+
     /// Why a machine is not ready.
     pub(super) fn trouble(&self, host: &str) -> String {
         match (self.machine(host), self.servers.get(host)) {

@@ -135,6 +135,11 @@ impl Model {
                 }
                 self.add(is_standby);
                 is_sound = size > 2;
+                if job == 5 && random.one_in(2) {
+                    let other = self.operator.goal.members().next().cloned().unwrap();
+                    self.suffer(Fault::Crash, &other);
+                    is_sound = false;
+                }
             }
             7 => {
                 operator.revoke(&host);
@@ -308,6 +313,12 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
                     let _ = world.apply();
                 }
                 world.heal(&host, &model.nodes[&host]);
+                if world.dry_run().is_err_and(|why| why.contains("First start"))
+                    && model.nodes[&host].machine.process.is_some()
+                {
+                    world.start(&host);
+                    world.heal(&host, &model.nodes[&host]);
+                }
                 match world.apply() {
                     Ok(()) => resumed += 1,
                     Err(why) => {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::facts::{Data, Facts, Goal, Hosts, Machine, Share, is_majority, listed};
+use super::facts::{Data, Facts, Goal, Hosts, Machine, Share, listed};
 use super::refusals;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -258,7 +258,7 @@ impl<'a> Planner<'a> {
         }
         for host in dead {
             let others = self.voters.iter().filter(|other| *other != host).cloned().collect();
-            let is_safe = is_majority(&others, |other| self.ready.contains(other));
+            let is_safe = facts.could_elect(&others, |other| self.ready.contains(other));
             self.remove(
                 host,
                 self.missing(host).filter(|_| !is_safe),

@@ -230,8 +230,9 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
         facts.server(host).is_some() || facts.quorum().is_none() && facts.machine(host).is_some()
     };
     refuse_if!(
-        !cut_off.is_disjoint(&voters) && !is_majority(&voters, |host| runs(host) && !cut_off.contains(host)),
-        "revoking {} would cost the quorum. First start the other members, or use `cairn init --reissue` or `cairn member remove`",
+        !cut_off.is_disjoint(&voters)
+            && !facts.could_elect(&voters, |host| runs(host) && !cut_off.contains(host)),
+        "revoking {} would cost the quorum. First start and connect the other members, or use `cairn init --reissue` or `cairn member remove`",
         listed(cut_off.intersection(&voters))
     );
     refuse_if!(

@@ -44,6 +44,15 @@ impl Case {
         self.goal.overwrite.insert("m1".to_owned());
     }
 
+    fn revoke(&mut self) {
+        self.goal.configs.remove("m2");
+        self.goal.revoked.insert("m2".to_owned());
+        self.goal
+            .configs
+            .values_mut()
+            .for_each(|config| config.tls[1].revoked = Some(["m2-0".to_owned()].into()));
+    }
+
     fn lose_ssh(&mut self, hosts: &str) {
         self.facts.machines.extend(hosts.split(' ').map(|host| (host.to_owned(), Err(String::new()))));
     }
@@ -120,6 +129,8 @@ fn a_running_cluster() {
         ("m0, m1: install the files, and start", |c| c.stop("m0 m1 m2").lose_ssh("m2")),
         ("The cluster reports BackupFails:", |c| _ = c.servers(|s| s.problems = ["BackupFails".into()].into())),
         ("The alarm NOSPACE", |c| _ = c.servers(|s| s.alarms = ["NOSPACE".into()].into())),
+        ("m0, m1, m3: install the revocation lists", |c| c.revoke()),
+        ("revoking m2 would cost", |c| c.servers(|s| s.disconnected = ["m0".into(), "m1".into()].into()).revoke()),
         ("SSH reaches no majority", |c| c.lose_ssh("m1 m2")),
         ("m1 runs, and --files-only", |c| { c.goal.is_files_only = true; c.set("CORS", "x") }),
     ]);

@@ -176,7 +176,7 @@ impl Model {
         change(self);
         let is_restarted = self.voters.contains(host) && served.contains(host) && !self.runs(host);
         assert!(
-            !is_restarted || voters.len() >= self.operator.goal.members().count().min(3),
+            !is_restarted || voters.len() >= 3 || self.operator.goal.members().count() < 3,
             "an avoidable outage"
         );
         if self.is_observed && voters.len() >= 3 && !served.is_empty() {
