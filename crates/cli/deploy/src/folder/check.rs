@@ -29,8 +29,12 @@ impl Lines {
             words.iter().any(|word| *word == one.name || Some(word.trim_start_matches('-')) == flag)
         };
         let named = self.0.iter().rfind(|(_, one)| is_named(one));
-        match named.or_else(|| self.0.iter().rfind(|(_, one)| message.contains(&format!("{:?}", one.value))))
-        {
+        match named.or_else(|| {
+            self.0.iter().rfind(|(_, one)| {
+                message.contains(&format!("{:?}", one.value))
+                    || message.starts_with(&format!("{}: ", one.value))
+            })
+        }) {
             Some((place, _)) => format!("{place}: {message}"),
             None => format!("{SHARED} or {host}/{SETTINGS}: {message}"),
         }
