@@ -48,7 +48,9 @@ def bad_settings(cluster: Cluster) -> None:
     # No parser knows that the service may not use this port.
     before = cluster.states()
     cluster.set("ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:22")
-    assert "bind: permission denied" in cluster.fail("It serves with its earlier settings again"), cluster.operator.output()
+    assert "bind: permission denied" in cluster.fail("It serves with its earlier settings again"), (
+        cluster.operator.output()
+    )
     assert len(set(before) & set(cluster.states())) == 2, "not exactly one member has restarted"
     cluster.undo()
 
