@@ -259,7 +259,7 @@ SUITES = {
         Step(f"scripts/test/guides {BINARY} --part rest", 2, 1, "rest", tools=["machine"]),
     ], [
         Step(f"scripts/test/guides {BINARY} --part docker && scripts/test/guides {BINARY} --part rest", 3, tools=["machine", "release"]),
-        Step(f"scripts/test/guides {BINARY} --part apply", 7, ALONE, "apply", tools=["machine", "release"], gate=True),
+        Step(f"scripts/test/guides {BINARY} --part apply", 10, ALONE, "apply", tools=["machine", "release"], gate=True),
     ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ crates/cli/settings/ scripts/package scripts/debian/
         scripts/systemd/ scripts/container/ scripts/install/machine"""),
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [
