@@ -196,7 +196,8 @@ fn kept(index: &Index, current: i64, at: i64, compact: i64, leaves_rows: bool) -
     }
     let visible = |at: i64| {
         let mut any = false;
-        let mut revisions = Vec::new();
+        // With room for the row of a restore. A vector that grows would occupy twice the memory.
+        let mut revisions = Vec::with_capacity(index.live() as usize + 1);
         Source::new(index, current, at, None).visit(&KeyRange::all(), |_, version| {
             any = true;
             if version.main <= compact {
