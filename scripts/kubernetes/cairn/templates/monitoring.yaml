@@ -40,5 +40,10 @@ spec:
   {{- $own := printf "job=%q" $job }}
   {{- $rules := .Files.Get "alerts.yml" | required "the chart lacks alerts.yml" | replace `job=~".*(cairn|etcd).*"` $own }}
   {{- $rules = regexReplaceAll `\b(cairn|etcd)_\w+` $rules (printf "${0}{%s}" $own) | replace "}{" "," }}
+  {{- /* The Prometheus Operator routes an alert by this label, which an aggregation drops. */}}
+  {{- $rules = replace "labels: { " (printf "labels: { namespace: %q, " .Release.Namespace) $rules }}
+  {{- /* Each rollout renames the pods of the read replicas. Kubernetes shortens the beginning of their names to 58 characters. */}}
+  {{- $pods := printf "%s-replicas-" $name | trunc 58 }}
+  {{- $rules = regexReplaceAll `(cairn_replica_current{[^}]*)}\[` $rules (printf `${1},replica!~"%s.*"}[` $pods) }}
   groups: {{ ($rules | fromYaml).groups | toJson }}
 {{- end }}
