@@ -413,19 +413,11 @@ fn optional_features(member: &Member, to: &Readings) {
     }
 }
 
-/// The fence, and this replica and those that follow this process. A cluster that never had a replica has none of these.
+/// The fence, and this replica and those that follow this process. A cluster that never had a replica has only the member's name,
+/// which shows that a former replica is not gone.
 fn replicas(member: &Member, to: &Readings) {
     let lineage = &member.cluster().lineage;
-    if lineage.incarnation == 0 {
-        return;
-    }
     let (is_replica, is_fenced) = (member.replication.is_replica(), lineage.fence.is_some());
-    to.gauge("cairn_server_is_replica", "Whether this process is a replica.", flag(is_replica));
-    to.gauge(
-        "cairn_server_fenced",
-        "Whether the promotion of a replica keeps the cluster from writing.",
-        flag(is_fenced),
-    );
     if !is_replica {
         to.labelled(
             "cairn_server_member",
@@ -434,6 +426,15 @@ fn replicas(member: &Member, to: &Readings) {
             &member.config().duties.name,
         );
     }
+    if lineage.incarnation == 0 {
+        return;
+    }
+    to.gauge("cairn_server_is_replica", "Whether this process is a replica.", flag(is_replica));
+    to.gauge(
+        "cairn_server_fenced",
+        "Whether the promotion of a replica keeps the cluster from writing.",
+        flag(is_fenced),
+    );
     let mut replicas = crate::replicas(member);
     // It may have turned to another source, or have become a member.
     let cluster = member.cluster();
