@@ -150,6 +150,7 @@ impl Kind {
             subject: String::new(),
             text: text.into(),
             next_step: self.next_step().to_owned(),
+            command: "cairn status".to_owned(),
         }
     }
 
