@@ -256,9 +256,9 @@ SUITES = {
     "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 11)]),
     "guides": Suite(["etcd", "etcd-3.5.1", "docker", "prometheus"], [
         Step(f"scripts/test/guides {BINARY} --part docker", 1.2, LIGHT, "docker", ci=True),
-        Step(f"scripts/test/guides {BINARY} --part rest", 2, 1, "rest", tools=["machine"]),
+        Step(f"scripts/test/guides {BINARY} --part rest", 4, 1, "rest", tools=["machine"]),
     ], [
-        Step(f"scripts/test/guides {BINARY} --part docker && scripts/test/guides {BINARY} --part rest", 3, tools=["machine", "release"]),
+        Step(f"scripts/test/guides {BINARY} --part docker && scripts/test/guides {BINARY} --part rest", 5, tools=["machine", "release"]),
         Step(f"scripts/test/guides {BINARY} --part apply", 10, ALONE, "apply", tools=["machine", "release"], gate=True),
     ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ crates/cli/settings/ scripts/package scripts/debian/
         scripts/systemd/ scripts/container/ scripts/install/machine"""),
@@ -306,7 +306,7 @@ SUITES = {
         Step("scripts/test/production --minutes 5 --upgrade --runbooks", 14, ALONE, "runbooks", tools=["release"], release=True),
         Step(KEPT_DATA, 5, 1, "data"),
         Step("scripts/test/production --long", 75, ALONE, tools=["release"]),
-    ], paths="docs/production.md crates/disk/backend/ crates/state/mvcc/ scripts/test/control_plane.py tests/day/servers.py"),
+    ], paths="docs/by-hand.md crates/disk/backend/ crates/state/mvcc/ scripts/test/control_plane.py tests/day/servers.py"),
     "proxy": Suite(RUST, [Step(Tests("proxy"), 0.9)], paths="crates/cli/proxy/ crates/net/ crates/cairn/src/proxies.rs"),
     # The Raft crates as strangers get them.
     "publish": Suite(long=[

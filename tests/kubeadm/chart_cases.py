@@ -95,7 +95,7 @@ def rollout(node: Node) -> None:
         node.run("kubectl exec cairn-0 -- cairn status")
         node.run("ctr images tag --force $(ctr images list -q | grep /cairn:) docker.io/library/cairn:NEW")
         writer = Writer(release)
-        node.run(block("upgrade.md", "helm upgrade").splitlines()[0])
+        node.run(block("kubernetes.md", "helm rollback").splitlines()[0])
         release.settle()
         pause = writer.finish()
         expect(
@@ -112,7 +112,7 @@ def scale(node: Node) -> None:
         release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=5", 5)
         release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=3")
         old = node.get("pvc data-cairn-1")["spec"]["volumeName"]
-        node.run(block("replace-a-disk.md", "kubectl"))
+        node.run(block("kubernetes.md", "delete pod cairn-1"))
         release.settle()
         expect(node.get("pvc data-cairn-1")["spec"]["volumeName"] != old, "a member has a new volume")
         # A member that is left behind here would cost the quorum.
@@ -178,7 +178,7 @@ def restore(node: Node) -> None:
         for claim in node.get("pvc -l app.kubernetes.io/name=cairn")["items"]:
             node.run(f"cd volumes; mv {claim['spec']['volumeName']} lost-{claim['metadata']['uid']}")
         node.run("kubectl delete pod cairn-0 cairn-1 cairn-2")
-        node.run(block("restore.md", "helm upgrade"))
+        node.run(block("kubernetes.md", "restoreIfEmpty"))
         release.settle()
         expect(release.keys() == ["a"] and not claims(node) & old, "new volumes have the newest backup")
         expect(back_up(release, "b") > first + 1, "the restore has skipped the revisions that clients may have seen")
@@ -193,7 +193,7 @@ def earlier(node: Node) -> None:
         install_with_backups(release)
         revision, old = back_up(release, "a"), claims(node)
         back_up(release, "b")
-        commands = block("restore.md", "--at=TIME")
+        commands = block("kubernetes.md", "--at=TIME")
         # As in a reader's shell, a failed command does not end the block.
         node.run("! sh", commands.replace("TIME", "999").replace("--timeout 1h", "--timeout 1s").encode())
         until("the verification fails", lambda: node.get("pod verify")["status"]["phase"] == "Failed")

@@ -30,7 +30,7 @@ const GUIDES: [(&str, &str); 6] = [
     ("migrate cluster", "migrate-from-etcd.md"),
     ("replica promote", "replicas.md"),
     ("tenant set", "tenants.md"),
-    ("top", "find-a-heavy-client.md"),
+    ("top", "inspect.md#find-a-heavy-client"),
     ("undo", "undo.md"),
 ];
 

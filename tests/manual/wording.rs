@@ -88,8 +88,9 @@ fn pages_name_versions_and_keep_no_diary() {
 
 #[test]
 fn commands_have_one_spelling() {
-    // The steps of an upgrade also run on earlier releases.
-    let is_current = |page: &PathBuf| !page.ends_with("upgrade.md") && !page.ends_with("CHANGELOG.md");
+    // The READMEs show that etcd's client works, and the changelog has steps for earlier releases.
+    let is_current =
+        |page: &PathBuf| !READMES.iter().chain(&["CHANGELOG.md"]).any(|name| page.ends_with(name));
     for page in users_pages().into_iter().filter(is_current) {
         let text = fs::read_to_string(&page).unwrap().replace("cairn ctl defrag", "");
         let is_other = |line: &&str| line.contains("etcdctl ") || line.contains("cairn ctl ");

@@ -1,4 +1,4 @@
-"""Three members and a standby, with the settings and the commands that docs/production.md has."""
+"""Three members and a standby, with the settings and the commands that docs/by-hand.md has."""
 
 import contextlib
 import functools
@@ -13,7 +13,9 @@ from namespaces import ip
 from servers import Servers, is_healthy
 from suite import Process
 
-MANUAL = (pathlib.Path(__file__).resolve().parents[2] / "docs/production.md").read_text()
+PAGE = (pathlib.Path(__file__).resolve().parents[2] / "docs/by-hand.md").read_text()
+# The later sections have alternatives to these settings.
+MANUAL = PAGE[: PAGE.index("## Use a configuration file")]
 MIB = 1 << 20
 # The memory of each container.
 CONTAINER = int(re.findall(r"at least (\d+) MiB of memory", MANUAL)[0]) * MIB

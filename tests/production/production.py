@@ -1,4 +1,4 @@
-"""Runs three members and a standby as docs/production.md sets them up, with every feature on: mutual TLS, passwords,
+"""Runs three members and a standby as docs/by-hand.md sets them up, with every feature on: mutual TLS, passwords,
 backups with the drill, kept history, tenants, compression on two members, and the manual's memory, above which a watchdog
 kills. A real kube-apiserver runs on them, beside 100 Go clients with sessions, and pods with rollouts, calms and compactions.
 The members are 2 ms from each other, and 40 ms from the standby. They start a year old, and serve every command and

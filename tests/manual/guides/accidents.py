@@ -3,7 +3,8 @@
 from applying import Cluster, environment
 from deploying import SETTINGS
 from machines import Site
-from pages import CHANGE
+from pages import RECOVER
+from recovering import restore
 from suite import until
 
 HOSTILE = "sesame'; touch /pwned; $(touch /pwned) `touch /pwned` @ok@"
@@ -30,8 +31,8 @@ def accidents(site: Site) -> None:
     for path, reason in (("/srv/backups", "has backups"), ("/srv", "has no working mount")):
         operator.run(f"cairn init 10.0.0.4 --dir third --backup-url file://{path}")
         cluster.refuse(reason, "--dir third --create --package cairn_*.deb")
-    operator.execute(CHANGE.block("Restore", "--files-only"))
-    operator.execute(CHANGE.block("Restore", "cairn restore"))
+    operator.execute(RECOVER.block("All machines get"))
+    restore(operator, members[0])
     cluster.check(members)
 
 

@@ -6,7 +6,7 @@ import shlex
 
 from deploying import SETTINGS, download, link_package
 from machines import Machine, Site
-from pages import Block
+from pages import INSPECT, PRODUCTION, Block
 from suite import until
 from witness import Witness, endpoints
 
@@ -57,6 +57,13 @@ class Cluster:
         members = [self.site.add() for _ in range(3)]
         self.operator.execute(printed(self.operator.run(f"cairn init 10.0.0.1 10.0.0.2 10.0.0.3 {flags}")))
         self.start_writing()
+        return members
+
+    def create_idle(self, *settings: Block) -> list[Machine]:
+        """The cluster of the production guide, with these edits of its folder. Nothing writes to it."""
+        members = [self.site.add() for _ in range(3)]
+        for block in (PRODUCTION.block("Init"), *settings, PRODUCTION.block("Apply"), INSPECT.block("Connect")):
+            self.operator.execute(block)
         return members
 
     def apply(self, flags: str = "") -> str:

@@ -6,7 +6,7 @@ import re
 from applying import PASSWORD, Cluster, environment, printed
 from deploying import SETTINGS, SETTINGS_BLOCK
 from machines import Machine, Site
-from pages import CHANGE, PRODUCTION
+from pages import BY_HAND, CHANGE, PRODUCTION, RECOVER, REPLICAS
 from suite import until
 from witness import etcd_program
 
@@ -16,12 +16,11 @@ def production(site: Site) -> None:
     for _ in range(3):
         site.add().require_sudo_password(PASSWORD)
     steps = printed(operator.execute(PRODUCTION.block("Init")))
-    create, plan = PRODUCTION.block("Apply", "--create"), PRODUCTION.block("Apply", "Plan:")
-    assert steps.text == create.text + PRODUCTION.block("Check", "status").text, steps.text
+    create = PRODUCTION.block("Apply")
+    assert steps.commands() == create.commands() + PRODUCTION.block("Check", "status").commands(), steps.text
     cluster.refuse("pass --create", "--package cairn_*.deb")
     output = operator.execute(create)
-    plan.is_executed = plan.text.strip() in re.sub(r"cairn_\S+deb", "cairn_VERSION_amd64.deb", output)
-    assert plan.is_executed and output.count("Password for sudo") == 1, output
+    assert output.count("Password for sudo") == 1, output
     operator.execute(PRODUCTION.block("Check", "status"))
     operator.run(f"ln -s {os.environ['CAIRN_PROMETHEUS']} /usr/local/bin/prometheus")
     operator.execute(PRODUCTION.block("Check", "prometheus"))
@@ -48,10 +47,10 @@ def production(site: Site) -> None:
     cluster.refuse("10.0.0.3 is skipped: /var/lib/cairn/member is unreadable", "--overwrite 10.0.0.3")
     machines[2].power_off()
     fifth = site.add()
-    operator.execute(CHANGE.block("Replace a machine", "--remove"))
-    machines[1].rebuild()
+    operator.execute(RECOVER.block("One machine"))
+    machines[1].execute(RECOVER.block("One disk", "sudo mv"))
     cluster.refuse("is a member without data", "--package cairn_*.deb")
-    operator.execute(CHANGE.block("Replace a machine", "--overwrite"))
+    operator.execute(RECOVER.block("One disk", "--overwrite"))
     assert environment(machines[0])["INVOCATION_ID"] == first_run, "a member has restarted"
     cluster.stop_writing()
     cluster.check([*machines[:2], fifth])
@@ -63,7 +62,7 @@ def assignments(text: str) -> dict[str, str]:
 
 def check_machines(machines: list[Machine]) -> None:
     # tests/production runs with these settings.
-    by_hand = assignments(SETTINGS_BLOCK.text + PRODUCTION.block("Add TLS", "ETCD_CERT_FILE").text)
+    by_hand = assignments(SETTINGS_BLOCK.text + BY_HAND.block("Add TLS", "ETCD_CERT_FILE").text)
     del by_hand["ETCD_CLUSTER_SECRET"]
     for machine in machines:
         assert by_hand.items() <= assignments(machine.run(f"cat {SETTINGS}")).items()
@@ -99,12 +98,12 @@ def standbys(site: Site) -> None:
     """The cluster moves to its standbys, which are then lost."""
     cluster, operator = Cluster(site), site.operator
     first, second = cluster.create(), [site.add() for _ in range(3)]
-    operator.execute(CHANGE.block("Add standbys"))
+    operator.execute(REPLICAS.block("Add standbys"))
     stale = cluster.copy_folder()
     operator.run("cairn init --promoted")
     cluster.refuse("lists it as a standby")
     operator.run("cairn init --promoted")
-    operator.execute(CHANGE.block("Promote"))
+    operator.execute(REPLICAS.block("Move"))
     assert ["ETCD_REPLICA_OF" in environment(machine) for machine in site.machines] == [True] * 3 + [False] * 3
     cluster.refuse("newest copy", f"--dir {stale}")
     cluster.stop_writing()
@@ -112,14 +111,13 @@ def standbys(site: Site) -> None:
     operator.run("cairn get current --endpoints https://10.0.0.1:2379")
     for machine in second:
         machine.power_off()
-    operator.run("cairn replica promote --endpoints https://10.0.0.1:2379 && cairn init --promoted")
-    operator.run("cairn init --remove 10.0.0.5,10.0.0.6")
+    operator.execute(REPLICAS.block("Recover", "promote"))
     second[0].power_on()
     output = cluster.fail("move `member`", "--dry-run")
     for machine in (*first[1:], second[0]):
         assert re.search(f"{machine.address} has .*move `member`", output), output
-        machine.run("systemctl stop cairn && mv /var/lib/cairn/member /var/lib/aside")
-    cluster.apply()
+        machine.execute(REPLICAS.block("Recover", "sudo mv"))
+    operator.execute(REPLICAS.block("Recover", "--remove"))
     cluster.check(first)
 
 

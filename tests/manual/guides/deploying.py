@@ -3,15 +3,15 @@
 import secrets
 
 from machines import PACKAGES, Machine, Site, at_once
-from pages import CONFIGURATION, PRODUCTION
+from pages import BY_HAND
 from witness import Witness
 
 SETTINGS = "/etc/cairn/cairn.env"
 SECRET = secrets.token_hex(32)
-START = PRODUCTION.block("Start by hand", "systemctl")
-ADD_USER = PRODUCTION.block("Install", "useradd")
-SETTINGS_BLOCK = PRODUCTION.block("Configure", "ETCD_JOIN")
-TEST = PRODUCTION.block("Start by hand", "cairn status")
+START = BY_HAND.block("Start by hand", "systemctl")
+ADD_USER = BY_HAND.block("Install", "useradd")
+SETTINGS_BLOCK = BY_HAND.block("Configure", "ETCD_JOIN")
+TEST = BY_HAND.block("Start by hand", "cairn status")
 
 
 def download(site: Site, machine: Machine, folder: str = "current") -> None:
@@ -38,7 +38,7 @@ def install(site: Site, how: str, folder: str = "current") -> Machine:
     machine = site.add()
     download(site, machine, folder)
     machine.execute(ADD_USER)
-    machine.execute(PRODUCTION.block("Install", how))
+    machine.execute(BY_HAND.block("Install", how))
     return machine
 
 
@@ -50,23 +50,23 @@ def configure(*machines: Machine) -> None:
 
 def install_certificates(site: Site) -> None:
     first, *others = site.machines
-    first.execute(PRODUCTION.block("Add TLS", "cairn cert"))
+    first.execute(BY_HAND.block("Add TLS", "cairn cert"))
     for machine in [*others, site.operator]:
         machine.run(f"cp -r {first.home}/certs .")
     for machine in site.machines:
-        machine.execute(PRODUCTION.block("Add TLS", "sudo install"))
+        machine.execute(BY_HAND.block("Add TLS", "sudo install"))
 
 
 def configure_tls(site: Site) -> None:
     install_certificates(site)
     for machine in site.machines:
-        machine.append(SETTINGS, PRODUCTION.block("Add TLS", "ETCD_CERT_FILE"))
+        machine.append(SETTINGS, BY_HAND.block("Add TLS", "ETCD_CERT_FILE"))
 
 
 def check_tls(site: Site, witness: Witness) -> None:
     """The guide's test passes, and the ports for clients and peers admit nobody without a certificate."""
     first = site.machines[0]
-    first.execute(PRODUCTION.block("Add TLS", "export"))
+    first.execute(BY_HAND.block("Add TLS", "export"))
     first.execute(TEST)
     witness.check_cluster(site.machines, "https")
     for url in (f"{scheme}://{first.address}:{port}" for scheme in ("http", "https") for port in (2379, 2380)):
@@ -86,7 +86,7 @@ def own_ca(site: Site) -> None:
     configure(*machines)
     configure_tls(site)
     machines[1].run("mount --mkdir -t tmpfs disk /var/lib/cairn-wal && mkdir /var/lib/cairn-wal/lost+found")
-    machines[1].execute(PRODUCTION.block("Configure", "WAL_DIR"))
+    machines[1].execute(BY_HAND.block("Configure", "WAL_DIR"))
     at_once(machines, START)
     machines[1].run("ls /var/lib/cairn-wal/*.wal")
     witness = Witness(site.operator)
@@ -99,9 +99,9 @@ def configuration_file(site: Site) -> None:
     first, *others = machines
     install_certificates(site)
     for machine in machines:
-        machine.append("/etc/cairn/cairn.yaml", CONFIGURATION.block("Use", "data-dir"))
-        machine.append(SETTINGS, CONFIGURATION.block("Use", "ETCD_CONFIG_FILE"))
-    first.execute(CONFIGURATION.block("The secret file"))
+        machine.append("/etc/cairn/cairn.yaml", BY_HAND.block("Use", "data-dir"))
+        machine.append(SETTINGS, BY_HAND.block("Use", "ETCD_CONFIG_FILE"))
+    first.execute(BY_HAND.block("The secret file"))
     first.run("cp -p /etc/cairn/secret . && chown cairn: /srv/backups")
     for machine in others:
         machine.run(f"cp -p {first.home}/secret /etc/cairn/")

@@ -4,13 +4,15 @@ import os
 
 from deploying import SETTINGS, START, TEST, check_tls, configure, configure_tls, download, install, new_machine
 from machines import Machine, Site, at_once
-from pages import ADD_TLS, ERASE, GROW, PRODUCTION, RESCUE, RESET, UPGRADE
+from pages import BY_HAND, CHANGE, RECOVER, SECURITY, UPGRADE
 from suite import until
 from witness import Witness, endpoints
 
 DEFAULT_CLUSTER = "cdf818194e3a8c32"
 LOCAL = "127.0.0.1:2379"
-RESTART = ADD_TLS.block("Accept both", "systemctl")
+SET_ASIDE = RECOVER.block("All machines are lost", "sudo mv")
+RESCUE = RECOVER.block("Without a backup", "snapshot restore")
+RESTART = BY_HAND.block("Accept both", "systemctl")
 
 
 def start_cluster(site: Site) -> Witness:
@@ -35,7 +37,7 @@ def start_alone(site: Site) -> tuple[Machine, Witness]:
 
 
 def require_passwords(site: Site, witness: Witness) -> None:
-    site.machines[0].run("cairn user add root:secret && cairn auth enable")
+    site.machines[0].execute(SECURITY.block("Other setups"))
     witness.login = " --user root:secret"
     for machine in site.machines:
         machine.run("export ETCDCTL_USER=root:secret")
@@ -44,9 +46,10 @@ def require_passwords(site: Site, witness: Witness) -> None:
 def reset_password(site: Site, witness: Witness) -> None:
     machine = site.machines[0]
     machine.run("cairn user add root:lost && cairn auth enable")
-    machine.execute(RESET.block("1.", "cairn cert"))
-    machine.append(SETTINGS, RESET.block("1.", "ETCD_"))
-    for block in (RESET.block("1.", "systemctl"), RESET.block("2."), RESET.block("3.")):
+    issue, settings, *others = (block for block in SECURITY.blocks if block.heading.startswith("Reset"))
+    machine.execute(issue)
+    machine.append(SETTINGS, settings)
+    for block in others:
         machine.execute(block)
     assert "authentication failed" in machine.attempt("cairn get any --user root:lost")[1]
     witness.login = " --user root:" + machine.run("printf %s $password")
@@ -68,9 +71,9 @@ def grow(site: Site) -> None:
     first, witness = start_alone(site)
     others = [new_machine(site), new_machine(site)]
     configure(first, *others)
-    first.execute(GROW.block("Grow", "restart"))
+    first.execute(CHANGE.block("Grow", "restart"))
     for machine in others:
-        machine.execute(GROW.block("Grow", "enable"))
+        machine.execute(CHANGE.block("Grow", "enable"))
     witness.check_cluster(site.machines)
     first.execute(TEST)
     first.run("systemctl stop cairn")
@@ -78,70 +81,35 @@ def grow(site: Site) -> None:
 
     first.run("systemctl start cairn")
     second, third = others
-    removal = GROW.block("Shrink", "member remove")
+    removal = CHANGE.block("Shrink", "member remove")
     first.run(f"echo ETCD_JOIN={first.address} >> {SETTINGS} && echo ETCD_CLUSTER_SIZE=1 >> {SETTINGS}")
     first.execute(removal)
-    third.execute(GROW.block("Shrink", "disable"))
+    third.execute(CHANGE.block("Shrink", "disable"))
     first.run(removal.text.replace(third.name, second.name))
-    second.execute(GROW.block("Shrink", "disable"))
+    second.execute(CHANGE.block("Shrink", "disable"))
     first.run("systemctl restart cairn")
     witness.check_cluster([first])
 
 
-def erase_a_secret(site: Site) -> None:
-    leaked = "hunter2-leaked"
-    machines = [new_machine(site) for _ in range(3)]
-    first = machines[0]
-    for machine in machines:
-        machine.run(f"echo ETCD_KEEP_HISTORY=6h >> {SETTINGS}")
-    first.run(f"echo ETCD_COMPRESSION=zstd >> {SETTINGS}")
-    witness = start_cluster(site)
-    require_passwords(site, witness)
-    first.run("cairn status | grep ^History  # repeat until history is kept")
-    first.run(f"cairn put /app/password {leaked * 100} && cairn put /app/copy {leaked * 100} && cairn backup now")
-    revision = witness.ask(endpoints(machines)[0], "put /app/password changed")["header"]["revision"]
-    first.run(f"cairn compact {revision} && cairn history /app/password --values | grep {leaked}")
-    first.execute(ERASE.block("1."))
-    assert first.execute(ERASE.block("2.")) == "FOUND\n", "the search misses a copy"
-    first.run("cairn del /app/copy")
-    first.execute(ERASE.block("1."))
-    assert first.execute(ERASE.block("2.")) == "clean\n"
-    for machine in machines:
-        machine.run(f"grep -rq {leaked} /var/lib/cairn/member/wal && grep -rq {leaked} /srv/backups")
-        machine.execute(ERASE.block("3.", "systemctl"))
-        machine.execute(ERASE.block("3.", "BACKUP_URL"))
-    first.execute(ERASE.block("4."))
-    for machine in machines:
-        machine.execute(ERASE.block("5."))
-    witness.check_cluster(machines)
-    assert DEFAULT_CLUSTER not in first.run("cairn status")
-    first.execute(ERASE.block("6.", "backup now"))
-    assert "/var/lib/cairn-leaked/" in first.run(ERASE.block("6.", "grep").commands()[-1]), "the search misses a copy"
-    for machine in machines:
-        assert machine.execute(ERASE.block("6.", "grep")) == "clean\n"
-        assert machine.attempt(f"grep -rl -e {leaked} -e /app/ /var/lib/cairn /srv/backups") == (1, "")
-        assert leaked not in machine.attempt("cairn history /app/password --values")[1] + machine.journal()
-
-
 def change_urls(site: Site) -> None:
-    test = ADD_TLS.block("Change the URLs", "curl")
+    test = BY_HAND.block("Change the URLs", "curl")
     for machine in site.machines:
         machine.execute(test)
     first = site.machines[0]
     assert first.attempt(test.text.replace("/peer.", "/server."))[0] != 0, "a wrong certificate passes"
-    first.execute(ADD_TLS.block("Change the URLs", "member update"))
+    first.execute(BY_HAND.block("Change the URLs", "member update"))
 
 
 def add_tls(site: Site) -> None:
     witness = start_cluster(site)
     configure_tls(site)
     for machine in site.machines:
-        machine.append(SETTINGS, ADD_TLS.block("Accept both", "ETCD_"))
+        machine.append(SETTINGS, BY_HAND.block("Accept both", "ETCD_"))
         machine.execute(RESTART)
         witness.check(*endpoints(site.machines))
     change_urls(site)
     for machine in site.machines:
-        machine.append(SETTINGS, ADD_TLS.block("Require TLS"))
+        machine.append(SETTINGS, BY_HAND.block("Require TLS"))
         machine.execute(RESTART)
         witness.check(*endpoints(site.machines, "https"))
     check_tls(site, witness)
@@ -154,13 +122,13 @@ def add_tls_after_an_outage(site: Site) -> None:
     for machine in site.machines:
         machine.run("systemctl --no-block try-restart cairn")
     last = site.machines[-1]
-    last.execute(PRODUCTION.block("Add TLS", "export"))
+    last.execute(BY_HAND.block("Add TLS", "export"))
     until("status reports the outage", lambda: "the quorum is lost" in last.attempt("cairn status")[1])
     until("the log has the cause", lambda: "first record does not look like a TLS handshake" in last.journal())
     by_certificate = "ETCDCTL_USER= cairn status"
     until("status names the cause", lambda: "stored peer URL" in " ".join(last.attempt(by_certificate)[1].split()))
     for machine in site.machines:
-        machine.append(SETTINGS, ADD_TLS.block("Accept both", "ETCD_"))
+        machine.append(SETTINGS, BY_HAND.block("Accept both", "ETCD_"))
     at_once(site.machines, RESTART)
     change_urls(site)
     witness.check(*endpoints(site.machines, "https"))
@@ -176,19 +144,19 @@ def rescue(site: Site) -> None:
         file.seek(file.read(1 << 20).index(b"witness/1"))
         file.write(b"damage")
     assert machine.attempt(START.text)[0] != 0, "the member starts with a damaged WAL"
-    machine.execute(RESCUE.block("The WAL"))
+    for block in (SET_ASIDE, RESCUE, START):
+        machine.execute(block)
     witness.check(LOCAL)
     assert witness.ask(LOCAL, "get any")["header"]["revision"] > 10**9, "revisions can repeat"
     assert DEFAULT_CLUSTER not in machine.run("cairn status")
 
     # A second rescue must not restore the files of the first.
-    machine.attempt("set +e\n" + RESCUE.block("The WAL").text)
+    machine.attempt("\n".join(["set +e", *SET_ASIDE.commands(), *RESCUE.commands(), START.text]))
     witness.check(LOCAL)
 
-    machine.run("rm -r /var/lib/cairn-damaged /var/lib/cairn/member/cairn.redb")
-    machine.execute(RESCUE.block("The database"))
-    for command in RESCUE.block("The WAL").commands():
-        machine.run(command.replace("/var/lib/cairn-damaged/cairn.redb", "rescued.db"))
+    machine.run("rm -r /var/lib/cairn-old /var/lib/cairn/member/cairn.redb && cairn snapshot save rescued.db")
+    for command in (*SET_ASIDE.commands(), *RESCUE.commands(), START.text):
+        machine.run(command.replace("/var/lib/cairn-old/cairn.redb", "rescued.db"))
     witness.check(LOCAL)
 
 
@@ -200,10 +168,10 @@ def upgrade(site: Site) -> None:
     witness = start_cluster(site)
     # The rollback has the same steps.
     for folder in ("current", "earlier"):
-        upgraded[0].execute(UPGRADE.block("By hand", "snapshot save"))
+        upgraded[0].execute(UPGRADE.block("Other setups", "snapshot save"))
         for machine in upgraded:
             download(site, machine, folder)
-            machine.execute(UPGRADE.block("By hand", "apt install"))
+            machine.execute(UPGRADE.block("Other setups", "apt install"))
             expect_version_of_package(machine)
             witness.check(*endpoints(site.machines))
         upgraded[0].run("etcdctl version && etcd --version")

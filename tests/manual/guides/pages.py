@@ -5,6 +5,8 @@ import pathlib
 import re
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
+OWN_MACHINE = "your own machine"
+WHERE = rf"\b[Oo]n\s\[?({OWN_MACHINE}|10\.0\.0\.\d|a member|one member|the survivor|that|each|every)"
 
 
 @dataclasses.dataclass
@@ -14,15 +16,24 @@ class Block:
     place: str
     heading: str
     text: str
+    # The machine that the paragraph above names. Only blocks for the cluster of `cairn init` have it, and they show their output.
+    where: str = ""
     is_executed: bool = False
 
+    def steps(self) -> list[tuple[str, str]]:
+        """Each command, with the output that the page shows for it."""
+        if self.text.startswith("$ "):
+            return re.findall(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", self.text, re.MULTILINE)
+        # Indented lines and the end of a loop continue a command.
+        return [(command, "") for command in re.split(r"\n(?! |done)", self.text.strip())]
+
     def commands(self) -> list[str]:
-        """Indented lines and the end of a loop continue a command."""
-        return re.split(r"\n(?! |done)", self.text.strip())
+        return [command for command, _ in self.steps()]
 
 
 class Page:
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, is_of_init: bool = True) -> None:
+        """A page is about the cluster of `cairn init` up to the heading "Other setups"."""
         self.path = path
         self.blocks: list[Block] = []
         text = (ROOT / path).read_text()
@@ -30,9 +41,16 @@ class Page:
         for found in re.finditer(r"^#+ ([^\n]*)|^ *```[^\n]*\n(.*?)^ *```", text, re.MULTILINE | re.DOTALL):
             if found[1]:
                 heading = found[1]
-            else:
-                line = text.count("\n", 0, found.start()) + 1
-                self.blocks.append(Block(f"{path}:{line}", heading, found[2]))
+                is_of_init &= heading != "Other setups"
+                continue
+            above = text[: found.start()]
+            block = Block(f"{path}:{len(above.splitlines()) + 1}", heading, found[2])
+            if is_of_init:
+                machines = re.findall(WHERE, above.rstrip().rpartition("\n\n")[2])
+                if not machines:
+                    raise LookupError(f"{block.place}: the paragraph above does not say where the block runs")
+                block.where = machines[-1]
+            self.blocks.append(block)
 
     def block(self, heading: str, part: str = "") -> Block:
         """The only block that contains `part`, below a heading that begins so."""
@@ -45,26 +63,26 @@ class Page:
 # tests/manual/main.rs replays the pages that are not named here.
 GUIDES = [
     PRODUCTION := Page("docs/production.md"),
+    INSPECT := Page("docs/inspect.md"),
+    BACKUP := Page("docs/backup.md"),
     CHANGE := Page("docs/change.md"),
-    CONFIGURATION := Page("docs/configuration-file.md"),
-    DOCKER := Page("docs/docker.md"),
-    GROW := Page("docs/grow.md"),
-    ADD_TLS := Page("docs/add-tls.md"),
-    REVOKE := Page("docs/revoke.md"),
-    RESCUE := Page("docs/rescue.md"),
-    ERASE := Page("docs/erase-a-secret.md"),
-    RESET := Page("docs/reset-root-password.md"),
-    MIGRATE := Page("docs/migrate-from-etcd.md"),
     UPGRADE := Page("docs/upgrade.md"),
+    TROUBLESHOOTING := Page("docs/troubleshooting.md"),
+    RECOVER := Page("docs/recover.md"),
+    UNDO := Page("docs/undo.md"),
+    REVOKE := Page("docs/revoke.md"),
+    ERASE := Page("docs/erase-a-secret.md"),
+    SECURITY := Page("docs/security.md"),
+    REPLICAS := Page("docs/replicas.md"),
+    TENANTS := Page("docs/tenants.md"),
+    BY_HAND := Page("docs/by-hand.md", is_of_init=False),
+    DOCKER := Page("docs/docker.md", is_of_init=False),
+    MIGRATE := Page("docs/migrate-from-etcd.md", is_of_init=False),
 ]
-# It also replays this one, except for the block that needs a service.
-REPLACE_A_DISK = Page("docs/replace-a-disk.md").block("With `--join`")
 
 CANNOT_RUN = {
-    PRODUCTION.block("Apply", "scripts/package").place: "builds the server; the suite runs it with --binary",
     DOCKER.block("Run in", "scripts/package").place: "builds the server; the suite runs it with --binary",
     MIGRATE.block("RKE2").place: "needs RKE2",
-    UPGRADE.block("With Helm").place: "needs kubelets; scripts/test/kubeadm upgrades and rolls back",
     MIGRATE.block("Roll back", "kubernetes").place: "needs a kubelet; scripts/test/kubeadm executes it",
 }
 
@@ -73,14 +91,13 @@ def part_of(block: Block) -> str:
     """The part of the suite that must execute it."""
     if block in DOCKER.blocks:
         return "docker"
-    is_of_init = block.heading in ("Init", "Apply", "Check", "Connect an application", "Install", "Copy", "Start")
-    is_applied = block in PRODUCTION.blocks and is_of_init or "cairn apply" in block.text
-    return "apply" if is_applied or block in CHANGE.blocks + REVOKE.blocks else "rest"
+    if block.where and block in PRODUCTION.blocks + CHANGE.blocks + UPGRADE.blocks + REVOKE.blocks + REPLICAS.blocks:
+        return "apply"
+    headings = ("Install", "Copy", "Start", "One disk is lost", "One machine is lost", "All machines get new addresses")
+    return "apply" if block.heading in headings and block in BY_HAND.blocks + RECOVER.blocks else "rest"
 
 
 def unaccounted(part: str | None) -> list[Block]:
     """The blocks that have not been executed, and are not listed with a reason."""
-    blocks = [REPLACE_A_DISK, *(block for page in GUIDES for block in page.blocks)]
-    if part:
-        blocks = [block for block in blocks if part_of(block) == part]
+    blocks = [block for page in GUIDES for block in page.blocks if part in (None, part_of(block))]
     return [block for block in blocks if not block.is_executed and block.place not in CANNOT_RUN]

@@ -1,12 +1,57 @@
-"""Follows the guides for lost disks and a lost region, in a cluster whose operator has only a password."""
+"""Follows the guide on recovery. changing.py has its rows for one disk and one machine, and accidents.py that for new addresses."""
 
 import re
 
+from applying import Cluster
 from deploying import SECRET, SETTINGS, START, new_machine
 from machines import Machine, Site, at_once
-from operating import require_passwords, start_cluster
-from pages import REPLACE_A_DISK, Page
-from witness import endpoints
+from operating import RESCUE, SET_ASIDE, require_passwords, start_cluster
+from pages import BACKUP, PRODUCTION, RECOVER, Block
+from witness import Witness, endpoints
+
+FORCE = RECOVER.block("Most", "FORCE_NEW_CLUSTER")
+RESTORE = RECOVER.block("All machines are lost", "cairn restore")
+
+
+def restore(operator: Machine, member: Machine, how: Block = RESTORE) -> None:
+    """The steps after the data has been set aside."""
+    operator.execute(RECOVER.block("All machines are lost", "--files-only"))
+    member.execute(how)
+    operator.execute(RECOVER.block("All machines are lost", "check cluster"))
+
+
+def recover(site: Site) -> None:
+    """The cluster of `cairn init`, with encrypted backups, loses most machines, then all data, and then its folder."""
+    cluster, operator = Cluster(site), site.operator
+    first, second, third = cluster.create_idle(BACKUP.block("Encryption"))
+    witness = Witness(operator)
+    witness.check(*endpoints([third, second, first], "https"))
+    second.rebuild()
+    third.power_off()
+    members = [first, second, site.add()]
+    operator.execute(RECOVER.block("Most", "endpoint status"))
+    first.execute(FORCE)
+    operator.execute(RECOVER.block("Most", "cairn apply"))
+    witness.check_cluster(members, "https")
+
+    operator.run("cairn backup now")
+    at_once(members, SET_ASIDE)
+    # An NFS server with root_squash treats root as this user.
+    for command in ("backup verify", "restore --data-dir /tmp/restored"):
+        status, output = first.attempt(f"sudo -u nobody cairn {command} file:///srv/backups")
+        assert status != 0 and "cannot read /srv/backups: Permission denied" in output, output
+    restore(operator, first)
+    witness.check_cluster(members, "https")
+
+    operator.execute(RECOVER.block("Without a backup", "snapshot save"))
+    for machine in members:
+        machine.run("rm -r /var/lib/cairn-old")
+        machine.execute(SET_ASIDE)
+        machine.run("sudo mv -T /etc/cairn /etc/cairn-old")
+    operator.run("rm -r cairn-cluster")
+    operator.run(PRODUCTION.block("Init").commands()[0].replace(third.address, members[2].address))
+    restore(operator, first, RESCUE)
+    witness.check_cluster(members, "https")
 
 
 def lose_disks(*machines: Machine) -> None:
@@ -15,10 +60,12 @@ def lose_disks(*machines: Machine) -> None:
 
 
 def lost_disks(site: Site) -> None:
+    """A cluster that was set up by hand, and whose operator has only a password."""
     witness = start_cluster(site)
     require_passwords(site, witness)
     first, *others = site.machines
-    others[0].execute(REPLACE_A_DISK)
+    others[0].execute(SET_ASIDE)
+    others[0].execute(START)
     witness.check_cluster(site.machines)
 
     own, *lost = (witness.ask(url, "endpoint status")[0]["Status"] for url in endpoints(site.machines))
@@ -28,21 +75,16 @@ def lost_disks(site: Site) -> None:
         code, report = first.attempt(f"cairn {command}")
         assert code == 2 and all(f"{status['header']['member_id']:x}" in report for status in lost), report
         assert int(re.findall(r"Raft index (\d+)", report)[0]) >= own["raftIndex"], report
-    first.run(f"echo ETCD_FORCE_NEW_CLUSTER=true >> {SETTINGS} && systemctl restart cairn && sed -i '$d' {SETTINGS}")
+    first.execute(FORCE)
     for machine in others:
         machine.execute(START)
     witness.check_cluster(site.machines)
     assert "authentication is on" in first.attempt("ETCDCTL_USER= cairn status")[1]
 
-
-def restore(site: Site) -> None:
-    witness = start_cluster(site)
-    require_passwords(site, witness)
-    first = site.machines[0]
     assert "backing up" in first.run("script -qec 'cairn backup now' /dev/null"), "a terminal shows no progress"
     first.run("cairn backup verify file:///srv/backups")
     lose_disks(*site.machines)
-    first.execute(Page("docs/restore.md").block("Restore a cluster", "/var/lib/cairn"))
+    first.execute(RESTORE)
     at_once(site.machines, START)
     witness.check_cluster(site.machines)
 

@@ -10,7 +10,7 @@ import applying
 from applying import printed
 from deploying import SETTINGS, install
 from machines import Machine, Site, in_background
-from pages import PRODUCTION, REVOKE, UPGRADE, Block
+from pages import BY_HAND, PRODUCTION, REVOKE, UPGRADE, Block
 from suite import until
 from witness import etcd_program
 
@@ -67,8 +67,8 @@ def revoke(site: Site) -> None:
     # `apply` continues what was begun by hand.
     members = [install(site, how) for how in ("apt install", "apt install", "tar -xf")]
     operator.run("cairn init 10.0.0.1 10.0.0.2 10.0.0.3")
-    operator.execute(PRODUCTION.block("Copy"))
-    operator.execute(PRODUCTION.block("Start", "ssh"))
+    operator.execute(BY_HAND.block("Copy"))
+    operator.execute(BY_HAND.block("Start", "ssh"))
     cluster.admit_users(members)
     cluster.start_writing()
     lose_a_key(cluster)
@@ -164,7 +164,7 @@ def adopt(site: Site) -> None:
     cluster, operator, released = Cluster(site), site.operator, os.environ.get("CAIRN_RELEASED_BIN")
     members = [install(site, "apt install", "earlier") for _ in range(3)]
     for machine in members:
-        machine.execute(PRODUCTION.block("Install", "/srv/backups"))
+        machine.execute(BY_HAND.block("Install", "/srv/backups"))
     steps = printed(
         operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups")
     )
@@ -174,8 +174,8 @@ def adopt(site: Site) -> None:
         operator.run(f"{released} init")
     else:
         operator.run("(cd cairn-cluster; rm -f */*.crl {.,certs}/*.json; sed -i /CRL_FILE/d *.env */*.env)")
-        operator.execute(PRODUCTION.block("Copy"))
-        operator.execute(PRODUCTION.block("Start", "ssh"))
+        operator.execute(BY_HAND.block("Copy"))
+        operator.execute(BY_HAND.block("Start", "ssh"))
     cluster.admit_users(members)
     cluster.start_writing()
     standby = install(site, "apt install", "earlier")

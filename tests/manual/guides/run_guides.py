@@ -1,5 +1,5 @@
-"""Executes the blocks of the guides for production, Docker, the configuration file, resizing, TLS, recovery, erasure,
-revocation, migration and upgrade as they are written. Each block must be executed, or be listed with a reason.
+"""Executes the blocks of the guides as they are written. Each block must be executed, or be listed with a reason. A block for
+the cluster of `cairn init` must also run where its page says, and print what the page shows.
 
 Machines are containers with Debian and the guides' addresses, and keep their files in memory. systemd, sshd, sudo, apt,
 etcd, Prometheus, Docker and Compose are real; etcd's package and images have stand-ins. The earlier packages have the
@@ -24,6 +24,7 @@ from collections.abc import Iterator
 import accidents
 import cgroups
 import changing
+import daily
 import deploying
 import in_docker
 import migrating
@@ -44,18 +45,18 @@ SCENARIOS = {
         in_docker.docker_compose,
         revoking.revoke,
         changing.production,
+        recovering.recover,
+        daily.daily,
         changing.standbys,
         revoking.adopt,
         accidents.accidents,
         changing.archives,
         migrating.migrate_a_cluster,
-        recovering.restore,
         recovering.lost_disks,
         operating.upgrade,
         operating.add_tls_after_an_outage,
         operating.add_tls,
         operating.grow,
-        operating.erase_a_secret,
         in_docker.docker_volumes,
         in_docker.docker_run,
         in_docker.docker_upgrade,
@@ -118,17 +119,20 @@ def make_packages(binary: pathlib.Path, folder: pathlib.Path) -> None:
 
 def passes(name: str, packages: pathlib.Path, group: pathlib.Path | None) -> bool:
     began = time.monotonic()
+    report: list[str] = []
     with folder_in_memory() as folder:
         site = Site(folder, packages, group)
         try:
             with contextlib.closing(site):
                 SCENARIOS[name](site)
         except FAILURES:
-            report = [f"FAILED: {name}", traceback.format_exc()]
+            report = [traceback.format_exc()]
             for machine in site.shells:
                 report += [f"The journal of {machine.name} ends:", *machine.journal().splitlines()[-12:]]
-            print("\n".join(report), flush=True)
-            return False
+    report += [difference for machine in site.shells for difference in machine.differences]
+    if report:
+        print(f"FAILED: {name}", *report, sep="\n", flush=True)
+        return False
     print(f"ok: {name} ({time.monotonic() - began:.0f} s)", flush=True)
     return True
 

@@ -7,7 +7,8 @@ import select
 import shlex
 import subprocess
 
-from pages import Block
+from outputs import matches
+from pages import OWN_MACHINE, Block
 from suite import HUNG, eventually
 
 # A starved machine can cause these at any time, and an operator would repeat the command.
@@ -22,6 +23,8 @@ class Shell(abc.ABC):
         self.folder = folder
         self.name = folder.name
         self.home = folder / "home"
+        # The outputs that differ from a page. They fail the scenario at its end, so that one run reports all.
+        self.differences: list[str] = []
         self.environment = ["env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", f"HOME={self.home}"]
 
     @abc.abstractmethod
@@ -75,14 +78,20 @@ class Shell(abc.ABC):
         return eventually(once)
 
     def execute(self, block: Block) -> str:
-        """Runs the commands of a block, and returns the output of the last."""
-        try:
-            outputs = [self.run(command) for command in block.commands()]
-        except Exception as error:
-            error.add_note(f"in the block at {block.place}")
-            raise
+        """Runs the commands of a block, compares their output with the page, and returns that of the last."""
+        is_own = self.name == "operator"
+        assert not block.where or is_own == (block.where == OWN_MACHINE), f"{block.place} is not for {self.name}"
+        output = ""
+        for command, shown in block.steps():
+            try:
+                output = self.attempt(command)[1] if shown.startswith("Error: ") else self.run(command)
+            except Exception as error:
+                error.add_note(f"in the block at {block.place}")
+                raise
+            if block.where and not matches(shown, output):
+                self.differences.append(f"{block.place}: `{command}` printed\n{output}instead of\n{shown}")
         block.is_executed = True
-        return outputs[-1]
+        return output
 
     def append(self, path: str, block: Block) -> None:
         self.run(f"printf %s {shlex.quote(block.text)} >> {path}")
