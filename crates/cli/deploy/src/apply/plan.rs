@@ -196,7 +196,7 @@ impl<'a> Planner<'a> {
                 "stays stopped, since {standby} may have been promoted. If it was not, run `systemctl start cairn` on the members"
             )),
             None => (origins.len() > 1).then(|| {
-                "stays stopped, since only some members have the same restore: see docs/restore.md".to_owned()
+                "stays stopped, since only some members have the same restore: see docs/recover.md".to_owned()
             }),
         };
         match doubt {
@@ -219,7 +219,7 @@ impl<'a> Planner<'a> {
             self.leave(host, format!("is not ready: {}", facts.trouble(host)));
         }
         self.plan.notes.push(
-            "No member responds with a quorum. Check that you reach their port 2379. If most have lost their data, see docs/replace-a-disk.md"
+            "No member responds with a quorum. Check that you reach their port 2379. If most have lost their data, see docs/recover.md"
                 .to_owned(),
         );
         false

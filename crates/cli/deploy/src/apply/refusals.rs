@@ -237,7 +237,7 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
     );
     refuse_if!(
         !is_majority(&voters, |host| facts.machine(host).is_some()),
-        "SSH reaches no majority of {}. If most are lost for good, see docs/replace-a-disk.md",
+        "SSH reaches no majority of {}. If most are lost for good, see docs/recover.md",
         listed(&voters)
     );
     Ok(())
@@ -254,7 +254,7 @@ fn creation(goal: &Goal, facts: &Facts) -> Result<(), String> {
     );
     refuse_if!(
         goal.exists,
-        "this cluster has run, but no machine that responds has data. Mount their disks, or see docs/restore.md. To begin empty, \
+        "this cluster has run, but no machine that responds has data. Mount their disks, or see docs/recover.md. To begin empty, \
          delete {STATE} from cluster.env"
     );
     refuse_if!(
