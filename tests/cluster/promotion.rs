@@ -575,6 +575,9 @@ async fn backups_continue_in_a_new_timeline_that_has_no_rival() -> Result<()> {
     cluster.client(&[0]).await?.put("key", "1", None).await?;
     promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
     assert!(cairn(&cluster, standby, "backup now")?.0);
+    let metrics = page(&cluster, standby, "/metrics").unwrap().1;
+    assert!(metrics.contains("\ncairn_backup_gaps_total 0\n"), "a planned promotion is no gap");
+    tests::wait_for_problem(&cluster.endpoint(standby), "BackupGap", false).await?;
     // While the old member restarts as a replica, it has no handler for the signal.
     let has_restarted =
         async || (cluster.log(0).matches("ready to serve client requests").count() > 1).then_some(());

@@ -8,7 +8,7 @@ use etcd_client::{Client, ConnectOptions, StatusResponse};
 
 use testkit::TIMEOUT;
 
-use crate::support::retry;
+use crate::support::{get, retry};
 use crate::wait::wait_for_within;
 
 /// Waits until HashKV is the same at all these endpoints, and returns the revision that was compared.
@@ -41,6 +41,22 @@ pub async fn wait_for_same_data(endpoints: &[String]) -> Result<i64> {
     let same = same.await.with_context(|| format!("at revision {revision}: {last:x?}"))?;
     ensure!(same, "members part ways at revision {revision}: {last:x?}");
     Ok(revision)
+}
+
+/// Waits until the metrics of the member at an endpoint report the problem of this name, or until they do not.
+///
+/// # Errors
+/// If that does not happen in time.
+pub async fn wait_for_problem(endpoint: &str, name: &str, is_reported: bool) -> Result<()> {
+    let port = endpoint.rsplit_once(':').context("a port")?.1.parse()?;
+    retry(&format!("{name} is reported: {is_reported}"), async || {
+        let page = get(port, "/metrics")?.body;
+        let samples = page.lines().filter_map(|line| line.strip_prefix("cairn_problem{name=\""));
+        let names = Vec::from_iter(samples.filter_map(|rest| rest.strip_suffix(" 1")?.split('"').next()));
+        ensure!(names.contains(&name) == is_reported, "it reports {names:?}");
+        Ok(())
+    })
+    .await
 }
 
 /// A client of some endpoints.

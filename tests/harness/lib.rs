@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::{Context as _, Result, bail};
 use testkit::{Launch, Member, Process};
 
-pub use ask::{agreed_leader, connect, connect_as, status, wait_for_same_data};
+pub use ask::{agreed_leader, connect, connect_as, status, wait_for_problem, wait_for_same_data};
 pub use cluster::{Cluster, Plan, Security, System};
 pub use proxy::Proxy;
 pub use testkit::{Link, Links, Port, Signal, TIMEOUT, etcd_binaries, etcd_directory};

@@ -136,7 +136,10 @@ impl Session {
             return Ok(session);
         }
         catalog.names.iter().for_each(|name| session.follow_name(name));
-        if let Some(timeline) = may_be_own.filter(|_| own.is_none()) {
+        // A promoted replica never had the WAL of its predecessor, so it has lost nothing.
+        let is_since_handover =
+            |timeline: &&Timeline| Some(timeline.newest().end().index) > source.beginning().handover;
+        if let Some(timeline) = may_be_own.filter(|_| own.is_none()).filter(is_since_handover) {
             session.lose(timeline.last().revision, source.moments().newest(0).revision);
         }
         // Until the first full backup is complete, only these notes show that the earlier timelines lack the newest state.

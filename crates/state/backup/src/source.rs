@@ -100,6 +100,8 @@ pub struct Beginning {
     pub parent: Option<Parent>,
     /// Whether this process was started with `--force-new-cluster`.
     pub is_forced: bool,
+    /// The entry at which a planned promotion has made this cluster.
+    pub handover: Option<u64>,
 }
 
 /// How far a fingerprint looks back for a request.
