@@ -7,12 +7,12 @@ groups:
     expr: count by (job) (count_over_time(up{job=~".*(cairn|etcd).*"}[6h])) unless on (job) up{job=~".*(cairn|etcd).*"} == 1
     for: 3m
     labels: { severity: critical }
-    annotations: { summary: "No member responds.", description: "Start the members, or read in their server logs why they exit." }
+    annotations: { summary: "No member responds.", description: "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md." }
   - alert: CairnNoLeader
     expr: cairn_problem{name="NoLeader"} == 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "A member has no leader, so it cannot write.", description: "Start or reconnect more than half of the voting members." }
+    annotations: { summary: "A member has no leader, so it cannot write.", description: "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md." }
   - alert: CairnMemberDown
     expr: up{job=~".*(cairn|etcd).*"} == 0
     for: 10m
@@ -32,7 +32,7 @@ groups:
     expr: max by (job) (cairn_problem{name="MachinesMissing"}) == 1
     for: 30m
     labels: { severity: error }
-    annotations: { summary: "The cluster tolerates no failure, although `--join` names more machines.", description: "Start the other machines, or take them out of `--join`." }
+    annotations: { summary: "The cluster tolerates no failure, although `--join` names more machines.", description: "Start the other machines, or take them out of `--join` (`cairn init --remove HOST`)." }
   - alert: CairnForceFlagSet
     expr: cairn_problem{name="ForceFlagSet"} == 1
     for: 5m
@@ -58,7 +58,7 @@ groups:
     expr: max by (job) (cairn_problem{name="QuotaReached"}) == 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "The alarm `NOSPACE` stops writes.", description: "Delete keys and compact, or raise `--quota-backend-bytes`." }
+    annotations: { summary: "The alarm `NOSPACE` stops writes.", description: "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`." }
   - alert: CairnDataDiffers
     expr: max by (job) (cairn_problem{name="DataDiffers"}) == 1
     for: 1m
@@ -83,12 +83,12 @@ groups:
     expr: max by (job) (cairn_problem{name="QuotaNearlyReached"}) == 1
     for: 10m
     labels: { severity: error }
-    annotations: { summary: "The database has used 80% of its quota.", description: "Delete keys and compact, or raise `--quota-backend-bytes`." }
+    annotations: { summary: "The database has used 80% of its quota.", description: "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`." }
   - alert: CairnDiskSlow
     expr: cairn_problem{name="DiskSlow"} == 1
     for: 10m
     labels: { severity: error }
-    annotations: { summary: "Of the last 500 WAL syncs within five minutes, more than 5 lasted over 100 ms, or more than 10 and a tenth over 16 ms.", description: "Give the WAL a disk of its own (`--wal-dir`), or a faster one." }
+    annotations: { summary: "The disk delays writes: too many of the recent WAL syncs were slow.", description: "Give the member a faster disk, or its WAL a disk of its own (`--wal-dir`)." }
   - alert: CairnNoVolume
     expr: cairn_problem{name="NoVolume"} == 1
     for: 5m
@@ -125,7 +125,7 @@ groups:
     expr: cairn_problem{name="CertificateExpires"} == 1
     for: 1h
     labels: { severity: error }
-    annotations: { summary: "A certificate in use expires within 30 days.", description: "Replace the files in time: members read new ones without a restart." }
+    annotations: { summary: "A certificate in use expires within 30 days.", description: "Replace the files in time (`cairn init`, then `cairn apply`): members read new ones without a restart." }
   - alert: CairnCertificateReloadFails
     expr: cairn_problem{name="CertificateReloadFails"} == 1
     for: 5m
@@ -135,7 +135,7 @@ groups:
     expr: max by (job, subject) (cairn_problem{name="SecretDiffers"}) == 1
     for: 30m
     labels: { severity: error }
-    annotations: { summary: "A member lacks the cluster secret of another.", description: "Give all members the same cluster secret." }
+    annotations: { summary: "A member lacks the cluster secret of another.", description: "Give all members the same cluster secret (`cairn apply`)." }
   - alert: CairnPasswordIgnored
     expr: max by (job) (cairn_problem{name="PasswordIgnored"}) == 1
     for: 5m
@@ -145,7 +145,7 @@ groups:
     expr: cairn_tls_revoked_certificates < on (job) group_left max by (job) (cairn_tls_revoked_certificates)
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "A process admits certificates that another one has revoked.", description: "Give all members and replicas the same revocation lists." }
+    annotations: { summary: "A process admits certificates that another one has revoked.", description: "Give all members and replicas the same revocation lists (`cairn apply`)." }
   - alert: CairnAuthenticationOff
     expr: max by (job) (cairn_problem{name="AuthenticationOff"}) == 1
     for: 15m
@@ -197,7 +197,7 @@ groups:
     expr: max by (job) (cairn_problem{name="BackupFails"}) == 1
     for: 15m
     labels: { severity: error }
-    annotations: { summary: "The last attempt to write a backup has failed.", description: "Read the leader's server log. Check the bucket's credentials and free space." }
+    annotations: { summary: "The last attempt to write a backup has failed.", description: "Read the leader's server log. Check that it can write to `--backup-url`, and that there is space." }
   - alert: CairnBackupOld
     expr: max by (job) (cairn_problem{name="BackupOld"}) == 1
     for: 5m
@@ -221,12 +221,12 @@ groups:
   - alert: CairnBackupGap
     expr: max by (job) (cairn_problem{name="BackupGap"}) == 1
     labels: { severity: warning }
-    annotations: { summary: "In the last hour, the backups have skipped a period; `cairn backup list` shows which.", description: "To bridge longer outages of the bucket, raise `--backup-log-bytes`." }
+    annotations: { summary: "In the last hour, the backups have skipped a period; `cairn backup list` shows which.", description: "To bridge longer outages of `--backup-url`, raise `--backup-log-bytes`." }
   - alert: CairnBackupRetentionFails
     expr: max by (job) (cairn_problem{name="BackupRetentionFails"}) == 1
     for: 2h
     labels: { severity: warning }
-    annotations: { summary: "Old backups cannot be deleted.", description: "Allow deletions in the bucket or folder." }
+    annotations: { summary: "Old backups cannot be deleted.", description: "Allow the members to delete at `--backup-url`." }
   - alert: CairnBackupNotRestored
     expr: max by (job) (cairn_problem{name="BackupNotRestored"}) == 1
     for: 5m
@@ -271,7 +271,7 @@ groups:
     expr: cairn_problem{name="StandbyUnusable"} == 1
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "A standby has a member's name or URL, or clients cannot reach it.", description: "Give it a name and URLs of its own, and make it reachable there." }
+    annotations: { summary: "A standby has a member's name or URL, or clients cannot reach it.", description: "Give it a name and URLs of its own (`cairn init --standby HOST`), and make it reachable there." }
 - name: cairn-tenants
   rules:
   - alert: CairnTenantRulesDiffer

@@ -32,7 +32,7 @@ impl Severity {
 }
 
 macro_rules! problems {
-    ($($name:ident: $severity:ident, $next_step:literal;)*) => {
+    ($($name:ident: $severity:ident, $command:literal, $next_step:literal;)*) => {
         /// The problems, each with its next step.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Kind {
@@ -42,75 +42,78 @@ macro_rules! problems {
         impl Kind {
             /// All of them.
             pub const ALL: &[Kind] = &[$(Kind::$name),*];
-            const ROWS: &[(&str, Severity, &str)] = &[$((stringify!($name), Severity::$severity, $next_step)),*];
+            const ROWS: &[(&str, Severity, &str, &str)] =
+                &[$((stringify!($name), Severity::$severity, $next_step, $command)),*];
         }
     };
 }
 
+// A command takes the next step, or else shows what that step needs. It has no placeholder, and does no harm if it is pasted on
+// the wrong machine. One that begins with `cairn` accepts the flags of a connection.
 problems! {
-    ClusterDown: Critical, "Start the members, or read in their server logs why they exit.";
-    NoLeader: Critical, "Start or reconnect more than half of the voting members.";
-    MemberDown: Error, "Start it, or see whether its address can be reached from here.";
-    MemberDisconnected: Error, "Start it, or make it reachable at its peer URL.";
-    VoteWithheld: Error, "Start all other members, or take the step that `cairn status` names.";
-    MachinesMissing: Error, "Start the other machines, or take them out of `--join`.";
-    ForceFlagSet: Warning, "Remove that setting, and restart the member.";
-    ElectionsRepeat: Warning, "Check the disks, the processors and the round trips.";
-    BadLink: Warning, "Check the network, its MTU, and the load of both machines.";
-    MemberBehind: Warning, "Check its disk and its network.";
+    ClusterDown: Critical, "journalctl -u cairn -n 100", "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md.";
+    NoLeader: Critical, "cairn status", "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md.";
+    MemberDown: Error, "cairn status", "Start it, or see whether its address can be reached from here.";
+    MemberDisconnected: Error, "cairn member list", "Start it, or make it reachable at its peer URL.";
+    VoteWithheld: Error, "cairn status", "Start all other members, or take the step that `cairn status` names.";
+    MachinesMissing: Error, "cairn member list", "Start the other machines, or take them out of `--join` (`cairn init --remove HOST`).";
+    ForceFlagSet: Warning, "sudo grep -ri force.new.cluster /etc/cairn", "Remove that setting, and restart the member.";
+    ElectionsRepeat: Warning, "cairn check cluster", "Check the disks, the processors and the round trips.";
+    BadLink: Warning, "cairn check cluster", "Check the network, its MTU, and the load of both machines.";
+    MemberBehind: Warning, "cairn check cluster", "Check its disk and its network.";
 
-    QuotaReached: Critical, "Delete keys and compact, or raise `--quota-backend-bytes`.";
-    DataDiffers: Critical, "Start all members with `--auto-repair`, or replace the one that the alarm names.";
-    DiskStalled: Critical, "Check the disk, or stop the member.";
-    DiskNearlyFull: Critical, "Free or add disk space: a member exits when its disk is full.";
-    DataDamaged: Error, "Check its disk, and replace the member unless it repairs itself.";
-    QuotaNearlyReached: Error, "Delete keys and compact, or raise `--quota-backend-bytes`.";
-    DiskSlow: Error, "Give the WAL a disk of its own (`--wal-dir`), or a faster one.";
-    NoVolume: Error, "Move the data directory onto a volume.";
-    DataElsewhere: Warning, "Stop the member, and move its files or correct its settings.";
-    DiskSpaceLow: Warning, "Free or add disk space.";
-    Repair: Warning, "Check its disk. After the repair, remove the folder that `cairn status` names.";
-    NotCompacted: Warning, "Compact, or set `--auto-compaction-retention`.";
-    StillCompressed: Warning, "Run `cairn ctl defrag --command-timeout 1h`.";
+    QuotaReached: Critical, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
+    DataDiffers: Critical, "cairn alarm list", "Start all members with `--auto-repair`, or replace the one that the alarm names.";
+    DiskStalled: Critical, "journalctl -k -n 100", "Check the disk, or stop the member.";
+    DiskNearlyFull: Critical, "df -h", "Free or add disk space: a member exits when its disk is full.";
+    DataDamaged: Error, "journalctl -u cairn -n 100", "Check its disk, and replace the member unless it repairs itself.";
+    QuotaNearlyReached: Error, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
+    DiskSlow: Error, "cairn check cluster", "Give the member a faster disk, or its WAL a disk of its own (`--wal-dir`).";
+    NoVolume: Error, "docker ps", "Move the data directory onto a volume.";
+    DataElsewhere: Warning, "journalctl -u cairn -n 100", "Stop the member, and move its files or correct its settings.";
+    DiskSpaceLow: Warning, "df -h", "Free or add disk space.";
+    Repair: Warning, "journalctl -k -n 100", "Check its disk. After the repair, remove the folder that `cairn status` names.";
+    NotCompacted: Warning, "cairn du", "Compact, or set `--auto-compaction-retention`.";
+    StillCompressed: Warning, "cairn ctl defrag --command-timeout 1h", "Run `cairn ctl defrag --command-timeout 1h`.";
 
-    CertificateExpires: Error, "Replace the files in time: members read new ones without a restart.";
-    CertificateReloadFails: Error, "Correct the file before the next restart.";
-    SecretDiffers: Error, "Give all members the same cluster secret.";
-    PasswordIgnored: Error, "Run `cairn auth enable`, or remove the variable.";
-    RevocationsDiffer: Warning, "Give all members and replicas the same revocation lists.";
-    AuthenticationOff: Warning, "Run `cairn auth enable`, or delete the users.";
-    TaskBlocked: Error, "Take the step that `cairn status` names.";
-    TaskPanicked: Error, "Report this bug with the server log.";
-    AccessLogLosesLines: Error, "Check the free space and the speed of its disk.";
-    ClocksDiffer: Error, "Let the machines keep time by NTP, or times in logs and backups mislead.";
-    MemoryShort: Warning, "Find the heavy client with `cairn top`, or add memory.";
-    Overloaded: Warning, "Find the heavy client with `cairn top`, or add memory.";
-    JobSkipped: Warning, "Add the memory or disk space that `cairn status` asks for.";
+    CertificateExpires: Error, "cairn check cluster", "Replace the files in time (`cairn init`, then `cairn apply`): members read new ones without a restart.";
+    CertificateReloadFails: Error, "journalctl -u cairn -n 100", "Correct the file before the next restart.";
+    SecretDiffers: Error, "cairn status", "Give all members the same cluster secret (`cairn apply`).";
+    PasswordIgnored: Error, "cairn auth status", "Run `cairn auth enable`, or remove the variable.";
+    RevocationsDiffer: Warning, "cairn status", "Give all members and replicas the same revocation lists (`cairn apply`).";
+    AuthenticationOff: Warning, "cairn user list", "Run `cairn auth enable`, or delete the users.";
+    TaskBlocked: Error, "journalctl -u cairn -n 100", "Take the step that `cairn status` names.";
+    TaskPanicked: Error, "journalctl -u cairn --grep panic", "Report this bug with the server log.";
+    AccessLogLosesLines: Error, "df -h", "Check the free space and the speed of its disk.";
+    ClocksDiffer: Error, "timedatectl status", "Let the machines keep time by NTP, or times in logs and backups mislead.";
+    MemoryShort: Warning, "cairn top --once", "Find the heavy client with `cairn top`, or add memory.";
+    Overloaded: Warning, "cairn top --once", "Find the heavy client with `cairn top`, or add memory.";
+    JobSkipped: Warning, "cairn status", "Add the memory or disk space that `cairn status` asks for.";
 
-    BackupMissing: Error, "Move the leadership, or run Cairn with that flag on every member.";
-    BackupFails: Error, "Read the leader's server log. Check the bucket's credentials and free space.";
-    BackupOld: Error, "Run `cairn backup now`, and read its error.";
-    BackupDrillFails: Error, "Read the leader's server log, and run `cairn backup verify URL`.";
-    BackupConflict: Error, "Stop the copy, and retire its backups.";
-    BackupUnverified: Warning, "If the drill is skipped, add memory or disk space.";
-    BackupGap: Warning, "To bridge longer outages of the bucket, raise `--backup-log-bytes`.";
-    BackupRetentionFails: Warning, "Allow deletions in the bucket or folder.";
-    BackupNotRestored: Warning, "Restore or retire the timeline that `cairn status` names.";
-    RestoreWouldFail: Warning, "Take the step that `cairn status` names.";
+    BackupMissing: Error, "cairn status", "Move the leadership, or run Cairn with that flag on every member.";
+    BackupFails: Error, "cairn backup now", "Read the leader's server log. Check that it can write to `--backup-url`, and that there is space.";
+    BackupOld: Error, "cairn backup now", "Run `cairn backup now`, and read its error.";
+    BackupDrillFails: Error, "journalctl -u cairn --grep drill", "Read the leader's server log, and run `cairn backup verify URL`.";
+    BackupConflict: Error, "cairn status", "Stop the copy, and retire its backups.";
+    BackupUnverified: Warning, "journalctl -u cairn --grep drill", "If the drill is skipped, add memory or disk space.";
+    BackupGap: Warning, "journalctl -u cairn --grep backup", "To bridge longer outages of `--backup-url`, raise `--backup-log-bytes`.";
+    BackupRetentionFails: Warning, "journalctl -u cairn --grep backup", "Allow the members to delete at `--backup-url`.";
+    BackupNotRestored: Warning, "cairn status", "Restore or retire the timeline that `cairn status` names.";
+    RestoreWouldFail: Warning, "cairn status", "Take the step that `cairn status` names.";
 
-    TwoWritableSides: Critical, "Stop the members of the old cluster at once.";
-    Fenced: Critical, "Finish the promotion at the replica, or run `cairn replica promote --revert`.";
-    ReplicaBehind: Warning, "Resolve the reason that `cairn status` names at the replica.";
-    ReplicaGone: Warning, "Start it. If you have removed it, the alert ends after a day.";
-    StandbyUnreachable: Warning, "Set its `--listen-peer-urls` to an address that the members reach.";
-    StandbyUnusable: Warning, "Give it a name and URLs of its own, and make it reachable there.";
+    TwoWritableSides: Critical, "cairn status", "Stop the members of the old cluster at once.";
+    Fenced: Critical, "cairn replica promote --revert", "Finish the promotion at the replica, or run `cairn replica promote --revert`.";
+    ReplicaBehind: Warning, "cairn status", "Resolve the reason that `cairn status` names at the replica.";
+    ReplicaGone: Warning, "cairn status", "Start it. If you have removed it, the alert ends after a day.";
+    StandbyUnreachable: Warning, "journalctl -u cairn -n 100", "Set its `--listen-peer-urls` to an address that the members reach.";
+    StandbyUnusable: Warning, "cairn status", "Give it a name and URLs of its own (`cairn init --standby HOST`), and make it reachable there.";
 
-    TenantRulesDiffer: Error, "Upgrade that member, and run `cairn tenant set NAME` with all of its flags.";
-    TenantNearlyFull: Warning, "Delete some of its keys, or run `cairn tenant set NAME --quota SIZE`.";
-    TenantShortOfSpace: Warning, "Stop its update loop, and compact.";
-    TenantShortensHistory: Warning, "Run `cairn tenant set NAME --write-rate SIZE`.";
-    TenantQuotasExceedDatabase: Warning, "Lower them, or raise `--quota-backend-bytes`.";
-    HistoryNotKept: Warning, "Resolve the reason that `cairn status` names.";
+    TenantRulesDiffer: Error, "cairn tenant list", "Upgrade that member, and run `cairn tenant set NAME` with all of its flags.";
+    TenantNearlyFull: Warning, "cairn tenant list", "Delete some of its keys, or run `cairn tenant set NAME --quota SIZE`.";
+    TenantShortOfSpace: Warning, "cairn top --once", "Stop its update loop, and compact.";
+    TenantShortensHistory: Warning, "cairn tenant list", "Run `cairn tenant set NAME --write-rate SIZE`.";
+    TenantQuotasExceedDatabase: Warning, "cairn tenant list", "Lower them, or raise `--quota-backend-bytes`.";
+    HistoryNotKept: Warning, "cairn status", "Resolve the reason that `cairn status` names.";
 }
 
 impl Kind {
@@ -142,6 +145,11 @@ impl Kind {
         Self::ROWS[self as usize].2
     }
 
+    /// The shell line that takes the next step, or else shows what that step needs.
+    pub fn command(self) -> &'static str {
+        Self::ROWS[self as usize].3
+    }
+
     /// An occurrence whose text has its own next step.
     pub fn with(self, text: impl Into<String>) -> Problem {
         Problem {
@@ -150,7 +158,7 @@ impl Kind {
             subject: String::new(),
             text: text.into(),
             next_step: self.next_step().to_owned(),
-            command: "cairn status".to_owned(),
+            command: self.command().to_owned(),
         }
     }
 
@@ -165,6 +173,30 @@ impl Problem {
     #[must_use]
     pub fn about(self, subject: impl Into<String>) -> Problem {
         Problem { subject: subject.into(), ..self }
+    }
+
+    /// Replaces the usual command by an exact one.
+    #[must_use]
+    pub fn run(self, command: impl Into<String>) -> Problem {
+        Problem { command: command.into(), ..self }
+    }
+
+    /// Replaces the usual next step by an exact one, also at the end of the text.
+    #[must_use]
+    pub fn instead(self, next_step: impl Into<String>) -> Problem {
+        let (fact, next_step) = (self.text.trim_end_matches(&self.next_step).trim_end(), next_step.into());
+        Problem { text: format!("{fact} {next_step}"), next_step, ..self }
+    }
+
+    /// Adds where the setting is that the next step changes. An edit on the machine would stop the next `cairn apply`.
+    #[must_use]
+    pub fn by_setting(self) -> Problem {
+        let place = "With `cairn init`, set flags in its `cluster.env`, and run `cairn apply`.";
+        Problem {
+            text: format!("{} {place}", self.text),
+            next_step: format!("{} {place}", self.next_step),
+            ..self
+        }
     }
 
     /// Whether it is of this kind. A later release may report kinds that this one lacks.
@@ -204,7 +236,7 @@ pub fn of_certificates(certificates: &Certificates, now: i64) -> Vec<Problem> {
         };
         Some(
             Kind::CertificateExpires
-                .with(format!("The {description} {when}. Replace the file: that needs no restart.")),
+                .with(format!("The {description} {when}. Replace the file: that needs no restart. `cairn init` renews its own, and `cairn apply` installs them.")),
         )
     });
     failures.chain(expiries).collect()

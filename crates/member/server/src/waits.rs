@@ -21,7 +21,7 @@ pub fn waits(member: &Member) -> Vec<Problem> {
         if unregistered.contains(id) {
             waits.push(format!(
                 "Member {name} has not registered in the leader's backup folder, so the backups will be split or stop when it leads. \
-                 Give all members the same --backup-url, and make it a shared folder or a bucket."
+                 Give all members the same --backup-url, and mount the same shared folder there."
             ));
         }
     }

@@ -23,13 +23,14 @@ const TENANT_INTERVAL: Duration = Duration::from_secs(10);
 /// The percentage of a quota at which there is a warning.
 pub const WARN: u64 = api::tenants::WARN_PERCENT.unsigned_abs();
 
-/// The percentage of the quota below which the alarm is disarmed, and the time that the store must be below it.
-const ROOM: u64 = 90;
+/// The percentage of the quota below which the alarm is disarmed, once the store has been there for `ROOM_FOR`.
+pub const ROOM: u64 = 90;
+/// `cairn status` calls this a minute.
 const ROOM_FOR: Duration = Duration::from_secs(60);
 
-/// Monitors the quota, if there is one.
+/// Monitors the quota. A member without one may still have the alarm of an earlier start.
 pub(crate) async fn monitor(member: &impl CompactionHost) {
-    let Some(quota) = member.engine().shared().quota.limit().filter(|quota| *quota > 0) else { return };
+    let quota = member.engine().shared().quota.limit().filter(|quota| *quota > 0).unwrap_or(u64::MAX);
     let mut usage = QuotaState::default();
     loop {
         sleep_until_aligned_tick(member, INTERVAL).await;
@@ -93,7 +94,7 @@ fn clearable(mut alarmed: Vec<u64>, own: u64, cluster: &Cluster) -> Vec<u64> {
 
 /// The used percentage of the quota.
 pub fn percent(used: u64, quota: u64) -> u64 {
-    used.saturating_mul(100) / quota.max(1)
+    u64::try_from(u128::from(used) * 100 / u128::from(quota.max(1))).unwrap_or(u64::MAX)
 }
 
 #[derive(Debug, PartialEq, Eq)]

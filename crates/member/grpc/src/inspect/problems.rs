@@ -1,5 +1,7 @@
 //! Finds the [problems](api::problems) that a member can see.
 
+mod quota;
+
 use std::time::Duration;
 
 use api::binary_size;
@@ -32,6 +34,11 @@ impl Found {
     fn add(&mut self, kind: Kind, texts: impl IntoIterator<Item = impl Into<String>>) {
         self.0.extend(texts.into_iter().map(|text| kind.with(text)));
     }
+
+    /// The same for texts whose next step changes a setting.
+    fn add_setting(&mut self, kind: Kind, texts: impl IntoIterator<Item = impl Into<String>>) {
+        self.0.extend(texts.into_iter().map(|text| kind.with(text).by_setting()));
+    }
 }
 
 /// All that is wrong, or will be: the worst first.
@@ -57,17 +64,16 @@ pub(super) fn of_replica(member: &Member, overview: &OverviewResponse) -> Vec<Pr
 }
 
 fn standby(member: &Member, _: &OverviewResponse, found: &mut Found) {
-    found.add(Kind::StandbyUnreachable, server::standby_advice(member));
+    found.0.extend(server::standby_advice(member));
     found.add(Kind::StandbyUnusable, server::standby::mistakes(member));
 }
 
 fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found) {
-    found.add(Kind::Fenced, overview.fence.as_ref().map(about_fence));
+    found.0.extend(overview.fence.as_ref().map(about_fence));
     if let Some(obstacle) = server::replica_obstacle(member) {
         found.add(Kind::ReplicaBehind, [format!("Only serializable reads are served, because {obstacle}.")]);
     } else if overview.leader == 0 {
-        let text = "There is no leader, so nothing can be written. More than half of the voting members must run and reach each other.";
-        found.add(Kind::NoLeader, [text]);
+        found.0.push(Kind::NoLeader.advise("There is no leader, so nothing can be written."));
     }
     found.add(Kind::VoteWithheld, server::voting_obstacle(member));
     found.0.extend(overview.alarms.iter().filter_map(|alarm| about_alarm(member, alarm)));
@@ -106,7 +112,7 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
         found.add(Kind::DiskStalled, [text]);
     }
     found.0.extend(member.recent.slow_disk(member.now()));
-    found.0.extend(problems::of_quota(member.backend().size_in_use(), member.quota()));
+    found.0.extend(quota::nearly_reached(member));
     if crate::maintenance::is_still_compressed(member) {
         let what = "Its database is still compressed, which 0.2.0 cannot read.";
         let remedy = "Run `cairn ctl defrag --command-timeout 1h`, or set --compression zstd again.";
@@ -137,7 +143,7 @@ fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     found.0.extend(server::waits(member));
     if member.memory().budget().is_short() {
         let text = "The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.";
-        found.add(Kind::MemoryShort, [text]);
+        found.add_setting(Kind::MemoryShort, [text]);
     }
     found.0.extend(
         overview.budget.iter().flat_map(super::budget::advice).map(|fact| Kind::Overloaded.advise(fact)),
@@ -164,7 +170,7 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     }
     found.add(Kind::TenantShortOfSpace, about_slowed_tenants(&overview.tenants));
     found.add(Kind::TenantShortensHistory, overview.history_warning());
-    found.add(Kind::TenantQuotasExceedDatabase, overview.quota_warning());
+    found.add_setting(Kind::TenantQuotasExceedDatabase, overview.quota_warning());
     if let Some(history) = overview.history.as_ref().filter(|history| history.asked_seconds > history.seconds)
         && !history.shortfall.is_empty()
     {
@@ -176,31 +182,46 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
         && !is_kept
         && sizes.old_bytes() > OLD.max(4 * sizes.bytes)
     {
-        found.0.push(Kind::NotCompacted.with(format!(
+        let problem = Kind::NotCompacted.with(format!(
             "Old versions take {}, and what exists now {}. Compact them, or set --auto-compaction-retention.",
             binary_size(sizes.old_bytes()),
             binary_size(sizes.bytes)
-        )));
+        ));
+        found
+            .0
+            .push(problem.by_setting().run(format!("cairn compact {}", member.store().current_revision())));
     }
 }
 
 fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
     let who = name(member, alarm.member_id);
     Some(match alarm.alarm() {
-        AlarmType::Nospace => Kind::QuotaReached.with(format!(
-            "Member {who} has reached its quota, and writes are refused. Delete keys and compact, or raise --quota-backend-bytes. If that member is down, run `cairn alarm disarm` afterwards."
-        )),
+        AlarmType::Nospace => quota::reached(member, &who),
         AlarmType::Corrupt if alarm.member_id == 0 => Kind::DataDiffers.with(
             "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one. If they agree again and the alarm stays, run `cairn alarm disarm`.",
         ),
-        AlarmType::Corrupt => Kind::DataDiffers.with(format!(
-            "Member {who} has other data than the rest, and writes are refused. Start all members with --auto-repair; or remove it from the cluster, which ends the alarm, and add it anew."
-        )),
+        AlarmType::Corrupt => about_other_data(member, alarm.member_id),
         AlarmType::None if alarm.alarm == apply::REPAIR_BLOCKED => Kind::DataDamaged.with(format!(
             "Member {who} is damaged, and its repair is blocked or --auto-repair is not set. Its log and the leader's have the reason."
         )).about(who),
         AlarmType::None => return None,
     })
+}
+
+/// A majority has outvoted this member, so its removal loses nothing. But that would keep it from repairing itself.
+fn about_other_data(member: &Member, id: u64) -> Problem {
+    let fact = format!("Member {} has other data than the rest, and writes are refused.", name(member, id));
+    let removal = duties::joining::removal(&member.cluster(), id);
+    let by_hand = format!("run {removal}, which ends the alarm, and add it anew without its data");
+    let problem = Kind::DataDiffers.with(fact);
+    match member.config().duties.auto_repair {
+        true => problem.instead(format!(
+            "If all members have --auto-repair, it repairs itself, and the alarm ends. Otherwise {by_hand}."
+        )),
+        false => problem
+            .instead(format!("Start all members with --auto-repair; or {by_hand}."))
+            .run(removal.trim_matches('`')),
+    }
 }
 
 fn about_tenant(tenant: &Tenant) -> Option<String> {
@@ -223,14 +244,15 @@ fn about_slowed_tenants(tenants: &[Tenant]) -> Option<String> {
     ))
 }
 
-fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> String {
+fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> Problem {
     match is_final {
-        true => format!(
-            "The cluster has handed over to replica {name}, and accepts no writes again. Members and replicas follow that replica as soon as it serves. If it is stopped, start it."
-        ),
-        false => format!(
+        true => Kind::Fenced
+            .with(format!("The cluster has handed over to replica {name}, and accepts no writes again."))
+            .instead("Members and replicas follow that replica as soon as it serves. If it is stopped, start it.")
+            .run("cairn status"),
+        false => Kind::Fenced.with(format!(
             "Writes are refused for the promotion of replica {name}. Finish with `cairn replica promote --planned` there, or run `cairn replica promote --revert`."
-        ),
+        )),
     }
 }
 
@@ -244,7 +266,7 @@ fn about_missing_machines(members: usize, machines: usize) -> Option<String> {
     };
     (machines > members).then(|| {
         format!(
-            "{state}, but --join names {machines} machines. Start the others, or read in their logs why they have not joined. If you have removed them, take them out of --join."
+            "{state}, but --join names {machines} machines. Start the others, or read in their logs why they have not joined. If you have removed them, take them out of --join (`cairn init --remove HOST`)."
         )
     })
 }
@@ -259,7 +281,7 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
         let removal = match overview.leader {
             0 => String::new(),
             _ => format!(
-                " If it is gone for good, run {}, so that a new machine can join.",
+                " If it is gone for good, run {}, so that a new machine can join. With `cairn init`, pass it in `--remove` instead, and run `cairn apply`.",
                 duties::joining::removal(&member.cluster(), peer.id)
             ),
         };

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use api::cairnpb::PromotionCheck;
 use api::cairnpb::promotion_check::Verdict;
+use api::cairnpb::{Problem, PromotionCheck};
+use api::problems::Kind;
 use apply::Fence;
 use duties::scrub::Scrubber;
 use futures_util::future::join_all;
@@ -264,7 +265,7 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
     };
     if reached == member.id() {
         return match standby_advice(member) {
-            Some(advice) => (Verdict::Warning, advice.to_owned()),
+            Some(advice) => (Verdict::Warning, advice.text),
             None => ok(format!("{url} leads to this replica from {from}")),
         };
     }
@@ -279,16 +280,17 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
 }
 
 /// Advice for a replica that members on other machines cannot ask whether it was promoted.
-pub fn standby_advice(member: &Member) -> Option<&'static str> {
+pub fn standby_advice(member: &Member) -> Option<Problem> {
     member.replication.upstream()?;
-    is_hidden_by_default(&member.config().duties.peer_urls, &member.member_urls()).then_some(
-        "The members cannot reach this replica, so they would not notice its promotion. Set --listen-peer-urls to an \
-         address of this machine, or to one with 127.0.0.1 if it is no standby.",
-    )
+    hidden_by_default(&member.config().duties.peer_urls, &member.member_urls())
 }
 
-fn is_hidden_by_default(own: &[String], members: &[String]) -> bool {
-    own == duties::DutySettings::default().peer_urls && !members.iter().all(|url| is_local(url))
+fn hidden_by_default(own: &[String], members: &[String]) -> Option<Problem> {
+    let text = "The members cannot reach this replica, so they would not notice its promotion. Set --listen-peer-urls to an \
+         address of this machine, or to one with 127.0.0.1 if it is no standby.";
+    let is_hidden =
+        own == duties::DutySettings::default().peer_urls && !members.iter().all(|url| is_local(url));
+    is_hidden.then(|| Kind::StandbyUnreachable.with(text))
 }
 
 /// Whether a URL means another machine on each machine.
@@ -332,9 +334,9 @@ mod tests {
     fn only_a_default_url_beside_other_machines_gets_advice() {
         let [default, chosen, remote] =
             ["localhost", "127.0.0.1", "10.0.0.1"].map(|host| [format!("http://{host}:2380")]);
-        assert!(is_hidden_by_default(&default, &remote));
-        assert!(!is_hidden_by_default(&chosen, &remote));
-        assert!(!is_hidden_by_default(&default, &chosen));
+        assert!(hidden_by_default(&default, &remote).is_some_and(|one| one.is(Kind::StandbyUnreachable)));
+        assert_eq!(hidden_by_default(&chosen, &remote), None);
+        assert_eq!(hidden_by_default(&default, &chosen), None);
     }
 
     #[test]

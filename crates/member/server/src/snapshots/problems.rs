@@ -53,7 +53,9 @@ fn judge(
     }
     if status.last_gap.is_some_and(|time| now - time < GAP_REPORTED) {
         found.push(
-            Kind::BackupGap.advise("The backups have skipped a period, which `cairn backup list` shows."),
+            Kind::BackupGap
+                .advise("The backups have skipped a period, which `cairn backup list` shows.")
+                .by_setting(),
         );
     }
     found
@@ -75,6 +77,7 @@ mod tests {
         let mut status = Status::default();
         assert_eq!(names(&status, Some(1), NOW - 60), "");
         assert_eq!(names(&status, Some(1), 0), "BackupOld BackupUnverified");
+        assert_eq!(names(&status, None, 0), "BackupOld");
         status.newest.get_or_insert_default().time = NOW - 60;
         assert_eq!(names(&status, None, 0), "");
         for (ago, days, expected) in

@@ -1,0 +1,60 @@
+//! The step that makes room in the quota. It depends on what fills the quota, and changes as the operator proceeds.
+
+use api::binary_size;
+use api::cairnpb::Problem;
+use api::problems::{self, Kind};
+use duties::CompactionHost;
+use duties::compaction::quota::{ROOM, WARN, percent};
+use mvcc::KeyRange;
+use server::Member;
+
+/// The alarm `NOSPACE` of the member `who`. Members have the same data, so this one judges by its own.
+pub(super) fn reached(member: &Member, who: &str) -> Problem {
+    let problem =
+        Kind::QuotaReached.advise(format!("Member {who} has reached its quota, and writes are refused."));
+    let has_room = member.quota() == 0 || percent(member.backend().size_in_use(), member.quota()) < ROOM;
+    if member.counts_as_full() {
+        problem
+    } else if has_room {
+        let step = "There is room again, so writes resume within a minute if that member runs and has room too, or at once \
+                    after `cairn alarm disarm`.";
+        problem.instead(step).run("cairn alarm disarm")
+    } else {
+        make_room(member, problem, ROOM)
+    }
+}
+
+pub(super) fn nearly_reached(member: &Member) -> Option<Problem> {
+    problems::of_quota(member.backend().size_in_use(), member.quota()).map(|one| make_room(member, one, WARN))
+}
+
+/// Gives a problem the step that brings the database below `goal` percent of its quota.
+fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
+    let (store, cluster) = (member.store(), member.cluster());
+    let (revision, compacted) = (store.current_revision(), store.compact_revision());
+    // While space is short, the real compaction follows the highest floor, whatever the other floors and --keep-history ask for.
+    let follows_floor = compacted < revision && cluster.tenancy.highest_floor() >= revision;
+    if follows_floor || member.compaction().is_due(compacted) {
+        return problem
+            .instead("A compaction is freeing space. Check again in a moment.")
+            .run("cairn status");
+    }
+    let sizes = store.sizes(&KeyRange::all());
+    // Old and current versions have about the same overhead.
+    let used = percent(member.backend().size_in_use(), member.quota());
+    if compacted < revision && used.saturating_mul(sizes.bytes) < goal.saturating_mul(sizes.version_bytes) {
+        let (old, command) = (binary_size(sizes.old_bytes()), format!("cairn compact {revision}"));
+        let effect = match cluster.tenancy.defers_compaction() {
+            true => format!(
+                "frees up to {old} of old versions: kept history and that of tenants give way as far as needed"
+            ),
+            false => format!("frees {old} by removing all old versions"),
+        };
+        return problem.instead(format!("Run `{command}`, which {effect}.")).run(command);
+    }
+    let step = format!(
+        "A compaction alone would not bring it below {goal}%. Find large prefixes with `cairn du`, delete keys and compact; or \
+         raise --quota-backend-bytes."
+    );
+    problem.instead(step).by_setting()
+}
