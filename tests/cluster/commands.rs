@@ -322,8 +322,9 @@ async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result
     for (child, reason) in commands.map(|(command, reason)| (spawn(command), reason)) {
         let ran = Ran::of(child?.wait_with_output()?)?;
         ran.fails_with(reason)?;
-        if let Some((_, problems)) = ran.out.split_once("To be looked at:\n") {
-            ensure!(problems.starts_with("- The cluster cannot serve"), "{problems}");
+        if let Some((verdict, problems)) = ran.out.split_once("To be looked at:\n") {
+            let first = problems.lines().next().unwrap_or_default();
+            ensure!(verdict.contains("The cluster cannot serve") && first.ends_with("NoLeader]"), "{ran:?}");
         }
     }
     Ok(())

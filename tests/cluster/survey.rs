@@ -1,6 +1,6 @@
 //! What the commands that survey a cluster find in real processes. The model is in `ctl`.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use tests::{Cluster, Plan, Server, System, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -266,4 +266,58 @@ async fn a_silent_standby_is_no_problem_and_a_promoted_one_reports_its_backups()
     let page = says("status", &at, 0, "\n  encrypted\n").await?;
     ensure!(page.contains("Remove --replica-of") && !page.contains("of member"), "{page}");
     Ok(())
+}
+
+/// The entries of `status` that have one of these names, or none. A slow machine can add others.
+fn entries<'a>(page: &'a str, names: &[&str]) -> Vec<&'a str> {
+    let is_wanted = |line: &&str| !line.ends_with(']') || names.iter().any(|name| line.contains(name));
+    page.lines().filter(|line| line.starts_with("- ")).filter(is_wanted).collect()
+}
+
+/// Fills the quota of three members, and then kills the last two.
+async fn each_outage_is_one_entry(systems: [System; 3], binary: Option<std::path::PathBuf>) -> Result<()> {
+    let plan = Plan { systems: systems.to_vec(), ..Plan::of(0) }.flags(&["--quota-backend-bytes=2000000"]);
+    let mut cluster = Cluster::prepare(plan)?;
+    cluster.set_binary(1, binary);
+    cluster.indexes().try_for_each(|index| cluster.start_member(index))?;
+    cluster.ready().await?;
+    let (at, client) = (cluster.endpoints(&[0]), cluster.client(&[0]).await?);
+    let is_refused = async || {
+        let error = put(&mut client.clone(), "big", &"x".repeat(200_000)).await.err()?;
+        error.to_string().contains("space exceeded").then_some(())
+    };
+    wait_for("the quota is full", is_refused).await?;
+    let page = says("status", &at, 1, "[critical: QuotaReached]").await?;
+    ensure!(entries(&page, &["Quota"]).len() == 1, "{page}");
+    says("status -w json", &at, 1, "QuotaNearlyReached").await?;
+    says("check cluster", &at, 1, "[error: QuotaNearlyReached]").await?;
+
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    let page = says("status", &at, 1, "[critical: NoLeader]").await?;
+    let [first, second] = entries(&page, &["Quota", "NoLeader", "Member"])[..] else { anyhow::bail!(page) };
+    ensure!(first.ends_with("NoLeader]") && second.ends_with("QuotaReached]"), "{page}");
+    for dead in [1, 2] {
+        let line = page.lines().find(|line| line.starts_with(&format!("  - m{dead}: ")));
+        ensure!(line.is_some_and(|line| line.contains(&cluster.advertised_peer(dead))), "{page}");
+    }
+    says("status -w json", &at, 1, "MemberDisconnected").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_quota_and_a_lost_quorum_are_one_entry_each() -> Result<()> {
+    each_outage_is_one_entry([System::Cairn; 3], None).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn an_outage_is_one_entry_beside_etcd() -> Result<()> {
+    each_outage_is_one_entry([System::Cairn, System::Etcd, System::Cairn], None).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+async fn an_outage_of_two_releases_is_one_entry() -> Result<()> {
+    let released = std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
+    each_outage_is_one_entry([System::Cairn; 3], Some(released.into())).await
 }

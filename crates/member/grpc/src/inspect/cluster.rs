@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::cairnpb::{
     MemberReport, MembersRequest, MembersResponse, OverviewResponse, TopRequest, TopResponse, TopRow,
 };
+use api::diagnosis::{self, Report};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
@@ -77,7 +78,7 @@ pub(crate) async fn members(
             is_reachable: true,
             ..MemberReport::default()
         };
-        return Ok(MembersResponse { header: Some(member.header(0)), members: vec![itself] });
+        return Ok(diagnosed(member, vec![itself]));
     }
     let cluster = member.cluster();
     let overview = async |id: u64| -> Result<OverviewResponse, ReportError> {
@@ -97,7 +98,23 @@ pub(crate) async fn members(
         is_reachable: matches!(overview, Ok(_) | Err(ReportError::Unsupported | ReportError::Forbidden)),
         overview: overview.ok(),
     });
-    Ok(MembersResponse { header: Some(member.header(0)), members: reports.collect() })
+    Ok(diagnosed(member, reports.collect()))
+}
+
+/// Adds the causes of the members' problems.
+fn diagnosed(member: &Member, members: Vec<MemberReport>) -> MembersResponse {
+    let cluster = member.cluster();
+    let ids = Vec::from_iter(members.iter().map(|one| format!("{:x}", one.id)));
+    let mut reports = Vec::from_iter(members.iter().zip(&ids).map(|(one, id)| Report {
+        id: one.id,
+        name: if one.name.is_empty() { id } else { &one.name },
+        peer_urls: cluster.members.get(&one.id).map_or(&[], |listed| &listed.peer_urls),
+        said: one.overview.as_ref().ok_or(&one.error),
+        is_reachable: one.is_reachable,
+    }));
+    reports.sort_by_key(|report| report.name);
+    let causes = diagnosis::causes(&reports);
+    MembersResponse { header: Some(member.header(0)), members, causes }
 }
 
 pub(super) async fn top_of_all(

@@ -114,6 +114,7 @@ fn peers(member: &Member, with_progress: bool) -> Vec<Peer> {
             id,
             is_connected: member.active_since(id).is_some(),
             matched_index: matched(id),
+            dial_failure: member.peers().dial_failure(id).unwrap_or_default(),
             lacks_secret: member.peers().lacks_secret(id),
             round_trip_microseconds: member.peers().round_trip(id).map_or(0, |time| time.as_micros() as i64),
             has_bad_link: member.active_since(id).is_some() && member.has_bad_link(id),

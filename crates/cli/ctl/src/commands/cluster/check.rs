@@ -98,7 +98,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
             advice: if cluster.has_quorum() {
                 "`cairn status` shows alarms, and what to do about them."
             } else {
-                "More than half of the voting members must run and reach each other: start those that do not respond. `cairn status` shows those that run and do not vote."
+                Kind::NoLeader.next_step()
             },
         }),
     }

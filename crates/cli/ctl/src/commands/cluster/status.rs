@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use api::cairnpb::{Backup, KeptHistory, OverviewResponse};
+use api::cairnpb::{Backup, Cause, KeptHistory, OverviewResponse, Problem};
 use api::etcdserverpb::{AlarmRequest, AlarmType};
+use api::problems::Severity;
 use go::json_string;
 use when::Time;
 
@@ -346,22 +347,34 @@ fn history(asked: &[Row]) -> String {
     format!("History: {reach}{times}; --keep-history is {wanted}{why}\n{heaviest}")
 }
 
-/// What needs attention, the worst first: an outage, findings, silent members, then the problems of the others.
+/// What needs attention: critical causes, findings, the other causes. An outage is the verdict above them.
 fn problems(asked: &[Row], findings: &[Finding], outage: Option<&str>) -> String {
-    let mut lines = Vec::from_iter(outage.map(|why| format!("The cluster cannot serve: {why}.")));
-    lines.extend(findings.iter().map(ToString::to_string));
-    lines.extend(asked.iter().filter_map(|row| Some(format!("{}: {}", row.name, row.said.as_ref().err()?))));
-    lines.extend(super::problems::of(asked).into_iter().map(|(names, one)| match one.name.as_str() {
-        "" => format!("{names}: {}", one.text),
-        name => format!("{names}: {} [{}: {name}]", one.text, one.severity),
-    }));
+    let causes = super::problems::causes(asked);
+    let critical = causes
+        .partition_point(|one| one.problem.as_ref().is_some_and(|one| one.rank() == Severity::Critical));
+    let mut lines = Vec::from_iter(causes.into_iter().map(entry));
+    lines.splice(critical..critical, findings.iter().map(ToString::to_string));
     lines.extend(asked.iter().filter(|row| row.said.is_ok()).filter_map(|row| {
         Some(format!("{}: It runs, but cannot be reached directly: {}", row.name, row.absence.as_ref()?))
     }));
-    match lines.is_empty() {
-        true => "Nothing needs to be looked at.\n".to_owned(),
-        false => format!("To be looked at:\n- {}\n", lines.join("\n- ")),
+    let verdict = outage.map(|why| format!("The cluster cannot serve: {why}.\n"));
+    match (verdict, lines.is_empty()) {
+        (None, true) => "Nothing needs to be looked at.\n".to_owned(),
+        (Some(verdict), true) => format!("To be looked at:\n- {verdict}"),
+        (verdict, false) => {
+            format!("{}To be looked at:\n- {}\n", verdict.unwrap_or_default(), lines.join("\n- "))
+        }
     }
+}
+
+/// A cause with its details, and with its command unless that is this one or is in the text.
+fn entry(Cause { problem, reporters, details }: Cause) -> String {
+    let Problem { name, severity, text, command, .. } = problem.unwrap_or_default();
+    let tag = if name.is_empty() { String::new() } else { format!(" [{severity}: {name}]") };
+    let details = String::from_iter(details.iter().map(|line| format!("\n  - {line}")));
+    let is_known = command == "cairn status" || text.contains(&command);
+    let command = if is_known { String::new() } else { format!("\n  Run: {command}") };
+    format!("{}: {text}{tag}{details}{command}", reporters.join(", "))
 }
 
 /// An entry for each row, with its findings among the advice, and an error for each other finding.
@@ -506,9 +519,10 @@ mod tests {
             absence: None,
             listed: Default::default(),
         };
-        let expected =
-            "To be looked at:\n- m81, m82: Tenant a has used 81%.\n- m81, m82: Tenant b has used 81%.\n";
-        assert_eq!(problems(&[81, 82].map(member), &[], None), expected);
+        let page = problems(&[81, 82].map(member), &[], None);
+        let expected = ["a", "b"]
+            .map(|name| format!("- m81, m82: Tenant {name} has used 81%. [warning: TenantNearlyFull]"));
+        assert_eq!(Vec::from_iter(page.lines().filter(|line| line.starts_with('-'))), expected);
     }
 
     #[test]

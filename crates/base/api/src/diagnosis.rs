@@ -1,0 +1,152 @@
+//! Turns the reports of all members into the list that `cairn status` and the console display.
+//!
+//! [`all`] has every [problem](crate::problems): those that members and replicas report, and those that only a comparison of their
+//! reports shows. [`causes`] groups them for display. Both decide by a problem's name and subject. Only `earlier` reads sentences.
+
+mod causes;
+mod earlier;
+pub mod replicas;
+#[cfg(test)]
+mod tests;
+
+pub use causes::causes;
+
+use crate::cairnpb::{OverviewResponse, Peer, Problem, Tenant};
+use crate::problems::Kind;
+
+/// What is known about a member, or about a replica that was asked.
+#[derive(Clone, Copy, Debug)]
+pub struct Report<'a> {
+    /// Its ID.
+    pub id: u64,
+    /// Its name, or its ID in hexadecimal if it has never started.
+    pub name: &'a str,
+    /// As in the member list.
+    pub peer_urls: &'a [String],
+    /// Its overview, or why there is none.
+    pub said: Result<&'a OverviewResponse, &'a str>,
+    /// Whether it has responded, if only to refuse its overview.
+    pub is_reachable: bool,
+}
+
+impl Report<'_> {
+    /// What the others report about their connections to it.
+    fn views<'a>(&self, reports: &[Report<'a>]) -> impl Iterator<Item = &'a Peer> {
+        overviews(reports).flat_map(|one| &one.peers).filter(|peer| peer.id == self.id)
+    }
+
+    /// Whether it has responded, or any member reaches it.
+    pub fn is_up(&self, reports: &[Report]) -> bool {
+        let is_reached = self.views(reports).any(|peer| peer.is_connected && !peer.has_bad_link);
+        self.said.is_ok() || self.is_reachable || is_reached
+    }
+}
+
+fn overviews<'a>(reports: &[Report<'a>]) -> impl Iterator<Item = &'a OverviewResponse> {
+    reports.iter().filter_map(|report| report.said.ok())
+}
+
+/// The name and the overview of the leader, if it has responded. A former leader that is cut off has an older term.
+pub fn leader<'a>(reports: &[Report<'a>]) -> Option<(&'a str, &'a OverviewResponse)> {
+    let named = reports.iter().filter_map(|report| Some((report.name, report.said.ok()?)));
+    let leading = named.filter(|(_, one)| one.header.is_some_and(|header| header.member_id == one.leader));
+    leading.max_by_key(|(_, one)| one.header.map(|header| header.raft_term))
+}
+
+/// Every problem, with the name of the member or replica that has it.
+pub fn all<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
+    let own = |report: &Report<'a>| {
+        let name = report.name;
+        of_member(report, reports).into_iter().map(move |one| (name, one))
+    };
+    let mut found = Vec::from_iter(reports.iter().flat_map(own));
+    found.extend(replicas::problems(&Vec::from_iter(overviews(reports))));
+    earlier::name_by_text(&mut found);
+    found
+}
+
+/// The problems of one of `reports`.
+pub fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
+    let Ok(own) = report.said else { return Vec::new() };
+    let mut found = if own.lists_problems { own.problems.clone() } else { earlier::problems(own) };
+    let leader = leader(reports);
+    for one in &mut found {
+        // A member cannot tell a peer that is down from a link that is cut.
+        if one.is(Kind::MemberDisconnected)
+            && let Some(peer) = reports.iter().find(|peer| peer.name == one.subject && peer.is_up(reports))
+        {
+            let cause = dial_failure(peer.views(&[*report])).map(|error| format!(" ({error})"));
+            let (from, to, cause) = (report.name, peer.name, cause.unwrap_or_default());
+            let fact = format!("The link from {from} to {to} is down, although both run{cause}.");
+            reword(one, &fact, format!("Make {to} reachable at its peer URL {}.", peer.peer_urls.join(",")));
+        } else if one.is(Kind::NoLeader)
+            && let Some((name, _)) = leader
+        {
+            let fact = format!("It does not hear the leader {name}, so its clients cannot write.");
+            reword(one, &fact, "Repair the link, or let a member lead that reaches all others.".to_owned());
+        }
+    }
+    let is_scheduled = own.backup.is_some() && !own.is_replica;
+    if let Some((name, _)) = leader.filter(|(_, leader)| is_scheduled && leader.backup.is_none()) {
+        let fact = format!("It has --backup-url, but the leader {name} writes no backups.");
+        found.push(Kind::BackupMissing.advise(fact));
+    }
+    let revoked = own.certificates.as_ref().and_then(|all| all.revoked);
+    found.extend(lacks_revocations(revoked, most_revoked(reports)));
+    let alike = overviews(reports).filter(|one| one.is_replica == own.is_replica);
+    found.extend(disagreement(own, alike).map(|text| Kind::TenantRulesDiffer.with(text)));
+    found
+}
+
+fn reword(problem: &mut Problem, fact: &str, next_step: String) {
+    problem.text = format!("{fact} {next_step}");
+    problem.next_step = next_step;
+    "cairn status".clone_into(&mut problem.command);
+}
+
+fn dial_failure<'a>(views: impl Iterator<Item = &'a Peer>) -> Option<&'a str> {
+    views.map(|peer| peer.dial_failure.as_str()).find(|error| !error.is_empty())
+}
+
+/// The length of the longest revocation list that a member or a replica uses.
+pub fn most_revoked(reports: &[Report]) -> u64 {
+    let of_members = overviews(reports).filter_map(|one| one.certificates.as_ref()?.revoked);
+    let of_replicas = overviews(reports).flat_map(|one| &one.replicas).filter_map(|one| one.revoked);
+    of_members.chain(of_replicas).max().unwrap_or(0)
+}
+
+/// Judges a revocation list of `count` entries against the longest one.
+pub fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
+    let count = count.filter(|count| *count < most)?;
+    Some(Kind::RevocationsDiffer.advise(format!("It rejects only {count} of {most} revoked certificates.")))
+}
+
+/// Describes a member that does not enforce the tenants' rules of the others, after a rollback with them switched on.
+fn disagreement<'a>(
+    own: &OverviewResponse,
+    mut all: impl Iterator<Item = &'a OverviewResponse>,
+) -> Option<String> {
+    if own.cairn_version.is_empty() || own.cairn_version.starts_with("0.1.") {
+        return all.any(OverviewResponse::has_tenancy).then(|| {
+            "It ignores tenants and --keep-history, which are on. Upgrade it, or switch them off.".to_owned()
+        });
+    }
+    let has_rule = |one: &Tenant| {
+        let rule = (&one.name, &one.prefix, one.quota, &one.user, one.write_rate);
+        own.tenants
+            .iter()
+            .any(|known| (&known.name, &known.prefix, known.quota, &known.user, known.write_rate) == rule)
+    };
+    let peers = all.filter(|other| other.applied_index == own.applied_index);
+    let Tenant { name, .. } = peers.flat_map(|other| &other.tenants).find(|one| !has_rule(one))?;
+    Some(format!(
+        "It lacks another member's rule for tenant {name}, since one of them has missed a change. Run `cairn tenant set {name}` with all of its flags, or `remove` through a member that has the rule."
+    ))
+}
+
+impl OverviewResponse {
+    /// Whether the member has a tenant, or keeps history.
+    pub fn has_tenancy(&self) -> bool {
+        !self.tenants.is_empty() || self.history.as_ref().is_some_and(|history| history.seconds > 0)
+    }
+}

@@ -1,0 +1,169 @@
+//! Groups problems for display, so that one cause gives one entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Report, all, dial_failure, leader, overviews};
+use crate::cairnpb::{Cause, Problem};
+use crate::etcdserverpb::AlarmType;
+use crate::problems::{Kind, Severity};
+
+/// States of the whole cluster, of which each member reports its own view.
+const SHARED: [Kind; 7] = [
+    Kind::NoLeader,
+    Kind::Fenced,
+    Kind::QuotaReached,
+    Kind::QuotaNearlyReached,
+    Kind::NotCompacted,
+    Kind::TenantShortOfSpace,
+    Kind::AuthenticationOff,
+];
+
+/// What members report about a peer.
+const OF_PEER: [Kind; 3] = [Kind::MemberDisconnected, Kind::BadLink, Kind::MemberBehind];
+
+/// Each cause once, the worst first.
+pub fn causes(reports: &[Report]) -> Vec<Cause> {
+    let mut found = merged(reports);
+    for report in reports {
+        add_silence(&mut found, report, reports);
+    }
+    if let Some(at) =
+        found.iter().position(|one| one.is(&[Kind::NoLeader])).filter(|_| leader(reports).is_none())
+    {
+        let mut outage = found.remove(at);
+        let parts = [Kind::MemberDisconnected, Kind::MemberDown, Kind::ReplicaBehind];
+        for part in found.extract_if(.., |one| one.is(&parts)) {
+            // The advice about one absent member assumes a quorum.
+            let is_absent = reports.iter().any(|one| one.name == part.problem.subject && !one.is_up(reports));
+            outage.details.extend((!is_absent || part.details.is_empty()).then(|| part.line()));
+            outage.details.extend(part.details);
+        }
+        found.insert(0, outage);
+    }
+    if let Some(at) = found.iter().position(|one| one.is(&[Kind::QuotaReached])) {
+        let mut full = found.remove(at);
+        found.retain(|one| !one.is(&[Kind::QuotaNearlyReached]));
+        full.details.extend(alarmed(reports));
+        full.details.extend(found.extract_if(.., |one| one.is(&[Kind::NotCompacted])).map(|one| one.line()));
+        found.insert(0, full);
+    }
+    // Nothing else can be repaired without a leader.
+    found.sort_by_key(|one| (one.problem.rank(), !one.is(&[Kind::NoLeader])));
+    found.into_iter().map(Entry::finish).collect()
+}
+
+struct Entry<'a> {
+    problem: Problem,
+    /// The members that it is about, if it is one of [`OF_PEER`].
+    peers: BTreeSet<String>,
+    reporters: Vec<&'a str>,
+    details: Vec<String>,
+}
+
+impl<'a> Entry<'a> {
+    fn new(problem: Problem, reporters: Vec<&'a str>) -> Self {
+        Entry { problem, peers: BTreeSet::new(), reporters, details: Vec::new() }
+    }
+
+    fn is(&self, kinds: &[Kind]) -> bool {
+        is_among(&self.problem, kinds)
+    }
+
+    fn line(&self) -> String {
+        format!("{}: {}", self.reporters.join(", "), self.problem.text)
+    }
+
+    fn finish(self) -> Cause {
+        let Entry { mut problem, reporters, details, .. } = self;
+        // Releases up to 0.5.0 report no command, and those up to 0.4.0 no severity.
+        problem.severity = problem.rank().name().to_owned();
+        if problem.command.is_empty() {
+            let kind = Kind::ALL.iter().find(|kind| problem.is(**kind));
+            kind.map_or("cairn status", |kind| kind.command()).clone_into(&mut problem.command);
+        }
+        Cause {
+            problem: Some(problem),
+            reporters: reporters.into_iter().map(str::to_owned).collect(),
+            details,
+        }
+    }
+}
+
+fn is_among(problem: &Problem, kinds: &[Kind]) -> bool {
+    kinds.iter().any(|kind| problem.is(*kind))
+}
+
+/// What tells a problem from others of its name, and whether the texts of further reporters add facts.
+fn identity(reporter: &str, problem: &Problem, reports: &[Report]) -> (String, bool) {
+    let subject = problem.subject.as_str();
+    let is_link = || reports.iter().any(|one| one.name == subject && one.is_up(reports));
+    if is_among(problem, &SHARED) {
+        (String::new(), false)
+    } else if is_among(problem, &[Kind::SecretDiffers, Kind::DataDiffers]) {
+        (String::new(), true)
+    } else if subject.is_empty() {
+        (problem.text.clone(), false)
+    } else if is_among(problem, &[Kind::MemberDisconnected, Kind::BadLink]) && is_link() {
+        (format!("{} {}", reporter.min(subject), reporter.max(subject)), true)
+    } else {
+        (subject.to_owned(), !is_among(problem, &OF_PEER) && !problem.is(Kind::TenantNearlyFull))
+    }
+}
+
+/// An entry for each name, severity and identity. A read replica reports as a warning what is an error elsewhere.
+fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
+    let mut problems = all(reports);
+    // The first text is shown. Those with a command have the most exact advice, and a member that has room may be the only one.
+    problems.sort_by_key(|(_, one)| (one.command.is_empty(), one.command == "cairn alarm disarm"));
+    let mut places: BTreeMap<(String, Severity, String), usize> = BTreeMap::new();
+    let (mut found, mut shown) = (Vec::new(), BTreeSet::new());
+    for (reporter, problem) in problems {
+        let (identity, adds_facts) = identity(reporter, &problem, reports);
+        let at = *places.entry((problem.name.clone(), problem.rank(), identity)).or_insert(found.len());
+        let is_new_text = shown.insert((at, problem.text.clone()));
+        if at == found.len() {
+            found.push(Entry::new(problem.clone(), Vec::new()));
+        } else if adds_facts && is_new_text {
+            found[at].details.push(format!("{reporter}: {}", problem.text));
+        }
+        let entry = &mut found[at];
+        entry.peers.extend(is_among(&problem, &OF_PEER).then_some(problem.subject));
+        if let Err(place) = entry.reporters.binary_search(&reporter) {
+            entry.reporters.insert(place, reporter);
+        }
+    }
+    found
+}
+
+/// Adds why a member has sent no overview: to the entry about its connection, or else as an entry of its own.
+fn add_silence<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[Report]) {
+    let Err(why) = report.said else { return };
+    let is_about = |one: &Entry| one.peers.contains(report.name);
+    let is_disconnected = |one: &Entry| is_about(one) && one.is(&[Kind::MemberDisconnected]);
+    if !report.is_up(reports) {
+        // The links of a member that hangs stall before they close.
+        found.retain(|one| !is_about(one) || is_disconnected(one));
+    }
+    if let Some(entry) = found.iter_mut().find(|one| is_disconnected(one)) {
+        let (name, urls) = (report.name, report.peer_urls.join(","));
+        let peer = dial_failure(report.views(reports)).unwrap_or(&urls);
+        return entry.details.push(format!("{name}: {why} (peer URL {peer})"));
+    }
+    let problem = match report.is_reachable {
+        true => Problem { text: why.to_owned(), ..Problem::default() },
+        false => Kind::MemberDown.with(why),
+    };
+    found.push(Entry::new(problem.about(report.name), vec![report.name]));
+}
+
+/// Names the members that have reached their quota, if there are several.
+fn alarmed(reports: &[Report]) -> Option<String> {
+    let alarms = overviews(reports).flat_map(|one| &one.alarms);
+    let name = |id: u64| {
+        reports.iter().find(|one| one.id == id).map_or(format!("{id:x}"), |one| one.name.to_owned())
+    };
+    let names = BTreeSet::from_iter(
+        alarms.filter(|one| one.alarm() == AlarmType::Nospace).map(|one| name(one.member_id)),
+    );
+    (names.len() > 1).then(|| format!("The alarm is raised for {}.", Vec::from_iter(names).join(", ")))
+}

@@ -1,0 +1,49 @@
+//! The replicas that the members know of.
+
+use std::collections::BTreeMap;
+
+use crate::cairnpb::{OverviewResponse, Problem, Replica};
+use crate::problems::Kind;
+
+/// The seconds without a report after which a replica may have been replaced. It reports every second.
+const SILENT: f64 = 4.0;
+
+/// The newest report of each replica, by ID and name, since copies of a data directory share an ID.
+pub fn newest<'a>(overviews: &[&'a OverviewResponse]) -> BTreeMap<(u64, &'a str), &'a Replica> {
+    let mut replicas: BTreeMap<(u64, &str), &Replica> = BTreeMap::new();
+    for replica in overviews.iter().flat_map(|one| &one.replicas) {
+        let known = replicas.entry((replica.id, &replica.name)).or_insert(replica);
+        *known = if replica.silence < known.silence { replica } else { known };
+    }
+    // A replica that has become a member, or has returned without its data, has its name and another ID. One that a
+    // Deployment has replaced has left its client URL to others.
+    let reporting = Vec::from_iter(replicas.values().copied().filter(|one| one.silence < SILENT));
+    let is_replaced = |gone: &Replica| {
+        let is_shared = |url: &String| !url.contains("//localhost:") && gone.client_urls.contains(url);
+        overviews.iter().any(|one| one.name == gone.name)
+            || reporting.iter().any(|one| one.name == gone.name || one.client_urls.iter().any(is_shared))
+    };
+    replicas.retain(|_, replica| replica.silence < SILENT || !is_replaced(replica));
+    replicas
+}
+
+/// How far a replica is behind, with the unit.
+pub fn lag(replica: &Replica) -> String {
+    if replica.lag < 1.0 { format!("{:.0} ms", replica.lag * 1e3) } else { format!("{:.1} s", replica.lag) }
+}
+
+/// The problems of the replicas that have sent none of the overviews, each with the replica's name.
+pub(super) fn problems<'a>(overviews: &[&'a OverviewResponse]) -> Vec<(&'a str, Problem)> {
+    let has_responded = |id| overviews.iter().any(|one| one.header.unwrap_or_default().member_id == id);
+    let others = newest(overviews).into_values().filter(|replica| !has_responded(replica.id));
+    let of_one = |replica: &'a Replica| {
+        let late =
+            (!replica.is_current).then(|| match replica.applied_index == 0 && replica.silence < SILENT {
+                true => "This replica is fetching its data.".to_owned(),
+                false => format!("This replica is stopped, cut off or behind, by {}.", lag(replica)),
+            });
+        let late = late.map(|text| Kind::ReplicaBehind.with(text));
+        late.into_iter().chain(replica.problems.clone()).map(|one| (replica.name.as_str(), one))
+    };
+    others.flat_map(of_one).collect()
+}

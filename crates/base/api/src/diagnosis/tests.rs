@@ -1,0 +1,160 @@
+use super::*;
+use crate::cairnpb::{Backup, Replica};
+use crate::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
+
+fn member(member_id: u64, leader: u64, problems: Vec<Problem>) -> OverviewResponse {
+    OverviewResponse {
+        header: Some(ResponseHeader { member_id, ..Default::default() }),
+        cairn_version: "1".to_owned(),
+        leader,
+        lists_problems: true,
+        problems,
+        ..Default::default()
+    }
+}
+
+/// The entries of a cluster of m1, m2 and m3, of which only the first ones respond.
+fn shown(overviews: &[OverviewResponse]) -> Vec<String> {
+    let urls = ["URL".to_owned()];
+    let report = |(at, name)| Report {
+        id: at as u64 + 1,
+        name,
+        peer_urls: &urls,
+        said: overviews.get(at).ok_or("silent"),
+        is_reachable: at < overviews.len(),
+    };
+    let reports = Vec::from_iter(["m1", "m2", "m3"].into_iter().enumerate().map(report));
+    let lines = causes(&reports).into_iter().map(|cause| {
+        let problem = cause.problem.unwrap_or_default();
+        assert!(!problem.command.is_empty() && !problem.severity.is_empty(), "{problem:?}");
+        let head = format!("{} {}: {}", problem.name, cause.reporters.join(","), problem.text);
+        [vec![head], cause.details].concat().join(" | ")
+    });
+    lines.collect()
+}
+
+fn lost(name: &str) -> Problem {
+    Kind::MemberDisconnected.with(format!("{name} is lost")).about(name)
+}
+
+#[test]
+fn a_full_quota_is_one_entry_with_the_newest_advice() {
+    let alarms = [1, 3].map(|member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() }).to_vec();
+    let of = |id: u64| {
+        let [first, second] = ["m1", "m3"].map(|name| Kind::QuotaReached.with(format!("{name} is full")));
+        let near = Kind::QuotaNearlyReached.with(format!("9{id}%"));
+        OverviewResponse { alarms: alarms.clone(), ..member(id, 1, vec![near, first, second]) }
+    };
+    let released = Problem { command: String::new(), ..Kind::QuotaReached.with("older advice") };
+    let earlier = OverviewResponse {
+        lists_problems: false,
+        advice: vec!["Member m1 has reached its quota, and writes are refused.".to_owned()],
+        ..of(2)
+    };
+    let roomy = member(1, 1, vec![Kind::QuotaReached.with("there is room").run("cairn alarm disarm")]);
+    assert!(shown(&[roomy, of(2), of(3)])[0].contains("m1 is full"));
+    assert_eq!(
+        shown(&[member(1, 1, vec![released]), earlier, of(3)]),
+        ["QuotaReached m1,m2,m3: m1 is full | The alarm is raised for m1, m3."]
+    );
+}
+
+#[test]
+fn a_lost_quorum_is_one_entry_that_names_the_machines_and_hides_nothing_else() {
+    let problems =
+        vec![Kind::DiskNearlyFull.with("disk"), Kind::NoLeader.with("none"), lost("m2"), lost("m3")];
+    let peers = vec![Peer { id: 2, dial_failure: "URL: refused".to_owned(), ..Peer::default() }];
+    assert_eq!(
+        shown(&[OverviewResponse { peers, ..member(1, 0, problems) }]),
+        [
+            "NoLeader m1: none | m2: silent (peer URL URL: refused) | m3: silent (peer URL URL)",
+            "DiskNearlyFull m1: disk"
+        ]
+    );
+}
+
+#[test]
+fn an_absent_member_is_one_entry_also_before_its_links_close() {
+    let stalled = || Kind::BadLink.with("stalls").about("m3");
+    assert_eq!(
+        shown(&[member(1, 1, vec![lost("m3")]), member(2, 1, vec![lost("m3")])]),
+        ["MemberDisconnected m1,m2: m3 is lost | m3: silent (peer URL URL)"]
+    );
+    assert_eq!(shown(&[1, 2].map(|id| member(id, 1, vec![stalled()]))), ["MemberDown m3: silent"]);
+}
+
+#[test]
+fn a_cut_link_is_one_entry_with_both_directions() {
+    let peers = vec![Peer { id: 2, dial_failure: "no route".to_owned(), ..Peer::default() }];
+    let first = OverviewResponse { peers, ..member(1, 3, vec![lost("m2")]) };
+    let found = shown(&[first, member(2, 3, vec![lost("m1")]), member(3, 3, Vec::new())]);
+    let [link] = &found[..] else { panic!("{found:?}") };
+    assert!(link.contains("from m1 to m2 is down, although both run (no route)"), "{link}");
+    assert!(link.contains("| m2: The link from m2 to m1"), "{link}");
+}
+
+#[test]
+fn problems_of_one_name_stay_apart_unless_they_have_one_subject() {
+    let of = |id: u64| {
+        let tenants =
+            ["a", "b"].map(|name| Kind::TenantNearlyFull.with(format!("{name} 8{id}%")).about(name));
+        let files = ["peer", "client"].map(|file| Kind::CertificateExpires.with(file));
+        let job = Kind::JobSkipped.with(format!("needs {id}")).about("drill");
+        member(id, 1, [&tenants[..], &files, &[job, Kind::DiskSlow.with(format!("{id} s"))]].concat())
+    };
+    assert_eq!(
+        shown(&[of(1), of(2), member(3, 1, Vec::new())]),
+        [
+            "CertificateExpires m1,m2: peer",
+            "CertificateExpires m1,m2: client",
+            "DiskSlow m1: 1 s",
+            "DiskSlow m2: 2 s",
+            "TenantNearlyFull m1,m2: a 81%",
+            "TenantNearlyFull m1,m2: b 81%",
+            "JobSkipped m1,m2: needs 1 | m2: needs 2",
+        ]
+    );
+}
+
+#[test]
+fn an_earlier_release_is_judged_by_its_figures_and_keeps_its_sentences() {
+    let own = OverviewResponse {
+        db_size_in_use: 95,
+        quota: 100,
+        backup: Some(Backup { error: "refused".to_owned(), ..Default::default() }),
+        advice: ["The backups have a problem: refused", "Something else."].map(str::to_owned).to_vec(),
+        ..OverviewResponse::default()
+    };
+    let names = Vec::from_iter(earlier::problems(&own).into_iter().map(|one| one.name));
+    assert_eq!(names, ["QuotaNearlyReached", "BackupFails", ""]);
+    // etcd without a quota.
+    assert_eq!(
+        earlier::problems(&OverviewResponse { db_size_in_use: 95, quota: -1, ..Default::default() }),
+        []
+    );
+}
+
+#[test]
+fn a_replica_that_is_gone_is_a_problem_unless_it_was_replaced() {
+    let replica = |id: u64, name: &str, silence: f64| Replica {
+        id,
+        name: name.to_owned(),
+        client_urls: vec![format!(
+            "http://{}:2379",
+            if name.starts_with("pod") { "service" } else { "localhost" }
+        )],
+        silence,
+        is_current: silence == 0.0,
+        ..Replica::default()
+    };
+    let replicas = vec![
+        replica(1, "gone", 900.0),
+        replica(2, "pod", 900.0),
+        replica(3, "pod", 0.0),
+        replica(4, "joined", 900.0),
+        replica(5, "pod-of-the-last-rollout", 900.0),
+        replica(6, "other", 0.0),
+    ];
+    let overview = OverviewResponse { name: "joined".to_owned(), replicas, ..OverviewResponse::default() };
+    assert_eq!(Vec::from_iter(replicas::problems(&[&overview]).into_iter().map(|(name, _)| name)), ["gone"]);
+}
