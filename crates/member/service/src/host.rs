@@ -21,6 +21,7 @@ use crate::locks::Places;
 use crate::quota::QuotaExceptions;
 use crate::range::Selection;
 use crate::renewals::{Clearings, ForwardedRenewals, Renewed};
+use crate::renewers::Renewers;
 use crate::tenants::Meters;
 use crate::{AuthToken, Error, Wait};
 
@@ -181,6 +182,8 @@ pub struct Service {
     pub(crate) quota_exceptions: QuotaExceptions,
     pub(crate) meters: Meters,
     pub(crate) places: Places,
+    /// The clients that renew leases.
+    pub renewers: Renewers,
 }
 
 impl Service {
@@ -195,6 +198,7 @@ impl Service {
             quota_exceptions: QuotaExceptions::default(),
             meters: Meters::default(),
             places: Places::default(),
+            renewers: Renewers::default(),
         }
     }
 }

@@ -190,6 +190,9 @@ async fn renew<E>(
             error = Some(KeepAliveError::Renew(refusal.into()));
         }
     }
+    if let Some(caller) = &call.observer {
+        host.service().renewers.record(&ids, &**caller);
+    }
     match renewals::renew(host, &ids).await {
         Ok(renewed) => RenewedBatch { header, renewed: ids.into_iter().zip(renewed).collect(), error },
         Err(failure) => failed(failure.into()),

@@ -19,7 +19,7 @@
 //! | [`tenants`], [`floors`] | the quota of each tenant, and the history that each client may read |
 //! | [`flow`], [`cost`], `encoded_txn` | admission to the memory budget |
 //! | [`kv`], [`range`], [`watches`] | keys |
-//! | [`leases`], [`renewals`], [`keep_alive`] | leases |
+//! | [`leases`], [`renewals`], [`renewers`], [`keep_alive`] | leases |
 //! | [`locks`] | locks and elections |
 //! | [`users`] | users, roles and logins |
 //! | [`cluster`] | the member list and alarms |
@@ -61,6 +61,7 @@ pub mod operations;
 pub mod quota;
 pub mod range;
 pub mod renewals;
+pub mod renewers;
 pub mod tenants;
 mod tokens;
 pub mod users;

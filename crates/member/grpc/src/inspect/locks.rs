@@ -1,7 +1,7 @@
 //! Locks and elections, as the services for them and etcd's client library write them: a key below the name for each session,
 //! with the session's lease in its name. The oldest one holds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api::cairnpb::{Lock, LocksResponse, Waiter};
@@ -22,14 +22,18 @@ const VALUES: usize = 1 << 20;
 /// The most authors that are looked up.
 const AUTHORS: usize = 1_000;
 
-/// Fills in the clients that created the keys, those of the holders first.
+/// Fills in the clients that created the keys, or else those that renew their leases; those of the holders first.
 pub(super) async fn add_authors(member: &Member, locks: &mut [Lock]) {
     let holders = locks.iter().filter_map(|lock| lock.waiters.first());
     let others = locks.iter().flat_map(|lock| lock.waiters.iter().skip(1));
-    let revisions: Vec<i64> = holders.chain(others).take(AUTHORS).map(|one| one.create_revision).collect();
+    let asked = Vec::from_iter(holders.chain(others).take(AUTHORS));
+    let revisions = Vec::from_iter(asked.iter().map(|one| one.create_revision));
     let (authors, _) = server::find_authors(member, &revisions).await;
+    let unknown = asked.iter().filter(|one| !authors.contains_key(&one.create_revision));
+    let leases = BTreeSet::from_iter(unknown.map(|one| one.lease));
+    let renewers = server::find_renewers(member, Vec::from_iter(leases)).await;
     for waiter in locks.iter_mut().flat_map(|lock| &mut lock.waiters) {
-        waiter.author = authors.get(&waiter.create_revision).cloned();
+        waiter.author = authors.get(&waiter.create_revision).or(renewers.get(&waiter.lease)).cloned();
     }
 }
 

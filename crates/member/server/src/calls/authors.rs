@@ -1,4 +1,5 @@
-//! The authors of revisions ([`crate::authors`]), which only the member that served a write knows. etcd does not have this call.
+//! The authors of revisions ([`crate::authors`]) and the clients that renew leases, which only the member that served them knows.
+//! etcd does not have this call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,25 +12,42 @@ use go::page::{error, reply};
 use http::{Response, StatusCode};
 use peer::client;
 use serde::{Deserialize, Serialize};
+use service::ServiceHost as _;
 
 use super::JSON;
 use crate::member::Member;
 
 pub(super) const AUTHORS: &str = "/members/authors";
 
-/// The most revisions in a request.
+/// The most revisions or leases in a request.
 const MAX_REVISIONS: usize = 10_000;
 
 /// How long a peer may take. A log without some authors is more useful than a late one.
 const LIMIT: Duration = Duration::from_secs(1);
 
+/// It has either revisions or leases.
 #[derive(Serialize, Deserialize)]
 struct Query {
     cluster: u64,
     revisions: Vec<i64>,
+    /// Releases up to 0.5.0 ignore them.
+    #[serde(default)]
+    leases: Vec<i64>,
 }
 
-/// Revision, user, address and user agent.
+impl Query {
+    fn len(&self) -> usize {
+        self.revisions.len() + self.leases.len()
+    }
+
+    fn known_to(&self, member: &Member) -> BTreeMap<i64, Author> {
+        let mut found = member.authors.of(&self.revisions);
+        found.extend(member.service().renewers.of(&self.leases));
+        found
+    }
+}
+
+/// Revision or lease, user, address and user agent.
 type Row = (i64, String, String, String);
 
 pub(super) fn answer(member: &Member, body: &[u8]) -> Response<Bytes> {
@@ -37,8 +55,8 @@ pub(super) fn answer(member: &Member, body: &[u8]) -> Response<Bytes> {
         Ok(query) if query.cluster != member.cluster_id() => {
             error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")
         }
-        Ok(query) if query.revisions.len() <= MAX_REVISIONS => {
-            let found = member.authors.of(&query.revisions).into_iter();
+        Ok(query) if query.len() <= MAX_REVISIONS => {
+            let found = query.known_to(member).into_iter();
             let rows: Vec<Row> = found.map(|(at, by)| (at, by.user, by.address, by.user_agent)).collect();
             reply(StatusCode::OK, JSON, serde_json::to_vec(&rows).expect("texts and numbers make JSON"))
         }
@@ -49,9 +67,20 @@ pub(super) fn answer(member: &Member, body: &[u8]) -> Response<Bytes> {
 /// The authors of `revisions` as far as any member knows them, and the names of the members that could not be asked. Returns
 /// as soon as all authors are known, and then names no member.
 pub async fn find_authors(member: &Member, revisions: &[i64]) -> (BTreeMap<i64, Author>, Vec<String>) {
-    let mut found = member.authors.of(revisions);
-    let missing = revisions.iter().copied().filter(|revision| !found.contains_key(revision));
-    let query = Query { cluster: member.cluster_id(), revisions: missing.collect() };
+    find(member, Query { cluster: member.cluster_id(), revisions: revisions.to_vec(), leases: Vec::new() })
+        .await
+}
+
+/// The clients that renew `leases`, as far as any member knows them.
+pub async fn find_renewers(member: &Member, leases: Vec<i64>) -> BTreeMap<i64, Author> {
+    find(member, Query { cluster: member.cluster_id(), revisions: Vec::new(), leases }).await.0
+}
+
+async fn find(member: &Member, mut query: Query) -> (BTreeMap<i64, Author>, Vec<String>) {
+    let (wanted, mut found) = (query.len(), query.known_to(member));
+    for list in [&mut query.revisions, &mut query.leases] {
+        list.retain(|one| !found.contains_key(one));
+    }
     let body = &Bytes::from(serde_json::to_vec(&query).expect("numbers make JSON"));
     let cluster = member.cluster();
     // Learners serve no writes.
@@ -63,7 +92,7 @@ pub async fn find_authors(member: &Member, revisions: &[i64]) -> (BTreeMap<i64, 
             })
             .collect();
     let mut unreachable = Vec::new();
-    while found.len() < revisions.len() {
+    while found.len() < wanted {
         match asked.next().await {
             Some((_, Some(rows))) => found.extend(
                 rows.into_iter()

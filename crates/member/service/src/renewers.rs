@@ -1,0 +1,42 @@
+//! The clients that renew leases through this member. They identify the holder of a lock whose author was lost in a restart.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use api::cairnpb::Author;
+use parking_lot::Mutex;
+
+use crate::CallObserver;
+
+/// How many leases are remembered. Beyond that all are forgotten, and those in use return with their next renewal.
+const KEPT: usize = 30_000;
+
+/// The characters of a user name that are remembered.
+const NAME_LENGTH: usize = 64;
+
+/// The user and the address of the last renewal of each lease.
+#[derive(Default)]
+pub struct Renewers(Mutex<BTreeMap<i64, (String, Option<IpAddr>)>>);
+
+impl Renewers {
+    pub(crate) fn record(&self, leases: &[i64], caller: &dyn CallObserver) {
+        let ((_, mut user), address) = (caller.client(), caller.address().map(|address| address.ip()));
+        user.truncate(user.char_indices().nth(NAME_LENGTH).map_or(user.len(), |(at, _)| at));
+        let mut known = self.0.lock();
+        if known.len() >= KEPT {
+            known.clear();
+        }
+        known.extend(leases.iter().map(|&lease| (lease, (user.clone(), address))));
+    }
+
+    /// The clients of those `leases` that were renewed through this member.
+    pub fn of(&self, leases: &[i64]) -> BTreeMap<i64, Author> {
+        let known = self.0.lock();
+        let author = |lease: &i64| {
+            let (user, address) = known.get(lease)?.clone();
+            let address = address.map(|ip| ip.to_canonical().to_string()).unwrap_or_default();
+            Some((*lease, Author { user, address, user_agent: String::new() }))
+        };
+        leases.iter().filter_map(author).collect()
+    }
+}
