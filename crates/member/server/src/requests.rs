@@ -223,11 +223,7 @@ impl ServiceHost for Member {
         self.passwords.hash(password, current).await
     }
 
-    async fn verify_password(&self, password: String, hash: Option<String>) -> Result<bool, Error> {
-        self.verify_password_in_turn(None, password, hash, || ()).await
-    }
-
-    async fn verify_password_in_turn(
+    async fn verify_password(
         &self,
         client: Option<std::net::SocketAddr>,
         password: String,

@@ -113,27 +113,15 @@ pub trait ServiceHost: Consensus + Clock {
     ) -> impl Future<Output = Result<String, Error>> + Send;
 
     /// Whether a password has this hash. It must take the same time without a hash, so that the time reveals no user names.
+    /// The connections of `client` addresses take turns. `on_wrong` runs where the password is checked, so that a client cannot
+    /// avoid it by canceling a slow login.
     fn verify_password(
         &self,
-        password: String,
-        hash: Option<String>,
-    ) -> impl Future<Output = Result<bool, engine::Error>> + Send;
-
-    /// As [`ServiceHost::verify_password`], for a host at which the connections of `client` addresses take turns. `on_wrong` runs
-    /// where the password is checked, so that a client cannot avoid it by canceling a slow login.
-    fn verify_password_in_turn(
-        &self,
-        _client: Option<SocketAddr>,
+        client: Option<SocketAddr>,
         password: String,
         hash: Option<String>,
         on_wrong: impl FnOnce() + Send + 'static,
-    ) -> impl Future<Output = Result<bool, engine::Error>> + Send {
-        futures_util::FutureExt::inspect(self.verify_password(password, hash), |is_right| {
-            if *is_right == Ok(false) {
-                on_wrong();
-            }
-        })
-    }
+    ) -> impl Future<Output = Result<bool, engine::Error>> + Send;
 
     /// Fills `bytes` with unpredictable values. False if there are none.
     fn fill_random(&self, bytes: &mut [u8]) -> bool;

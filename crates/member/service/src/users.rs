@@ -175,7 +175,7 @@ pub(crate) async fn check_password(
     let address = call.observer.as_ref().and_then(|observer| observer.address());
     let (user, remote) = (user.to_owned(), call.remote());
     let log = move || tracing::warn!(user, "remote-addr" = remote, "invalid authentication was requested");
-    let is_right = host.verify_password_in_turn(address, password.to_owned(), hash, log).await;
+    let is_right = host.verify_password(address, password.to_owned(), hash, log).await;
     if is_right == Err(engine::Error::TooManyRequests) {
         flow::Flow::of(host, call, b"").count_refusal(admission::Resource::Calls);
     }

@@ -119,6 +119,6 @@ delegate!(ServiceHost {
     fn remove_compacted(&self, revision: i64, physical: bool) -> impl Future<Output = ()> + Send;
     fn spawn_renewal_forwarder(&self);
     fn hash_password(&self, password: String, current: Option<String>) -> impl Future<Output = Result<String, service::Error>> + Send;
-    fn verify_password(&self, password: String, hash: Option<String>) -> impl Future<Output = Result<bool, Error>> + Send;
+    fn verify_password(&self, client: Option<std::net::SocketAddr>, password: String, hash: Option<String>, on_wrong: impl FnOnce() + Send + 'static) -> impl Future<Output = Result<bool, Error>> + Send;
     fn fill_random(&self, bytes: &mut [u8]) -> bool;
 });

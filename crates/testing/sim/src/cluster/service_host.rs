@@ -148,8 +148,10 @@ impl ServiceHost for Thread<'_> {
 
     fn verify_password(
         &self,
+        _client: Option<std::net::SocketAddr>,
         password: String,
         hash: Option<String>,
+        _on_wrong: impl FnOnce() + Send + 'static,
     ) -> impl Future<Output = Result<bool, Error>> + Send {
         std::future::ready(Ok(hash == Some(password)))
     }
