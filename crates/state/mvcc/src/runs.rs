@@ -16,8 +16,12 @@ use crate::record::{put_varint, take_varint};
 const BATCH: usize = 1 << 17;
 const BATCH_BYTES: usize = 32 << 20;
 
-/// Size of a run's chunks, in bytes. A chunk is freed as soon as it was read.
-const CHUNK: usize = 64 << 10;
+/// Size of a run's chunks, in bytes. A chunk is freed as soon as it was read. Larger ones would share the allocator's pages with
+/// the rest of their run, so the index could not reuse their memory.
+const CHUNK: usize = 8 << 10;
+
+/// The most bytes of a row without its key: eight varints.
+const ROW_BYTES: usize = 8 * 10;
 
 /// Rows in the order of their revisions.
 #[derive(Default)]
@@ -110,11 +114,13 @@ pub(crate) struct Run {
 
 impl Run {
     fn push(&mut self, before: &[u8], key: &[u8], version: &Version) {
-        if self.chunks.last().is_none_or(|chunk| chunk.len() >= CHUNK) {
-            self.chunks.push(Vec::with_capacity(CHUNK + 256));
+        let shared = shared(before, key);
+        let most = key.len() - shared + ROW_BYTES;
+        if self.chunks.last().is_none_or(|chunk| chunk.len() + most > chunk.capacity()) {
+            // A long key would leave much of a shared chunk unused.
+            self.chunks.push(Vec::with_capacity(if most < CHUNK / 8 { CHUNK } else { most }));
         }
         let chunk = self.chunks.last_mut().expect("one was pushed");
-        let shared = shared(before, key);
         put_varint(chunk, shared as u64);
         put_varint(chunk, (key.len() - shared) as u64);
         chunk.extend_from_slice(&key[shared..]);
