@@ -216,3 +216,23 @@ fn migrate_names_the_data_directory_below_the_given_one() {
         assert!(!refused.status.success() && run("--data-dir=data").status.success());
     }
 }
+
+#[test]
+fn migrate_to_a_version_needs_a_stopped_member() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |dir: &str| {
+        let arguments = ["migrate", "--target-version=3.6", "--timeout=1ms", "--data-dir", dir];
+        let output = command(directory.path(), &[]).args(arguments).output().unwrap();
+        (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let running = serving(&mut member(directory.path(), &[]));
+    let beside_member = run("data");
+    drop(running);
+    for ((is_ok, text), expected) in [
+        (beside_member, (false, "in use")),
+        (run("data"), (true, "storage version up-to-date")),
+        (run("missing"), (false, "missing")),
+    ] {
+        assert_eq!((is_ok, text.contains(expected.1)), (expected.0, true), "{text}");
+    }
+}
