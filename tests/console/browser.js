@@ -85,6 +85,17 @@ export async function pictures(page, name) {
   }
 }
 
+/**
+ * The entries of the Cluster screen whose names match.
+ * @param {Page} page
+ * @param {string} name A regular expression.
+ */
+export const problems = (page, name) =>
+  page
+    .getByRole('list', { name: 'Problems' })
+    .getByRole('listitem')
+    .filter({ has: page.locator('b', { hasText: new RegExp(name) }) });
+
 /** The names in the first column of the table. @param {Page} page */
 export const names = (page) => page.locator('tbody td:first-child').allTextContents();
 

@@ -17,6 +17,7 @@ import {
   paste,
   picture,
   pictures,
+  problems,
   sees,
   signIn,
   TIMEOUT,
@@ -349,6 +350,7 @@ test('replicas are shown below their sources, and one that stops is not current'
   await row(/^\s*lower current .* upper /);
   await lower.kill();
   await row(/^\s*lower not current /);
+  await problems(page, 'ReplicaBehind').getByText('lower').waitFor();
   await pictures(page, 'replicas');
   const own = await visit(t);
   await own.goto(`${upper.url}/console/#cluster`);
@@ -371,10 +373,7 @@ test('tenants are listed fullest first, with the refusals of all members', async
   const page = await visit(t);
   const console = `${member.url}/console/`;
   const rows = page.getByRole('table', { name: 'Tenants' }).locator('tbody tr');
-  const warnings = page
-    .getByRole('list', { name: 'Warnings' })
-    .getByRole('listitem')
-    .filter({ hasText: /tenant/i });
+  const warnings = problems(page, 'Tenant');
 
   await t.test('the warning begins at 80 %, and appears once', async () => {
     await page.goto(console);
@@ -403,8 +402,9 @@ test('tenants are listed fullest first, with the refusals of all members', async
     await page.goto(`${console}#cluster`);
     await sees(page, 'All 1,000 tenants');
     assert.equal(await rows.count(), 10);
-    const beginnings = (await warnings.allTextContents()).map((text) => text.split(' ', 2).join(' '));
-    assert.deepEqual(beginnings, ['Tenant team-6', 'Tenant team-5', 'Tenant team-4', '3 more']);
+    assert.equal(await warnings.count(), 3);
+    await page.getByText('3 more with these names').click();
+    await sees(page, 'Tenant team-6 has used 96%');
     await rows.last().scrollIntoViewIfNeeded();
     await pictures(page, 'fullest-tenants');
     await page.getByRole('link', { name: 'All 1,000 tenants' }).click();
@@ -513,7 +513,7 @@ test('the first screen has the restorable range, and the log finds a deletion am
   await page.goto(`${member.url}/console/#cluster`);
   await sees(page, /Restorable from .* up to/);
   await sees(page, /Revisions \d+ to \d+\. .*restore drill/);
-  const charts = await page.getByRole('region', { name: 'The last hour' }).boundingBox();
+  const charts = await page.getByRole('region', { name: 'The last 5 minutes' }).boundingBox();
   assert.ok(charts && charts.y + charts.height < WIDE.height, 'the charts are on the first screen');
 
   await page.goto(`${member.url}/console/#key:/registry/namespaces/shop`);
@@ -528,6 +528,8 @@ test('the first screen has the restorable range, and the log finds a deletion am
   await page.goto(`${member.url}/console/#log`);
   const entries = page.getByRole('list', { name: 'Changes' }).locator('> li');
   await page.getByRole('link', { name: 'Hide Leases and Events' }).click();
+  await page.getByLabel('Kubernetes namespace').waitFor();
+  await page.getByText('kube-node-lease').first().waitFor({ state: 'detached' });
   await sees(page, 'created /registry/namespaces/shop');
   assert.equal(await entries.count(), 2);
   await page.getByRole('link', { name: 'Only deletions' }).click();
@@ -535,6 +537,26 @@ test('the first screen has the restorable range, and the log finds a deletion am
   assert.match((await entries.locator('code').textContent()) ?? '', /^cairn undo --namespace shop --to 2 /);
   await page.locator('footer code').getByText('--exclude /registry/events/ --deletions').waitFor();
   await pictures(page, 'deletions');
+});
+
+test('the header names the cluster, the log folds a busy key, and a key has one size', async (t) => {
+  const [member] = await cluster(t, 1, ['--unsafe-no-fsync']);
+  const { header } = await member.put('quiet', 'x'.repeat(28));
+  for (let beat = 0; beat < 120; beat++) await member.put(`busy-${beat % 2}`, 'x');
+  const page = await visit(t);
+  await page.goto(`${member.url}/console/#log`);
+  await sees(page, 'created quiet');
+  const where = `${new URL(member.url).host}Cluster ${BigInt(header.cluster_id).toString(16)}`;
+  await page.getByRole('banner').getByText(where).waitFor();
+  const entries = page.getByRole('list', { name: 'Changes' }).locator('> li');
+  assert.equal(await entries.count(), 5);
+  assert.ok(await page.getByLabel('Kubernetes namespace').isHidden());
+  await pictures(page, 'folded');
+  await entries.first().getByRole('link', { name: 'and 58 times before' }).click();
+  await entries.nth(49).waitFor();
+  await page.goto(`${member.url}/console/#keys:quiet`);
+  await page.getByRole('row', { name: '28 B' }).getByRole('link').click();
+  await sees(page, '28 B, version 1');
 });
 
 test('a compressed object is shown, and a deleted definition has its own undo command', async (t) => {
@@ -674,7 +696,7 @@ test('the console works behind a proxy with basic authentication and a path', as
   await page.goto(`http://127.0.0.1:${port}/prod/`);
   await signIn(page, 'root', 'r');
   await sees(page, 'All 2 members are up');
-  assert.equal(await page.getByText('No report from').count(), 0, 'the peer accepts the token');
+  assert.equal(await page.getByText('cannot verify the user').count(), 0, 'the peer accepts the token');
   await sees(page, `cairn status --endpoints ${member.url} `);
 
   const { header, members: listed } = await members[1].call(
@@ -767,7 +789,10 @@ test('a client certificate signs its user in', async (t) => {
     await sees(page, `${user} (certificate)`);
     return page;
   };
-  await sees(await open('root'), 'The only member is up.');
+  const root = await open('root');
+  await sees(root, 'The only member is up.');
+  await root.getByRole('row', { name: /server\.crt m1 20\d\d-.* \d+ d/ }).waitFor();
+  await pictures(root, 'certificates');
   const page = await open('ann');
   await sees(page, 'More details need the role root');
   await page.getByRole('button', { name: 'Switch user' }).click();

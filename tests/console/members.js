@@ -101,6 +101,15 @@ export class Member {
 /** @param {string | Buffer} bytes */
 export const base64 = (bytes) => Buffer.from(bytes).toString('base64');
 
+/** Overwrites a key until the quota is reached. @param {Member} member */
+export async function fillQuota(member) {
+  for (let puts = 0; puts < 1000; puts++) {
+    const error = await member.put('big', 'x'.repeat(100_000)).then(() => '', String);
+    if (error.includes('space exceeded')) return;
+  }
+  throw new Error('the quota was not reached');
+}
+
 /**
  * A cluster of new members. It ends after the test.
  * @param {import('node:test').TestContext} test

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { enableAuth, NARROW, pictures, sees, signIn, visit } from './browser.js';
+import { enableAuth, NARROW, pictures, problems, sees, signIn, visit } from './browser.js';
 import { base64, cluster } from './members.js';
 import { Network } from './network.js';
 
@@ -90,8 +90,8 @@ test('an operator is on call for a cluster with passwords', async (t) => {
     network.cut(2, new RegExp(`x-server-from: ${ids[0]}|/members/report`));
     network.cut(0, new RegExp(`x-server-from: ${ids[2]}`));
     await go('Cluster');
-    await sees(page, 'The link between m1 and m3 is cut.');
-    await sees(page, 'No report from m3');
+    const link = problems(page, 'MemberDisconnected').filter({ hasText: 'The link from m1 to m3 is down' });
+    await link.getByText(/^m3: .*peer URL/).waitFor();
     await sees(page, 'All 3 members are up.');
     await row(/m1 and m2 connected [\d.]+ ms/).waitFor();
     await page.setViewportSize(NARROW);

@@ -11,7 +11,7 @@ import { join, resolve } from 'node:path';
 import { test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 import { chromium } from 'playwright-core';
-import { ALONE, BINARY, base64, cluster } from './members.js';
+import { ALONE, BINARY, base64, cluster, fillQuota } from './members.js';
 import { pod } from './objects.js';
 
 /** The charts get a point every ten seconds, and the first drill is due after a minute. */
@@ -67,6 +67,17 @@ test('the console', async (t) => {
     if (name === 'editor') await page.getByRole('button', { name: 'Edit' }).click();
     await page.screenshot({ path: picture(name) });
   }
+});
+
+test('a problem', async (t) => {
+  const browser = await chromium.launch({ executablePath: process.env.CAIRN_CHROMIUM, args: ALONE });
+  t.after(() => browser.close());
+  const page = await browser.newPage({ viewport: { width: 1200, height: 560 } });
+  const [member] = await cluster(t, 3, ['--quota-backend-bytes=8388608', '--election-timeout=3000']);
+  await fillQuota(member);
+  await page.goto(`${member.url}/console/`);
+  await page.getByText('Critical: QuotaReached').waitFor();
+  await page.screenshot({ path: picture('problem') });
 });
 
 test('the report of a passing run', async (t) => {

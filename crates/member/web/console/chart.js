@@ -1,8 +1,18 @@
 // Curves of the last hour.
 
 import { h, svg } from './dom.js';
+import { dateTime } from './text.js';
 
-const HOUR = 3600;
+export const HOUR = 3600;
+
+/** The time axis grows by so many seconds until it has an hour. */
+const STEP = 300;
+
+/** The seconds on the time axis. @param {number[]} times */
+export function spanOf(times) {
+  const known = (times.at(-1) ?? 0) - (times[0] ?? 0);
+  return Math.min(HOUR, (Math.floor(known / STEP) + 1) * STEP);
+}
 
 /** Points are ten seconds apart; a member that did not run has none. */
 const GAP = 25;
@@ -18,12 +28,11 @@ const [WIDTH, HEIGHT] = [1000, 40];
  */
 export function curve(title, points, write) {
   const end = points.at(-1)?.[0] ?? Date.now() / 1000;
-  // A member that has just started has a shorter past.
-  const begin = Math.max(end - HOUR, points[0]?.[0] ?? end - HOUR);
+  const begin = end - spanOf(points.map(([time]) => time));
   const [, last] = points.at(-1) ?? [0, 0];
   const highest = points.reduce((high, point) => (point[1] > high[1] ? point : high), [end, 0]);
   const value = h('b', {}, write(last));
-  const caption = `peak since ${clock(begin)}: ${write(highest[1])}`;
+  const caption = `peak: ${write(highest[1])} at ${clock(highest[0])}`;
   const scale = h('small', {}, caption);
   const point = (/** @type {PointerEvent} */ event) => {
     // The elements on the page, which may be those of an earlier look.
@@ -53,7 +62,7 @@ export function curve(title, points, write) {
 }
 
 /** @param {number} time */
-const clock = (time) => new Date(time * 1000).toLocaleTimeString([], { timeStyle: 'short' });
+const clock = (time) => dateTime(String(time)).slice(11);
 
 /**
  * @param {[time: number, value: number][]} points

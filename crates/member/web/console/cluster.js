@@ -2,15 +2,20 @@
 
 import { call, session } from './api.js';
 import { budgets } from './budget.js';
-import { curve } from './chart.js';
+import { curve, HOUR, spanOf } from './chart.js';
+import { problemCommand } from './command.js';
 import { ago, bar, empty, h, table } from './dom.js';
 import { absence, isUp, linksOf, linkTable, nameOf } from './links.js';
-import { fullestTenants, isAboutTenant, tenantWarnings } from './tenants.js';
+import { fullestTenants } from './tenants.js';
 import { address, brief, count, counted, dateTime, duration, id, often, size } from './text.js';
 
 /** @typedef {import('./messages').Overview} Overview */
 /** @typedef {import('./messages').MemberReport} MemberReport */
 /** @typedef {import('./messages').Replica} Replica */
+/** @typedef {import('./messages').Cause} Cause */
+
+/** The most problems of one name that are shown unfolded. */
+const ALIKE = 3;
 
 /** @type {import('./messages').Screen} */
 export const cluster = {
@@ -20,84 +25,134 @@ export const cluster = {
   show: async (_place, signal) => {
     if (!session.isRoot)
       return withoutRoot(await call('cluster/member/list', {}, signal), await call('maintenance/status', {}, signal));
-    const [{ header, members }, curves] = await Promise.all([
+    const [{ header, members, causes }, curves] = await Promise.all([
       call('inspect/members', {}, signal),
       call('inspect/curves', {}, signal),
     ]);
-    return whole(members, header.member_id, curves.points ?? []);
+    return whole(members, header.member_id, causes, curves.points ?? []);
   },
 };
 
 /**
  * @param {MemberReport[]} reports
  * @param {string} self The ID of the member that serves this page.
+ * @param {Cause[] | undefined} grouped
  * @param {import('./messages').Point[]} points
  */
-function whole(reports, self, points) {
+function whole(reports, self, grouped, points) {
   const members = reports.toSorted((one, other) => nameOf(one).localeCompare(nameOf(other)));
   const own = members.find((member) => member.id === self)?.overview;
   if (!own) return [h('h1', {}, 'Cluster'), empty('This member was removed', 'Open the console of another member.')];
   // A member whose link to the leader is cut knows of none.
   const leaderId = own.leader ?? members.find(({ overview }) => overview?.leader)?.overview?.leader;
   const leader = members.find((member) => member.id === leaderId);
-  if (own.is_replica) return ofReplica(own, members, points);
+  // Behind a load balancer, a member of release 0.5.0 may respond, which groups nothing.
+  const causes = grouped ?? own.problems?.map((problem) => ({ problem, reporters: [own.name ?? ''] })) ?? [];
   const down = members.filter((member) => !isUp(member, members)).length;
-  const links = linksOf(members);
-  const faulty = links.filter(({ fault }) => fault);
-  const isWell = !down && !faulty.length && own.leader && !own.alarms?.length;
-  const problems = warnings(members);
+  const state = own.leader ? 'is current' : 'is cut off from its cluster, or behind';
+  const words = own.is_replica
+    ? `This is the replica ${own.name}, which ${state}.`
+    : summary(members.length, down, leader);
+  // A replica knows itself and its followers. The members have the rest.
+  const ofMembers = !own.is_replica;
   return [
     h('h1', {}, 'Cluster'),
     h(
       'div',
       { class: 'answers' },
-      h(
-        'section',
-        {},
-        h('h2', {}, 'Health'),
-        h('p', { class: isWell ? 'lead good' : 'lead bad' }, summary(members.length, down, leader)),
-        ...faulty.map(({ ends, fault }) => h('p', { class: 'bad' }, `The link between ${ends} is ${fault}.`)),
-        h(
-          'p',
-          { class: 'faint' },
-          problems ? `${counted(problems.children.length, 'warning')}, listed below.` : 'No warnings.',
-        ),
-      ),
-      h('section', {}, h('h2', {}, 'Backups'), ...backups(leader)),
+      health(causes, words, members),
+      ofMembers && h('section', {}, h('h2', {}, 'Backups'), ...backups(leader)),
       keptHistory(own),
     ),
-    problems,
-    memberTable(members, self, leader),
+    ofMembers && memberTable(members, self, leader),
     facts(own, members),
     ...fullestTenants(members),
-    h('h2', {}, `The last hour on ${own.name}`),
-    h('section', { class: 'curves', 'aria-label': 'The last hour on this member' }, ...curves(points)),
-    ...linkTable(links),
+    ...curves(own, points),
+    ...linkTable(linksOf(members)),
     ...replicaTree(members),
+    ...certificates(members),
     budgets(members),
   ];
 }
 
 /**
- * A replica knows itself and its followers. The members have the rest.
- * @param {Overview} own
- * @param {MemberReport[]} reports
- * @param {import('./messages').Point[]} points
+ * The worst problem is the verdict. The member has grouped and sorted them.
+ * @param {Cause[]} causes
+ * @param {string} words
+ * @param {MemberReport[]} members
  */
-function ofReplica(own, reports, points) {
-  const state = own.leader ? 'is current' : 'is cut off from its cluster, or behind';
-  return [
-    h('h1', {}, 'Cluster'),
-    h('p', { class: own.leader ? 'lead good' : 'lead bad' }, `This is the replica ${own.name}, which ${state}.`),
-    own.history && h('div', { class: 'answers' }, keptHistory(own)),
-    warnings(reports),
-    ...replicaTree(reports),
-    facts(own, reports),
-    ...fullestTenants(reports),
-    h('h2', {}, `The last hour on ${own.name}`),
-    h('section', { class: 'curves', 'aria-label': 'The last hour on this replica' }, ...curves(points)),
-    budgets(reports),
-  ];
+function health(causes, words, members) {
+  const worst = causes[0]?.problem;
+  const more = causes.length > 1 ? `, and ${counted(causes.length - 1, 'more problem')}` : '';
+  const verdict = worst ? `${[worst.severity, worst.name].filter(Boolean).join(': ')}${more}` : 'No problems';
+  /** @type {Map<string | undefined, number>} */
+  const seen = new Map();
+  const isFolded = causes.map(({ problem: { name } }) => {
+    seen.set(name, (seen.get(name) ?? 0) + 1);
+    return Number(seen.get(name)) > ALIKE;
+  });
+  const [shown, folded] = [false, true].map((wanted) =>
+    causes.filter((_, at) => isFolded[at] === wanted).map((cause) => entry(cause, members)),
+  );
+  const rest = h('summary', {}, `${count(folded.length)} more with these names`);
+  return h(
+    'section',
+    { class: worst && 'full' },
+    h('h2', {}, 'Health'),
+    h('p', { class: `verdict is-${worst?.severity ?? 'well'}` }, verdict[0].toUpperCase() + verdict.slice(1)),
+    h('p', { class: 'faint' }, words),
+    worst && h('ul', { class: 'problems', 'aria-label': 'Problems' }, ...shown),
+    folded.length > 0 && h('details', {}, rest, h('ul', { class: 'problems' }, ...folded)),
+  );
+}
+
+/**
+ * @param {Cause} cause
+ * @param {MemberReport[]} members
+ */
+function entry({ problem: { name, severity, text, command }, reporters, details = [] }, members) {
+  const urls = members.find((member) => nameOf(member) === reporters[0])?.client_urls;
+  return h(
+    'li',
+    { class: `is-${severity}` },
+    h(
+      'p',
+      { class: 'title' },
+      h('span', { class: 'badge' }, severity),
+      h('b', {}, name),
+      h('span', { class: 'faint' }, reporters.join(', ')),
+    ),
+    ...[text, ...details].map((line) => h('p', {}, ...withCode(line))),
+    command && h('div', { class: 'command' }, ...problemCommand(command, reporters, urls)),
+  );
+}
+
+/** Shows what is between backticks as code. @param {string} text */
+const withCode = (text) => text.split(/`([^`]*)`/).map((part, at) => (at % 2 ? h('code', {}, part) : part));
+
+/**
+ * The certificates in use, the first to expire at the top.
+ * @param {MemberReport[]} members
+ */
+function certificates(members) {
+  const all = members.flatMap((member) =>
+    (member.overview?.certificates?.expiries ?? []).map((expiry) => ({ ...expiry, user: nameOf(member) })),
+  );
+  /** @type {Map<string, typeof all>} */
+  const alike = new Map();
+  for (const one of all.toSorted((one, other) => Number(one.time) - Number(other.time))) {
+    const identity = `${dateTime(one.time).slice(0, 10)} ${one.description}`;
+    alike.set(identity, [...(alike.get(identity) ?? []), one]);
+  }
+  const rows = [...alike.values()].map((group) => {
+    const [{ description, time }] = group;
+    const left = Number(time) - Date.now() / 1000;
+    const users = group.map(({ user }) => user).sort();
+    return [description, users.join(', '), dateTime(time), left < 0 ? 'expired' : duration(left)];
+  });
+  /** @type {[string, string?][]} */
+  const columns = [['Certificate'], ['Used by'], ['Valid until', 'number wide'], ['Expires in', 'number']];
+  return rows.length ? [h('h2', {}, 'Certificates'), table('Certificates', columns, rows)] : [];
 }
 
 /**
@@ -157,29 +212,6 @@ function summary(all, down, leader) {
   const led = leader ? `The leader is ${nameOf(leader)}.` : 'There is no leader.';
   if (down) return `${all - down} of ${all} members ${all - down === 1 ? 'is' : 'are'} reachable. ${led}`;
   return all === 1 && leader ? 'The only member is up.' : `All ${all} members are up. ${led}`;
-}
-
-/**
- * The warnings of all members. One that several members report appears once.
- * @param {MemberReport[]} members
- */
-function warnings(members) {
-  /** @type {Map<string, string[]>} */
-  const reporters = new Map();
-  for (const member of members) {
-    for (const text of member.overview?.advice?.filter((text) => !isAboutTenant(text)) ?? [])
-      reporters.set(text, [...(reporters.get(text) ?? []), nameOf(member)]);
-  }
-  const items = [
-    ...[...reporters].map(([text, names]) =>
-      h('li', {}, text, h('span', { class: 'faint' }, ` Reported by ${names.join(', ')}.`)),
-    ),
-    ...tenantWarnings(members),
-    ...members
-      .filter(({ error }) => error)
-      .map((member) => h('li', {}, `No report from ${nameOf(member)}: ${member.error}.`)),
-  ];
-  return items.length > 0 && h('ul', { class: 'advice', 'aria-label': 'Warnings' }, ...items);
 }
 
 /**
@@ -273,9 +305,13 @@ function facts(own, members) {
   return h('dl', { class: 'facts', 'aria-label': 'Totals' }, ...items);
 }
 
-/** @param {import('./messages').Point[]} points */
-function curves(points) {
-  if (!points.length) return [h('p', { class: 'faint' }, 'No data yet: the member has just started.')];
+/**
+ * @param {Overview} own
+ * @param {import('./messages').Point[]} points
+ */
+function curves(own, points) {
+  const span = spanOf(points.map(({ time }) => Number(time)));
+  const title = `The last ${span < HOUR ? `${span / 60} minutes` : 'hour'} on ${own.name}`;
   /** @type {[string, Exclude<keyof import('./messages').Point, 'time'>, (value: number) => string][]} */
   const charts = [
     ['Reads per second', 'reads_per_second', often],
@@ -283,13 +319,18 @@ function curves(points) {
     ['Latency (p99)', 'p99', brief],
     ['Database file size', 'db_size', size],
   ];
-  return charts.map(([title, field, write]) =>
+  const figures = charts.map(([title, field, write]) =>
     curve(
       title,
       points.map((point) => [Number(point.time), Number(point[field] ?? 0)]),
       write,
     ),
   );
+  const none = h('p', { class: 'faint' }, 'No data yet: the member has just started.');
+  return [
+    h('h2', {}, title),
+    h('section', { class: 'curves', 'aria-label': title }, ...(points.length ? figures : [none])),
+  ];
 }
 
 /**
@@ -297,16 +338,15 @@ function curves(points) {
  * @param {MemberReport | undefined} leader
  */
 function backups(leader) {
-  const bad = (/** @type {import('./messages').Child[]} */ ...words) => h('p', { class: 'lead bad' }, ...words);
-  if (!leader) return [bad('Unknown: only the leader writes backups, and this member has no leader.')];
-  if (!leader.overview) return [bad(`Unknown: there is no report from the leader, ${nameOf(leader)}.`)];
+  const line = (/** @type {import('./messages').Child[]} */ ...words) => h('p', {}, ...words);
+  if (!leader) return [line('Unknown: only the leader writes backups, and this member has no leader.')];
+  if (!leader.overview) return [line(`Unknown: there is no report from the leader, ${nameOf(leader)}.`)];
   const { backup } = leader.overview;
   if (!backup) {
     const why = [`The leader, ${nameOf(leader)}, runs without `, h('code', {}, '--backup-url'), '.'];
-    return [bad('No backups are written.'), h('p', { class: 'faint' }, ...why)];
+    return [line('No backups are written.'), h('p', { class: 'faint' }, ...why)];
   }
-  const problem = backup.error && bad(backup.error);
-  if (!backup.time) return [bad('This leader has written no backup yet.'), problem];
+  if (!backup.time) return [line('This leader has written no backup yet.')];
   // A leader of an earlier release reports neither the oldest moment nor its drills.
   const details = backup.oldest_time
     ? [
@@ -316,8 +356,7 @@ function backups(leader) {
     : [`Revision ${count(backup.revision)}.`];
   const from = backup.oldest_time ? `from ${dateTime(backup.oldest_time)} ` : '';
   return [
-    problem,
-    h('p', { class: problem ? 'lead' : 'lead good' }, `Restorable ${from}up to `, ago(backup.time), '.'),
+    line(`Restorable ${from}up to `, ago(backup.time), '.'),
     h('p', { class: 'faint' }, ...details, ` Full backup: ${size(backup.size)}.`),
   ];
 }
@@ -336,10 +375,10 @@ function keptHistory({ history, compact_revision }) {
       : ['Reaches back to the first revision.'];
   return h(
     'section',
-    { class: 'history' },
+    { class: 'full' },
     h('h2', {}, 'History'),
-    h('p', { class: shortfall ? 'lead bad' : 'lead good' }, ...reach),
-    shortfall && h('p', { class: 'bad' }, `Less is kept than was asked for: ${shortfall}.`),
+    h('p', {}, ...reach),
+    shortfall && h('p', {}, `Less is kept than was asked for: ${shortfall}.`),
     h(
       'p',
       { class: 'faint' },

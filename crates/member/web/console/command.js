@@ -5,24 +5,54 @@ import { session } from './api.js';
 import { h } from './dom.js';
 import { id, quoted } from './text.js';
 
-const OF_ETCDCTL = ['member', 'lease', 'user'];
+/** These lack the flag --cluster. */
+const OF_ETCDCTL = ['alarm', 'auth', 'compact', 'ctl', 'lease', 'member', 'user'];
+
+/**
+ * @param {string} name The first word after `cairn`.
+ * @param {string[]} [urls] Those of a member other than this one.
+ */
+function connection(name, urls) {
+  const endpoints = urls?.join() ?? (session.proxied ? session.client_urls.join() : location.origin);
+  return [
+    ...['--endpoints', endpoints],
+    ...(!OF_ETCDCTL.includes(name) && session.clusterId ? ['--cluster', id(session.clusterId)] : []),
+    ...(session.user ? ['--user', session.user] : []),
+  ];
+}
+
+/** @param {string} line */
+const copyable = (line) => [h('code', { tabindex: 0 }, line), h('button', { type: 'button', onclick: copy }, 'Copy')];
 
 /**
  * A command line with a button that copies it; nothing if no shell can pass its arguments.
  * @param {import('./messages').Command} command
  */
 export function commandLine({ words, operands = [] }) {
-  const endpoints = session.proxied ? session.client_urls.join() : location.origin;
-  const flags = [
-    ...['--endpoints', endpoints],
-    ...(!OF_ETCDCTL.includes(words[1]) && session.clusterId ? ['--cluster', id(session.clusterId)] : []),
-    ...(session.user ? ['--user', session.user] : []),
-  ];
+  const flags = connection(words[1]);
   // An operand that looks like a flag must follow the mark that ends the flags.
   const needsMark = operands.some((operand) => operand.startsWith('-'));
   const parts = (needsMark ? [...words, ...flags, '--', ...operands] : [...words, ...operands, ...flags]).map(quoted);
-  if (parts.includes(null)) return [];
-  return [h('code', { tabindex: 0 }, parts.join(' ')), h('button', { type: 'button', onclick: copy }, 'Copy')];
+  return parts.includes(null) ? [] : copyable(parts.join(' '));
+}
+
+/**
+ * The same for the command of a problem, which is already quoted.
+ * @param {string} line
+ * @param {string[]} reporters
+ * @param {string[]} [urls] The client URLs of the first reporter.
+ */
+export function problemCommand(line, reporters, urls) {
+  const [program, name, verb] = line.split(' ');
+  if (program !== 'cairn') return [h('span', { class: 'faint' }, `On ${reporters[0]}`), ...copyable(line)];
+  // `ctl defrag` acts only on its endpoint.
+  const flags = (/** @type {string} */ name) =>
+    connection(name, name === 'ctl' ? urls : undefined)
+      .map(quoted)
+      .join(' ');
+  // Before a change, a command that has --cluster checks where the endpoint leads.
+  const needsCheck = OF_ETCDCTL.includes(name) && !['list', 'status'].includes(verb);
+  return copyable(`${needsCheck ? `cairn du ${flags('du')} && ` : ''}${line} ${flags(name)}`);
 }
 
 /** @param {Event} event */

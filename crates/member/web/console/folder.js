@@ -93,12 +93,12 @@ function entryTable(at, entries) {
       ['Name', 'name'],
       ['Value', 'preview'],
       ['TTL', 'number ttl'],
-      ['Size', 'number wide faint size'],
+      ['Value size', 'number wide faint size'],
       ['Changed', 'number wide faint age'],
     ],
     rows,
   );
-  element.className = 'listing values';
+  element.className = 'values';
   // A row keeps its focus and its selection while others come and go.
   for (const [index, row] of [...element.tBodies[0].rows].entries()) row.dataset.id = entries[index].name;
   return element;

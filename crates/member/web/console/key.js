@@ -30,7 +30,7 @@ export const key = {
     const current = versions[0] ?? shown;
     const ttl = current?.lease ? await timeToLive(current.lease, signal) : '';
     return [
-      ...head(place.at, current, ttl),
+      ...head(place.at, current, shown, ttl),
       shown
         ? await valueSection(place, { current, shown, previous }, signal)
         : current &&
@@ -139,9 +139,10 @@ async function timeToLive(lease, signal) {
 /**
  * @param {string} at
  * @param {Version | undefined} current
+ * @param {Version | undefined} shown
  * @param {string} ttl
  */
-function head(at, current, ttl) {
+function head(at, current, shown, ttl) {
   const title = [crumbs(at, true), h('h1', { class: 'key' }, name(at))];
   if (!current) return [...title, empty('Key not found', 'It appears here when it is written.')];
   if (current.deleted) {
@@ -165,13 +166,14 @@ function head(at, current, ttl) {
       h('a', { href: address('lease', id(current.lease)) }, id(current.lease)),
       ttl,
     );
+  const length = shown?.revision === current.revision ? `${size(atob(shown.value ?? '').length)}, ` : '';
   const time = current.time && h('span', {}, ', ', ago(current.time));
   return [
     ...title,
     h(
       'p',
       { class: 'lead' },
-      `${size(current.size)}, version ${count(current.version)}, written at `,
+      `${length}version ${count(current.version)}, written at `,
       h('span', { role: 'status' }, `revision ${count(current.revision)}`),
       time,
       lease,
@@ -203,5 +205,5 @@ function history({ at }, versions, shown) {
       lease ? h('a', { href: address('lease', id(lease)) }, id(lease)) : '',
     ];
   });
-  return table('History', [['Revision'], ['Time'], ['Change', 'word'], ['Size', 'number'], ['Lease', 'wide']], rows);
+  return table('History', [['Revision'], ['Time'], ['Change', 'word'], ['Stored', 'number'], ['Lease', 'wide']], rows);
 }

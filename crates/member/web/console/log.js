@@ -6,6 +6,7 @@ import { empty, h, searchForm } from './dom.js';
 import { address, count, counted, dateTime, id, name, prefixEnd, visible } from './text.js';
 
 /** @typedef {import('./messages').LogEntry} LogEntry */
+/** @typedef {LogEntry & { repeats?: number }} Row With the number of older entries that are folded into it. */
 
 const ENTRIES = 50;
 
@@ -14,6 +15,13 @@ const LOST_LEASE =
 
 /** The most requests for one page: a response can be empty although older entries exist. */
 const REQUESTS = 10;
+
+/** The entries of each request after the first, whose entries were not enough or were folded. */
+const FURTHER = 200;
+
+/** Whether a key of Kubernetes has appeared since the page was loaded. The second kind exists below any --etcd-prefix. */
+let hasKubernetes = false;
+const OF_KUBERNETES = /^\/registry\/|\/masterleases\//;
 
 /** What Kubernetes writes all the time. */
 const HEARTBEATS = '/registry/leases/ /registry/masterleases/ /registry/events/';
@@ -56,7 +64,7 @@ export const log = {
           root: rootOf(at),
         }
       : undefined;
-    const { entries, next, compacted, unreachable } = await read(at, filter, newest, signal);
+    const { entries, next, compacted, unreachable } = await read(at, filter, newest, !set.has('each'), signal);
     const form = searchForm(
       [
         ['Kubernetes namespace', namespace],
@@ -65,6 +73,9 @@ export const log = {
       ],
       ([namespace, exclude, prefix]) => address('log', prefix, { namespace, exclude, only }),
     );
+    hasKubernetes ||= [at, ...entries.map(({ prefix = '' }) => atob(prefix))].some((key) => OF_KUBERNETES.test(key));
+    form.firstElementChild?.toggleAttribute('hidden', !hasKubernetes && !namespace);
+    const kept = { ...chosen, each: set.get('each') ?? '' };
     const choice = (/** @type {string} */ title, /** @type {object} */ change, isCurrent = false) =>
       h('a', { href: address('log', at, { ...chosen, ...change }), 'aria-current': isCurrent && 'true' }, title);
     const hasHeartbeats = entries.some(({ prefix = '' }) =>
@@ -88,8 +99,8 @@ export const log = {
       h(
         'p',
         { class: 'pages' },
-        newest > 0 && h('a', { href: address('log', at, chosen) }, 'Newest'),
-        next > 0 && h('a', { href: address('log', at, { ...chosen, to: String(next) }) }, 'Older'),
+        newest > 0 && h('a', { href: address('log', at, kept) }, 'Newest'),
+        next > 0 && h('a', { href: address('log', at, { ...kept, to: String(next) }) }, 'Older'),
       ),
       !next && compacted > 0 && h('p', { class: 'faint' }, `Revisions up to ${count(compacted)} are compacted.`),
       unreachable.size > 0 &&
@@ -108,32 +119,52 @@ const rootOf = (prefix) => ('/registry/'.startsWith(prefix.slice(0, 10)) ? '' : 
  * @param {string} prefix
  * @param {object | undefined} filter
  * @param {number} newest 0 for the current revision.
+ * @param {boolean} folds
  * @param {AbortSignal} signal
  */
-async function read(prefix, filter, newest, signal) {
+async function read(prefix, filter, newest, folds, signal) {
   const range = prefix ? { key: btoa(prefix), range_end: btoa(prefixEnd(prefix)) } : {};
-  const page = { entries: /** @type {LogEntry[]} */ ([]), next: newest, compacted: 0, unreachable: new Set() };
+  const page = { entries: /** @type {Row[]} */ ([]), next: newest, compacted: 0, unreachable: new Set() };
+  const add = folds ? folding(page.entries) : (/** @type {Row} */ entry) => page.entries.push(entry);
   for (let sent = 0; sent < REQUESTS && page.entries.length < ENTRIES && (!sent || page.next); sent++) {
-    const request = { ...range, filter, to_revision: page.next, limit: ENTRIES - page.entries.length };
+    const request = { ...range, filter, to_revision: page.next, limit: sent ? FURTHER : ENTRIES };
     /** @type {import('./messages').Log} */
     const response = await call('inspect/log', request, signal);
     // Behind a load balancer, another member may respond.
     if (filter && !response.is_filtered) throw new Refusal({ message: 'this member is too old to filter the log' });
-    page.entries.push(...(response.entries ?? []));
-    page.next = Number(response.next_revision ?? 0);
+    const rest = response.entries ?? [];
+    while (rest.length && page.entries.length < ENTRIES) add(/** @type {LogEntry} */ (rest.shift()));
+    page.next = Number(rest[0]?.revision ?? response.next_revision ?? 0);
     page.compacted = Number(response.compact_revision ?? 0);
     for (const member of response.unreachable ?? []) page.unreachable.add(member);
   }
   return page;
 }
 
+/**
+ * Returns a function that appends an entry. One client's changes of one key share a row, up to the next entry of another kind.
+ * @param {Row[]} rows
+ */
+function folding(rows) {
+  /** @type {Map<string, Row>} */
+  const open = new Map();
+  return (/** @type {Row} */ entry) => {
+    const identity = `${entry.prefix} ${client(entry.author)}`;
+    if (entry.changed !== '1' || totalOf(entry) !== 1) open.clear();
+    else if (!open.has(identity)) open.set(identity, entry);
+    const row = open.get(identity) ?? entry;
+    if (row === entry) rows.push(entry);
+    else row.repeats = (row.repeats ?? 0) + 1;
+  };
+}
+
 /** @param {LogEntry} entry */
 const totalOf = ({ created = '0', changed = '0', deleted = '0' }) =>
   Number(created) + Number(changed) + Number(deleted);
 
-/** @param {LogEntry} entry */
+/** @param {Row} entry */
 function entry(entry) {
-  const { revision, time, keys = [] } = entry;
+  const { revision, time, keys = [], repeats } = entry;
   const prefix = atob(entry.prefix ?? '');
   const counts = Object.entries({ created: entry.created, changed: entry.changed, deleted: entry.deleted });
   const done = counts.filter(([, keys]) => Number(keys));
@@ -160,6 +191,14 @@ function entry(entry) {
       h('b', { class: Number(entry.deleted) > 0 && 'bad' }, verbs),
       ' ',
       total === 1 ? link(prefix) : folder,
+      repeats ? ' ' : '',
+      repeats
+        ? h(
+            'a',
+            { class: 'badge', href: address('log', prefix, { to: revision, each: '1' }) },
+            `and ${counted(repeats, 'time')} before`,
+          )
+        : '',
     ),
     h(
       'details',

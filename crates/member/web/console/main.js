@@ -11,7 +11,7 @@ import { locks } from './locks.js';
 import { log } from './log.js';
 import { signIn } from './signin.js';
 import { tenants } from './tenants.js';
-import { address, place as placeOf } from './text.js';
+import { address, id, place as placeOf } from './text.js';
 import { top } from './top.js';
 import { users } from './users.js';
 
@@ -89,7 +89,11 @@ function setLoading(isLoading) {
  */
 function frame(place) {
   const screen = SCREENS[screenOf(place)];
-  document.title = `${screen.title(place)} · Cairn`;
+  // A cluster has no name. The page's own address may be that of a tunnel or a proxy.
+  const host = session.client_urls[0]?.replace(/^\w+:\/\//, '') ?? location.host;
+  document.title = `${screen.title(place)} · ${host} · Cairn`;
+  const where = session.clusterId ? [h('b', {}, host), h('small', {}, `Cluster ${id(session.clusterId)}`)] : [];
+  patch(element('where'), h('div', { id: 'where' }, ...where));
   const here = BELONGS[place.screen] ?? screenOf(place);
   const entries = Object.entries(ENTRIES).filter(([name]) => session.isRoot || OPEN_ENTRIES.includes(name));
   const links = entries.map(([name, title]) =>

@@ -38,16 +38,29 @@ export interface Overview {
   leases?: string;
   watchers?: string;
   connections?: string;
-  alarms?: { memberID?: string; alarm?: string }[];
   backup?: Backup;
   peers?: Peer[];
-  advice?: string[];
+  problems?: Problem[];
+  certificates?: { expiries?: { description: string; time: string }[] };
   clock?: string;
   budget?: MemoryBudget;
   is_replica?: boolean;
   replicas?: Replica[];
   history?: { seconds?: string; floor?: string; oldest_time?: string; shortfall?: string; shortened_by?: string };
   tenants?: Tenant[];
+}
+
+export interface Problem {
+  name?: string;
+  severity: string;
+  text: string;
+  command?: string;
+}
+
+export interface Cause {
+  problem: Problem;
+  reporters: string[];
+  details?: string[];
 }
 
 export interface Peer {

@@ -89,19 +89,17 @@ function usageTable(at, parts, total) {
     if (!Number(part.keys)) return [h('span', { class: 'deleted' }, link, ' deleted'), '', '', old, shown];
     return [link, part.is_key ? '' : count(part.keys), size(part.bytes), old, shown];
   });
-  const element = table(
+  return table(
     'Keys',
     [
       ['Name', 'name'],
       ['Keys', 'number'],
-      ['Size', 'number'],
+      ['Stored', 'number'],
       ['Old versions', 'number wide'],
       ['Share', 'wide'],
     ],
     rows,
   );
-  element.className = 'listing';
-  return element;
 }
 
 /** @param {Usage} usage */

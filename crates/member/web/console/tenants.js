@@ -2,7 +2,7 @@
 
 import { call } from './api.js';
 import { bar, empty, h, table } from './dom.js';
-import { address, count, counted, name, size } from './text.js';
+import { address, count, name, size } from './text.js';
 
 /** @typedef {import('./messages').MemberReport} MemberReport */
 /** @typedef {import('./messages').Tenant} Tenant */
@@ -10,7 +10,7 @@ import { address, count, counted, name, size } from './text.js';
 /** The percentage of its quota at which the members report a tenant, too. */
 const WARN_PERCENT = 80;
 
-/** The most tenants in the table of the cluster's screen, and in its warnings. */
+/** The most tenants in the table of the cluster's screen, and the most that are named as slowed. */
 const ROWS = 10;
 const WARNINGS = 3;
 
@@ -36,7 +36,7 @@ const percentOf = ({ bytes = '0', quota }) => Math.floor((Number(bytes) * 100) /
 const isNearlyFull = (tenant) => percentOf(tenant) >= WARN_PERCENT;
 
 /**
- * The tenants, fullest first, with the refusals of all members. Their sizes and the advice are those of the most current member.
+ * The tenants, fullest first, with the refusals of all members. Their sizes are those of the most current member.
  * @param {MemberReport[]} reports
  */
 function merge(reports) {
@@ -48,30 +48,7 @@ function merge(reports) {
     sums.set(name, (sums.get(name) ?? 0) + Number(refusals));
   const all = (newest?.tenants ?? []).map((tenant) => ({ ...tenant, refusals: String(sums.get(tenant.name)) }));
   all.sort((one, other) => shareOf(other) - shareOf(one));
-  return { all, advice: newest?.advice ?? [], shortenedBy: newest?.history?.shortened_by };
-}
-
-/**
- * Whether a member's advice is about a tenant. Members word it differently while their sizes differ.
- * @param {string} advice
- */
-export const isAboutTenant = (advice) => advice.startsWith('Tenant ');
-
-/**
- * One warning for each of the fullest tenants, and one for the rest.
- * @param {MemberReport[]} reports
- */
-export function tenantWarnings(reports) {
-  const { all, advice } = merge(reports);
-  const full = all.filter(isNearlyFull);
-  const more = h('a', { href: address('tenants') }, counted(full.length - WARNINGS, 'more tenant'));
-  return [
-    ...full
-      .slice(0, WARNINGS)
-      .flatMap(({ name }) => advice.filter((text) => text.startsWith(`Tenant ${name} `)))
-      .map((text) => h('li', {}, text)),
-    ...(full.length > WARNINGS ? [h('li', {}, more, ` at ${WARN_PERCENT} % of the quota or above.`)] : []),
-  ];
+  return { all, shortenedBy: newest?.history?.shortened_by };
 }
 
 /**
