@@ -80,6 +80,7 @@ async fn members_and_replicas_store_a_snapshot_as_their_own_flag_says() -> Resul
     let advice = "still compressed, which 0.2.0 cannot read. Run `cairn ctl defrag --command-timeout 1h`";
     let mut advises = || anyhow::Ok(String::from_utf8(status.output()?.stdout)?.contains(advice));
     assert!(advises()?);
+    tests::wait_for_problem(&cluster.endpoint(0), "StillCompressed", true).await?;
     // Other defragmentations report success shortly before the deadline, and go on.
     let mut hurried = tonic::Request::new(DefragmentRequest {});
     hurried.set_timeout(Duration::from_millis(20));

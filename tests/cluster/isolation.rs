@@ -88,6 +88,7 @@ async fn a_panic_in_each_optional_duty_is_reported_and_ends_only_that_duty() -> 
         DUTIES.iter().all(|duty| status.contains(&format!("\"{duty}\" has panicked"))).then_some(())
     })
     .await?;
+    tests::wait_for_problem(&cluster.endpoint(0), "TaskPanicked", true).await?;
     cluster.indexes().try_for_each(|index| cairn(&cluster, index, "put k v").map(drop))?;
     fs::remove_file(failpoint)?;
     wait_for("the duties run again", async || {

@@ -442,6 +442,7 @@ async fn of_machines_that_have_run_alone_the_one_with_data_grows() -> Result<()>
     ensure!(!empty.child.wait()?.success());
     let status = || crate::commands::run(&format!("cairn status --endpoints {}", a.endpoint()));
     ensure!(status()?.out.contains("This is the only member"));
+    tests::wait_for_problem(&a.endpoint(), "MachinesMissing", true).await?;
     std::fs::remove_dir_all(path.join("b"))?;
     let b = machine(path, "b", &ports[1], &join).await?;
     voters(&mut a.client().await?, &["a", "b"]).await?;

@@ -27,6 +27,7 @@ mod mixed;
 mod moving;
 mod namespaces;
 mod partitions;
+mod problems;
 mod processes;
 mod promotion;
 mod reads;

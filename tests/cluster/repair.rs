@@ -10,7 +10,7 @@ use backend::{Backend, Storage, row_key};
 use etcd_client::{AlarmAction, AlarmType};
 use tempfile::TempDir;
 use tests::support::{Rng, get};
-use tests::{Cluster, Plan, System, connect_as, wait_for};
+use tests::{Cluster, Plan, System, connect_as, wait_for, wait_for_problem};
 
 use crate::load::Load;
 
@@ -152,6 +152,7 @@ async fn a_member_with_a_damaged_log_comes_back_without_it_once_a_day() -> Resul
         ensure!(evidence(&data)?.len() == 1, "nothing else is set aside");
         let other = cluster.others(damaged)[0];
         until_blocked(&cluster, other, true).await?;
+        wait_for_problem(&cluster.endpoint(other), "DataDamaged", true).await?;
         cluster.client(&[other]).await?.put("the alarm", "stops no writes", None).await?;
         ensure!(get(port(&cluster.endpoint(other))?, "/health")?.status == 200, "nor a probe");
     }
@@ -216,9 +217,8 @@ async fn a_member_with_a_damaged_store_has_the_data_of_the_others_in_the_end() -
     Ok(())
 }
 
-/// The leader finds out that a member has applied something else. Without the flag it can only stop all writes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() -> Result<()> {
+/// A cluster without `--auto-repair` whose leader has found out that member 2 has applied something else.
+pub(crate) async fn with_other_data_at_2() -> Result<Cluster> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     write(&cluster).await?;
     let revision = cluster.wait_for_same_data(&[0, 1, 2]).await?;
@@ -231,18 +231,25 @@ async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() ->
     drop(store);
     cluster.restart(2).await?;
     let mut client = cluster.client(&[0, 1]).await?;
-    let mut alarms = client.maintenance_client();
-    let mut has_alarm = async || {
-        let alarms = alarms.alarm(AlarmAction::Get, AlarmType::None, None).await.ok()?;
-        Some(!alarms.alarms().is_empty())
-    };
     wait_for("the alarm is raised", async || {
         // The members are compared by what they wrote lately. Once there is the alarm, writes are refused.
         let _ = client.put("another", "value", None).await;
-        has_alarm().await.filter(|has| *has)
+        client
+            .alarm(AlarmAction::Get, AlarmType::None, None)
+            .await
+            .ok()
+            .filter(|list| !list.alarms().is_empty())
     })
     .await?;
+    Ok(cluster)
+}
 
+/// Without the flag, the leader can only stop all writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() -> Result<()> {
+    let mut cluster = with_other_data_at_2().await?;
+    let mut client = cluster.client(&[0, 1]).await?;
+    wait_for_problem(&cluster.endpoint(0), "DataDiffers", true).await?;
     cluster.flags_mut().push("--auto-repair".to_owned());
     for index in cluster.indexes() {
         cluster.terminate(index).await?;
@@ -250,7 +257,10 @@ async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() ->
         cluster.leader_of(&cluster.others(index)).await?;
     }
     repaired(&cluster, 2).await?;
-    wait_for("the alarm is lifted", async || has_alarm().await.filter(|has| !*has)).await?;
+    for at in [0, 1] {
+        wait_for_problem(&cluster.endpoint(at), "DataDiffers", false).await?;
+    }
+    wait_for_problem(&cluster.endpoint(2), "Repair", true).await?;
     client.put("another", "one", None).await?;
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
 

@@ -319,7 +319,8 @@ async fn the_backups_of_two_clusters_are_not_restored_and_the_status_says_so_bef
     let site = Site::new(&["a", "b"])?;
     site.run_and_lose(0, &[], "a").await?;
     let b = site.serve(1, &[])?;
-    assert!(site.status(1, WARNING).await?.contains("move the folder"));
+    let status = site.status(1, WARNING).await?;
+    assert!(status.contains("move the folder") && status.contains("BackupNotRestored"), "{status}");
     drop(b);
     let b = site.serve(1, &[FLAG])?;
     site.status(1, "--restore-if-empty would wait for an operator").await?;

@@ -304,6 +304,7 @@ async fn list_status_and_du_show_sizes_and_the_refusals_of_all_members() -> Resu
             "{page}"
         );
     }
+    tests::wait_for_problem(&cluster.endpoint(0), "TenantNearlyFull", true).await?;
     let json = |line: &str| {
         Ok::<Value, anyhow::Error>(serde_json::from_str(&cairn(&format!("{line} -w json"))?.ok()?)?)
     };
@@ -415,7 +416,7 @@ async fn status_names_the_tenant_that_shortens_history() -> Result<()> {
     let line = row(&page, "History:")?;
     ensure!(line.contains("back to revision") && line.contains("--keep-history is 1h0m, but "), "{page}");
     ensure!(cairn("tenant list")?.err.contains("`cairn tenant set busy --write-rate SIZE`"));
-    Ok(())
+    tests::wait_for_problem(&server.endpoint(), "TenantShortensHistory", true).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -452,7 +453,7 @@ async fn quotas_that_exceed_the_database_are_reported() -> Result<()> {
         assert_eq!(ran.err.contains(warning), name == "excess", "{ran:?}");
         assert_eq!(cairn("status")?.ok()?.contains(warning), name == "excess");
     }
-    Ok(())
+    tests::wait_for_problem(&server.endpoint(), "TenantQuotasExceedDatabase", true).await
 }
 
 /// Exports tenants, and checks them on a server that its own tool has restored.

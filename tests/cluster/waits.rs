@@ -42,6 +42,7 @@ async fn a_key_that_cannot_be_reloaded_is_reported() -> Result<()> {
             ensure!(page.matches(&format!("cannot be reloaded: {}", key.display())).count() == 1, "{page}");
         }
     }
+    tests::wait_for_problem(&cluster.endpoint(0), "CertificateReloadFails", true).await?;
     fs::write(&key, own)?;
     ensure!(!status_at(&cluster, "cairn_tls_reload_failing 0").await?.contains("reloaded"));
     Ok(())
@@ -68,7 +69,7 @@ async fn the_metrics_status_and_the_check_name_the_same_problems() -> Result<()>
     for name in names {
         let sample = format!(r#"cairn_problem{{name="{name}",severity="error",subject=""}} 1"#);
         let status = status_at(&cluster, &sample).await?;
-        ensure!(status.contains(&format!("[error: {name}]")), "{status}");
+        ensure!(status.contains(&format!("[error: {name}]")) && !status.contains("bucket"), "{status}");
     }
     run(&format!("cairn status --endpoints {} --command-timeout 1m", cluster.endpoint(0)))?.ok()?;
     let check = cairn(&cluster, "check cluster")?;
@@ -101,6 +102,8 @@ async fn a_member_with_its_own_backup_folder_is_reported() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3).flags(&[&flag])).await?;
     cluster.make_leader(0).await?;
     let status = status_at(&cluster, "cairn_server_blocked_tasks 1").await?;
+    tests::wait_for_problem(&cluster.endpoint(0), "TaskBlocked", true).await?;
+    ensure!(!status.contains("bucket"), "{status}");
     ensure!(status.contains("m2 has not registered") && !status.contains("m1 has not"), "{status}");
     let check = cairn(&cluster, "check cluster")?;
     ensure!(check.contains("WRONG  survey: m0: Member m2 has not registered"), "{check}");

@@ -9,7 +9,7 @@ use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use etcd_client::{CompactionOptions, DeleteOptions, GetOptions};
-use tests::{Cluster, Plan, Server, System, wait_for};
+use tests::{Cluster, Plan, Server, System, wait_for, wait_for_problem};
 use tokio_stream::StreamExt as _;
 
 use crate::memory_limit::{cairn, has_history, wait_for_space_checks, write_history};
@@ -113,6 +113,21 @@ impl Drop for Disk {
         drop(self.hold.take());
         let _ = self.holder.wait();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_nearly_full_disk_is_reported_until_space_is_freed() -> Result<()> {
+    let disk = Disk::small(300 << 10)?;
+    let server = Server::start_alone(&disk.path().join("data"), &[])?;
+    wait_for_problem(&server.endpoint(), "DiskSpaceLow", true).await?;
+    disk.fill(100 << 10)?;
+    wait_for_problem(&server.endpoint(), "DiskNearlyFull", true).await?;
+    disk.run(&Vec::from_iter(api::problems::Kind::DiskNearlyFull.command().split(' ')))?;
+    disk.empty()?;
+    wait_for_problem(&server.endpoint(), "DiskNearlyFull", false).await?;
+    server.client().await?.put("key", "value", None).await?;
+    Ok(())
 }
 
 /// A copy of the store would take the space that the next writes need.
@@ -433,7 +448,11 @@ async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
     let ready = tokio::task::spawn_blocking(move || get(port, "/readyz")).await??;
     assert_eq!(ready.status, 503, "{}", ready.body);
     assert!(ready.body.contains("[-]linearizable_read failed"), "{}", ready.body);
+    wait_for_problem(&cluster.endpoint(0), "DiskStalled", true).await?;
     disk.run(&["fsfreeze", "--unfreeze"])?;
+    wait_for_problem(&cluster.endpoint(0), "DiskStalled", false).await?;
+    let mut own = cluster.client(&[0]).await?;
+    wait_for("it accepts a write", async || own.put("thawed", "v", None).await.ok()).await?;
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
     wait_for("the log tells that the disk answers", async || {
         cluster.log(0).contains("the disk of the write-ahead log answers again").then_some(())

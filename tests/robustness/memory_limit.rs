@@ -110,6 +110,9 @@ async fn short_memory_skips_the_drill_and_deletes_no_history() -> Result<()> {
     let is_skip = |line: &str| line.contains("drill") && line.contains("memory");
     let is_shown = async || cairn(&server, &["status"]).lines().any(is_skip).then_some(());
     wait_for("the status shows the skipped drill", is_shown).await?;
+    for name in ["MemoryShort", "JobSkipped"] {
+        tests::wait_for_problem(&server.endpoint(), name, true).await?;
+    }
     assert_eq!(metric(&server, "cairn_backup_drill_failures"), 0.0);
     Ok(())
 }

@@ -92,7 +92,10 @@ mod tests {
                 (0..count).for_each(|_| recent.syncs.note(now, Duration::from_millis(millis)));
             }
             assert_eq!(
-                (recent.slow_disk(now).is_some(), recent.sync_p99(now).as_millis()),
+                (
+                    recent.slow_disk(now).is_some_and(|one| one.is(Kind::DiskSlow)),
+                    recent.sync_p99(now).as_millis()
+                ),
                 (is_slow, p99),
                 "{runs:?}"
             );
@@ -105,7 +108,8 @@ mod tests {
         let (recent, now) = (Recent::default(), Duration::ZERO);
         for changes in 1..=7 {
             recent.elections.note(now, ());
-            assert_eq!(recent.repeated_elections(3, now).is_some(), changes == 7);
+            let found = recent.repeated_elections(3, now);
+            assert_eq!(found.is_some_and(|one| one.is(Kind::ElectionsRepeat)), changes == 7);
         }
         assert_eq!(recent.repeated_elections(3, ELECTION_WINDOW), None);
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use api::key_range::KeyRange;
+use api::problems::Kind;
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, EPOCH, Process, State, open_snapshot, scratch};
@@ -200,6 +201,7 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
             let rehearsal = copy.start(0, &scene.archive, &greedy);
             tokio::join!(copy.write_for(200), scene.cluster.write_for(200));
             let [original] = rehearsal.control.status().conflicts[..] else { panic!("one conflict") };
+            assert!(rehearsal.control.status().problems().any(|(kind, _)| kind == Kind::BackupConflict));
             let why = crate::retire(&scene.archive, original, |_| {}).await.unwrap_err().to_string();
             assert!(why.contains("is running"), "{why}");
             drop(rehearsal);
@@ -352,6 +354,7 @@ fn the_leader_replaces_a_backup_that_is_deleted_or_that_fails_the_drill() {
             assert!(scene.cluster.time() < drilled + 110, "the next drill finds it");
             wait(1).await;
         }
+        assert!(scene.process.control.status().problems().any(|(kind, _)| kind == Kind::BackupDrillFails));
         wait(10).await;
         scene.assert_newest_is_restored().await;
         wait(150).await;

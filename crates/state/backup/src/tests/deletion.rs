@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use api::key_range::KeyRange;
+use api::problems::Kind;
 
 use super::cluster::{Cluster, Process, scratch};
 use super::{Bucket, Damage, keys, plan, simulate};
@@ -54,6 +55,7 @@ fn a_retention_that_cannot_delete_is_a_problem_until_it_can() {
         cluster.write_for(5).await;
         let status = process.control.status();
         assert!(status.problem().unwrap().contains("old backups are not deleted") && status.newest.is_some());
+        assert!(status.problems().any(|(kind, _)| kind == Kind::BackupRetentionFails));
         assert_eq!(bucket.names("full").await.len(), 2);
 
         bucket.store.refuses_deletes.store(false, Ordering::Relaxed);
