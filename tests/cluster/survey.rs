@@ -299,7 +299,8 @@ async fn each_outage_is_one_entry(systems: [System; 3], binary: Option<std::path
     ensure!(first.ends_with("NoLeader]") && second.ends_with("QuotaReached]"), "{page}");
     for dead in [1, 2] {
         let line = page.lines().find(|line| line.starts_with(&format!("  - m{dead}: ")));
-        ensure!(line.is_some_and(|line| line.contains(&cluster.advertised_peer(dead))), "{page}");
+        let peer = cluster.advertised_peer(dead).replace("http://", "");
+        ensure!(line.is_some_and(|line| line.contains(&peer)), "{page}");
     }
     says("status -w json", &at, 1, "MemberDisconnected").await.map(drop)
 }
