@@ -14,7 +14,7 @@ const OUTSIDE_DOCS: [&str; 7] = [
 ];
 
 /// The pages and headings that released versions name, each below the text that names it.
-const RELEASED: [(&str, &str); 5] = [
+const RELEASED: [(&str, &str); 13] = [
     // The advice of `cairn check cluster` for members with different data.
     ("docs/operations.md", "corruption"),
     // The introduction of the list of flags.
@@ -25,6 +25,19 @@ const RELEASED: [(&str, &str); 5] = [
     ("docs/access.md", "access-model"),
     // The systemd unit.
     ("README.md", "install"),
+    // The steps that `cairn init` prints.
+    ("docs/production.md", "apply"),
+    // The alerts, and the advice of `cairn check cluster`.
+    ("docs/monitoring.md", "problems"),
+    ("docs/reference/corruption.md", "members-with-different-data"),
+    // The advice of `cairn migrate cluster`, a warning of the server, and the Debian package.
+    ("docs/tenants.md", "switch-it-off"),
+    ("docs/migrate-from-etcd.md", "roll-back-to-etcd"),
+    ("docs/migrate-from-etcd.md", "rke2-and-gardener"),
+    // The notes of a release.
+    ("docs/upgrade.md", "upgrade-and-roll-back"),
+    // The security policy.
+    ("docs/reference/access.md", "what-each-port-exposes"),
 ];
 
 /// Pages that only lead on, because released versions name them.
@@ -95,43 +108,6 @@ fn the_index_lists_every_page() {
     let mut missing = pages_in_docs();
     missing.retain(|page| !is_readme(page) && !is_pointer(page) && !listed.contains(page));
     assert!(missing.is_empty(), "docs/README.md does not list {missing:?}");
-}
-
-#[test]
-fn the_page_on_monitoring_names_every_alert_and_its_file() {
-    let page = top().join("docs/monitoring.md");
-    let text = prose(&page);
-    let linked: Vec<PathBuf> = links(&page).iter().map(|link| page.with_file_name(link)).collect();
-    let files = fs::read_dir(top().join("docs/reference")).unwrap().map(|entry| entry.unwrap().path());
-    let mut named = 0;
-    for file in files.filter(|file| file.to_str().unwrap().ends_with("alerts.yml")) {
-        assert!(linked.contains(&file), "the page has no link to {}", file.display());
-        for rule in fs::read_to_string(file).unwrap().split("- alert: ").skip(1) {
-            let alert = rule.lines().next().unwrap();
-            assert!(text.contains(&format!("`{alert}`")), "the page does not name `{alert}`");
-            named += 1;
-        }
-    }
-    assert!(named > 10, "only {named} alerts were found");
-}
-
-#[test]
-fn every_problem_has_its_alert_and_its_entry_in_the_manual() {
-    use api::problems::Kind;
-    let read = |file| fs::read_to_string(top().join(file)).unwrap();
-    let (page, rules) = (read("docs/monitoring.md"), read("docs/reference/alerts.yml"));
-    let rules: Vec<&str> = rules.split("- alert: Cairn").skip(1).collect();
-    for kind in Kind::ALL {
-        let (name, severity) = (kind.name(), kind.severity().name());
-        let entry = page.lines().find(|line| line.starts_with(&format!("- `Cairn{name}` ({severity}): ")));
-        assert!(
-            entry.is_some_and(|entry| entry.contains(kind.next_step())),
-            "the entry of {name}: {entry:?}"
-        );
-        let rule = rules.iter().find(|rule| rule.lines().next() == Some(name)).expect(name);
-        assert!(rule.contains(&format!("severity: {severity}")) && rule.contains(kind.next_step()), "{rule}");
-    }
-    assert_eq!(rules.len(), Kind::ALL.len(), "an alert is not in the list of problems");
 }
 
 #[test]

@@ -9,6 +9,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod alerts;
 mod links;
 mod matching;
 mod page;
@@ -40,7 +41,6 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("TEST_ASSET_ETCD=", "needs a controller; crates/cairn/tests/dev.rs starts a member as envtest does"),
     ("go tool pprof ", "needs Go, and takes its time"),
     ("cairn --endpoints http://10.0.0.9", "needs four machines; tests/robustness/discovery.rs has the like"),
-    ("sudo systemctl stop", "needs a service; scripts/test/guides executes it"),
     ("export ETCD=127.0.0.1:2379", "builds, and so do those below; scripts/test/recipes runs them all"),
     ("discovery serve ", "the same"),
     ("python3 docs/recipes/", "the same"),
@@ -58,24 +58,24 @@ const SESSIONS: &[&[&str]] = &[
     &[MEMBER, "docs/README.zh.md"],
     &["docs/getting-started.md"],
     &[MEMBER, "docs/keys.md"],
-    &["docs/backup.md", "docs/restore.md"],
-    &[MEMBER, "docs/undo.md", "docs/find-a-heavy-client.md", "docs/troubleshooting.md"],
-    &[MEMBER, "docs/inspect.md", "docs/reference/inspection.md"],
-    &[MEMBER, "docs/reference/http.md", "docs/security.md"],
+    &[MEMBER, "docs/reference/http.md", "docs/reference/inspection.md", "docs/reference/access.md"],
     &[
         "docs/reference/clusters.md",
         // Ends the cluster of `--join`, and the member `b`.
         "kill -9 %1 %2 %3 %5 && { wait %1 %2 %3 %5; true; }",
+        // The backups and the snapshot that the page restores.
+        "cairn --backup-url file:///srv/backups --listen-peer-urls http://127.0.0.1:5380 \
+         --listen-client-urls http://127.0.0.1:5379 --advertise-client-urls http://127.0.0.1:5379 2> cairn.log &",
+        "cairn --endpoints 127.0.0.1:5379 backup now && cairn --endpoints 127.0.0.1:5379 snapshot save backup.db",
         "ETCDCTL_COMMAND_TIMEOUT=1m cairn endpoint health && cairn user add root:secret && cairn auth enable",
         "export ETCDCTL_USER=root:secret ETCDCTL_DIAL_TIMEOUT=1m",
-        "docs/replace-a-disk.md",
+        "docs/reference/recovery.md",
         "cairn auth disable && unset ETCDCTL_USER",
         "docs/reference/proxies.md",
     ],
-    &["docs/replicas.md"],
-    &["docs/tenants.md"],
+    &["docs/reference/replicas.md"],
     &["docs/test-your-code.md"],
-    &["docs/reference/console.md"],
+    &["cairn cert client root", "docs/reference/console.md"],
     &[
         "docs/kubernetes.md",
         "docs/linearizability.md",
@@ -164,7 +164,7 @@ fn every_block_of_the_pages_gives_the_shown_output() {
         results.iter().filter_map(|result| Some(result.as_ref().err()?.as_str())).collect();
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n\n"));
     let replayed: usize = results.iter().flatten().sum();
-    assert!(replayed > 30, "only {replayed} blocks were found");
+    assert!(replayed > 25, "only {replayed} blocks were found");
 }
 
 /// Returns the number of blocks that were replayed, or the first difference.
@@ -201,7 +201,7 @@ fn replay(shell: &mut Shell, block: &Block, ids: &mut Ids) -> Result<(), String>
             }
         };
         let mut output = type_it()?;
-        // As the page on replacing a disk says.
+        // As the page on replacing a member says.
         let begun = Instant::now();
         while output.output.contains("unhealthy cluster") && begun.elapsed() < tests::TIMEOUT {
             output = type_it()?;
