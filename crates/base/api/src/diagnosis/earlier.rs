@@ -40,17 +40,20 @@ pub(super) fn problems(own: &OverviewResponse) -> Vec<Problem> {
     found.into_iter().map(|one| Problem { command: String::new(), ..one }).collect()
 }
 
-/// The sentences that must have a name and a subject to be grouped.
+/// The sentences that must have a name and a subject to be grouped. Those of etcd are the errors in its status.
 fn recognize(text: &str) -> Option<Problem> {
     let before = |words: &str| text.split_once(words).map(|(start, _)| start);
     if let Some(tenant) = before(" has used ").and_then(|start| start.strip_prefix("Tenant ")) {
         Some(Kind::TenantNearlyFull.with(text).about(tenant))
     } else if let Some(who) = before(" is not connected to this one") {
         Some(Kind::MemberDisconnected.with(text).about(who.trim_start_matches("Member ")))
-    } else if before(" has reached its quota, and writes").is_some() {
+    } else if text.contains(" has reached its quota, and writes") || text.contains(" alarm:NOSPACE") {
         Some(Kind::QuotaReached.with(text))
+    } else if text.contains(" alarm:CORRUPT") {
+        Some(Kind::DataDiffers.with(text))
     } else {
-        text.starts_with("There is no leader").then(|| Kind::NoLeader.with(text))
+        let lacks_leader = text.starts_with("There is no leader") || text == "etcdserver: no leader";
+        lacks_leader.then(|| Kind::NoLeader.with(text))
     }
 }
 
