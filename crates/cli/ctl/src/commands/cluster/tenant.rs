@@ -18,7 +18,6 @@ use crate::base::output;
 use crate::base::sheet::{self, Sheet};
 use crate::connection::cluster::Cluster;
 use crate::connection::link::{failure, is_unknown_call, reason};
-use crate::reading::tenants::is_switched_on;
 
 /// The most tenants that `status` lists.
 const FULLEST: usize = 10;
@@ -271,29 +270,6 @@ async fn of_all_members(cluster: &Cluster, own: &OverviewResponse) -> Vec<Tenant
     let rows = cluster.rows().await.into_iter().flat_map(|(rows, _)| rows);
     let all: Vec<OverviewResponse> = rows.filter_map(|row| row.said.ok()).collect();
     merged(&Vec::from_iter(all.iter().filter(|other| id(other) != id(own)).chain([own])))
-}
-
-/// What `status` says about a member that does not enforce the rules of the others, after a rollback with them switched on.
-pub(super) fn disagreement<'a>(
-    own: &OverviewResponse,
-    mut all: impl Iterator<Item = &'a OverviewResponse>,
-) -> Option<String> {
-    if own.cairn_version.is_empty() || own.cairn_version.starts_with("0.1.") {
-        return all.any(is_switched_on).then(|| {
-            "It ignores tenants and --keep-history, which are on. Upgrade it, or switch them off.".to_owned()
-        });
-    }
-    let has_rule = |one: &Tenant| {
-        let rule = (&one.name, &one.prefix, one.quota, &one.user, one.write_rate);
-        own.tenants
-            .iter()
-            .any(|known| (&known.name, &known.prefix, known.quota, &known.user, known.write_rate) == rule)
-    };
-    let peers = all.filter(|other| other.applied_index == own.applied_index);
-    let Tenant { name, .. } = peers.flat_map(|other| &other.tenants).find(|one| !has_rule(one))?;
-    Some(format!(
-        "It lacks another member's rule for tenant {name}, since one of them has missed a change. Run `cairn tenant set {name}` with all of its flags, or `remove` through a member that has the rule."
-    ))
 }
 
 /// The tenants of the member that has applied most, with the refusals of all.

@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use super::members::{Kind, Member, Members};
 use crate::base::failure::Failure;
 use crate::base::output::line;
-use crate::reading::tenants::is_switched_on;
 
 /// The result of a check.
 #[derive(Debug, PartialEq, Eq)]
@@ -173,7 +172,7 @@ async fn has_tenants_or_history(members: &Members, all: &[Member]) -> bool {
     let of_cairn = all.iter().filter(|member| member.kind() == Some(Kind::Cairn));
     let overviews =
         join_all(of_cairn.map(|member| members.ask_one(&member.listed, OverviewRequest {}))).await;
-    overviews.iter().flatten().any(is_switched_on)
+    overviews.iter().flatten().any(|one| one.has_tenancy())
 }
 
 async fn alarms(members: &Members) -> Finding {
