@@ -77,10 +77,8 @@ async fn a_cluster_that_is_down_returns_when_its_members_are_started() -> Result
     cluster.client(&[0]).await?.put("key", "value", None).await?;
     cluster.indexes().try_for_each(|index| cluster.kill(index))?;
     // No process is left to report it. `scripts/test/alerts` raises its alert.
-    ensure!(
-        run(&format!("cairn status --endpoints {} --command-timeout 1s", cluster.endpoint(0)))?.code != 0
-    );
-    ensure!(Kind::ClusterDown.next_step().starts_with("Start the members"));
+    let down = run(&format!("cairn status --endpoints {} --command-timeout 1s", cluster.endpoint(0)))?;
+    ensure!(down.code == 2 && down.err.contains(Kind::ClusterDown.next_step()), "{}", down.err);
 
     // The first to return has lost entries, so it needs all others.
     fs::write(cluster.data_directory(0).join("member/lost-entries"), "")?;
