@@ -5,7 +5,9 @@ use api::cairnpb::DiffRequest;
 use api::etcdserverpb::kv_client::KvClient;
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::watch_request::RequestUnion;
-use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest};
+use api::etcdserverpb::{
+    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+};
 use etcd_client::{DeleteOptions, GetOptions, LeaseTimeToLiveOptions, PutOptions, Txn, TxnOp, WatchOptions};
 use prost::Message as _;
 use tests::{Server, wait_for};
@@ -32,8 +34,11 @@ async fn start(directory: &std::path::Path) -> Result<Server> {
 
 /// A member that is short of memory because of its keys, so that each kind of work has only its floor of 2 MiB.
 async fn start_short(directory: &std::path::Path) -> Result<Server> {
-    let flags = ["--unsafe-no-fsync", "--memory-limit=64MiB"];
-    let server = Server::start(directory, &flags)?;
+    start_short_with(directory, &[]).await
+}
+
+async fn start_short_with(directory: &std::path::Path, flags: &[&str]) -> Result<Server> {
+    let server = Server::start(directory, &[&["--unsafe-no-fsync", "--memory-limit=64MiB"], flags].concat())?;
     let mut client = server.client().await?;
     for key in 128..184 {
         client.put(vec![key; 1_000_000], "", None).await?;
@@ -87,16 +92,13 @@ async fn status_and_top_name_the_client_that_waits() -> Result<()> {
 
 /// The frames of the first calls of a connection, all with the same request.
 fn same_calls(path: &str, request: &[u8], calls: u32) -> Vec<u8> {
+    (0..calls).flat_map(|number| one_call(2 * number + 1, path, request)).collect()
+}
+
+fn one_call(stream: u32, path: &str, request: &[u8]) -> Vec<u8> {
     let end = if path.ends_with("Watch") { 0 } else { END_STREAM };
-    let frames = (0..calls).flat_map(|number| {
-        let stream = 2 * number + 1;
-        [
-            frame(HEADERS, END_HEADERS, stream, &block(&call(path))),
-            frame(DATA, end, stream, &message(request)),
-        ]
+    [frame(HEADERS, END_HEADERS, stream, &block(&call(path))), frame(DATA, end, stream, &message(request))]
         .concat()
-    });
-    frames.collect()
 }
 
 /// Sends the same request `calls` times on each of `connections`, and reads nothing.
@@ -405,6 +407,28 @@ async fn short_writes_take_turns_while_many_are_in_the_log() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revocation_is_admitted_while_other_calls_of_its_connection_are_refused() -> Result<()> {
+    use std::io::Write as _;
+    let directory = tempfile::tempdir()?;
+    let server = start_short_with(directory.path(), &["--election-timeout=50000"]).await?;
+    // There is no quorum from now on, so only a call that is refused gets a response.
+    server.client().await?.member_add(["http://127.0.0.1:1"], None).await?;
+    let get = RangeRequest { key: "a".into(), ..RangeRequest::default() }.encode_to_vec();
+    let revoke = LeaseRevokeRequest { id: 1 }.encode_to_vec();
+    let gets = same_calls("/etcdserverpb.KV/Range", &get, 3_000);
+    let mut connection = std::net::TcpStream::connect(("127.0.0.1", server.client_port()))?;
+    connection.set_read_timeout(Some(tests::TIMEOUT))?;
+    connection
+        .write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(SETTINGS, ACK, 0, &[]), &gets].concat())?;
+    read_until(&mut connection, |frame| frame.stream == 5_999)?;
+    connection.write_all(&one_call(6_001, "/etcdserverpb.Lease/LeaseRevoke", &revoke))?;
+    let is_proposed = async || (metric(&server, "etcd_server_proposals_pending") == 1.0).then_some(());
+    wait_for("the revocation is proposed", is_proposed).await?;
+    assert!(metric(&server, "cairn_budget_refused_total{resource=\"call_bytes\"}") > 0.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn observers_of_a_long_value_hold_memory_only_until_it_is_sent() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--unsafe-no-fsync", "--memory-limit=64MiB"])?;
@@ -489,6 +513,7 @@ async fn large_puts_wait_or_are_refused_before_the_log() -> Result<()> {
     other.end().await?;
     assert!(done.len() > 5 && !refused.is_empty(), "{} done", done.len());
     assert_eq!(listed_clients(&server)?, [(0, refused.len())]);
+    tests::wait_for_problem(&server.endpoint(), "Overloaded", true).await?;
     for result in refused {
         assert_eq!(refusal(result), (8, "etcdserver: too many requests".to_owned()));
     }
