@@ -211,6 +211,7 @@ SUITES = {
     ], [
         Step(Tests("cluster"), 15, 1, "chaos", CHAOS),
         Step(Tests("cluster", ["a_member_with_a_damaged_store"], are_long=True), 2, LIGHT, "damage", release=True),
+        Step(Tests("cluster", ["the_alarm_ends_by_itself"], are_long=True), 1.2, LIGHT, "quota-off"),
         Step(Tests("cluster", ["check_of_performance"], are_long=True), 1, ALONE, "check-perf"),
         Step(Tests("cluster", ["the_leadership_leaves_a_distant"], are_long=True), 0.7, ALONE, "placement", release=True),
         Step(Tests("cluster", [*WITH_LAST_RELEASE, "released_backups::"], are_long=True), 2, LIGHT, "upgrade",
