@@ -289,8 +289,11 @@ async fn each_outage_is_one_entry(systems: [System; 3], binary: Option<std::path
     wait_for("the quota is full", is_refused).await?;
     let page = says("status", &at, 1, "[critical: QuotaReached]").await?;
     ensure!(entries(&page, &["Quota"]).len() == 1, "{page}");
-    says("status -w json", &at, 1, "QuotaNearlyReached").await?;
-    says("check cluster", &at, 1, "[error: QuotaNearlyReached]").await?;
+    // etcd's larger file can reach the quota while the others are far from it.
+    if !systems.contains(&System::Etcd) {
+        says("status -w json", &at, 1, "QuotaNearlyReached").await?;
+        says("check cluster", &at, 1, "[error: QuotaNearlyReached]").await?;
+    }
 
     cluster.kill(1)?;
     cluster.kill(2)?;
