@@ -168,9 +168,8 @@ impl Lessor {
     /// primary afterwards. Primary terms are not reused.
     pub fn replace(&mut self, restored: Lessor) -> Lessor {
         let primary_terms = self.primary_terms.max(restored.primary_terms);
-        let generations = self.generations.max(restored.generations);
         let key_changes = self.key_changes.without_lists();
-        std::mem::replace(self, Lessor { primary: None, generations, primary_terms, key_changes, ..restored })
+        std::mem::replace(self, Lessor { primary: None, primary_terms, key_changes, ..restored })
     }
 
     // ---- Applied log entries: the same on every member. --------------------------------------
