@@ -17,6 +17,8 @@ pub(crate) struct MemoryDisk {
     scarce: Arc<AtomicBool>,
     /// The error that reads return, unless it is 0.
     read_error: Arc<AtomicI32>,
+    /// The error that writes return, unless it is 0.
+    write_error: Arc<AtomicI32>,
     /// The bytes that were read from all files.
     pub(crate) bytes_read: Arc<AtomicUsize>,
     /// The error that opening and creating files returns.
@@ -41,6 +43,12 @@ impl MemoryDisk {
     #[cfg(test)]
     pub(crate) fn fail_reads(&self, errno: i32) {
         self.read_error.store(errno, Ordering::SeqCst);
+    }
+
+    /// Makes writes fail with `errno` from now on.
+    #[cfg(test)]
+    pub(crate) fn fail_writes(&self, errno: i32) {
+        self.write_error.store(errno, Ordering::SeqCst);
     }
 
     /// Makes reserving space fail from now on; writes still succeed.
@@ -70,7 +78,7 @@ impl MemoryDisk {
     }
 }
 
-struct MemoryFile(Contents, Arc<AtomicBool>, Arc<AtomicI32>, Arc<AtomicUsize>);
+struct MemoryFile(Contents, Arc<AtomicBool>, Arc<AtomicI32>, Arc<AtomicUsize>, Arc<AtomicI32>);
 
 struct Claim(Arc<AtomicBool>);
 
@@ -106,6 +114,7 @@ impl Disk for MemoryDisk {
             self.scarce.clone(),
             self.read_error.clone(),
             self.bytes_read.clone(),
+            self.write_error.clone(),
         )))
     }
 
@@ -118,6 +127,7 @@ impl Disk for MemoryDisk {
             self.scarce.clone(),
             self.read_error.clone(),
             self.bytes_read.clone(),
+            self.write_error.clone(),
         )))
     }
 
@@ -167,6 +177,9 @@ impl DiskFile for MemoryFile {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
+        if let errno @ 1.. = self.4.load(Ordering::SeqCst) {
+            return Err(io::Error::from_raw_os_error(errno));
+        }
         let mut data = self.0.lock().expect("no user of the disk panics while it holds it");
         let to = offset as usize + buf.len();
         if data.len() < to {

@@ -1,6 +1,7 @@
 //! Requests, lists, leases and watches ask for permission in different ways, which must agree.
 
 use api::authpb::Permission;
+use api::authpb::permission::Type;
 use api::etcdserverpb::AuthRoleGrantPermissionRequest;
 use api::key_range::KeyRange;
 use auth::{Access, Auth, Caller, Error, Readable, Store};
@@ -59,4 +60,23 @@ fn all_checks_agree_with_that_of_a_single_key() {
             }
         }
     });
+}
+
+/// As in etcd, a grant replaces only the first permission with its key.
+#[test]
+fn permissions_that_a_grant_would_not_replace_add_up() {
+    let mut store = Store::default();
+    store.add_role("r").unwrap();
+    for (range_end, kind, kept) in [
+        ("b", Type::Write, None),
+        ("c", Type::Read, Some(Type::Read)),
+        ("c", Type::Read, Some(Type::Read)),
+        ("c", Type::Write, Some(Type::Readwrite)),
+        ("b", Type::Read, None),
+    ] {
+        let new = Permission { perm_type: kind.into(), key: "a".into(), range_end: range_end.into() };
+        let request = AuthRoleGrantPermissionRequest { name: "r".into(), perm: Some(new.clone()) };
+        store.grant_permission(&request).unwrap();
+        assert_eq!(store.permission_kept_beside("r", &new), kept.map(i32::from), "{new:?}");
+    }
 }

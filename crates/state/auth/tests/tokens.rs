@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::authpb::UserAddOptions;
 use api::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest};
 use auth::{Auth, Caller, Ends, Error, Store};
 
@@ -64,4 +65,15 @@ fn an_identity_outlives_its_token_and_not_its_password() {
     assert_eq!(user(&ann), Err(Error::InvalidToken));
     assert_eq!(user(&by_certificate), Ok("ann".to_owned()), "a certificate is no password");
     assert!(auth.identify(false, caller).is_err());
+}
+
+#[test]
+fn only_a_user_with_a_password_has_a_hash() {
+    let mut store = Store::default();
+    add(&mut store, "ann");
+    let options = Some(UserAddOptions { no_password: true });
+    store.add_user(&AuthUserAddRequest { name: "bob".into(), options, ..Default::default() }).unwrap();
+    assert_eq!(store.password_hash("ann").unwrap(), "hash");
+    assert_eq!(["bob", "unknown"].map(|name| store.password_hash(name)), [None, None]);
+    assert_eq!(Vec::from_iter(store.password_hashes()), [b"hash"]);
 }

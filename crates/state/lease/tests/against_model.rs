@@ -233,6 +233,7 @@ fn compare(real: &Lessor, model: &Model, now: Duration, context: &str) {
     let stored: Vec<_> =
         model.leases.iter().map(|(&id, l)| Stored { id, ttl: l.ttl, remaining_ttl: l.left }).collect();
     assert_eq!(real.stored(), stored, "{context}");
+    assert_eq!((real.len(), real.is_empty()), (stored.len(), stored.is_empty()), "{context}");
     assert_eq!(real.is_primary(), model.primary, "{context}");
     for (&id, lease) in &model.leases {
         let keys: Vec<&[u8]> = lease.keys.iter().map(Vec::as_slice).collect();

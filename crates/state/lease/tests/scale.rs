@@ -95,6 +95,16 @@ fn grants_and_revocations_do_not_use_more_memory() {
 }
 
 #[test]
+fn no_checkpoint_is_queued_after_that_of_the_last_second() {
+    let mut lessor = Lessor::new(config());
+    lessor.promote(Duration::ZERO);
+    lessor.grant(LeaseId(1), 10, Duration::ZERO).unwrap();
+    assert_eq!(lessor.queued(), 2, "its expiry and its checkpoint");
+    assert_eq!(lessor.checkpoints_due(seconds(9), 10), [(LeaseId(1), 1)]);
+    assert_eq!(lessor.queued(), 1);
+}
+
+#[test]
 fn leases_that_are_kept_alive_are_not_checkpointed() {
     let mut lessor = Lessor::new(config());
     let primary_term = lessor.promote(Duration::ZERO);

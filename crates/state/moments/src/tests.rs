@@ -95,6 +95,8 @@ fn a_pause_is_unknown_unless_the_revision_is_the_same_after_it() {
     run(&moments, 1_000..1_001);
     run(&moments, 1_008..1_100);
     assert_eq!(revision_at(&moments, 1_005), Some(100));
+    let inferred = moments.spans(100, 100).into_iter().filter(|span| span.is_inferred);
+    assert_eq!(Vec::from_iter(inferred.map(|span| (span.from, span.until))), [(1_002, 1_008)]);
     // The clock thread wakes up before the missed entries arrive.
     moments.note(1_150);
     assert_eq!(revision_at(&moments, 1_140), None);
@@ -243,4 +245,6 @@ fn an_entry_between_two_notes_has_its_own_revision_and_the_later_time() {
         moments.catch_up(1_000 + index as i64 / 3);
     }
     assert_eq!(moments.first_known(4, moments.newest(1_003)), Moment { time: 1_001, index: 4, revision: 14 });
+    let upto = moments.newest(1_010);
+    assert_eq!(moments.first_known(9, upto), upto, "the limit keeps its time, although its entry has a note");
 }

@@ -160,20 +160,21 @@ fn a_scrub_finds_a_flipped_bit_in_any_segment_of_an_open_log() {
     let (image, _) = small_log();
     let disk = MemoryDisk::from_image(&image);
     let (wal, _) = open(&disk, SEGMENT, 9).unwrap();
-    let scrub = || {
+    let scrub = |bytes| {
         let (mut scrub, mut steps) = (wal.reader().scrub(), 1);
-        while scrub.step(100)? {
+        while scrub.step(bytes)? {
             steps += 1;
         }
         Ok::<_, WalError>(steps)
     };
-    assert!(scrub().unwrap() > image.len());
+    assert!(scrub(100).unwrap() > image.len());
+    assert_eq!(scrub(SEGMENT * 2).unwrap(), image.len(), "one step for each segment");
     for (path, data) in &image {
         let file = disk.open(path).unwrap();
         // No checksum covers padding, which consists of zeros.
         for (at, byte) in (0..).zip(data).filter(|(_, byte)| **byte != 0) {
             file.write_at(&[byte ^ 0x40], at).unwrap();
-            match scrub() {
+            match scrub(100) {
                 Err(WalError::Damaged { file, .. }) => assert_eq!(&file, path),
                 // The proof in a mark only matters behind a torn write.
                 Ok(_) => assert!(data[..at as usize].windows(2).rev().take(8).any(|two| two == [0x1a, 8])),
@@ -202,6 +203,9 @@ fn a_scrub_finds_every_deleted_truncated_or_zeroed_segment_of_an_open_log() {
                 }
                 None => disk.remove(path).unwrap(),
             }
+            let is_last = image.keys().next_back() == Some(path);
+            let shows_unread = cut.is_none_or(|(at, length)| is_last && at == length);
+            assert_eq!(wal.reader().check_files().is_err(), shows_unread, "{cut:?} of {}", path.display());
             let mut scrub = wal.reader().scrub();
             let mut pass = || {
                 while scrub.step(100)? {}

@@ -29,6 +29,7 @@ fn what_is_not_there_is_said_so() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("nowhere");
     assert!(!Wal::exists(&RealDisk, &missing).unwrap());
+    assert_eq!(RealDisk.sync_dir(&missing).unwrap_err().kind(), std::io::ErrorKind::NotFound);
     assert!(matches!(Wal::open(Arc::new(RealDisk), &missing, Index(0)), Err(WalError::Missing(_))));
 }
 

@@ -119,16 +119,31 @@ fn without_a_file_for_the_next_segment_the_log_goes_on_in_the_last_one() {
 /// Errors that are not temporary poison the log.
 #[test]
 fn other_failures_to_prepare_a_file_end_the_log() {
-    let disk = Arc::new(MemoryDisk::default());
-    let mut wal = create(&disk, 1 << 10);
-    disk.refuse_files(Some(rustix::io::Errno::IO.raw_os_error()));
-    let full: Vec<_> = (1..=20).map(|index| entry(1, index, &[7; 100])).collect();
-    wal.append(None, &full).unwrap();
-    wal.sync().unwrap();
-    let error = wal.prepare().unwrap_err();
-    let cause = std::error::Error::source(&error).unwrap().downcast_ref::<std::io::Error>().unwrap();
-    assert_eq!(cause.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
-    assert!(matches!(wal.append(None, &[entry(1, 21, b"")]), Err(WalError::Poisoned(_))));
+    for is_prepared in [true, false] {
+        let disk = Arc::new(MemoryDisk::default());
+        let mut wal = create(&disk, 1 << 10);
+        disk.refuse_files(Some(rustix::io::Errno::IO.raw_os_error()));
+        let full: Vec<_> = (1..=20).map(|index| entry(1, index, &[7; 100])).collect();
+        wal.append(None, &full).unwrap();
+        wal.sync().unwrap();
+        let next = [entry(1, 21, b"")];
+        let error = if is_prepared { wal.prepare() } else { wal.append(None, &next) }.unwrap_err();
+        let cause = std::error::Error::source(&error).unwrap().downcast_ref::<std::io::Error>().unwrap();
+        assert_eq!(cause.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
+        assert!(matches!(wal.append(None, &next), Err(WalError::Poisoned(_))));
+    }
+}
+
+#[test]
+fn a_failed_write_ahead_of_the_end_poisons_the_log_unless_it_is_temporary() {
+    use rustix::io::Errno;
+    for (errno, is_final) in [(Errno::NOSPC, false), (Errno::IO, true)] {
+        let disk = Arc::new(MemoryDisk::default());
+        let mut wal = create(&disk, 4096);
+        disk.fail_writes(errno.raw_os_error());
+        assert_eq!(wal.prepare().is_err(), is_final, "{errno}");
+        assert_eq!(wal.append(None, &[entry(1, 1, b"")]).is_err(), is_final, "{errno}");
+    }
 }
 
 #[test]

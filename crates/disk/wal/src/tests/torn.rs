@@ -1,10 +1,15 @@
 //! Loses every subset of the sectors of the last batch of a small log. The crash simulator does this to a
 //! whole member, with a sample of the subsets.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::{create, entry, marker, open, state};
+use crate::Disk as _;
 use crate::memory::MemoryDisk;
+use crate::record::{Encoder, Kind};
+use crate::segment::Reader;
+use crate::torn::{Verdict, judge};
 use raft::{Persist, PersistId, Snapshot};
 
 /// Recovery returns a prefix of the batch, whichever of its sectors were written.
@@ -35,6 +40,39 @@ fn a_word_of_one_bit_needs_a_mark_only_where_it_could_be_the_frame_of_a_torn_rec
         let mut batch = vec![0xff; length];
         batch[word_end - 8..word_end].copy_from_slice(&64_u64.to_le_bytes());
         assert_eq!(crate::torn::could_look_torn(&batch, offset), needs_mark, "{offset} {length} {word_end}");
+    }
+}
+
+/// The first batch of a segment begins without a mark, so it might not overwrite all of one.
+#[test]
+fn a_mark_is_written_ahead_only_behind_a_batch_that_needs_it_in_the_same_segment() {
+    for (value, is_marked) in [(&[7; 1100][..], false), (&[0; 1100], true), (&[0; 5000], false)] {
+        let mut wal = create(&Arc::default(), 4096);
+        wal.append(None, &[entry(1, 1, value)]).unwrap();
+        wal.sync().unwrap();
+        wal.prepare().unwrap();
+        let (view, mut frame) = (wal.reader().view(), [0; 8]);
+        view.tail.read_at(&mut frame, view.end).unwrap();
+        assert_eq!(frame != [0; 8], is_marked, "{} bytes of {}", value.len(), value[0]);
+    }
+}
+
+/// etcd writes no marks, so records behind a missing sector may belong to a later batch.
+#[test]
+fn without_marks_two_chained_records_behind_a_missing_sector_are_damage() {
+    for kind in [Kind::Entry, Kind::Crc] {
+        for (is_marked, is_chained) in [(false, true), (false, false), (true, true)] {
+            let mut encoder = Encoder { buf: vec![0; 512], crc: 7 };
+            encoder.entry(&entry(1, 1, b"first"));
+            encoder.crc ^= u32::from(!is_chained);
+            encoder.record(kind, Some([b"second", &[]]));
+            let path = Path::new("/segment");
+            let file = MemoryDisk::default().create(path).unwrap();
+            file.write_at(&encoder.buf, 0).unwrap();
+            let mut reader = Reader::resume(&*file, path, file.size().unwrap(), (0, None));
+            let verdict = judge(&mut reader, 0, is_marked).unwrap();
+            assert_eq!(verdict == Verdict::Torn, is_marked || !is_chained, "{kind:?}: {verdict:?}");
+        }
     }
 }
 

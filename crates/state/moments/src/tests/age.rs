@@ -75,6 +75,15 @@ fn entries_that_change_no_key_cost_no_precision() {
     );
 }
 
+#[test]
+fn notes_of_one_minute_are_merged_unless_their_time_goes_back() {
+    let times = [0, 10, 10, 20, 18, 19].into_iter().chain(60..).map(|second| BEGIN + second);
+    let numbered = |(at, time)| Note::new(Moment { time, ..note(at, 0).moment }, time);
+    let mut map = map::Map::default();
+    map.replace((1..).zip(times).take(KEPT + 1).map(numbered).collect());
+    assert_eq!([0, 1, 2].map(|at| map.notes()[at].moment.time - BEGIN), [20, 19, 119]);
+}
+
 /// Release 0.4.0 has written it in two starts, with one put in each.
 #[test]
 fn a_file_of_the_last_release_is_read() {
