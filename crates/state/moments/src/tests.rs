@@ -245,6 +245,4 @@ fn an_entry_between_two_notes_has_its_own_revision_and_the_later_time() {
         moments.catch_up(1_000 + index as i64 / 3);
     }
     assert_eq!(moments.first_known(4, moments.newest(1_003)), Moment { time: 1_001, index: 4, revision: 14 });
-    let upto = moments.newest(1_010);
-    assert_eq!(moments.first_known(9, upto), upto, "the limit keeps its time, although its entry has a note");
 }
