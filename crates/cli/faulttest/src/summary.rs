@@ -130,7 +130,8 @@ pub(crate) fn facts(judgment: &Judgment) -> Vec<String> {
     facts.extend(fault_facts(journal));
     facts.extend(traffic.without_reads().iter().map(|name| format!("{name} completed no reads.")));
     if *agreeing > 1 {
-        facts.push(format!("At the end, {agreeing} members had the same revision and hash."));
+        let only = if (*agreeing as u64) < journal.servers { "only " } else { "" };
+        facts.push(format!("At the end, {only}{agreeing} members had the same revision and hash."));
     }
     if !journal.planted.is_empty() {
         let flags = journal.planted.join(" --");
@@ -202,4 +203,16 @@ fn a_fault_that_hit_nobody_is_named_and_overlaps_with_nothing() {
         fault_facts(&journal),
         ["1 fault began during another one.", "Faults that hit nobody: kill (1 of 2)."]
     );
+}
+
+#[cfg(test)]
+#[test]
+fn an_agreement_of_some_members_does_not_read_as_one_of_all() {
+    for (agreeing, expected) in [(2, "At the end, only 2 members"), (3, "At the end, 3 members")] {
+        let (findings, doubts, workloads, journal, traffic) = Default::default();
+        let mut judgment =
+            Judgment { verdict: Verdict::Unknown, findings, doubts, workloads, agreeing, journal, traffic };
+        judgment.journal.servers = 3;
+        assert!(facts(&judgment).iter().any(|fact| fact.starts_with(expected)), "{expected}");
+    }
 }
