@@ -54,7 +54,7 @@ problems! {
     ClusterDown: Critical, "journalctl -u cairn -n 100", "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md.";
     NoLeader: Critical, "cairn status", "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md.";
     MemberDown: Error, "cairn status", "Start it, or see whether its address can be reached from here.";
-    MemberDisconnected: Error, "cairn member list", "Start it, or make it reachable at its peer URL.";
+    MemberDisconnected: Error, "cairn status", "Start it, or make it reachable at its peer URL.";
     VoteWithheld: Error, "cairn status", "Start all other members, or take the step that `cairn status` names.";
     MachinesMissing: Error, "cairn member list", "Start the other machines, or take them out of `--join` (`cairn init --remove HOST`).";
     ForceFlagSet: Warning, "sudo grep -ri force.new.cluster /etc/cairn", "Remove that setting, and restart the member.";

@@ -44,7 +44,8 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
         let mut full = found.remove(at);
         found.retain(|one| !one.is(&[Kind::QuotaNearlyReached]));
         full.details.extend(alarmed(reports));
-        full.details.extend(found.extract_if(.., |one| one.is(&[Kind::NotCompacted])).map(|one| one.line()));
+        let parts = [Kind::NotCompacted, Kind::TenantShortOfSpace];
+        full.details.extend(found.extract_if(.., |one| one.is(&parts)).map(|one| one.line()));
         found.insert(0, full);
     }
     // Nothing else can be repaired without a leader.

@@ -57,6 +57,9 @@ fn a_full_quota_is_one_entry_with_the_newest_advice() {
         shown(&[member(1, 1, vec![released]), earlier, of(3)]),
         ["QuotaReached m1,m2,m3: m1 is full | The alarm is raised for m1, m3."]
     );
+    let of =
+        |id| member(id, 1, vec![Kind::TenantShortOfSpace.with("slowed"), Kind::QuotaReached.with("full")]);
+    assert_eq!(shown(&[1, 2, 3].map(of)), ["QuotaReached m1,m2,m3: full | m1, m2, m3: slowed"]);
 }
 
 #[test]
