@@ -16,8 +16,8 @@ pub(super) fn reached(member: &Member, who: &str) -> Problem {
     if member.counts_as_full() {
         problem
     } else if has_room {
-        let step = "There is room again, so writes resume within a minute if that member runs and has room too, or at once \
-                    after `cairn alarm disarm`.";
+        let step = "This member has room, so writes resume within a minute if that member runs and has room too, or at once \
+                    after `cairn alarm disarm`. A member of etcd needs that command, after a compaction and a defragmentation.";
         problem.instead(step).run("cairn alarm disarm")
     } else {
         make_room(member, problem, ROOM)
