@@ -136,11 +136,12 @@ impl Session {
             return Ok(session);
         }
         catalog.names.iter().for_each(|name| session.follow_name(name));
-        // A promoted replica never had the WAL of its predecessor, so it has lost nothing.
-        let is_since_handover =
-            |timeline: &&Timeline| Some(timeline.newest().end().index) > source.beginning().handover;
-        if let Some(timeline) = may_be_own.filter(|_| own.is_none()).filter(is_since_handover) {
+        if let Some(timeline) = may_be_own.filter(|_| own.is_none()) {
             session.lose(timeline.last().revision, source.moments().newest(0).revision);
+            // A promoted replica never has the WAL of its predecessor, so no setting prevents that gap. It is only logged.
+            if Some(timeline.newest().end().index) <= source.beginning().handover {
+                session.gaps -= 1;
+            }
         }
         // Until the first full backup is complete, only these notes show that the earlier timelines lack the newest state.
         let latest = timelines
