@@ -30,7 +30,13 @@ async fn compact(cluster: &mut Cluster, effect: &str) -> Result<()> {
     ensure!(problem.command.starts_with("cairn compact ") && problem.text.contains(&problem.command));
     ensure!(!problem.text.contains("elete"), "{problem:?}");
     assert_eq!(raised(cluster, 0, Kind::QuotaNearlyReached, effect).await?.command, problem.command);
-    paste(cluster, 0, &problem.command)?.ok()?;
+    // `status` adds the flags of its own connection.
+    let shown = paste(cluster, 0, "cairn status")?.out;
+    let command = shown.split('`').find(|part| part.starts_with(&problem.command)).unwrap_or_default();
+    ensure!(command.contains(&cluster.endpoint(0)), "{shown}");
+    crate::commands::run(command)?.ok()?;
+    let shown = paste(cluster, 0, "cairn status")?.out;
+    ensure!(!shown.contains("delete keys"), "{shown}");
     resume(cluster).await
 }
 

@@ -48,8 +48,8 @@ macro_rules! problems {
     };
 }
 
-// A command takes the next step, or else shows what that step needs. It has no placeholder, and does no harm if it is pasted on
-// the wrong machine. One that begins with `cairn` accepts the flags of a connection.
+// A command takes the next step, or else shows what that step needs. It has no placeholder. One that begins with `cairn`
+// accepts the flags of a connection, which `status` and the console add, so that it acts on their cluster.
 problems! {
     ClusterDown: Critical, "journalctl -u cairn -n 100", "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md.";
     NoLeader: Critical, "cairn status", "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md.";

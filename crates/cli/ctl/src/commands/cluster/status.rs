@@ -74,7 +74,9 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             true => (budgets.members() + &budgets.clients(), String::new()),
             false => (String::new(), budgets.summary()),
         };
-        text(&(table + &notes + &line + &problems(&all, findings, outage.as_deref())))?;
+        // etcdctl's commands lack --cluster, which comes first.
+        let connection = cluster.flags.find(" --endpoints").map_or("", |at| &cluster.flags[at..]);
+        text(&(table + &notes + &line + &problems(&all, findings, outage.as_deref(), connection)))?;
     }
     survey.require_one_cluster()?;
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
@@ -360,11 +362,11 @@ fn history(asked: &[Row]) -> String {
 }
 
 /// What needs attention: critical causes, findings, the other causes. An outage is the verdict above them.
-fn problems(asked: &[Row], findings: &[Finding], outage: Option<&str>) -> String {
+fn problems(asked: &[Row], findings: &[Finding], outage: Option<&str>, connection: &str) -> String {
     let causes = super::problems::causes(asked);
     let critical = causes
         .partition_point(|one| one.problem.as_ref().is_some_and(|one| one.rank() == Severity::Critical));
-    let mut lines = Vec::from_iter(causes.into_iter().map(entry));
+    let mut lines = Vec::from_iter(causes.into_iter().map(|cause| entry(cause, connection)));
     lines.splice(critical..critical, findings.iter().map(ToString::to_string));
     lines.extend(asked.iter().filter(|row| row.said.is_ok()).filter_map(|row| {
         Some(format!("{}: It runs, but cannot be reached directly: {}", row.name, row.absence.as_ref()?))
@@ -379,13 +381,22 @@ fn problems(asked: &[Row], findings: &[Finding], outage: Option<&str>) -> String
     }
 }
 
-/// A cause with its details, and with its command unless that is this one or is in the text.
-fn entry(Cause { problem, reporters, details }: Cause) -> String {
+/// A cause with its details, and with its command unless that is this one or is in the text. A command of Cairn gets the flags of
+/// `connection`, or it would act on the default endpoint.
+fn entry(Cause { problem, reporters, details }: Cause, connection: &str) -> String {
     let Problem { name, severity, text, command, .. } = problem.unwrap_or_default();
     let tag = if name.is_empty() { String::new() } else { format!(" [{severity}: {name}]") };
     let details = String::from_iter(details.iter().map(|line| format!("\n  - {line}")));
-    let is_known = command == "cairn status" || text.contains(&command);
-    let command = if is_known { String::new() } else { format!("\n  Run: {command}") };
+    // `ctl defrag` has a timeout of its own, and is for one member.
+    let takes_flags = command.starts_with("cairn ") && !command.starts_with("cairn ctl ");
+    let line = format!("{command}{}", if takes_flags { connection } else { "" });
+    let (text, command) = match command.as_str() {
+        "cairn status" => (text, String::new()),
+        _ if text.contains(&format!("`{command}`")) => {
+            (text.replace(&format!("`{command}`"), &format!("`{line}`")), String::new())
+        }
+        _ => (text, format!("\n  Run: {line}")),
+    };
     format!("{}: {text}{tag}{details}{command}", reporters.join(", "))
 }
 
@@ -455,7 +466,7 @@ mod tests {
             let asked = [member(1, version, on_leader), member(2, "1", on_follower)];
             assert!(backups(&asked).contains(line), "{line}");
             assert_eq!(
-                problems(&asked, &[], None).contains("- m2: It has --backup-url"),
+                problems(&asked, &[], None, "").contains("- m2: It has --backup-url"),
                 on_follower && !on_leader
             );
         }
@@ -511,7 +522,7 @@ mod tests {
             + &backups(&asked)
             + &round_trips(&asked, true)
             + &budget
-            + &problems(&asked, &[], None);
+            + &problems(&asked, &[], None, "");
         let all = "Round trips: 0.4 to 2.0 ms\n  from ip-10-0-12-101, 0.4 ms to ip-10-0-12-102\n";
         assert!(round_trips(&asked, false).starts_with(all));
         // One line is left for the prompt.
@@ -531,7 +542,7 @@ mod tests {
             absence: None,
             listed: Default::default(),
         };
-        let page = problems(&[81, 82].map(member), &[], None);
+        let page = problems(&[81, 82].map(member), &[], None, "");
         let expected = ["a", "b"]
             .map(|name| format!("- m81, m82: Tenant {name} has used 81%. [warning: TenantNearlyFull]"));
         assert_eq!(Vec::from_iter(page.lines().filter(|line| line.starts_with('-'))), expected);

@@ -8,6 +8,9 @@ use duties::compaction::quota::{ROOM, WARN, percent};
 use mvcc::KeyRange;
 use server::Member;
 
+/// More than a row occupies in the database beside its record.
+const ROW_OVERHEAD: u64 = 64;
+
 /// The alarm `NOSPACE` of the member `who`. Members have the same data, so this one judges by its own.
 pub(super) fn reached(member: &Member, who: &str) -> Problem {
     let problem =
@@ -34,12 +37,15 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
     let (revision, compacted) = (store.current_revision(), store.compact_revision());
     // While space is short, the real compaction follows the highest floor, whatever the other floors and --keep-history ask for.
     let follows_floor = compacted < revision && cluster.tenancy.highest_floor() >= revision;
-    if follows_floor || member.compaction().is_due(compacted) {
+    let sizes = store.sizes(&KeyRange::all());
+    // Removed rows leave the index at once, and the size in use with the next flush.
+    let rows = sizes.version_bytes + sizes.versions * ROW_OVERHEAD;
+    let awaits_flush = member.backend().buffered_bytes() > 0 && rows < member.backend().size_in_use() / 2;
+    if follows_floor || member.compaction().is_due(compacted) || compacted == revision && awaits_flush {
         return problem
             .instead("A compaction is freeing space. Check again in a moment.")
             .run("cairn status");
     }
-    let sizes = store.sizes(&KeyRange::all());
     // Old and current versions have about the same overhead.
     let used = percent(member.backend().size_in_use(), member.quota());
     if compacted < revision && used.saturating_mul(sizes.bytes) < goal.saturating_mul(sizes.version_bytes) {
