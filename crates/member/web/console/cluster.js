@@ -110,8 +110,10 @@ function health(causes, words, members) {
  * @param {Cause} cause
  * @param {MemberReport[]} members
  */
-function entry({ problem: { name, severity, text, command }, reporters, details = [] }, members) {
-  const urls = members.find((member) => nameOf(member) === reporters[0])?.client_urls;
+function entry({ problem: { name, severity, subject, text, command }, reporters, details = [] }, members) {
+  // Every member reports a blocked repair, whose subject is the damaged one.
+  const place = members.map(nameOf).find((one) => one === subject) ?? reporters[0];
+  const urls = members.find((member) => nameOf(member) === place)?.client_urls;
   return h(
     'li',
     { class: `is-${severity}` },
@@ -123,7 +125,7 @@ function entry({ problem: { name, severity, text, command }, reporters, details 
       h('span', { class: 'faint' }, reporters.join(', ')),
     ),
     ...[text, ...details].map((line) => h('p', {}, ...withCode(line))),
-    command && h('div', { class: 'command' }, ...problemCommand(command, reporters, urls)),
+    command && h('div', { class: 'command' }, ...problemCommand(command, place, urls)),
   );
 }
 

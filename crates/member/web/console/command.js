@@ -39,12 +39,12 @@ export function commandLine({ words, operands = [] }) {
 /**
  * The same for the command of a problem, which is already quoted.
  * @param {string} line
- * @param {string[]} reporters
- * @param {string[]} [urls] The client URLs of the first reporter.
+ * @param {string} place The member that has the problem.
+ * @param {string[]} [urls] Its client URLs.
  */
-export function problemCommand(line, reporters, urls) {
+export function problemCommand(line, place, urls) {
   const [program, name, verb] = line.split(' ');
-  if (program !== 'cairn') return [h('span', { class: 'faint' }, `On ${reporters[0]}`), ...copyable(line)];
+  if (program !== 'cairn') return [h('span', { class: 'faint' }, `On ${place}`), ...copyable(line)];
   // `ctl defrag` acts only on its endpoint.
   const flags = (/** @type {string} */ name) =>
     connection(name, name === 'ctl' ? urls : undefined)

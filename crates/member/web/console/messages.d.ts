@@ -53,6 +53,7 @@ export interface Overview {
 export interface Problem {
   name?: string;
   severity: string;
+  subject?: string;
   text: string;
   command?: string;
 }
