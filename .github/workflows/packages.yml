@@ -16,10 +16,7 @@ jobs:
     outputs:
       builder: ${{ steps.plan.outputs.builder }}
     steps:
-      # The gate finds the previous release in the history.
       - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0
       - id: plan
         run: scripts/release plan "$GITHUB_REF_NAME" >> "$GITHUB_OUTPUT"
       # The gate reads the results of the rotation.

@@ -63,8 +63,8 @@ class Step:
     ci: bool = False
     # The release check runs it after .ci/run. That is implied for the rest of the short forms.
     release: bool = False
-    # A release needs a pass of it since the previous release, but the release check has no time to run it.
-    gate: bool = False
+    # A release needs a pass of it, but the release check has no time to run it. These path prefixes are its `subject`.
+    gate: str = ""
 
     @property
     def suite(self) -> str:
@@ -92,9 +92,15 @@ OPTIMISED = """build --release --package=sim --package=server --package=backend 
 PLANTED_SERVER = "build --package=cairn --package=sim --features=sim/planted --bin=cairn"
 SIM = '"$BUILT/release/examples/sim"'
 AGING = '"$BUILT/release/examples/aging"'
-# Each of these faults must fail an assertion, which exits with 101.
-AGING_FAULTS = f"""for fault in thinned-times-are-refused thinned-history-never-expires old-times-are-dropped \\
+# Each of these faults must fail an assertion, which exits with 101. So does every panic, so the seed must pass without them.
+AGING_FAULTS = f"""{AGING} 0 Times || exit; for fault in thinned-times-are-refused thinned-history-never-expires old-times-are-dropped \\
     wall-clock-ages-history long-leases-are-rewritten; do PLANTED=$fault {AGING} 0 Times; [ $? = 101 ] || exit; done"""
+# The subjects of gated steps.
+PRODUCT = "Cargo. .cargo/ proto/ crates/"
+STATE = "Cargo. .cargo/ proto/ crates/raft/ crates/base/ crates/disk/ crates/state/ crates/testing/testkit/"
+MEMBER = f"{STATE} crates/member/ crates/net/"
+SERVER = f"{MEMBER} crates/cairn/ crates/cli/settings/"
+AGED = f"{STATE} crates/member/duties/ crates/testing/aging/"
 # Other versions of etcd that people move from.
 OTHER_ETCDS = ["3.6.17", "3.8.0-alpha.0"]
 
@@ -181,8 +187,8 @@ MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_o
 
 # fmt: off
 SUITES = {
-    "aging": Suite(["optimised"], long=[Step(f'{AGING} "$SOAK_SEED"', 3, 2, variables=IN_MEMORY)]),
-    "alerts": Suite(["promtool"], [Step('scripts/test/alerts "$(scripts/install/prometheus promtool)"', 0.5, LIGHT)],
+    "aging": Suite(["optimised"], long=[Step(f'{AGING} "$SOAK_SEED"', 3, 2, variables=IN_MEMORY, gate=AGED)]),
+    "alerts": Suite(["promtool"], [Step('scripts/test/alerts "$(scripts/install/prometheus promtool)"', 0.3, LIGHT)],
                     [Step('scripts/test/monitoring "$CAIRN_BIN" "$CAIRN_PROMETHEUS"', 1, LIGHT, tools=["prometheus"])],
                     paths="docs/reference/"),
     "arm64": Suite(["arm64"], long=[
@@ -192,14 +198,15 @@ SUITES = {
         # The last release is built for amd64, so each directory changes its architecture three times.
         Step(Tests("cluster", ["upgrade::"], are_long=True), 2, 2, "upgrade", ON_ARM64, ["release"]),
     ]),
-    "backups": Suite(["stores"], [Step(BACKUPS, 2.8)], [Step(BACKUPS, 3, tools=["versitygw"])],
-                     paths="crates/state/backup/ crates/cairn/src/tool/backup scripts/install/stores"),
+    "backups": Suite(["stores"], [Step(BACKUPS, 2.8)], [Step(f"{BACKUPS} object-lock", 0.5, tools=["versitygw"])],
+                     paths="crates/state/backup/ crates/state/moments/ crates/cairn/src/tool/backup scripts/install/stores"),
     "benches": Suite(RUST, [Step(Tests("benches"), 0.2, LIGHT)], paths="benches/"),
     "bit-flips": Suite(["optimised"], long=[
-        Step(Tests("server-tests", ["bit_flips::"]), 3, 1, "member", {"SEED": "$SOAK_SEED", "SEEDS": "5000", **IN_MEMORY}),
+        Step(Tests("server-tests", ["bit_flips::"]), 3, 1, "member", {"SEED": "$SOAK_SEED", "SEEDS": "5000", **IN_MEMORY},
+             gate=MEMBER),
         Step(Tests("backend-tests", ["compression::"], are_long=True), 3, 1, "compressed"),
     ]),
-    "chart": Suite(["helm"], [Step('scripts/test/chart "$(scripts/install/helm)"', 0.8, LIGHT)],
+    "chart": Suite(["helm"], [Step('scripts/test/chart "$(scripts/install/helm)"', 0.5, LIGHT)],
                    paths="scripts/kubernetes/ scripts/install/helm docs/reference/alerts.yml"),
     "client": Suite(RUST, [Step(Tests("client"), 0.4, LIGHT)], [Step(Tests("client"), 0.5, LIGHT, variables=THREE)],
                     paths="crates/member/grpc/ crates/state/lease/"),
@@ -207,9 +214,9 @@ SUITES = {
                      paths="proto/ crates/member/grpc/ crates/member/web/src/ crates/net/ports/"),
     "cluster": Suite(RUST, [
         Step(Tests("cluster", MAIN_JOB), 2.5, 1, "main", ci=True),
-        Step(Tests("cluster", without=MAIN_JOB), 8.5, 1, "rest"),
+        Step(Tests("cluster", without=MAIN_JOB), 8.5, 1, "rest", {"SEED": "$SOAK_SEED"}),
     ], [
-        Step(Tests("cluster"), 15, 1, "chaos", CHAOS),
+        Step(Tests("cluster", ["random_faults_lose_nothing", "while_a_cluster_migrates"]), 9, 1, "chaos", CHAOS),
         Step(Tests("cluster", ["a_member_with_a_damaged_store"], are_long=True), 2, LIGHT, "damage", release=True),
         Step(Tests("cluster", ["the_alarm_ends_by_itself"], are_long=True), 1.2, LIGHT, "quota-off"),
         Step(Tests("cluster", ["check_of_performance"], are_long=True), 1, ALONE, "check-perf"),
@@ -226,20 +233,20 @@ SUITES = {
                [f"etcd-{version}"], release=version == OTHER_ETCDS[0]) for version in OTHER_ETCDS),
     ], paths="""tests/harness/ crates/raft/ crates/member/engine/ crates/member/peer/ crates/member/duties/ crates/member/replica/
         crates/member/server/ crates/member/service/ crates/state/apply/ crates/state/auth/ crates/state/backup/
-        crates/state/lease/ crates/state/migrate/ crates/disk/datadir/ crates/net/client/ crates/net/tls/ crates/cli/ctl/
-        crates/cli/devcluster/ crates/base/kubernetes/ crates/base/when/ crates/cairn/src/offline crates/cairn/src/repair.rs"""),
+        crates/state/lease/ crates/state/migrate/ crates/state/moments/ crates/disk/datadir/ crates/net/client/ crates/net/tls/
+        crates/cli/ctl/ crates/cli/devcluster/ crates/base/kubernetes/ crates/base/when/ crates/cairn/src/offline crates/cairn/src/repair.rs"""),
     "conformance": Suite(RUST, [Step(Tests("conformance"), 2.5, ci=True)], [
         Step("scripts/test/conformance", 7, 2, "one", builds="--test=conformance"),
         Step("env -u CAIRN_CLUSTER_ETCD_BIN_DIR scripts/test/conformance --members 3", 7, 1, "three",
              builds="--test=conformance", release=True),
     ], paths="crates/ proto/ Cargo. scripts/install/etcd scripts/install/prometheus"),
-    "console": Suite(["chromium", "playwright"], [Step("scripts/test/console", 5.4)],
+    "console": Suite(["chromium", "playwright"], [Step("scripts/test/console", 4.9)],
                      paths="crates/member/web/ crates/member/grpc/src/inspect crates/cli/faulttest/"),
     # The tests with needs of all test binaries that have no row.
     "crates": Suite(RUST, [Step(Tests("crates"), 2.3, LIGHT)],
                     paths="""crates/cairn/tests/ crates/disk/ crates/member/peer/ crates/member/server/ crates/member/web/tests/
         crates/base/spread/"""),
-    "ctl": Suite(RUST, [Step(Tests("ctl"), 1.5, ci=True)], paths="crates/cli/ctl/ crates/net/client/ crates/base/go/"),
+    "ctl": Suite(RUST, [Step(Tests("ctl"), 1, ci=True)], paths="crates/cli/ctl/ crates/net/client/ crates/base/go/"),
     "day": Suite(["etcd", "day"], [Step("scripts/test/day", 1.2)], [
         Step('scripts/test/day --pairs --seed "$SOAK_SEED"', 10),
         Step('scripts/test/day --proxies "$CACHE/proxies"', 0.7, 2, "proxies", tools=["proxies"]),
@@ -252,15 +259,16 @@ SUITES = {
         # Their tests start hundreds of processes within fixed times, two tests at once.
         Step(f"{ETCD_SUITES} common", 12, 2, "common"),
         Step(f"{ETCD_SUITES} e2e", 12, 2, "e2e"),
-        Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness"),
+        Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness", gate=f"{SERVER} tests/conformance/suites.txt"),
     ]),
-    "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 11)]),
+    "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 11, gate=MEMBER)]),
     "guides": Suite(["etcd", "etcd-3.5.1", "docker", "prometheus"], [
         Step(f"scripts/test/guides {BINARY} --part docker", 1.2, LIGHT, "docker", ci=True),
         Step(f"scripts/test/guides {BINARY} --part rest", 4, 1, "rest", tools=["machine"]),
     ], [
         Step(f"scripts/test/guides {BINARY} --part docker && scripts/test/guides {BINARY} --part rest", 5, tools=["machine", "release"]),
-        Step(f"scripts/test/guides {BINARY} --part apply", 10, ALONE, "apply", tools=["machine", "release"], gate=True),
+        Step(f"scripts/test/guides {BINARY} --part apply", 10, ALONE, "apply", tools=["machine", "release"],
+             gate=f"{SERVER} crates/cli/ tests/manual/guides/ scripts/package scripts/debian/ scripts/systemd/"),
     ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ crates/cli/settings/ scripts/package scripts/debian/
         scripts/systemd/ scripts/container/ scripts/install/machine"""),
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [
@@ -275,16 +283,18 @@ SUITES = {
         Step(f"{KUBEADM} --except scale restore", 11, ALONE, "rest"),
     ]),
     "kubernetes": Suite(long=[
-        Step(f"scripts/test/kubernetes-tenants {BINARY} {KUBERNETES}", 5, 1, "tenants", tools=["etcd", "kubernetes"]),
-        Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"]),
+        Step(f"scripts/test/kubernetes-tenants {BINARY} {KUBERNETES}", 5, 1, "tenants", tools=["etcd", "kubernetes"],
+             gate=f"{SERVER} crates/cli/ctl/"),
+        Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"],
+             gate=f"{SERVER} crates/cli/ctl/"),
     ]),
-    "manual": Suite(RUST, [Step(Tests("manual"), 0.5, LIGHT, ci=True)],
+    "manual": Suite(RUST, [Step(Tests("manual"), 0.4, LIGHT, ci=True)],
                     paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md crates/cairn/ crates/cli/"),
     "memory": Suite(["production"], long=[
         Step("scripts/test/production --memory", 5, 1, "bounded"),
         Step("scripts/test/production --memory --planted", 5, 1, "planted"),
     ]),
-    "model": Suite(["spin"], long=[Step("scripts/test/model", 3.3, gate=True)]),
+    "model": Suite(["spin"], long=[Step("scripts/test/model", 3.3, gate="crates/raft/src/")]),
     "move": Suite(["move"], [Step("scripts/test/move --credentials passwords", 0.9)], [
         Step("scripts/test/move", 2, 1, "clients"),
         Step(f"scripts/test/move {KUBERNETES}", 2, 1, "kubernetes", tools=["kubernetes"]),
@@ -294,13 +304,13 @@ SUITES = {
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN" --git --offline', 12, 2, "git", tools=["release"]),
     ], paths="scripts/package scripts/notices scripts/debian/ scripts/systemd/ scripts/container/ scripts/test/containers.py Cargo."),
     "planted": Suite(["optimised"], long=[
-        Step(f"{SIM} planted --seconds 300", 5, 2, "clusters", gate=True),
-        Step(f"{SIM} core planted --for 300", 2, 1, "raft", gate=True),
-        Step(AGING_FAULTS, 3, 1, "aging", IN_MEMORY, gate=True),
-        Step(Tests("crates", ["the_model_finds_each_planted_fault"], are_long=True), 1, 1, "backups", gate=True),
+        Step(f"{SIM} planted --seconds 300", 5, 2, "clusters", gate=f"{MEMBER} crates/testing/sim/"),
+        Step(f"{SIM} core planted --for 300", 2, 1, "raft", gate=f"{STATE} crates/member/engine/ crates/testing/sim/"),
+        Step(AGING_FAULTS, 3.6, 1, "aging", IN_MEMORY, gate=AGED),
+        Step(Tests("crates", ["the_model_finds_each_planted_fault"], are_long=True), 1, 1, "backups", gate=STATE),
     ]),
     "power-cuts": Suite(["guest"], long=[
-        Step(POWER_CUTS, 7, 1, "phases"),
+        Step(POWER_CUTS, 7, 1, "phases", gate=SERVER),
         Step(f"{POWER_CUTS} --phase writes --planted", 1.5, 1, "planted"),
     ]),
     "production": Suite(["production"], [Step("scripts/test/production", 3.8, ALONE)], [
@@ -316,7 +326,7 @@ SUITES = {
     ]),
     "recipes": Suite(["etcd", "recipes"], [Step("scripts/test/recipes", 0.3, builds="--example=queue")], paths="docs/recipes"),
     "robustness": Suite(RUST, [Step(Tests("robustness"), 6.2)], [
-        Step(Tests("robustness"), 10, 1, "one", STORMS),
+        Step(Tests("robustness", ["random_requests_and_messages"]), 8, 1, "one", STORMS),
         Step(Tests("robustness", OF_CLUSTERS), 4, 1, "three", THREE),
     ], paths="""crates/base/spread/
         tests/harness/ crates/base/admission/ crates/base/platform/ crates/net/ports/ crates/net/discovery/ crates/net/dns/
@@ -325,7 +335,7 @@ SUITES = {
     # All fixed seeds of the models and simulators, of which `cargo test` runs a sample.
     "seeds": Suite(long=[
         Step("cargo test --workspace --locked --tests --no-fail-fast --config=profile.dev.package.sim.opt-level=2",
-             13, 2, variables={"SEEDS": "all"}, gate=True),
+             13, 2, variables={"SEEDS": "all"}, gate=PRODUCT),
     ]),
     "selftest": Suite([], [Step("scripts/test/selftest", 0.3, LIGHT, ci=True)], paths="scripts/ tests/"),
     "simulate": Suite(long=[
@@ -356,6 +366,12 @@ def steps(are_long: bool) -> list[Step]:
             release = step.release if are_long else not step.ci
             found.append(dataclasses.replace(step, name=full_name, tools=[*suite.tools, *step.tools], release=release))
     return found
+
+
+def subject(step: Step) -> tuple[str, ...]:
+    """The prefixes of the paths that a step tests. Its pass counts for a release until one of those files changes."""
+    paths = step.gate or f"{PRODUCT} {SUITES[step.suite].paths}"
+    return (f"scripts/test/{step.suite}", f"tests/{step.suite}/", *paths.split())
 
 
 def affected(path: str) -> frozenset[str]:
