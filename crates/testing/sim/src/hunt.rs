@@ -6,12 +6,28 @@ use std::process::{Command, Stdio};
 /// The error of a build without planted bugs.
 pub const NOT_BUILT: &str = "the bugs are not in this build: it needs `--features planted`";
 
-/// Prints what a hunt has found. False if that is nothing.
-pub fn print(found: Option<(u64, String)>) -> bool {
-    if let Some((seeds, what)) = &found {
-        println!("found within {seeds} seeds: {}", what.lines().next().unwrap_or_default());
+/// The output of a hunt in which all seeds have passed.
+pub const NOTHING: &str = "no seed has failed";
+
+/// Prints what a hunt from the seed `first` has found. False if that is nothing.
+pub fn print(first: u64, found: Option<(u64, String)>) -> bool {
+    match &found {
+        Some((seeds, what)) => {
+            println!("found at seed {}: {}", first + seeds - 1, what.lines().next().unwrap_or_default());
+        }
+        None => println!("{NOTHING}"),
     }
     found.is_some()
+}
+
+/// The find in the output of a hunt, if `control` shows that its seed passes without the bug.
+pub fn confirmed(output: &str, control: impl FnOnce(&str) -> String) -> Result<String, String> {
+    let find = output.lines().find_map(|line| line.strip_prefix("found at seed ")?.split_once(':'));
+    let (seed, what) = find.ok_or("NOT FOUND")?;
+    match control(seed).lines().any(|line| line == NOTHING) {
+        true => Ok(format!("found at seed {seed}:{what}")),
+        false => Err(format!("NOT FOUND: seed {seed} also fails without the bug")),
+    }
 }
 
 /// Checks the value of `PLANTED`. A run in which it planted nothing would pass, and seem to have missed the bug.
@@ -30,8 +46,8 @@ fn check<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Result<(), Str
     Err(format!("no such planted bug: {name}; there are {}", Vec::from_iter(known).join(", ")))
 }
 
-/// Searches for planted bugs, each in a process of its own that hunts with its arguments. Prints within how many seeds
-/// each was found.
+/// Searches for planted bugs, each in a process of its own that hunts with its arguments. Prints at which seed
+/// each was found. A find counts only if its seed passes without the bug.
 pub fn search<'a>(bugs: impl Iterator<Item = (&'a str, &'a str, Vec<&'a str>)>, only: Option<&str>) -> bool {
     let bugs: Vec<_> = bugs.collect();
     if let Some(name) = only
@@ -48,14 +64,16 @@ pub fn search<'a>(bugs: impl Iterator<Item = (&'a str, &'a str, Vec<&'a str>)>, 
     let mut missed = 0;
     for (name, what, arguments) in bugs.into_iter().filter(|(name, ..)| only.is_none_or(|only| only == *name))
     {
-        let output =
-            Command::new(&program).args(arguments).env("PLANTED", name).stderr(Stdio::null()).output();
-        let text =
-            output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        let found = text.lines().find(|line| line.starts_with("found"));
-        missed += u64::from(found.is_none());
+        let run = |planted: &str, more: &[&str]| {
+            let mut command = Command::new(&program);
+            let output =
+                command.args(&arguments).args(more).env("PLANTED", planted).stderr(Stdio::null()).output();
+            output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+        };
+        let found = confirmed(&run(name, &[]), |seed| run("", &["--from", seed, "--seeds", "1"]));
+        missed += u64::from(found.is_err());
         println!("{name}: {what}");
-        println!("    {}", found.unwrap_or("NOT FOUND").chars().take(160).collect::<String>());
+        println!("    {}", found.unwrap_or_else(|why| why).chars().take(160).collect::<String>());
     }
     println!("{missed} not found");
     missed == 0

@@ -3,8 +3,8 @@
 //! ```text
 //! sim SEED                                                        the cluster of this seed
 //! sim run [--seeds N] [--from S] [--jobs J] [--seconds T]         many seeds, and a summary
-//! sim planted [NAME] [--seconds T]                                planted bugs, and within how many seeds each is found
-//! sim hunt NAME [--seeds N] [--jobs J] [--seconds T]              many seeds of one scenario, until one fails
+//! sim planted [NAME] [--seconds T]                                planted bugs, and at which seed each is found
+//! sim hunt NAME [--seeds N] [--from S] [--jobs J] [--seconds T]   many seeds of one scenario, until one fails
 //! sim only NAME SEED [SEEDS]                                      one scenario
 //! sim core ...                                                    `raft` and `engine::Node` alone
 //! sim replicas SEED [REPLICAS]                                    a tree of replicas, by default 1,000
@@ -19,7 +19,7 @@ use sim::cluster::seeds::{self, Bounds};
 use sim::{Check, Plan};
 
 const USAGE: &str = "usage: sim SEED | run [--seeds N] [--from S] [--jobs J] [--seconds T] | \
-                     planted [NAME] [--seconds T] | hunt NAME [--seeds N] [--jobs J] [--seconds T] | \
+                     planted [NAME] [--seconds T] | hunt NAME [--seeds N] [--from S] [--jobs J] [--seconds T] | \
                      only NAME SEED [SEEDS] | core ... | replicas SEED [REPLICAS] | life SEED [COMMANDS]";
 
 fn main() -> ExitCode {
@@ -112,15 +112,18 @@ fn is_scenario(name: &str) -> bool {
 }
 
 fn hunt(name: &str, words: &[&str]) -> Option<bool> {
-    let values = options(words, &["--seeds", "--jobs", "--seconds"])?;
+    let values = options(words, &["--seeds", "--jobs", "--seconds", "--from"])?;
     let bounds = Bounds {
-        from: 1,
+        from: values[3].unwrap_or(1),
         seeds: values[0].unwrap_or(u64::MAX),
         jobs: values[1].unwrap_or_else(cores) as usize,
         time: Some(Duration::from_secs(values[2].unwrap_or(60))),
         failures: 1,
     };
-    Some(sim::hunt::print(testkit::seeds::hunt(bounds, |seed| sim::cluster::run_scenario(name, seed))))
+    Some(sim::hunt::print(
+        bounds.from,
+        testkit::seeds::hunt(bounds, |seed| sim::cluster::run_scenario(name, seed)),
+    ))
 }
 
 fn planted(words: &[&str]) -> Option<bool> {

@@ -471,6 +471,8 @@ fn the_model_finds_each_planted_fault() {
         PLANTED.set(Some(fault));
         let found = (first..first + 40).find(|seed| run(*seed).is_err_and(|why| why.contains(symptom)));
         println!("{fault:?}: seed {found:?}");
-        assert!(found.is_some(), "{fault:?} was not found");
+        let seed = found.unwrap_or_else(|| panic!("{fault:?} was not found"));
+        PLANTED.set(None);
+        assert_eq!(run(seed).err(), None, "seed {seed} also fails without {fault:?}");
     }
 }

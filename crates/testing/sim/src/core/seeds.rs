@@ -123,8 +123,8 @@ pub fn main(args: &[String]) -> ExitCode {
         return ended(search(bugs, None));
     }
     if hunt {
-        let bounds = Bounds { from, seeds: u64::MAX, jobs, time: Some(minute), failures: 1 };
-        return ended(print(seeds::hunt(bounds, execute(&template))));
+        let bounds = Bounds { from, seeds: count.unwrap_or(u64::MAX), jobs, time: Some(minute), failures: 1 };
+        return ended(print(from, seeds::hunt(bounds, execute(&template))));
     }
     let Some(count) = count else {
         eprintln!("{USAGE}");
