@@ -9,13 +9,14 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, Request, Response};
 use http_body_util::{BodyExt as _, Limited};
+use tokio::time::Instant;
 
 use crate::connect::Address;
 pub use crate::connection::Credentials;
@@ -28,7 +29,8 @@ use crate::signature::SignedBody;
 /// The longest answer that is read, bytes.
 const LONGEST: usize = 16 << 20;
 
-/// How long an unused connection is kept: less than a peer waits for the next request.
+/// How long a connection is kept after its last request began: less than a peer waits for the next one. The peer's time runs
+/// once it has written the response, which on a slow link is long before that has arrived.
 const IDLE: Duration = Duration::from_secs(8);
 const _: () = assert!(IDLE.as_secs() < HEAD.as_secs());
 
@@ -62,9 +64,9 @@ impl Unused {
         })
     }
 
-    fn put(key: Key, requests: Requests) {
+    fn put(key: Key, since: Instant, requests: Requests) {
         let is_tended = UNUSED.with_borrow_mut(|unused| {
-            unused.connections.entry(key).or_default().push((Instant::now(), requests));
+            unused.connections.entry(key).or_default().push((since, requests));
             std::mem::replace(&mut unused.is_tended, true)
         });
         if !is_tended {
@@ -193,7 +195,7 @@ fn exchange(
             requests.expect(head.extensions.get::<To>().map(|to| to.0));
             requests.send(head.method, &head.uri.to_string(), head.headers, Content::Whole(body)).await
         };
-        let mut kept = Unused::take(&key);
+        let (began, mut kept) = (Instant::now(), Unused::take(&key));
         let answer = match &mut kept {
             // The peer may have closed it, which only the next request shows.
             Some(requests) => Some(step(limit, send(requests)).await?).filter(|answer| !was_not_sent(answer)),
@@ -222,7 +224,7 @@ fn exchange(
         }
         // A peer that refuses a request may not have read all of it.
         if head.status.is_success() && matches!(step(limit, requests.ready()).await, Ok(Ok(()))) {
-            Unused::put(key, requests);
+            Unused::put(key, began, requests);
         }
         Ok(Response::from_parts(head, body))
     })
@@ -257,6 +259,7 @@ fn was_not_sent<T>(answer: &io::Result<T>) -> bool {
 mod tests {
     use futures_util::{StreamExt as _, stream};
     use http_body_util::StreamBody;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -265,15 +268,29 @@ mod tests {
     async fn a_connection_is_not_reused_when_the_peer_is_about_to_close_it()
     -> Result<(), Box<dyn std::error::Error>> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let key = (0, false, Address::of(&format!("http://{}", listener.local_addr()?))?);
-        let tls = tls::Client::default();
-        for (age, is_reused) in [(Duration::ZERO, true), (IDLE, false)] {
-            let (mut requests, driver) = Requests::connect(&key.2, (&tls).into(), (HEAD, HEAD)).await?;
-            tokio::spawn(async move { drop(driver.await) });
-            requests.ready().await?;
-            let since = Instant::now().checked_sub(age).ok_or("no such time")?;
-            UNUSED.with_borrow_mut(|unused| unused.connections.insert(key.clone(), vec![(since, requests)]));
-            assert_eq!(Unused::take(&key).is_some(), is_reused, "after {age:?}");
+        let (url, tls) = (format!("http://{}", listener.local_addr()?), tls::Client::default());
+        let key = (tls.number(), false, Address::of(&url)?);
+        let pass = async |time| {
+            tokio::time::pause();
+            tokio::time::advance(time).await;
+            tokio::time::resume();
+        };
+        // The time that the response is on its way, and the time after that.
+        let none = Duration::ZERO;
+        for (transit, rest, is_reused) in [(none, none, true), (none, IDLE, false), (IDLE, none, false)] {
+            let respond = async {
+                let (mut stream, mut head) = (listener.accept().await?.0, Vec::new());
+                while !head.ends_with(b"\r\n\r\n") {
+                    head.push(stream.read_u8().await?);
+                }
+                pass(transit).await;
+                stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await?;
+                io::Result::Ok(stream)
+            };
+            let (response, stream) = tokio::join!(send(&tls, &url, get("/"), 10 * IDLE), respond);
+            let _open = (response?, stream?);
+            pass(rest).await;
+            assert_eq!(Unused::take(&key).is_some(), is_reused, "after {transit:?} and {rest:?}");
         }
         Ok(())
     }

@@ -171,7 +171,8 @@ const LATE_AGAIN: Duration = Duration::from_millis(10);
 /// many small messages of a peer would be a fortieth of all that a cluster's members have to do under load.
 pub(crate) struct PeerStream {
     inner: Stream,
-    limit: Duration,
+    /// How long the next write may wait.
+    limit: Box<dyn Fn() -> Duration + Send + Sync>,
     /// While a write waits.
     until: Option<Pin<Box<Sleep>>>,
     /// When the system was last asked to delay acknowledgements, or since when the connection is busy.
@@ -181,9 +182,9 @@ pub(crate) struct PeerStream {
 }
 
 impl PeerStream {
-    pub(crate) fn new(inner: Stream, limit: Duration) -> PeerStream {
+    pub(crate) fn new(inner: Stream, limit: impl Fn() -> Duration + Send + Sync + 'static) -> PeerStream {
         let now = Instant::now();
-        PeerStream { inner, limit, until: None, asked: now, read: now }
+        PeerStream { inner, limit: Box::new(limit), until: None, asked: now, read: now }
     }
 
     fn write<R>(
@@ -196,8 +197,7 @@ impl PeerStream {
             self.until = None;
             return written;
         }
-        let limit = self.limit;
-        let until = self.until.get_or_insert_with(|| Box::pin(sleep(limit)));
+        let until = self.until.get_or_insert_with(|| Box::pin(sleep((self.limit)())));
         match until.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Pending => Poll::Pending,

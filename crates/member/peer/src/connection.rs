@@ -98,7 +98,7 @@ impl Requests {
         limits: (Duration, Duration),
     ) -> io::Result<(Requests, Driver)> {
         let stream = connect::dial(address, tls, limits.0).await?;
-        let stream = TokioIo::new(PeerStream::new(stream, limits.1));
+        let stream = TokioIo::new(PeerStream::new(stream, move || limits.1));
         let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;
         let secret = secret.cloned().unwrap_or_default();
         Ok((Requests { sender, address: address.clone(), secret, host: None, expected: None }, driver))

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -36,6 +36,10 @@ use crate::{Other, paths, probe, snapshot};
 
 /// How long the head of a request may take.
 pub(crate) const HEAD: Duration = Duration::from_secs(10);
+
+/// How long a write of a response may wait, unless it is a stream. This only frees the memory of an abandoned one: on a slow link
+/// a write waits for many seconds while bytes arrive, so only the receiver can tell whether the link is silent.
+const ABANDONED: Duration = Duration::from_secs(300);
 
 /// The longest posted message, in bytes. Longer ones arrive by streams, which this member has opened.
 pub(crate) const LONGEST_MESSAGE: usize = 64 << 20;
@@ -117,12 +121,18 @@ fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Send
 
 async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Sender<Other>) {
     let is_certified = stream.common_name().is_some();
-    let stream = TokioIo::new(PeerStream::new(stream, hub.settings.write_timeout));
+    let (is_stream, write_timeout) = (Arc::new(AtomicBool::new(false)), hub.settings.write_timeout);
+    let limit = {
+        let is_stream = Arc::clone(&is_stream);
+        move || if is_stream.load(Ordering::Relaxed) { write_timeout } else { ABANDONED }
+    };
+    let stream = TokioIo::new(PeerStream::new(stream, limit));
     let guest = Arc::new(Guest::default());
     let service = service_fn(move |mut request: Request<Incoming>| {
         if is_certified {
             request.extensions_mut().insert(Certified);
         }
+        is_stream.store(request.uri().path().starts_with(paths::STREAM), Ordering::Relaxed);
         let (hub, guest, other) = (Arc::clone(&hub), Arc::clone(&guest), other.clone());
         async move {
             Ok::<PeerResponse, Infallible>(match admit(&hub, &guest, request) {

@@ -39,7 +39,7 @@ pub struct Settings {
     /// A stream that is silent for this long is closed. Writers send a heartbeat three times as
     /// often.
     pub read_timeout: Duration,
-    /// A connection to a peer that reads nothing for this long is closed.
+    /// A stream or a request to a peer that reads nothing for this long is closed.
     pub write_timeout: Duration,
     /// The longest delay between two attempts to connect.
     pub retry: Duration,

@@ -1,8 +1,9 @@
 //! Peers that are down, slow, moved, disconnected, of another cluster, or removed.
 
+use std::io::{Read as _, Write as _};
 use std::time::{Duration, Instant};
 
-use crate::common::raw::{BreakableConnection, FakePeer, listen_to};
+use crate::common::raw::{BreakableConnection, FakePeer, connect, head, listen_to};
 use crate::common::{Member, Port, TIMEOUT, append, database, heartbeat, pair, snapshot, wait_until};
 use peer::Database;
 use peer::client::{self, ClientError};
@@ -258,16 +259,25 @@ fn a_slow_peer_does_not_delay_another() {
 }
 
 #[test]
-fn a_peer_that_reads_nothing_is_disconnected() {
-    let one = Member::start_with(1, |settings| settings.write_timeout = Duration::from_millis(100));
+fn a_peer_that_reads_nothing_loses_its_stream_but_not_a_response() {
+    const LONG: usize = 48 << 20;
+    let mut one = Member::start_with(1, |settings| settings.write_timeout = Duration::from_millis(100));
     let silent = FakePeer::streaming(Vec::new());
     one.peers.add(2, std::slice::from_ref(&silent.url));
+    // To the writer, a slow link looks the same.
+    let mut replica = connect(&one);
+    replica.write_all(head("GET", "/long", &[("Connection", "close".into())], 0).as_bytes()).unwrap();
+    let (_, respond) = one.other.blocking_recv().unwrap();
+    respond.send(http::Response::new(vec![1; LONG].into())).unwrap();
+    replica.peek(&mut [0]).unwrap();
     let _slow = listen_to(&one, "msgapp", 2);
     wait_until("a listener", || one.peers.status()[0].listening == 1);
     // More than the buffers of a connection hold.
     let data = vec![1; 1 << 20];
     one.peers.send((0..48).map(|at| append(1, 2, 5, at, 1, &data)).collect());
     wait_until("the stream is closed", || one.peers.status()[0].listening == 0);
+    let arrived = replica.read_to_end(&mut Vec::new()).unwrap();
+    assert!(arrived > LONG, "the response ends after {arrived} bytes");
 }
 
 #[test]
