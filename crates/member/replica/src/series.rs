@@ -83,10 +83,10 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
 
     /// Completes when the next request may be sent, and never if it is not wanted, or if the oldest must be taken first.
     pub(crate) fn room(&self, is_wanted: bool) -> impl Future<Output = ()> + use<'a, L, T, F> {
-        let (link, width, mut active) = (self.link, self.window.width() as usize, self.active.subscribe());
+        let (link, most, mut active) = (self.link, self.window.connections(), self.active.subscribe());
         let due = self.window.gap(self.flights.len()).filter(|_| is_wanted).map(|gap| self.last_sent + gap);
         async move {
-            if due.is_none() || active.wait_for(|active| *active < width).await.is_err() {
+            if due.is_none() || active.wait_for(|active| *active < most).await.is_err() {
                 pending().await
             } else if let Some(left) =
                 due.and_then(|due| due.checked_sub(link.now())).filter(|left| !left.is_zero())

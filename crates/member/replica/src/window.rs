@@ -18,6 +18,9 @@ const MIN_BYTES: usize = 32 << 10;
 const MAX_BYTES: usize = 1 << 20;
 /// Later ones ask for what arrives in this time, so that a slow link has room for reads and renewals.
 const PIECE_TIME: Duration = Duration::from_secs(2);
+/// The bytes that a link must carry in that time for each connection. If more connections share it, TCP leaves some of them
+/// silent for many seconds, as if their source was lost.
+const SHARE: usize = 128 << 10;
 
 /// What a response shows about the data that its source has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +39,8 @@ pub(crate) struct Window {
     /// The most bytes that all open requests ask for together.
     memory: usize,
     max_width: u32,
+    /// The number of connections that the link has room for.
+    shares: usize,
     round_trip: Option<Duration>,
     bytes: usize,
     backlog: Backlog,
@@ -50,6 +55,7 @@ impl Window {
         Window {
             memory,
             max_width: MAX_WIDTH,
+            shares: 1,
             round_trip: None,
             bytes: FIRST_BYTES,
             backlog: Backlog::Unknown,
@@ -71,6 +77,12 @@ impl Window {
         let round_trip = *self.round_trip.insert(self.round_trip.map_or(took, raise));
         if size > 0 {
             self.bytes = (size as f64 * PIECE_TIME.div_duration_f64(took)) as usize;
+            let used = self.connections().min(open + 1);
+            // A quick response may have been too short to show what the link carries.
+            let least = if took < PIECE_TIME / 2 { used + 1 } else { 1 };
+            self.shares = self.bytes.saturating_mul(used).div_ceil(SHARE).max(least);
+        } else if backlog == Backlog::Unknown {
+            self.shares = usize::MAX;
         }
         self.backlog = backlog;
         self.is_far_behind = backlog == Backlog::Remains && !(1..FIRST_BYTES / 2).contains(&size);
@@ -83,6 +95,11 @@ impl Window {
     }
 
     /// The number of requests that may be in flight.
+    pub(crate) fn connections(&self) -> usize {
+        self.shares.min(self.width() as usize)
+    }
+
+    /// The same on a fast link.
     pub(crate) fn width(&self) -> u32 {
         (self.round_trip.unwrap_or_default().div_duration_f32(MIN_GAP) as u32).clamp(1, self.max_width)
     }
@@ -146,6 +163,34 @@ mod tests {
             }
             let gap = window.gap(open).map(|gap| gap.as_millis());
             assert_eq!((window.width(), window.bytes() >> 10, gap), expected, "{claim}");
+        }
+    }
+
+    #[test]
+    fn a_link_gets_only_as_many_connections_as_it_has_room_for() {
+        for (mbit, expected) in [(0.1, 1), (1.0, 2), (3.0, 6), (100.0, 8)] {
+            for entry in [1_000, 1_000_000] {
+                let mut window = Window::new(11 << 20);
+                window.receive(Duration::from_millis(40), 0, Remains, 0);
+                assert_eq!(window.connections(), 1, "nothing is known about the link");
+                for _ in 0..10 {
+                    let (used, size) = (window.connections(), window.bytes().max(entry));
+                    let took = Duration::from_secs_f64(0.04 + (8 * used * size) as f64 / (mbit * 1e6));
+                    window.receive(took, size, Remains, used - 1);
+                    assert_eq!(window.connections(), expected, "{mbit} Mbit/s, entries of {entry} bytes");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn short_responses_do_not_make_a_link_look_slow() {
+        for (size, backlog) in [(100, Sent(1)), (100, Remains), (0, Unknown)] {
+            let mut window = Window::new(11 << 20);
+            for open in 0..8 {
+                window.receive(Duration::from_millis(160), size, backlog, open);
+            }
+            assert_eq!(window.connections(), 8, "{backlog:?}");
         }
     }
 
