@@ -146,7 +146,9 @@ impl CallRecord {
     fn is_wanted(&self, level: AccessLevel, details: &CallDetails, end: &CallEnd) -> bool {
         level == AccessLevel::All
             || matches!(self.caller.method, Method::Snapshot | Method::BackUp)
-            || end.error == api::Error::AuthFailed.message()
+            || [auth::Error::AuthFailed, auth::Error::NoPasswordUser]
+                .iter()
+                .any(|wrong| end.error == wrong.message())
             || match &details.operations[..] {
                 [] => self.caller.method.writes() && !details.only_read,
                 operations => operations.iter().any(KeyOperation::is_write),

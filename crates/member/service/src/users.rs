@@ -173,14 +173,15 @@ pub(crate) async fn check_password(
     let (revision, hash) = host.shared().auth.read(|store| (store.revision(), store.password_hash(user)));
     let hash = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
     let address = call.observer.as_ref().and_then(|observer| observer.address());
-    let (user, remote) = (user.to_owned(), call.remote());
-    let log = move || tracing::warn!(user, "remote-addr" = remote, "invalid authentication was requested");
+    let (name, remote) = (user.to_owned(), call.remote());
+    let log =
+        move || tracing::warn!(user = name, "remote-addr" = remote, "invalid authentication was requested");
     let is_right = host.verify_password(address, password.to_owned(), hash, log).await;
     if is_right == Err(engine::Error::TooManyRequests) {
         flow::Flow::of(host, call, b"").count_refusal(admission::Resource::Calls);
     }
     if !is_right? {
-        return Err(auth::Error::AuthFailed.into());
+        return Err(host.shared().auth.read(|store| store.refusal(user)).into());
     }
     Ok(revision)
 }

@@ -25,8 +25,8 @@ pub enum Error {
     PermissionNotGiven,
     /// The password is wrong, or the user does not exist.
     AuthFailed,
-    /// The password hash is invalid.
-    BadPasswordHash,
+    /// The user has no password. etcd reports an invalid password hash in the same way.
+    NoPasswordUser,
     /// The user's roles do not permit the request.
     PermissionDenied,
     /// The user does not have the role.
@@ -46,7 +46,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The error in etcd's table; `None` for [`Error::BadPasswordHash`] and [`Error::VerifyOnly`].
+    /// The error in etcd's table; `None` for [`Error::NoPasswordUser`] and [`Error::VerifyOnly`].
     pub fn api_error(self) -> Option<api::Error> {
         Some(match self {
             Error::RootUserNotExist => api::Error::RootUserNotExist,
@@ -66,7 +66,7 @@ impl Error {
             Error::OldRevision => api::Error::AuthOldRevision,
             Error::InvalidToken => api::Error::InvalidAuthToken,
             Error::InvalidManagement => api::Error::InvalidAuthMgmt,
-            Error::BadPasswordHash | Error::VerifyOnly => return None,
+            Error::NoPasswordUser | Error::VerifyOnly => return None,
         })
     }
 

@@ -86,7 +86,7 @@ pub fn unhashed(password: &str, hashed: &str) -> bool {
 fn stored_hash(encoded: &str) -> Result<Bytes, Error> {
     // Go's decoder ignores line ends.
     let encoded: String = encoded.chars().filter(|letter| !matches!(letter, '\r' | '\n')).collect();
-    BASE64.decode(encoded).map(Bytes::from).map_err(|_| Error::BadPasswordHash)
+    BASE64.decode(encoded).map(Bytes::from).map_err(|_| Error::NoPasswordUser)
 }
 
 fn has_no_password(user: &User) -> bool {
@@ -152,7 +152,7 @@ impl Store {
     // Users.
 
     /// # Errors
-    /// [`Error::UserEmpty`], [`Error::UserAlreadyExist`], [`Error::BadPasswordHash`].
+    /// [`Error::UserEmpty`], [`Error::UserAlreadyExist`], [`Error::NoPasswordUser`].
     pub fn add_user(&mut self, request: &AuthUserAddRequest) -> Result<(), Error> {
         if request.name.is_empty() {
             return Err(Error::UserEmpty);
@@ -184,7 +184,7 @@ impl Store {
     }
 
     /// # Errors
-    /// [`Error::UserNotFound`], [`Error::BadPasswordHash`].
+    /// [`Error::UserNotFound`], [`Error::NoPasswordUser`].
     pub fn change_password(&mut self, request: &AuthUserChangePasswordRequest) -> Result<(), Error> {
         let user = self.users.get(&request.name).ok_or(Error::UserNotFound)?;
         let password =
@@ -259,6 +259,15 @@ impl Store {
     /// The hash of a user's password; `None` if the user does not exist or has no password.
     pub fn password_hash(&self, name: &str) -> Option<Bytes> {
         self.users.get(name).filter(|user| !has_no_password(user)).map(|user| user.password.clone())
+    }
+
+    /// The error of a login with a password that does not match.
+    pub fn refusal(&self, name: &str) -> Error {
+        if self.users.get(name).is_some_and(has_no_password) {
+            Error::NoPasswordUser
+        } else {
+            Error::AuthFailed
+        }
     }
 
     // Roles.

@@ -76,4 +76,6 @@ fn only_a_user_with_a_password_has_a_hash() {
     assert_eq!(store.password_hash("ann").unwrap(), "hash");
     assert_eq!(["bob", "unknown"].map(|name| store.password_hash(name)), [None, None]);
     assert_eq!(Vec::from_iter(store.password_hashes()), [b"hash"]);
+    let refusals = [Error::AuthFailed, Error::NoPasswordUser, Error::AuthFailed];
+    assert_eq!(["ann", "bob", "unknown"].map(|name| store.refusal(name)), refusals);
 }
