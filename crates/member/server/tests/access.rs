@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{MemberSetup, RunningMember, find, put, start_cluster_with, stop_all, wait_until};
+use crate::support::{
+    MemberSetup, RunningMember, find, put, ready, start_cluster_with, stop_all, wait_until,
+};
 use api::Method;
 use api::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
@@ -11,7 +13,7 @@ use api::etcdserverpb::{
 };
 use apply::Rejection;
 use auth::{Caller, Error};
-use server::{Config, Member};
+use server::{ClusterState, Config, Member, RootPassword};
 use service::access::{authenticate, await_token};
 use service::consensus::{Outcome, ProposalMode, propose};
 use service::{Call, Credentials, users};
@@ -60,7 +62,7 @@ fn a_token_identifies_the_user_that_logged_in() {
         let shown = token(&member, "ann", "annpw").await.unwrap();
         let revision = member.auth().revision();
         assert_eq!(authenticate(&*member, &shown), Ok(Caller { user: "ann".into(), revision }));
-        // An unknown user, and one without a password, get the same error as a wrong password.
+        // An unknown user, and an empty password, get the same error as a wrong password.
         for (name, password) in [("ann", "rootpw"), ("nobody", "annpw"), ("", ""), ("ann", "")] {
             assert_eq!(token(&member, name, password).await, Err(Error::AuthFailed.into()), "{name}");
         }
@@ -147,5 +149,42 @@ fn a_token_is_valid_at_every_member() {
         });
         assert_eq!(caller.unwrap().user, "ann", "of member {at}");
     }
+    stop_all(members);
+}
+
+#[test]
+fn a_password_locks_a_cluster_with_data_only_through_a_founder() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_cluster_with(directory.path(), &["a"], config);
+    members[0].put("k", "1").unwrap();
+    let (added, listener) = MemberSetup::new(directory.path(), "b");
+    let url = added.url.clone();
+    members[0]
+        .run(move |member| async move { duties::membership::add(&*member, &[url], true).await })
+        .unwrap();
+    let cluster = [members[0].setup.clone(), added.clone()];
+    let start = |setup: &MemberSetup, listener| {
+        let root_password = RootPassword::new("rootpw", false, true).ok();
+        let settings =
+            Config { cluster_state: ClusterState::Existing, root_password, ..setup.config(&cluster) };
+        RunningMember::start(setup, listener, config(settings)).unwrap()
+    };
+    let is_locked = |running: &RunningMember| {
+        running.run(async |member: Arc<Member>| {
+            member.ready().await;
+            assert_eq!(server::password_advice(&member).is_none(), member.auth().is_enabled());
+            member.auth().is_enabled()
+        })
+    };
+    let joined = start(&added, listener);
+    assert!(!is_locked(&joined));
+    joined.stop();
+    let restarted = start(&added, added.listen());
+    assert!(!is_locked(&restarted));
+    restarted.stop();
+    let founder = members.remove(0).stop();
+    members.push(start(&founder, founder.listen()));
+    ready(&members);
+    assert!(is_locked(&members[0]));
     stop_all(members);
 }

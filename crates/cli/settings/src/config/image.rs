@@ -90,7 +90,9 @@ impl<'a> Container<'a> {
         // A variable that has had no effect must not lock out the clients of a cluster, also not through a new member.
         let has_port = source == Source::File || given.has("listen-client-urls");
         let opens_port = !has_port && !self.ran_etcd;
-        let password = if self.runs_etcd { None } else { self.password(data_dir, opens_port)? };
+        let may_join =
+            given.has("join") || given.has("replica-of") || given.text("initial-cluster-state") == "existing";
+        let password = if self.runs_etcd { None } else { self.password(data_dir, opens_port, may_join)? };
         if self.ignores_password() {
             notes.push(Note::new(
                 Level::Warn,
@@ -135,8 +137,13 @@ impl<'a> Container<'a> {
         ))
     }
 
-    /// A password that opens the client port must also protect it.
-    fn password(&self, data_dir: &Path, opens_port: bool) -> Result<Option<RootPassword>, String> {
+    /// A password that opens the client port of a founder must also protect it.
+    fn password(
+        &self,
+        data_dir: &Path,
+        opens_port: bool,
+        may_join: bool,
+    ) -> Result<Option<RootPassword>, String> {
         let password = match self.variable(PASSWORD_FILE) {
             Some(path) => {
                 let bytes = (self.system.read)(Path::new(path))
@@ -150,7 +157,7 @@ impl<'a> Container<'a> {
         // Any other directory may be that of etcd's image, which ignores the variable.
         let is_known = [places::CAIRN, places::BITNAMI_DATA].iter().any(|dir| data_dir.starts_with(dir));
         wanted
-            .map(|text| RootPassword::new(text, (!is_known || self.ran_etcd) && !opens_port))
+            .map(|text| RootPassword::new(text, (!is_known || self.ran_etcd) && !opens_port, may_join))
             .transpose()
             .map_err(|why| format!("{PASSWORD}: {why}"))
     }
@@ -297,13 +304,14 @@ mod tests {
                 "hunter2",
                 "localhost",
             ),
+            ("ETCD_ROOT_PASSWORD=hunter2 ETCD_INITIAL_CLUSTER_STATE=existing cairn", "hunter2", "0.0.0.0"),
             ("ETCD_ROOT_PASSWORD=hunter2 etcd", "", "localhost"),
             ("ETCD_ROOT_PASSWORD=hunter2 /bin/etcd +/default.etcd/member", "", "localhost"),
         ] {
             let (config, log) = in_image(words);
             assert_eq!(
                 config.member.root_password,
-                RootPassword::new(password, host != "0.0.0.0").ok(),
+                RootPassword::new(password, host != "0.0.0.0", words.contains("existing")).ok(),
                 "{words}"
             );
             assert_eq!(config.listen_client_urls[0].host, host, "{words}");

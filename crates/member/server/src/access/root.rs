@@ -6,6 +6,7 @@ use std::sync::Once;
 use api::Method;
 use api::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use apply::Rejection;
+use duties::membership::ids::member_id;
 use duties::waits::{self, Work};
 use service::{Call, Credentials, Error, users};
 
@@ -18,16 +19,26 @@ pub struct RootPassword {
     text: String,
     /// It has no effect on a cluster that has been written to, whose clients may have no password.
     is_for_new_cluster: bool,
+    /// The settings let this process join a running cluster.
+    may_join: bool,
 }
 
 impl RootPassword {
     /// # Errors
     /// It is empty, or too long for bcrypt.
-    pub fn new(password: &str, is_for_new_cluster: bool) -> Result<Self, String> {
+    pub fn new(password: &str, is_for_new_cluster: bool, may_join: bool) -> Result<Self, String> {
         match password.len() {
-            1..=LONGEST => Ok(Self { text: password.to_owned(), is_for_new_cluster }),
+            1..=LONGEST => Ok(Self { text: password.to_owned(), is_for_new_cluster, may_join }),
             _ => Err(format!("a password needs 1 to {LONGEST} bytes")),
         }
+    }
+
+    /// A process that has joined a cluster does not decide who may use it. A founder has the ID that its peer URLs and its token give.
+    fn spares_data(&self, member: &Member) -> bool {
+        let is_founder =
+            |own: &apply::Member| own.id == member_id(&own.peer_urls, &member.config().cluster_token);
+        self.is_for_new_cluster
+            || self.may_join && !member.cluster().members.get(&member.id()).is_some_and(is_founder)
     }
 }
 
@@ -41,7 +52,7 @@ impl fmt::Debug for RootPassword {
 /// across restarts, since it accepts no client before.
 pub fn password_advice(member: &Member) -> Option<&'static str> {
     let password = member.config().root_password.as_ref()?;
-    (password.is_for_new_cluster && member.store().current_revision() > 1 && !member.auth().is_enabled()).then_some(
+    (password.spares_data(member) && member.store().current_revision() > 1 && !member.auth().is_enabled()).then_some(
         "ETCD_ROOT_PASSWORD has no effect, because the cluster already has data, so clients need no password. Run \
          `cairn auth enable`, or remove the variable.",
     )
@@ -49,7 +60,7 @@ pub fn password_advice(member: &Member) -> Option<&'static str> {
 
 /// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all members may do this at once.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
-    if password.is_for_new_cluster && !member.auth().is_enabled() && password_advice(member).is_none() {
+    if password.spares_data(member) && !member.auth().is_enabled() && password_advice(member).is_none() {
         // Until then, a new member may lack the cluster's data.
         member.published().await;
     }
