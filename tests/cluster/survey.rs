@@ -1,9 +1,16 @@
 //! What the commands that survey a cluster find in real processes. The model is in `ctl`.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
+use api::cairnpb::MembersRequest;
+use api::cairnpb::inspect_client::InspectClient;
+use testkit::Distance;
+use tests::support::retry;
 use tests::{Cluster, Plan, Server, System, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tonic::transport::Channel;
 
 use crate::commands::{put, run, twin_of};
 use crate::tls::certificates;
@@ -53,7 +60,7 @@ async fn a_distant_member_that_responds_to_its_peers_is_not_silent() -> Result<(
             let address = address.clone();
             tokio::spawn(async move {
                 // The handshakes of a long link.
-                tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+                tokio::time::sleep(Duration::from_secs(2)).await;
                 tokio::io::copy_bidirectional(&mut near, &mut TcpStream::connect(address).await?).await
             });
         }
@@ -64,6 +71,23 @@ async fn a_distant_member_that_responds_to_its_peers_is_not_silent() -> Result<(
     says("ctl member list", &cluster.endpoints(&[0]), 0, &distant).await?;
     says("top --once", &cluster.endpoints(&[0]), 0, "").await?;
     says("top --once", &[cluster.endpoint(0), distant], 0, "").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_waits_for_the_round_trips_to_a_distant_peer() -> Result<()> {
+    // The link has no handshakes, so one round trip stands for all those of a new connection.
+    let round_trips = [0, 0, 1_100].map(Duration::from_millis).to_vec();
+    let links = Some(Distance { round_trips, bits_per_second: None });
+    let plan = Plan { links, ..plan(System::Cairn, 3) }.flags(&["--election-timeout=1000"]);
+    let cluster = Cluster::start(plan).await?;
+    let mut client = InspectClient::new(Channel::from_shared(cluster.endpoint(0))?.connect().await?);
+    retry("all members have reported", async || {
+        let reports = client.members(MembersRequest {}).await?.into_inner().members;
+        let errors = Vec::from_iter(reports.into_iter().map(|report| report.error));
+        ensure!(errors == ["", "", ""], "{errors:?}");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -26,6 +26,9 @@ const TOP: u8 = 2;
 /// Each member contributes at least so many rows to the sum.
 const ROWS_PER_MEMBER: u32 = 1_000;
 
+/// Those of a report on a new connection, with TCP's and TLS's handshakes and the proof of the cluster secret.
+const ROUND_TRIPS: u32 = 6;
+
 /// Makes the member respond to the requests of this module.
 pub(crate) fn report_to_peers(member: &Member, observers: Arc<Observers>) {
     member.reports.register(move |member, request| match request.split_first()? {
@@ -41,13 +44,13 @@ pub(crate) fn report_to_peers(member: &Member, observers: Arc<Observers>) {
 /// How long a call waits for other members, before it responds without them.
 pub(super) fn peer_timeout(member: &Member, call: &Call) -> Duration {
     let left = call.deadline.map(|deadline| deadline.saturating_sub(member.now()));
-    timeout_within(member.config().duties.election_timeout, left)
+    let longest = member.cluster().members.keys().filter_map(|id| member.peers().round_trip(*id)).max();
+    timeout_within(member.config().duties.election_timeout + ROUND_TRIPS * longest.unwrap_or_default(), left)
 }
 
-/// An election timeout lasts several round trips, enough for a new connection with TLS. Half of the caller's time is left for the
-/// response. A busy peer gets a second in any case.
-fn timeout_within(election_timeout: Duration, left: Option<Duration>) -> Duration {
-    election_timeout.min(left.unwrap_or(Duration::MAX) / 2).max(Duration::from_secs(1))
+/// Half of the caller's time is left for the response. A busy peer gets a second in any case.
+fn timeout_within(wanted: Duration, left: Option<Duration>) -> Duration {
+    wanted.min(left.unwrap_or(Duration::MAX) / 2).max(Duration::from_secs(1))
 }
 
 async fn fetch<R: Message + Default>(
