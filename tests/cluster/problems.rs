@@ -75,6 +75,9 @@ async fn the_usual_commands_run_as_they_are_printed_and_stop_no_writes() -> Resu
 async fn a_cluster_that_is_down_returns_when_its_members_are_started() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     cluster.client(&[0]).await?.put("key", "value", None).await?;
+    let mistaken =
+        run(&format!("cairn status --endpoints {}", cluster.endpoint(0).replace("http:", "https:")))?;
+    ensure!(mistaken.code == 2 && !mistaken.err.contains("no member runs"), "{}", mistaken.err);
     cluster.indexes().try_for_each(|index| cluster.kill(index))?;
     // No process is left to report it. `scripts/test/alerts` raises its alert.
     let down = run(&format!("cairn status --endpoints {} --command-timeout 1s", cluster.endpoint(0)))?;

@@ -1,6 +1,7 @@
 //! Diagnoses an endpoint in one line that names the fix. etcdctl otherwise prints Go's messages, which scripts may parse.
 
 use std::io::{self, ErrorKind};
+use std::time::Duration;
 
 use tls::Stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -29,6 +30,11 @@ pub async fn explain(settings: &Settings, endpoint: &str) -> Option<String> {
             settings.dial_timeout
         )),
     }
+}
+
+/// Whether an endpoint accepts a connection in this time.
+pub async fn is_listening(endpoint: &str, limit: Duration) -> bool {
+    matches!(timeout(limit, Endpoint::parse(endpoint).dial(None)).await, Ok(Ok(_)))
 }
 
 /// The mistake in the TLS settings that breaks each connection to an endpoint, if there is one. A retry cannot help then.

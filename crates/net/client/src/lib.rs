@@ -47,7 +47,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use endpoint::Endpoint;
-pub use explain::explain;
+pub use explain::{explain, is_listening};
 use pool::{Picked, Pool};
 pub use raw::Raw;
 pub use settings::{FailedAttempt, Settings};

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use api::UnaryRequest;
 use api::etcdserverpb::{ResponseHeader, StatusRequest};
+use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -101,7 +102,8 @@ impl Cluster {
     /// Connects to the anchor of a survey. Endpoints of a second cluster are left to the caller.
     pub(crate) async fn survey(call: &mut Call) -> Result<(Cluster, Survey), Failure> {
         let find = async |surveyor: &Surveyor, wanted| {
-            let survey = surveyor.survey().await?;
+            let survey =
+                surveyor.survey().or_else(async |failure| Err(surveyor.advised(failure).await)).await?;
             check_identities(&[(survey.anchor.endpoint.clone(), survey.anchor.header())], wanted)?;
             Ok((survey.anchor.clone(), survey))
         };

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use api::cairnpb::MemberReport;
 use api::etcdserverpb::AuthenticateRequest;
+use api::problems::Kind;
 use client::FailedAttempt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -94,6 +95,17 @@ impl Surveyor {
         let confirmed = gather(confirming, |result| *result == Ok(true), |took| GRACE + 3 * took).await;
         confirmed.into_iter().flatten().try_for_each(|result| result.map(drop))?;
         self.complete(opened, None).await
+    }
+
+    /// Adds the next step to the failure of a survey, if nothing listens at the named endpoints. No process is left to report that.
+    pub(crate) async fn advised(&self, mut failure: Failure) -> Failure {
+        let dials = self.settings.endpoints.iter().map(|address| client::is_listening(address, GRACE));
+        if let Some(why) = &mut failure.message
+            && !join_all(dials).await.contains(&true)
+        {
+            *why += &format!("\nIf no member runs: {}", Kind::ClusterDown.next_step());
+        }
+        failure
     }
 
     /// Surveys without a request that needs a quorum, from the given anchor if there is one.

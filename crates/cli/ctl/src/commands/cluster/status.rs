@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use api::cairnpb::{Backup, Cause, KeptHistory, OverviewResponse, Problem};
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use api::problems::Kind;
 use api::problems::Severity;
 use go::json_string;
 use when::Time;
@@ -14,7 +13,7 @@ use super::problems::{answers, encryption, leader};
 use super::replicas::Tree;
 use super::{standbys, tenant};
 use crate::base::command::Call;
-use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
+use crate::base::failure::{ERROR, Failure};
 use crate::base::output::{self, Format, text};
 use crate::base::sheet::{self, Sheet};
 use crate::base::terminal;
@@ -27,7 +26,7 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!("status accepts only flags, not {word:?}")));
     }
-    let (cluster, survey) = Cluster::survey(&mut call).await.map_err(with_next_step)?;
+    let (cluster, survey) = Cluster::survey(&mut call).await?;
     if matches!(cluster.output.format, Format::Fields | Format::Protobuf) {
         return Err(sheet::unsupported());
     }
@@ -80,17 +79,6 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     }
     survey.require_one_cluster()?;
     outage.map_or(Ok(()), |why| Err(Failure::new(ERROR, format!("the cluster cannot serve: {why}"))))
-}
-
-/// No process is left to report that the cluster is down.
-fn with_next_step(failure: Failure) -> Failure {
-    let step = Kind::ClusterDown.next_step();
-    match &failure.message {
-        Some(why) if failure.code == BAD_CONNECTION => {
-            Failure::new(BAD_CONNECTION, format!("{why}\nIf no member runs: {step}"))
-        }
-        _ => failure,
-    }
 }
 
 /// A line with the members of the cluster that a replica follows. After a move they are not those that the operator knows.
