@@ -61,6 +61,15 @@ fn a_forgotten_flag_keeps_the_members_and_their_writes() {
 }
 
 #[test]
+fn an_addition_that_has_cost_the_quorum_is_forced_away_at_once() {
+    let ([a], running) = grown("");
+    let added = a.cairn(&format!("member add b --peer-urls={}", Machine::new("b").member.advertised()));
+    assert!(added.contains("added to cluster"), "{added}");
+    drop(running);
+    assert_forces_at_once(&a, FORCED);
+}
+
+#[test]
 fn members_that_all_have_the_flag_find_each_other() {
     let (machines, running) = grown::<2>("--force-new-cluster");
     drop(running);

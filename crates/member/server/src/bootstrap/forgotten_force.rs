@@ -114,7 +114,7 @@ async fn await_response(tls: &tls::Client, url: &str, cluster_id: u64, waiting: 
     }
 }
 
-/// The cluster after the last entry of the WAL, with the peer URLs of this member and of all others.
+/// The cluster after the last entry of the WAL, with the peer URLs of this member and of the others that may run.
 struct Stored {
     cluster_id: u64,
     own: Vec<String>,
@@ -138,6 +138,15 @@ impl Stored {
             }
         }
         let own = urls.remove(&stored.id).unwrap_or_default();
+        // An only peer that has never started has no writes. Its addition has cost the quorum, and forcing again is the remedy.
+        let publishes =
+            |entry: &raft::Entry| api::raft_request::decode(&*entry.data).ok()?.cluster_member_attr_set;
+        if let [&id] = Vec::from_iter(urls.keys())[..]
+            && !cluster.members.get(&id).is_some_and(apply::Member::has_started)
+            && !stored.log.entries.iter().filter_map(publishes).any(|set| set.member_id == id)
+        {
+            urls.clear();
+        }
         let others =
             urls.into_values().flatten().filter(|url| !config.duties.peer_urls.contains(url)).collect();
         Ok(Stored { cluster_id: stored.cluster_id, own, others })
