@@ -173,7 +173,8 @@ fn line(entry: &AccessEntry<'_>, operations: &[KeyOperation], now: SystemTime) -
                 object.operation(operation, entry.revision);
                 object.end()
             };
-            line.raw("ops", format_args!("[{}]", several.iter().map(object).collect::<Vec<_>>().join(",")));
+            let name = if several[0].kind == OperationKind::Named { "keys" } else { "ops" };
+            line.raw(name, format_args!("[{}]", several.iter().map(object).collect::<Vec<_>>().join(",")));
         }
     }
     if entry.lease != 0 {
@@ -378,6 +379,13 @@ mod tests {
         let line: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(line["ops"][0]["key-base64"], "/wA=");
         assert_eq!(line["ops"][1]["key"].as_str().unwrap().chars().count(), KEY_BYTES + 1);
+    }
+
+    #[test]
+    fn keys_that_a_request_only_names_are_no_operations() {
+        let operations = ["a", "b"].map(|key| KeyOperation::on(OperationKind::Named, key.into()));
+        let line = written(&AccessEntry { operations: &operations, ..AccessEntry::default() }).remove(0);
+        assert!(line.contains(r#""keys":[{"key":"a"},{"key":"b"}]"#) && !line.contains("ops"), "{line}");
     }
 
     fn writer(path: &Path) -> Writer {
