@@ -158,7 +158,7 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         let why = reason(error);
         Failure::new(
             ERROR,
-            format!("the tenant is set, but not its user's role: {why}; run the command again"),
+            format!("the tenant is set, but not its user's role: {why}; run the command again, with --user"),
         )
     })?;
     if write_rate.is_some_and(|rate| rate > 0) && tenant.write_rate == 0 {
