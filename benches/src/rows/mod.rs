@@ -167,7 +167,7 @@ const HASH: Row =
 const FLOOR: Row = Row { starts_server: true, cairn_only: true, long: true, ..CLUSTER };
 
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 89] = [
+pub(crate) static ROWS: [Row; 90] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
@@ -334,6 +334,15 @@ pub(crate) static ROWS: [Row; 89] = [
         long: true,
         targets: &[Target { metric: Metric::Idle, bound: Bound::TimesAtMost(0.5) }],
         run: members::idle,
+        ..PLAIN
+    },
+    Row {
+        name: "small-cluster",
+        title: "compare-and-put of 256 bytes, 5/s for ten minutes, with a compaction",
+        members: Members::Several,
+        long: true,
+        targets: &[Target { metric: Metric::Cpu, bound: Bound::TimesAtMost(0.5) }],
+        run: updates::small_cluster,
         ..PLAIN
     },
     Row {

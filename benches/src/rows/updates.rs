@@ -14,11 +14,11 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::kv::{offered, update};
-use super::subject::{Settings, Subject};
+use super::subject::{Settings, Subject, compact, revision};
 use crate::engine::{Plan, Run, Shard, Usage, measure};
 use crate::keys::{key, prefix_end, value};
 use crate::load::{Timed, connect, offer};
-use crate::metric::Sample;
+use crate::metric::{Metric, Sample};
 
 /// The size of a pod.
 pub(super) const POD: usize = 10_000;
@@ -30,6 +30,23 @@ const CONNECTIONS: usize = 6;
 
 pub(super) fn at_rate(subject: &mut Subject<'_>, settings: &Settings, rate: f64) -> Result<Sample> {
     Updates::prepare(subject, rate, POD)?.alone(subject, settings)
+}
+
+/// Five small updates per second for ten minutes, with a compaction after five.
+pub(super) fn small_cluster(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
+    let (half, address) = (Duration::from_secs(settings.sized(300)), subject.address());
+    let ((), usage, calls) = Updates::prepare(subject, 5.0, 256)?.beside(subject, || {
+        std::thread::sleep(half);
+        compact(address, revision(address)?)?;
+        std::thread::sleep(half);
+        Ok(())
+    })?;
+    let mut sample = Sample::default();
+    sample.set(Metric::Throughput, calls.len() as f64 / usage.seconds);
+    sample.set(Metric::Cpu, usage.cpu);
+    sample.set(Metric::WrittenEach, usage.written.map(|written| written as f64 / calls.len() as f64));
+    sample.set(Metric::PeakRss, subject.probe.peak_rss().map(|bytes| bytes as f64));
+    Ok(sample)
 }
 
 /// Compare-and-puts of random keys. One thread sends them, so that they are evenly spaced.
