@@ -15,9 +15,9 @@ CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / "
 
 # All minutes are those of two cores of a 2 GHz Xeon, with the tools installed. `selftest` enforces these budgets, so a new
 # step takes its minutes from another, or goes into the rotation. That of a push holds for a change of any one file.
-PUSH_BUDGET, CI_BUDGET, RELEASE_BUDGET = 15, 45, 105
+PUSH_BUDGET, CI_BUDGET, RELEASE_BUDGET = 15, 40, 105
 # What .ci/run spends before its suites, on lints, builds and `cargo test`: if all is built, and in a fresh clone.
-WARM_MINUTES, COLD_MINUTES = 5, 37
+WARM_MINUTES, COLD_MINUTES = 5, 35
 
 
 @dataclasses.dataclass(frozen=True)
