@@ -139,6 +139,8 @@ def archives(site: Site) -> None:
         first.run("sed -i '/^Group=/a Environment=OWN=1' /etc/systemd/system/cairn.service")
         cluster.refuse("would replace your edits", f"{folder} --package cairn-*.tar.gz")
         first.run("sed -i /OWN=/d /etc/systemd/system/cairn.service")
+        # As if the unit itself had made the directories writable.
+        first.run("rm /etc/systemd/system/cairn.service.d/apply.conf")
         assert "UNAVAILABLE" in cluster.apply(f"{folder} --package cairn-*.tar.gz")
     first.run(f"cmp /proc/$(systemctl show -P MainPID cairn)/exe {site.packages}/unpacked/usr/bin/cairn")
 

@@ -70,7 +70,9 @@ impl Site<'_> {
             let places = directories(&variables).into_iter().filter(|dir| is_stopped && dir.starts_with('/'));
             calls.extend(places.map(|dir| vec!["provide", dir]));
             calls.extend(share(&variables).map(|path| vec!["provide_share", path]));
+            // An archive replaces the unit, to which an operator may have added the places.
             let has_new_places = !machine.is_in_use()
+                || package.is_some_and(|one| !one.is_debian)
                 || is_stopped && writable.contains("ReadWritePaths")
                 || share(&variables) != share(&machine.current());
             calls.extend((has_new_places && !writable.is_empty()).then(|| vec!["allow", &writable]));
