@@ -80,7 +80,8 @@ impl Window {
             let used = self.connections().min(open + 1);
             // A quick response may have been too short to show what the link carries.
             let least = if took < PIECE_TIME / 2 { used + 1 } else { 1 };
-            self.shares = self.bytes.saturating_mul(used).div_ceil(SHARE).max(least);
+            // One more, since on a long or lossy link each connection is slow by itself.
+            self.shares = (self.bytes.saturating_mul(used).div_ceil(SHARE) + 1).max(least);
         } else if backlog == Backlog::Unknown {
             self.shares = usize::MAX;
         }
@@ -168,7 +169,7 @@ mod tests {
 
     #[test]
     fn a_link_gets_only_as_many_connections_as_it_has_room_for() {
-        for (mbit, expected) in [(0.1, 1), (1.0, 2), (3.0, 6), (100.0, 8)] {
+        for (mbit, expected) in [(0.1, 2), (1.0, 3), (3.0, 7), (100.0, 8)] {
             for entry in [1_000, 1_000_000] {
                 let mut window = Window::new(11 << 20);
                 window.receive(Duration::from_millis(40), 0, Remains, 0);
@@ -180,6 +181,17 @@ mod tests {
                     assert_eq!(window.connections(), expected, "{mbit} Mbit/s, entries of {entry} bytes");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn connections_that_are_slow_by_themselves_get_company() {
+        for (bytes_per_second, expected) in [(40_000, 3), (60_000, 8)] {
+            let mut window = Window::new(11 << 20);
+            for _ in 0..10 {
+                window.receive(PIECE_TIME, 2 * bytes_per_second, Remains, window.connections() - 1);
+            }
+            assert_eq!(window.connections(), expected, "{bytes_per_second} bytes per second");
         }
     }
 
