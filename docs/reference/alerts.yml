@@ -140,7 +140,7 @@ groups:
     expr: max by (job) (cairn_problem{name="PasswordIgnored"}) == 1
     for: 5m
     labels: { severity: error }
-    annotations: { summary: "`ETCD_ROOT_PASSWORD` is set, but clients need no password.", description: "Run `cairn auth enable`, or remove the variable." }
+    annotations: { summary: "`ETCD_ROOT_PASSWORD` is set, but clients need no password.", description: "Run `cairn user add root` and `cairn auth enable`, or remove the variable." }
   - alert: CairnRevocationsDiffer
     expr: cairn_tls_revoked_certificates < on (job) group_left max by (job) (cairn_tls_revoked_certificates)
     for: 15m

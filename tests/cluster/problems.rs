@@ -225,5 +225,10 @@ async fn a_container_reports_a_missing_volume_and_an_ignored_password() -> Resul
         (flags.into(), variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into())
     })?;
     wait_for_problem(&server.endpoint(), "NoVolume", true).await?;
-    wait_for_problem(&server.endpoint(), "PasswordIgnored", true).await
+    wait_for_problem(&server.endpoint(), "PasswordIgnored", true).await?;
+    for step in Kind::PasswordIgnored.next_step().split('`').skip(1).step_by(2) {
+        let password = if step.contains("user add") { "--new-user-password=word" } else { "" };
+        run(&format!("{step} {password} --endpoints {}", server.endpoint()))?.ok()?;
+    }
+    wait_for_problem(&server.endpoint(), "PasswordIgnored", false).await
 }

@@ -79,7 +79,7 @@ problems! {
     CertificateExpires: Error, "cairn check cluster", "Replace the files in time (`cairn init`, then `cairn apply`): members read new ones without a restart.";
     CertificateReloadFails: Error, "journalctl -u cairn -n 100", "Correct the file before the next restart.";
     SecretDiffers: Error, "cairn status", "Give all members the same cluster secret (`cairn apply`).";
-    PasswordIgnored: Error, "cairn auth status", "Run `cairn auth enable`, or remove the variable.";
+    PasswordIgnored: Error, "cairn auth status", "Run `cairn user add root` and `cairn auth enable`, or remove the variable.";
     RevocationsDiffer: Warning, "cairn status", "Give all members and replicas the same revocation lists (`cairn apply`).";
     AuthenticationOff: Warning, "cairn user list", "Run `cairn auth enable`, or delete the users.";
     TaskBlocked: Error, "journalctl -u cairn -n 100", "Take the step that `cairn status` names.";

@@ -54,7 +54,7 @@ pub fn password_advice(member: &Member) -> Option<&'static str> {
     let password = member.config().root_password.as_ref()?;
     (password.spares_data(member) && member.store().current_revision() > 1 && !member.auth().is_enabled()).then_some(
         "ETCD_ROOT_PASSWORD has no effect, because the cluster already has data, so clients need no password. Run \
-         `cairn auth enable`, or remove the variable.",
+         `cairn user add root` and `cairn auth enable`, or remove the variable.",
     )
 }
 
