@@ -82,7 +82,7 @@ mod watching;
 pub use crate::empty_machine::EmptyMachine;
 pub use crate::joining::{InitialCluster, JoinConfig, Joined, answer_probes, find_cluster};
 pub use crate::moments::revision_at;
-pub use access::root::{RootPassword, password_advice};
+pub use access::root::{RootPassword, is_port_unprotected, password_advice};
 pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED};
 pub use authors::{Authors, LeaseEnd, Writer};
 pub use backend::Closing;

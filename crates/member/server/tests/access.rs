@@ -164,7 +164,8 @@ fn a_password_locks_a_cluster_with_data_only_through_a_founder() {
         .unwrap();
     let cluster = [members[0].setup.clone(), added.clone()];
     let start = |setup: &MemberSetup, listener| {
-        let root_password = RootPassword::new("rootpw", false, true).ok();
+        let mut root_password = RootPassword::new("rootpw", false, true).ok();
+        root_password.as_mut().unwrap().opens_port = true;
         let settings =
             Config { cluster_state: ClusterState::Existing, root_password, ..setup.config(&cluster) };
         RunningMember::start(setup, listener, config(settings)).unwrap()
@@ -172,6 +173,7 @@ fn a_password_locks_a_cluster_with_data_only_through_a_founder() {
     let is_locked = |running: &RunningMember| {
         running.run(async |member: Arc<Member>| {
             member.ready().await;
+            assert_eq!(server::is_port_unprotected(&member), !member.auth().is_enabled());
             assert_eq!(server::password_advice(&member).is_none(), member.auth().is_enabled());
             member.auth().is_enabled()
         })

@@ -120,7 +120,7 @@ impl MemberPorts {
         tokio::spawn(self.0.answer.services().clone().monitor_replica());
         for listener in listeners.metrics {
             let answer = self.0.answer.for_monitoring();
-            self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer });
+            self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer }, |_| false);
         }
         tokio::spawn(self.clone().accept_clients(dealer, listeners.client, listeners.http));
         let stop = async {
@@ -147,7 +147,11 @@ impl MemberPorts {
         let client = client.into_iter().map(|listener| (listener, protocols));
         let http = http.into_iter().map(|listener| (listener, Protocols::Http));
         for (listener, protocols) in client.chain(http) {
-            self.accept(&dealer, Port { listener, protocols, answer: self.0.answer.clone() });
+            self.accept(
+                &dealer,
+                Port { listener, protocols, answer: self.0.answer.clone() },
+                server::is_port_unprotected,
+            );
         }
         // Without a leader the member becomes ready after a while all the same, and answers with errors.
         tokio::select! {
@@ -158,9 +162,17 @@ impl MemberPorts {
     }
 
     /// Accepts the connections of a port until the member stops.
-    fn accept(&self, dealer: &Dealer<MemberAnswer>, port: Port<MemberAnswer>) {
+    fn accept(
+        &self,
+        dealer: &Dealer<MemberAnswer>,
+        port: Port<MemberAnswer>,
+        is_local_only: fn(&Member) -> bool,
+    ) {
         let (dealer, member) = (dealer.clone(), Arc::clone(&self.0.member));
-        tokio::spawn(async move { dealer.accept(port, server::ports_closing(&member)).await });
+        tokio::spawn(async move {
+            let wanted = |connection: &tls::Incoming| connection.is_local() || !is_local_only(&member);
+            dealer.accept_if(port, server::ports_closing(&member), wanted).await;
+        });
     }
 }
 

@@ -63,13 +63,27 @@ pub fn queue<A>() -> (Dealer<A>, Queue<A>) {
 impl<A: RequestHandler> Dealer<A> {
     /// Accepts the connections of a port until `stopping`.
     pub async fn accept(self, port: Port<A>, stopping: impl Future<Output = ()>) {
+        self.accept_if(port, stopping, |_| true).await;
+    }
+
+    /// The same, but closes the connections that are not `wanted`.
+    pub async fn accept_if(
+        self,
+        port: Port<A>,
+        stopping: impl Future<Output = ()>,
+        wanted: impl Fn(&tls::Incoming) -> bool,
+    ) {
         let Port { listener, protocols, answer } = port;
         let listener = match listener.listen() {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot accept connections"),
         };
         // The queue is gone if the process stops.
-        let deal = |connection| drop(self.0.send(Accepted { connection, protocols, answer: answer.clone() }));
+        let deal = |connection| {
+            if wanted(&connection) {
+                drop(self.0.send(Accepted { connection, protocols, answer: answer.clone() }));
+            }
+        };
         listener.accept_each(stopping, deal).await;
     }
 }

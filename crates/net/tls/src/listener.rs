@@ -233,6 +233,11 @@ enum StdStream {
 }
 
 impl Incoming {
+    /// Whether it comes over loopback or a Unix socket.
+    pub fn is_local(&self) -> bool {
+        !matches!(&self.stream, StdStream::Tcp(_, remote) if !remote.ip().to_canonical().is_loopback())
+    }
+
     /// Makes writes wait while so many bytes are not sent yet, where the system can do that.
     pub fn limit_unsent(&self, bytes: u32) {
         #[cfg(target_os = "linux")]

@@ -92,7 +92,10 @@ impl<'a> Container<'a> {
         let opens_port = !has_port && !self.ran_etcd;
         let may_join =
             given.has("join") || given.has("replica-of") || given.text("initial-cluster-state") == "existing";
-        let password = if self.runs_etcd { None } else { self.password(data_dir, opens_port, may_join)? };
+        let mut password = if self.runs_etcd { None } else { self.password(data_dir, opens_port, may_join)? };
+        if let Some(password) = &mut password {
+            password.opens_port = opens_port && !given.has("join") && !self.is_yes(NO_PASSWORD);
+        }
         if self.ignores_password() {
             notes.push(Note::new(
                 Level::Warn,
@@ -309,11 +312,12 @@ mod tests {
             ("ETCD_ROOT_PASSWORD=hunter2 /bin/etcd +/default.etcd/member", "", "localhost"),
         ] {
             let (config, log) = in_image(words);
-            assert_eq!(
-                config.member.root_password,
-                RootPassword::new(password, host != "0.0.0.0", words.contains("existing")).ok(),
-                "{words}"
-            );
+            let mut expected =
+                RootPassword::new(password, host != "0.0.0.0", words.contains("existing")).ok();
+            if let Some(expected) = &mut expected {
+                expected.opens_port = host == "0.0.0.0" && !words.contains(NO_PASSWORD);
+            }
+            assert_eq!(config.member.root_password, expected, "{words}");
             assert_eq!(config.listen_client_urls[0].host, host, "{words}");
             assert_eq!(log.contains("add --listen-client-urls"), host == "localhost", "{words}");
             assert!(!log.contains("hunter2") && !log.contains("unrecognized"), "{log}");

@@ -21,6 +21,8 @@ pub struct RootPassword {
     is_for_new_cluster: bool,
     /// The settings let this process join a running cluster.
     may_join: bool,
+    /// Nothing else has opened the client port to other machines.
+    pub opens_port: bool,
 }
 
 impl RootPassword {
@@ -28,7 +30,9 @@ impl RootPassword {
     /// It is empty, or too long for bcrypt.
     pub fn new(password: &str, is_for_new_cluster: bool, may_join: bool) -> Result<Self, String> {
         match password.len() {
-            1..=LONGEST => Ok(Self { text: password.to_owned(), is_for_new_cluster, may_join }),
+            1..=LONGEST => {
+                Ok(Self { text: password.to_owned(), is_for_new_cluster, may_join, opens_port: false })
+            }
             _ => Err(format!("a password needs 1 to {LONGEST} bytes")),
         }
     }
@@ -58,6 +62,12 @@ pub fn password_advice(member: &Member) -> Option<&'static str> {
     )
 }
 
+/// Whether only local clients may connect, because the password that has opened the client port does not protect it.
+pub fn is_port_unprotected(member: &Member) -> bool {
+    member.config().root_password.as_ref().is_some_and(|password| password.opens_port)
+        && password_advice(member).is_some()
+}
+
 /// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all members may do this at once.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
     if password.spares_data(member) && !member.auth().is_enabled() && password_advice(member).is_none() {
@@ -67,7 +77,8 @@ pub(crate) async fn enable_authentication(member: &Member, password: &RootPasswo
     if let Some(advice) = password_advice(member) {
         // Each listener waits here.
         static WARNING: Once = Once::new();
-        return WARNING.call_once(|| tracing::warn!("{advice}"));
+        let closed = if password.opens_port { " Until then, only local clients can connect." } else { "" };
+        return WARNING.call_once(|| tracing::warn!("{advice}{closed}"));
     }
     while !member.auth().is_enabled() {
         if member.raft().leader() != 0
