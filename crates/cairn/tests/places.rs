@@ -208,11 +208,16 @@ fn a_container_that_joins_with_a_password_neither_locks_nor_exposes_an_open_clus
         source=http://127.0.0.1:12379
         start --data-dir=data --listen-client-urls=$source --advertise-client-urls=$source
         cairn put key value --endpoints=$source
-        CAIRN_IMAGE=1 ETCD_ROOT_PASSWORD=word cairn --name=joined --data-dir=joined --replica-of=http://localhost:2380 \
-          --listen-peer-urls=http://127.0.0.1:22380 --initial-advertise-peer-urls=http://127.0.0.1:22380 &
+        replica() {
+          CAIRN_IMAGE=1 ETCD_ROOT_PASSWORD=word cairn --name=joined --data-dir=joined --replica-of=http://localhost:2380 \
+            --listen-peer-urls=http://127.0.0.1:22380 --initial-advertise-peer-urls=http://127.0.0.1:22380 & member=$!
+        }
+        replica
         cairn ctl get key | grep value; cairn get key --endpoints=$source | grep value
         fails 10.0.0.1 cairn get key --endpoints=10.0.0.1:2379 --command-timeout=2s --dial-timeout=2s
         cairn user add root:word --endpoints=$source; cairn auth enable --endpoints=$source
         cairn ctl get key --endpoints=10.0.0.1:2379 --user=root:word | grep value
+        stop; replica
+        cairn auth disable --user=root:word; cairn ctl get key --endpoints=10.0.0.1:2379 | grep value
     ");
 }

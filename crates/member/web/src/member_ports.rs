@@ -120,7 +120,7 @@ impl MemberPorts {
         tokio::spawn(self.0.answer.services().clone().monitor_replica());
         for listener in listeners.metrics {
             let answer = self.0.answer.for_monitoring();
-            self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer }, |_| false);
+            self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer }, false);
         }
         tokio::spawn(self.clone().accept_clients(dealer, listeners.client, listeners.http));
         let stop = async {
@@ -143,15 +143,13 @@ impl MemberPorts {
             () = member.ready() => {}
             never = log_wait(member) => match never {},
         }
+        // A later `auth disable` is meant to open the cluster.
+        let is_local_only = server::is_port_unprotected(member);
         let protocols = if http.is_empty() { Protocols::All } else { Protocols::Grpc };
         let client = client.into_iter().map(|listener| (listener, protocols));
         let http = http.into_iter().map(|listener| (listener, Protocols::Http));
         for (listener, protocols) in client.chain(http) {
-            self.accept(
-                &dealer,
-                Port { listener, protocols, answer: self.0.answer.clone() },
-                server::is_port_unprotected,
-            );
+            self.accept(&dealer, Port { listener, protocols, answer: self.0.answer.clone() }, is_local_only);
         }
         // Without a leader the member becomes ready after a while all the same, and answers with errors.
         tokio::select! {
@@ -161,16 +159,13 @@ impl MemberPorts {
         server::ports_closing(member).await;
     }
 
-    /// Accepts the connections of a port until the member stops.
-    fn accept(
-        &self,
-        dealer: &Dealer<MemberAnswer>,
-        port: Port<MemberAnswer>,
-        is_local_only: fn(&Member) -> bool,
-    ) {
+    /// Accepts the connections of a port until the member stops. `is_local_only` holds while authentication is off.
+    fn accept(&self, dealer: &Dealer<MemberAnswer>, port: Port<MemberAnswer>, is_local_only: bool) {
         let (dealer, member) = (dealer.clone(), Arc::clone(&self.0.member));
         tokio::spawn(async move {
-            let wanted = |connection: &tls::Incoming| connection.is_local() || !is_local_only(&member);
+            let wanted = |connection: &tls::Incoming| {
+                !is_local_only || connection.is_local() || member.auth().is_enabled()
+            };
             dealer.accept_if(port, server::ports_closing(&member), wanted).await;
         });
     }

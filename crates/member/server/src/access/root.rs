@@ -77,7 +77,11 @@ pub(crate) async fn enable_authentication(member: &Member, password: &RootPasswo
     if let Some(advice) = password_advice(member) {
         // Each listener waits here.
         static WARNING: Once = Once::new();
-        let closed = if password.opens_port { " Until then, only local clients can connect." } else { "" };
+        let closed = if password.opens_port {
+            " Without authentication, only local clients can connect, unless you set --listen-client-urls."
+        } else {
+            ""
+        };
         return WARNING.call_once(|| tracing::warn!("{advice}{closed}"));
     }
     while !member.auth().is_enabled() {
