@@ -30,7 +30,7 @@ use super::duty_host::{self, DutyState};
 use super::env::Env;
 use super::event::ProcessId;
 use super::executor::TaskQueue;
-use super::pending::WakeFlag;
+use super::pending::{WakeFlag, WakeInOrder};
 use super::plan::{Fault, Plan, Time};
 use crate::Random;
 use crate::disk::Disk;
@@ -171,6 +171,8 @@ pub(crate) struct Member {
     pub(crate) last_commit: Cell<(u64, Option<u64>)>,
     /// Proposals of this process that it has not applied.
     pub(crate) proposed: RefCell<BTreeSet<RequestId>>,
+    /// Requests that wait for the next leader.
+    pub(crate) leader_waiters: Arc<WakeInOrder>,
     /// The process has resumed after a pause, and has received nothing since.
     pub(crate) just_resumed: Cell<bool>,
     /// The first entry of a term, if it was applied just now.
@@ -406,6 +408,7 @@ impl Member {
             unsynced: RefCell::default(),
             last_commit: Cell::new((0, None)),
             proposed: RefCell::default(),
+            leader_waiters: Arc::default(),
             just_resumed: Cell::new(false),
             begins_term: Cell::new(None),
             read_revision: Cell::new(0),

@@ -1,6 +1,7 @@
 //! What `async` code needs in simulated time: answers that are set later, tasks, and wakers.
 
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
@@ -68,5 +69,28 @@ impl WakeFlag {
     /// True if it was set since the last call.
     pub(crate) fn take(&self) -> bool {
         self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
+/// Wakes futures in the order in which they began to wait. A `watch` channel of tokio wakes its receivers in a random order.
+#[derive(Debug, Default)]
+pub(crate) struct WakeInOrder(Mutex<Vec<Waker>>);
+
+impl Wake for WakeInOrder {
+    fn wake(self: Arc<Self>) {
+        let wakers = std::mem::take(&mut *self.0.lock());
+        wakers.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl WakeInOrder {
+    /// Awaits `future`. Whatever wakes it also wakes all others that wait here.
+    pub(crate) async fn wait<T>(self: Arc<Self>, future: impl Future<Output = T>) -> T {
+        let (mut future, waker) = (pin!(future), Waker::from(Arc::clone(&self)));
+        poll_fn(|context| {
+            self.0.lock().push(context.waker().clone());
+            future.as_mut().poll(&mut Context::from_waker(&waker))
+        })
+        .await
     }
 }

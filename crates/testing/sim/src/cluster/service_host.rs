@@ -1,5 +1,6 @@
 //! A simulated member as the host of `service`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use admission::{Budget, Mode};
@@ -68,7 +69,7 @@ impl Consensus for Thread<'_> {
     }
 
     fn next_leader(&self) -> impl Future<Output = ()> + Send {
-        self.member.duties.leadership.next_leader()
+        Arc::clone(&self.member.leader_waiters).wait(self.member.duties.leadership.next_leader())
     }
 
     fn renew_at_leader(
