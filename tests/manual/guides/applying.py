@@ -25,12 +25,12 @@ AT_A_TERMINAL = r"""cairn() {
   [ "$1" = apply ] || { command cairn "$@"; return; }
   expect -f ~/answer -- "$@" < /dev/null | stdbuf -oL tr -d '\r' | tee -a ~/transcript
 }"""
-# Each write has new connections, with the files that the application has by then.
+# Each write has new connections, with the files and endpoints that the application has by then.
 LOAD = """(
-export ETCDCTL_ENDPOINTS=$(echo https://10.0.0.{1..6}:2379 | tr ' ' ,)
 for round in $(seq 10000); do
   [ ! -e stop ] || break
   own=$(readlink application)
+  export ETCDCTL_ENDPOINTS=$(paste -sd, endpoints)
   export ETCDCTL_CACERT=$own/ca.crt ETCDCTL_CERT=$own/load.crt ETCDCTL_KEY=$own/load.key
   cairn ctl put load/$round value --command-timeout 2s && echo load/$round $EPOCHREALTIME >> written &
   sleep 0.5
@@ -108,6 +108,7 @@ class Cluster:
     def start_writing(self) -> None:
         self.add_administrator("load")
         self.hand_out()
+        self.operator.run(r"printf 'https://10.0.0.%s:2379\n' {1..6} > endpoints")
         self.operator.run(f"touch written; {LOAD}")
         self.await_writes()
 

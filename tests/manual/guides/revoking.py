@@ -143,6 +143,8 @@ def lose_the_leader(site: Site, cluster: Cluster) -> None:
     """It goes on running, and never gets the lists."""
     operator, lost = cluster.operator, cluster.members.pop()
     cluster.lead(lost)
+    # As the guide says. Otherwise it would still get its share of the writes, and a run of those would look like a pause.
+    operator.run(f"sed -i /{lost.address}:/d endpoints")
     other = cluster.copy_folder()
     operator.run(f"cairn cert revoke 10.0.0.2 --dir {other} && cairn cert revoke 10.0.0.3 --dir {other}")
     cluster.refuse("would cost the quorum", f"--dir {other}")
