@@ -221,3 +221,26 @@ fn a_container_that_joins_with_a_password_neither_locks_nor_exposes_an_open_clus
         cairn auth disable --user=root:word; cairn ctl get key --endpoints=10.0.0.1:2379 | grep value
     ");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_password_locks_a_restored_cluster_whose_member_has_another_address_and_may_join() {
+    run("
+        ip address add 10.0.0.1/32 dev lo
+        mount -t tmpfs tmpfs /var/lib
+        export ETCD_CLUSTER_SECRET=the-secret-of-this-cluster
+        start --data-dir=data --backup-url=$backups
+        cairn put key value; cairn backup now; cairn ctl snapshot save saved.db; stop
+        for restore in \"restore $backups\" 'snapshot restore saved.db'; do
+          cairn $restore --data-dir=/var/lib/cairn
+          for password in '' ETCD_ROOT_PASSWORD=word; do
+            as=\"env CAIRN_IMAGE=1 $password\"
+            start --data-dir=/var/lib/cairn --join=10.0.0.1 --cluster-size=1 --listen-client-urls=http://0.0.0.0:2379
+            [ $password ] || { cairn get key | grep value; stop; }
+          done
+          fails 'user name is empty' cairn ctl get key --endpoints=10.0.0.1:2379
+          cairn ctl get key --endpoints=10.0.0.1:2379 --user=root:word | grep value
+          stop; rm -r /var/lib/cairn
+        done
+    ");
+}

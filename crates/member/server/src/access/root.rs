@@ -12,6 +12,7 @@ use service::{Call, Credentials, Error, users};
 
 use super::passwords::LONGEST;
 use crate::Member;
+use crate::bootstrap::log_id;
 
 /// The password that the user `root` gets if it does not exist yet.
 #[derive(Clone, PartialEq, Eq)]
@@ -37,13 +38,18 @@ impl RootPassword {
         }
     }
 
-    /// A process that has joined a cluster does not decide who may use it. A founder has the ID that its peer URLs and its token give.
+    /// A process that has joined a cluster does not decide who may use it.
     fn spares_data(&self, member: &Member) -> bool {
-        let is_founder =
-            |own: &apply::Member| own.id == member_id(&own.peer_urls, &member.config().cluster_token);
-        self.is_for_new_cluster
-            || self.may_join && !member.cluster().members.get(&member.id()).is_some_and(is_founder)
+        self.is_for_new_cluster || self.may_join && !is_founder(member)
     }
+}
+
+/// A founder has the ID that its peer URLs and its token give, or else a restore has written its directory, perhaps with other URLs.
+fn is_founder(member: &Member) -> bool {
+    let has_first_id =
+        |own: &apply::Member| own.id == member_id(&own.peer_urls, &member.config().cluster_token);
+    member.cluster().members.get(&member.id()).is_some_and(has_first_id)
+        || matches!(log_id::read(&member.config().dir()), Ok(Some(_)))
 }
 
 impl fmt::Debug for RootPassword {
@@ -56,7 +62,7 @@ impl fmt::Debug for RootPassword {
 /// across restarts, since it accepts no client before.
 pub fn password_advice(member: &Member) -> Option<&'static str> {
     let password = member.config().root_password.as_ref()?;
-    (password.spares_data(member) && member.store().current_revision() > 1 && !member.auth().is_enabled()).then_some(
+    (!member.auth().is_enabled() && member.store().current_revision() > 1 && password.spares_data(member)).then_some(
         "ETCD_ROOT_PASSWORD has no effect, because the cluster already has data, so clients need no password. Run \
          `cairn user add root` and `cairn auth enable`, or remove the variable.",
     )
