@@ -224,23 +224,23 @@ fn a_container_that_joins_with_a_password_neither_locks_nor_exposes_an_open_clus
 
 #[test]
 #[ignore = "needs root"]
-fn a_password_locks_a_restored_cluster_whose_member_has_another_address_and_may_join() {
-    run("
+fn a_password_locks_a_lone_or_restored_member_that_gets_another_address_with_join() {
+    run(r#"
         ip address add 10.0.0.1/32 dev lo
         mount -t tmpfs tmpfs /var/lib
         export ETCD_CLUSTER_SECRET=the-secret-of-this-cluster
-        start --data-dir=data --backup-url=$backups
-        cairn put key value; cairn backup now; cairn ctl snapshot save saved.db; stop
-        for restore in \"restore $backups\" 'snapshot restore saved.db'; do
-          cairn $restore --data-dir=/var/lib/cairn
-          for password in '' ETCD_ROOT_PASSWORD=word; do
-            as=\"env CAIRN_IMAGE=1 $password\"
-            start --data-dir=/var/lib/cairn --join=10.0.0.1 --cluster-size=1 --listen-client-urls=http://0.0.0.0:2379
-            [ $password ] || { cairn get key | grep value; stop; }
-          done
+        data=--data-dir=/var/lib/cairn
+        locks() {
+          as="env CAIRN_IMAGE=1 ETCD_ROOT_PASSWORD=word" \
+            start $data --join=10.0.0.1 --cluster-size=1 --listen-client-urls=http://0.0.0.0:2379
           fails 'user name is empty' cairn ctl get key --endpoints=10.0.0.1:2379
           cairn ctl get key --endpoints=10.0.0.1:2379 --user=root:word | grep value
           stop; rm -r /var/lib/cairn
-        done
-    ");
+        }
+        start $data --backup-url=$backups
+        cairn put key value; cairn backup now; cairn ctl snapshot save saved.db; stop
+        locks
+        cairn restore $backups $data; locks
+        cairn snapshot restore saved.db $data; locks
+    "#);
 }

@@ -5,14 +5,13 @@ use std::sync::Once;
 
 use api::Method;
 use api::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
-use apply::Rejection;
-use duties::membership::ids::member_id;
+use apply::{Cluster, Rejection};
+use duties::membership::ids::{cluster_id, member_id};
 use duties::waits::{self, Work};
 use service::{Call, Credentials, Error, users};
 
 use super::passwords::LONGEST;
 use crate::Member;
-use crate::bootstrap::log_id;
 
 /// The password that the user `root` gets if it does not exist yet.
 #[derive(Clone, PartialEq, Eq)]
@@ -40,16 +39,20 @@ impl RootPassword {
 
     /// A process that has joined a cluster does not decide who may use it.
     fn spares_data(&self, member: &Member) -> bool {
-        self.is_for_new_cluster || self.may_join && !is_founder(member)
+        let token = &member.config().cluster_token;
+        self.is_for_new_cluster
+            || self.may_join && !is_founder(member.id(), &member.cluster(), member.cluster_id(), token)
     }
 }
 
-/// A founder has the ID that its peer URLs and its token give, or else a restore has written its directory, perhaps with other URLs.
-fn is_founder(member: &Member) -> bool {
-    let has_first_id =
-        |own: &apply::Member| own.id == member_id(&own.peer_urls, &member.config().cluster_token);
-    member.cluster().members.get(&member.id()).is_some_and(has_first_id)
-        || matches!(log_id::read(&member.config().dir()), Ok(Some(_)))
+/// A founder's ID is a hash of its first peer URLs and the token, and the cluster's ID is a hash of the founders' IDs. The second
+/// still holds after the URLs have changed, as they do when a lone or restored member gets `--join`.
+fn is_founder(id: u64, cluster: &Cluster, of_cluster: u64, token: &str) -> bool {
+    cluster.members.get(&id).is_some_and(|own| {
+        id == member_id(&own.peer_urls, token)
+            || of_cluster == cluster_id(&[id])
+            || !own.is_learner && of_cluster == cluster_id(&cluster.voters())
+    })
 }
 
 impl fmt::Debug for RootPassword {
@@ -62,7 +65,7 @@ impl fmt::Debug for RootPassword {
 /// across restarts, since it accepts no client before.
 pub fn password_advice(member: &Member) -> Option<&'static str> {
     let password = member.config().root_password.as_ref()?;
-    (!member.auth().is_enabled() && member.store().current_revision() > 1 && password.spares_data(member)).then_some(
+    (password.spares_data(member) && member.store().current_revision() > 1 && !member.auth().is_enabled()).then_some(
         "ETCD_ROOT_PASSWORD has no effect, because the cluster already has data, so clients need no password. Run \
          `cairn user add root` and `cairn auth enable`, or remove the variable.",
     )
@@ -112,4 +115,36 @@ async fn propose(member: &Member, password: &RootPassword) -> Result<(), Error> 
     }
     users::user_grant_role(member, &call, AuthUserGrantRoleRequest { user: root(), role: root() }).await?;
     users::enable(member, &call, AuthEnableRequest {}).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn founders_are_told_from_added_members() {
+        let member = |url: &str, token, is_learner| {
+            let peer_urls = vec![url.to_owned()];
+            apply::Member { id: member_id(&peer_urls, token), peer_urls, is_learner, ..Default::default() }
+        };
+        let (a, b) = (member("a", "first", false), member("b", "first", false));
+        let (voter, learner) = (member("c", "time", false), member("d", "time", true));
+        for (founders, added, token) in [
+            (vec![&a], vec![&voter, &learner], "other"),
+            (vec![&a, &b], vec![&voter, &learner], "first"),
+            (vec![&a, &b], vec![&learner], "other"),
+        ] {
+            let ids: Vec<u64> = founders.iter().map(|founder| founder.id).collect();
+            let members = founders.into_iter().chain(added).map(|one| (one.id, one.clone())).collect();
+            let cluster = Cluster { members, ..Cluster::default() };
+            // A replica is none of the members.
+            for id in cluster.members.keys().chain(&[7]) {
+                assert_eq!(
+                    is_founder(*id, &cluster, cluster_id(&ids), token),
+                    ids.contains(id),
+                    "{cluster:?}"
+                );
+            }
+        }
+    }
 }
