@@ -214,7 +214,8 @@ fn a_container_that_joins_with_a_password_neither_locks_nor_exposes_an_open_clus
         }
         replica
         cairn ctl get key | grep value; cairn get key --endpoints=$source | grep value
-        fails 10.0.0.1 cairn get key --endpoints=10.0.0.1:2379 --command-timeout=2s --dial-timeout=2s
+        # The text depends on whether the connection is closed before or after the request is sent.
+        fails Error cairn get key --endpoints=10.0.0.1:2379 --command-timeout=2s --dial-timeout=2s
         cairn user add root:word --endpoints=$source; cairn auth enable --endpoints=$source
         cairn ctl get key --endpoints=10.0.0.1:2379 --user=root:word | grep value
         stop; replica
