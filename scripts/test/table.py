@@ -142,7 +142,7 @@ TOOLS = {
     "move": Tool(["scripts/test/move", "--install"]),
     "production": Tool(["scripts/test/production", "--install"]),
     "recipes": Tool(["scripts/test/recipes", "--install"]),
-    "release": Tool(["scripts/install/release", "0.5.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.5.0/cairn"),
+    "release": Tool(["scripts/install/release", "0.6.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.6.0/cairn"),
     "release-0.2.0": Tool(["scripts/install/release", "0.2.0"]),
     "older-release": Tool(["scripts/install/release", "0.1.0"], "CAIRN_OLDER_BIN", CACHE / "cairn-0.1.0/cairn"),
     "optimised": Tool(["cargo", *OPTIMISED.split(), "--locked"]),
