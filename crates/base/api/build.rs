@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use protox::prost_reflect::prost_types::FileDescriptorSet;
+use protox::prost_reflect::{DescriptorPool, Kind};
 
 /// Every file that a message or a service lives in.
 const FILES: [&str; 14] = [
@@ -30,6 +31,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(&files, [&root])?;
     write_descriptors(descriptors.clone())?;
     write_methods(&descriptors)?;
+    write_log_messages(descriptors.clone())?;
     tonic_prost_build::configure()
         .bytes(".")
         .extern_path(".etcdserverpb.TxnRequest", "crate::txn_request::TxnRequest")
@@ -84,6 +86,37 @@ fn write_methods(descriptors: &FileDescriptorSet) -> Result<(), Box<dyn std::err
     }
     let to = PathBuf::from(std::env::var("OUT_DIR")?).join("methods.rs");
     Ok(std::fs::write(to, format!("methods! {{\n{rows}}}\n"))?)
+}
+
+/// Lists the fields of every message that an entry of the log can contain, for `src/lenient.rs`.
+fn write_log_messages(descriptors: FileDescriptorSet) -> Result<(), Box<dyn std::error::Error>> {
+    let pool = DescriptorPool::from_file_descriptor_set(descriptors)?;
+    let roots = ["etcdserverpb.InternalRaftRequest", "etcdserverpb.Request"];
+    let mut messages = Vec::from_iter(roots.into_iter().filter_map(|name| pool.get_message_by_name(name)));
+    let (mut rows, mut done) = (String::new(), 0);
+    while let Some(message) = messages.get(done).cloned() {
+        done += 1;
+        rows.push_str("&[");
+        for field in message.fields() {
+            let kind = match field.kind() {
+                Kind::String => "Text".to_owned(),
+                Kind::Bytes => "Bytes".to_owned(),
+                Kind::Bool | Kind::Int64 | Kind::Uint64 | Kind::Enum(_) if !field.is_list() => {
+                    "Number".to_owned()
+                }
+                Kind::Message(inner) => {
+                    let at = messages.iter().position(|known| *known == inner).unwrap_or(messages.len());
+                    messages.extend((at == messages.len()).then_some(inner));
+                    format!("Message({at})")
+                }
+                _ => return Err(format!("{}: src/lenient.rs cannot copy it", field.full_name()).into()),
+            };
+            write!(rows, "({}, Field::{kind}),", field.number())?;
+        }
+        rows.push_str("],\n");
+    }
+    let to = PathBuf::from(std::env::var("OUT_DIR")?).join("log_messages.rs");
+    Ok(std::fs::write(to, format!("&[\n{rows}]\n"))?)
 }
 
 /// The path of a message such as `.etcdserverpb.HashKVRequest`. prost writes an acronym as a word.

@@ -18,8 +18,10 @@ use crate::etcdserverpb::{
     AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
     AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
     CompactionRequest, DeleteRangeRequest, InternalAuthenticateRequest, InternalRaftRequest,
-    LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestHeader, TxnRequest,
+    LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, Request, RequestHeader,
+    TxnRequest,
 };
+use crate::lenient::{self, Root};
 use crate::limits::TXN_DEPTH_IN_LOG;
 use crate::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use crate::txn_request;
@@ -156,8 +158,19 @@ fn zeros(length: usize) -> Arc<[u8]> {
 /// limits. They need a stack of [`crate::limits::TXN_STACK_BYTES`].
 ///
 /// # Errors
-/// The bytes are no `InternalRaftRequest`.
-pub fn decode(mut data: impl Buf) -> Result<InternalRaftRequest, DecodeError> {
+/// The bytes are no `InternalRaftRequest`, not even for the more lenient decoder of etcd 3.5.
+pub fn decode(data: impl Buf + Clone + AsRef<[u8]>) -> Result<InternalRaftRequest, DecodeError> {
+    decode_strictly(data.clone()).or_else(|error| {
+        decode_strictly(&lenient::rewrite(data.as_ref(), Root::InternalRaftRequest).ok_or(error)?[..])
+    })
+}
+
+/// Decodes an entry that is a request of the v2 API without an `InternalRaftRequest` around it.
+pub fn decode_v2(data: &[u8]) -> Option<Request> {
+    Request::decode(&lenient::rewrite(data, Root::V2Request)?[..]).ok()
+}
+
+fn decode_strictly(mut data: impl Buf) -> Result<InternalRaftRequest, DecodeError> {
     let mut request = InternalRaftRequest::default();
     while data.has_remaining() {
         let (field, wire) = encoding::decode_key(&mut data)?;

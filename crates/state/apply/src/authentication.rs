@@ -11,6 +11,23 @@ use crate::rejection::Rejection;
 use crate::reply::AuthReply;
 
 impl Machine {
+    /// Hashes the plain password in a command of etcd 3.4 with this request ID. That is slow, so a command that fails is left alone.
+    pub(crate) fn hash_plain_password(&self, command: &mut Authentication, id: u64) {
+        let exists = |name: &str| self.auth.read(|store| store.has_user(name));
+        let (password, hashed) = match command {
+            Authentication::UserAdd(add)
+                if !exists(&add.name) && !add.options.is_some_and(|one| one.no_password) =>
+            {
+                (&mut add.password, &mut add.hashed_password)
+            }
+            Authentication::UserChangePassword(change) if exists(&change.name) => {
+                (&mut change.password, &mut change.hashed_password)
+            }
+            _ => return,
+        };
+        auth::hash_plain_password(password, hashed, [id, self.applied().0.0]);
+    }
+
     /// `now` only affects when a token expires, in memory.
     pub(crate) fn authenticate(
         &mut self,

@@ -56,6 +56,10 @@ impl Cluster {
         self.members.values().filter(|member| !member.is_learner).map(|member| member.id).collect()
     }
 
+    pub(crate) fn count_learners(&self) -> usize {
+        self.members.values().filter(|member| member.is_learner).count()
+    }
+
     /// Reads the cluster from its tables and checks it against the raft configuration.
     ///
     /// # Errors
@@ -171,10 +175,6 @@ impl Cluster {
     /// In etcd's order of checks, raft's own last. Nothing has changed then.
     pub(crate) fn change(&mut self, change: &ConfChange) -> Result<Vec<TableOp>, Refused> {
         let id = change.change.node.0;
-        // Raft uses id 0 for "no node".
-        if id == 0 {
-            return Err(Refused::CONTRADICTION);
-        }
         if self.removed.contains(&id) {
             return Err(Rejection::MemberRemoved.into());
         }
@@ -233,23 +233,17 @@ impl Cluster {
     /// learners.
     ///
     /// The limit is a flag of each member. It is not checked when entries are applied, because members with
-    /// different flags would get different configurations, as happens in etcd. Two learners that are proposed
-    /// at the same time may exceed it by one.
+    /// different flags would get different configurations. etcd does check it then: see [`crate::Doubts`].
     ///
     /// # Errors
     /// The rejection that applying the change would return, or [`Rejection::TooManyLearners`].
     pub fn check(&self, change: &ConfChange, max_learners: usize) -> Result<(), Rejection> {
-        // In the log this ID is a contradiction. From a client it is one more ID that no member has.
-        if change.change.node.0 == 0 {
-            return Err(Rejection::MemberNotFound);
-        }
         let mut after = self.clone();
         after.change(change).map_err(|refused| match refused {
             Refused::Rejected(rejection) => rejection,
             Refused::NotUnderstood(what) => Rejection::Unsupported(what),
         })?;
-        let learners = |cluster: &Cluster| cluster.members.values().filter(|m| m.is_learner).count();
-        let (before, after) = (learners(self), learners(&after));
+        let (before, after) = (self.count_learners(), after.count_learners());
         if after > before && after > max_learners { Err(Rejection::TooManyLearners) } else { Ok(()) }
     }
 
@@ -273,8 +267,8 @@ impl Cluster {
             return Err(Rejection::MemberExists.into());
         }
         self.check_urls(id, &new.peer_urls)?;
-        // The context must describe the member of the change, with the vote that raft gives it.
-        if new.id != id || new.is_learner != (kind == ChangeKind::AddLearnerNode) {
+        // The context must describe the member of the change, with the vote that raft gives it. Raft uses id 0 for "no node".
+        if id == 0 || new.id != id || new.is_learner != (kind == ChangeKind::AddLearnerNode) {
             return Err(Refused::CONTRADICTION);
         }
         Ok(new)

@@ -91,7 +91,7 @@ impl Command {
             Self::Authentication(Authentication::RoleAdd(request)) => &request.name,
             _ => return Ok(()),
         };
-        match name.len() {
+        match api::raw_text::unescape(name).len() {
             ..=NAME_BYTES => Ok(()),
             length => Err(format!("a name of {length} bytes, where {NAME_BYTES} are allowed")),
         }
@@ -203,9 +203,6 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
     if let Command::ClusterVersionSet(set) = &command {
         cluster::check_version(&set.ver)?;
     }
-    if let Some(name) = without_hash(&command) {
-        return Err(format!("{name} with a password that is not hashed, as etcd before 3.5 writes it"));
-    }
     Ok(Request { id, caller, command })
 }
 
@@ -268,27 +265,6 @@ fn first_of(request: InternalRaftRequest) -> Option<Command> {
 
 fn of<T>(kind: impl Fn(T) -> Authentication) -> impl Fn(T) -> Command {
     move |request| Command::Authentication(kind(request))
-}
-
-/// The name of a command that holds a password instead of its hash. etcd hashes it when it is applied, which
-/// gives another hash on each member. No version that can be in a cluster with this one writes such a
-/// command.
-fn without_hash(command: &Command) -> Option<&'static str> {
-    let Command::Authentication(command) = command else { return None };
-    match command {
-        Authentication::UserAdd(request)
-            if !request.options.is_some_and(|options| options.no_password)
-                && auth::unhashed(&request.password, &request.hashed_password) =>
-        {
-            Some("AuthUserAdd")
-        }
-        Authentication::UserChangePassword(request)
-            if auth::unhashed(&request.password, &request.hashed_password) =>
-        {
-            Some("AuthUserChangePassword")
-        }
-        _ => None,
-    }
 }
 
 /// Describes a request without a known command.

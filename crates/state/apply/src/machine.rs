@@ -189,6 +189,11 @@ impl Machine {
         let ops = &self.ops[ops_before..];
         self.state_sum.change(ops);
         self.sums.add(entry.index, events, ops, self.state_sum.at(self.writer.current_revision()));
+        if entry.kind == EntryKind::ConfChange && applied.outcome.is_err() {
+            // Another member may have made the change here, and this one at an earlier entry or never. What counts is that the member
+            // lists are equal afterwards, which the checksum of the state shows.
+            self.sums.restart_running_sum(entry.index);
+        }
         Ok(applied)
     }
 
@@ -243,7 +248,7 @@ impl Machine {
     }
 
     fn execute(&mut self, request: command::Request, now: Duration) -> Result<Applied, Failure> {
-        let command::Request { id, caller, command } = request;
+        let command::Request { id, caller, mut command } = request;
         if let Some(rejection) = self.forbidden(&command) {
             return Ok(Applied::of(id, Err(rejection)));
         }
@@ -252,6 +257,9 @@ impl Machine {
             if let Err(error) = permission::check(&self.auth, &self.lessor, &caller, &needs) {
                 return Ok(Applied::of(id, Err(error.into())));
             }
+        }
+        if let command::Command::Authentication(command) = &mut command {
+            self.hash_plain_password(command, id);
         }
         let over_quota = self.is_over_quota(&command);
         let mut applied = match self.run(command, now) {

@@ -9,6 +9,8 @@
 //! returns the previous pair also reads; a comparison reads its whole range; nested transactions count; a put
 //! with a lease needs permission for all keys of the lease, because revoking the lease deletes them.
 
+use std::sync::Arc;
+
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use auth::{Access, Auth, Caller, Error};
@@ -16,7 +18,8 @@ use bytes::Bytes;
 use lease::{LeaseId, Lessor};
 use parking_lot::Mutex;
 
-use crate::command::{Authentication, Command};
+use crate::Shared;
+use crate::command::{self, Authentication, Command};
 
 /// One required permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +64,15 @@ pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
         | Command::DowngradeVersionTest
         | Command::Unsupported(_) => Vec::new(),
     }
+}
+
+/// Checks the permissions of an entry against the present state, as applying it would.
+///
+/// # Errors
+/// The first missing permission.
+pub fn check_entry(shared: &Shared, entry: &Arc<[u8]>) -> Result<(), Error> {
+    let Ok(request) = command::read(entry) else { return Ok(()) };
+    check(&shared.auth, &shared.lessor, &request.caller, &of_command(&request.command))
 }
 
 fn of_authentication(command: &Authentication) -> Vec<Need<'_>> {

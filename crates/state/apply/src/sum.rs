@@ -100,7 +100,8 @@ impl Sums {
 
     /// Forgets what the entries up to this one have written.
     pub(crate) fn restart_running_sum(&self, at: Index) {
-        self.0.lock().running = Marks::begin(at, 0);
+        let running = &mut self.0.lock().running;
+        *running = Marks::begin(at, running.sum);
     }
 
     /// Adds the rows of the next entry, and the checksum of the state after it.

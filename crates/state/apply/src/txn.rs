@@ -9,6 +9,9 @@
 //! The order of checks is that of etcd 3.7.1: the operations in order, and for a put first its lease, then
 //! whether the key exists if its value or lease is to be kept. 3.5.1 checks all puts first, key before lease,
 //! and then all ranges, so it may return another one of several errors.
+//!
+//! The form of a request is checked only before the log ([`crate::check`]). etcd 3.5 logs a range with an unknown sort order,
+//! and every version applies the writes beside it.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -21,7 +24,6 @@ use lease::{LeaseId, Lessor};
 use mvcc::{Committed, KeyRange, RangeQuery, Store, WriteTxn};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::check;
 use crate::compare;
 use crate::lists::Lists;
 use crate::read::{self, Pinned, Reader, header};
@@ -67,6 +69,20 @@ pub fn read_only(store: &Store, request: &TxnRequest) -> Result<Reply, ReadFailu
             // again. Requests for a given old revision were rejected by the check.
             Err(ReadFailure::Rejected(Rejection::Compacted)) if reader.was_overtaken() => {}
             done => return done,
+        }
+    }
+}
+
+/// Checks a transaction against the present state, as applying it would, and changes nothing.
+///
+/// # Errors
+/// Its rejection, or a failure to read the store.
+pub fn check_against(store: &Store, lessor: &Mutex<Lessor>, request: &TxnRequest) -> Result<(), ReadFailure> {
+    loop {
+        let reader = Pinned::new(store);
+        match choose_path(&reader, lessor, reader.compact_revision(), request) {
+            Err(ReadFailure::Rejected(Rejection::Compacted)) if reader.was_overtaken() => {}
+            checked => return checked.map(drop),
         }
     }
 }
@@ -236,11 +252,7 @@ impl<'a> Writing<'a> {
         compacted: i64,
         request: &TxnRequest,
     ) -> Result<TxnResponse, ReadFailure> {
-        let mut path = Vec::with_capacity(1);
-        decide(&self.txn, request, &mut path)?;
-        let mut checker =
-            Checker { reader: &self.txn, compacted, lessor, path: path.iter(), writes: Vec::new() };
-        checker.check(request)?;
+        let path = choose_path(&self.txn, lessor, compacted, request)?;
         self.lists = Lists::of_txn();
         Ok(self.execute(lessor, request, &mut path.iter())?)
     }
@@ -292,6 +304,19 @@ fn checked<T>(result: Result<T, ReadFailure>) -> Result<T, Failure> {
         ReadFailure::Failed(failure) => failure,
         ReadFailure::Rejected(rejection) => panic!("a checked range is rejected: {rejection}"),
     })
+}
+
+/// The first two passes. Returns whether each transaction on the path has succeeded.
+fn choose_path(
+    reader: &impl Reader,
+    lessor: &Mutex<Lessor>,
+    compacted: i64,
+    request: &TxnRequest,
+) -> Result<Vec<bool>, ReadFailure> {
+    let mut path = Vec::with_capacity(1);
+    decide(reader, request, &mut path)?;
+    Checker { reader, compacted, lessor, path: path.iter(), writes: Vec::new() }.check(request)?;
+    Ok(path)
 }
 
 /// The first pass: evaluates the comparisons of all transactions on the path, in the order in which the
@@ -373,8 +398,6 @@ fn check_lease(lessor: &Mutex<Lessor>, request: &PutRequest) -> Result<(), Rejec
 /// As in etcd, a negative revision in a transaction is compared with the compacted one, which is -1 before
 /// the first compaction. Outside a transaction it means the current revision.
 fn check_range(request: &RangeRequest, current: i64, compacted: i64) -> Result<(), Rejection> {
-    // Another version may have proposed the entry without this check.
-    check::range(request)?;
     match request.revision {
         0 => Ok(()),
         revision if revision > current => Err(Rejection::FutureRevision),

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use api::etcdserverpb::Request;
 use api::membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
-use prost::Message as _;
 use serde::Deserialize;
 
 use crate::cluster;
@@ -33,7 +32,7 @@ struct Named {
 
 /// Decodes an entry that is a plain v2 request.
 pub(crate) fn bare(data: &Arc<[u8]>) -> Option<Request> {
-    Request::decode(&data[..]).ok().filter(|request| METHODS.contains(&request.method()))
+    api::raft_request::decode_v2(data).filter(|request| METHODS.contains(&request.method()))
 }
 
 /// The command for a v2 request.

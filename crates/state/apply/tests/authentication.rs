@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::{TestMember, encode, show, snapshot};
 use api::authpb::permission::Type;
-use api::authpb::{Permission, UserAddOptions};
+use api::authpb::Permission;
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{
@@ -434,31 +434,43 @@ fn a_token_goes_with_its_user() {
     assert_eq!(whose(&test_member, &token, 0), None, "authentication is off");
 }
 
-/// A command with a password instead of its hash is not applied, since hashing it would give another hash on
-/// every member.
+/// etcd 3.4 logs passwords, and hashes them when it applies the entry.
 #[test]
-fn a_password_that_is_not_hashed_stops_the_member() {
+fn a_plain_password_gets_the_same_hash_on_all_members() {
+    let rows = [(); 2].map(|()| {
+        let mut test_member = TestMember::new(Options::default());
+        let _ = test_member.request(add_user("ann"));
+        let password = || "secret".to_owned();
+        let add = AuthUserAddRequest { name: "bob".into(), password: password(), ..Default::default() };
+        let change =
+            AuthUserChangePasswordRequest { name: "ann".into(), password: password(), ..Default::default() };
+        let add = Entry { auth_user_add: Some(add), ..Default::default() };
+        assert!(test_member.request(add.clone()).outcome.is_ok());
+        assert!(test_member.request(add).outcome.is_err());
+        let change = Entry { auth_user_change_password: Some(change), ..Default::default() };
+        assert!(test_member.request(change).outcome.is_ok());
+        let users = test_member.restart().tables().into_iter().filter(|row| row.0 == Table::AuthUsers);
+        Vec::from_iter(users.map(|row| api::authpb::User::decode(&row.2[..]).unwrap().password))
+    });
+    assert_eq!(rows[0], rows[1]);
+    assert_ne!(rows[0][0], rows[0][1], "each has its own salt");
+    assert!(rows[0].iter().all(|hash| hash.starts_with(b"$2a$10$")), "{rows:?}");
+}
+
+#[test]
+fn names_in_latin_1_keep_their_bytes_through_restarts_and_snapshots() {
     let mut test_member = TestMember::new(Options::default());
-    let _ = test_member.request(add_user("ann"));
-    let before = test_member.machine.applied();
-    let password = || "secret".to_owned();
-    let add = AuthUserAddRequest { name: "bob".into(), password: password(), ..Default::default() };
-    let change =
-        AuthUserChangePasswordRequest { name: "ann".into(), password: password(), ..Default::default() };
-    for request in [
-        Entry { auth_user_add: Some(add.clone()), ..Default::default() },
-        Entry { auth_user_change_password: Some(change), ..Default::default() },
-    ] {
-        let entry = test_member.entry(EntryKind::Normal, &encode(request));
-        let failure = test_member.machine.apply(&entry, Duration::ZERO).unwrap_err();
-        assert!(matches!(failure, Failure::NotUnderstood { .. }), "{failure}");
-        assert!(!failure.to_string().contains("secret"), "{failure}");
-        assert_eq!(test_member.machine.applied(), before);
+    for request in
+        [add_user("ren?"), add_role("ren?"), add_role("rené"), give("ren?", "ren?"), give("ren?", "rené")]
+    {
+        let entry =
+            Vec::from_iter(encode(request).iter().map(|byte| if *byte == b'?' { 0xe9 } else { *byte }));
+        assert!(test_member.apply(EntryKind::Normal, &entry).outcome.is_ok());
     }
-    let options = Some(UserAddOptions { no_password: true });
-    let applied = test_member
-        .request(Entry { auth_user_add: Some(AuthUserAddRequest { options, ..add }), ..Default::default() });
-    assert!(applied.outcome.is_ok(), "a user that has none needs no hash");
+    let installed = test_member.restart().install_on(TestMember::new(Options::default()));
+    let (_, name, row) = installed.tables().into_iter().find(|row| row.0 == Table::AuthUsers).unwrap();
+    assert_eq!(name, b"ren\xe9");
+    assert!(row.ends_with(b"\x1a\x05ren\xc3\xa9\x1a\x04ren\xe9\x22\x00"), "{}", row.escape_ascii());
 }
 
 #[test]

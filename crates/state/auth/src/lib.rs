@@ -33,8 +33,8 @@
 //!
 //! # Left out
 //!
-//! This crate only handles password hashes. Hashing is slow on purpose and done before a request enters the
-//! log. `apply` and `grpc` define which permissions a request needs.
+//! Hashing a password is slow on purpose, and done before a request enters the log. Only entries of etcd 3.4 need
+//! [`hash_plain_password`]. `apply` and `grpc` define which permissions a request needs.
 #![forbid(unsafe_code)]
 
 mod caller;
@@ -44,18 +44,21 @@ mod error;
 pub mod fuzzing;
 mod identity;
 mod jwt;
+mod plain_password;
 mod range;
 mod shared;
 mod store;
 mod token;
+mod user_row;
 
 pub use caller::{Access, Caller};
 pub use error::Error;
 pub use identity::{Identity, Readable};
 pub use jwt::Jwt;
-pub use range::Ranges;
+pub use plain_password::hash_plain_password;
+pub use range::{Ranges, is_grantable};
 pub use shared::{Auth, Ends};
-pub use store::{Damaged, Loader, Store, unhashed};
+pub use store::{Damaged, Loader, Store};
 pub use token::{SimpleTokens, TOKEN_LETTERS, TOKEN_LETTERS_COUNT};
 
 /// The user that must exist, and cannot be removed, while authentication is on.

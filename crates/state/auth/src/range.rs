@@ -37,7 +37,7 @@ fn interval(key: &Bytes, range_end: &Bytes) -> Option<(Bytes, End)> {
 }
 
 /// Whether a permission for this range may be granted: it must not be empty.
-pub(crate) fn is_grantable(key: &[u8], range_end: &[u8]) -> bool {
+pub fn is_grantable(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end == OPEN || key < range_end)
 }
 

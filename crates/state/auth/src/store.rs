@@ -7,6 +7,7 @@
 //!   authentication is not a change of users or roles);
 //! - the rows are etcd's: users by name in `authUsers`, roles in `authRoles`, and in `auth` the revision in
 //!   eight bytes and whether authentication is on in one;
+//! - names are [escaped](api::raw_text) in memory, and have their original bytes in rows;
 //! - `permitted` is a function of users and roles, and `holders` one of users.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use api::etcdserverpb::{
     AuthUserChangePasswordRequest,
 };
 use api::key_range::KeyRange;
+use api::raw_text::{escape, unescape};
 use backend::{Table, TableOp};
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -30,7 +32,7 @@ use crate::caller::{Access, Caller};
 use crate::error::Error;
 use crate::identity::{Identity, Readable};
 use crate::range::{Ranges, is_grantable};
-use crate::{ROOT_ROLE, ROOT_USER};
+use crate::{ROOT_ROLE, ROOT_USER, user_row};
 
 const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";
@@ -74,12 +76,6 @@ impl fmt::Debug for Store {
         let Store { enabled, revision, users, .. } = self;
         write!(f, "Store {{ enabled: {enabled}, revision: {revision}, users: {} }}", users.len())
     }
-}
-
-/// Whether a request holds a password instead of its hash, as in etcd before 3.5. Hashing it here would give
-/// another hash on every member.
-pub fn unhashed(password: &str, hashed: &str) -> bool {
-    !password.is_empty() && hashed.is_empty()
 }
 
 /// Decodes the password hash in a request.
@@ -163,7 +159,7 @@ impl Store {
         let options = request.options.unwrap_or(UserAddOptions { no_password: false });
         let password =
             if options.no_password { Bytes::new() } else { stored_hash(&request.hashed_password)? };
-        let name = Bytes::copy_from_slice(request.name.as_bytes());
+        let name = Bytes::copy_from_slice(&unescape(&request.name));
         self.put_user(User { name, password, roles: Vec::new(), options: Some(options) });
         self.changed();
         Ok(())
@@ -202,7 +198,9 @@ impl Store {
         if role != ROOT_ROLE && !self.roles.contains_key(role) {
             return Err(Error::RoleNotFound);
         }
-        let Err(at) = known.roles.binary_search_by(|known| known.as_str().cmp(role)) else { return Ok(()) };
+        let Err(at) = known.roles.binary_search_by(|known| unescape(known).cmp(&unescape(role))) else {
+            return Ok(());
+        };
         let mut known = known.clone();
         known.roles.insert(at, role.to_owned());
         self.put_user(known);
@@ -281,7 +279,7 @@ impl Store {
         if self.roles.contains_key(name) {
             return Err(Error::RoleAlreadyExist);
         }
-        let role = Role { name: Bytes::copy_from_slice(name.as_bytes()), key_permission: Vec::new() };
+        let role = Role { name: Bytes::copy_from_slice(&unescape(name)), key_permission: Vec::new() };
         self.put_role(name, role);
         self.changed();
         Ok(())
@@ -369,6 +367,25 @@ impl Store {
         kinds
             .filter(|kind| Type::try_from(*kind).is_ok())
             .reduce(|a, b| if a == b { a } else { Type::Readwrite.into() })
+    }
+
+    /// The kinds of a role's permissions for exactly this range, if etcd's members may have another permission with that key first. Go's
+    /// sort keeps the order of equal keys only in short lists.
+    pub fn permissions_in_unknown_order(&self, role: &str, new: &Permission) -> Vec<i32> {
+        const SORTED_STABLY: usize = 12;
+        let all = self.roles.get(role).map_or(&[][..], |role| &role.key_permission);
+        let with_key = all.iter().filter(|known| known.key == new.key);
+        let is_unknown = all.len() > SORTED_STABLY && with_key.clone().count() > 1;
+        with_key
+            .filter(|known| is_unknown && known.range_end == new.range_end)
+            .map(|known| known.perm_type)
+            .collect()
+    }
+
+    /// The number of permissions in all roles of a user.
+    pub fn count_permissions(&self, user: &str) -> usize {
+        let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
+        roles.filter_map(|role| self.roles.get(role)).map(|role| role.key_permission.len()).sum()
     }
 
     /// # Errors
@@ -495,6 +512,11 @@ impl Store {
         }
     }
 
+    /// Whether a user exists.
+    pub fn has_user(&self, name: &str) -> bool {
+        self.users.contains_key(name)
+    }
+
     /// Whether a user has a role.
     pub fn has_role(&self, user: &str, role: &str) -> bool {
         self.users.get(user).is_some_and(|user| user.roles.iter().any(|known| known == role))
@@ -509,8 +531,8 @@ impl Store {
     }
 
     fn put_user(&mut self, user: User) {
-        let name = String::from_utf8_lossy(&user.name).into_owned();
-        self.ops.push(TableOp::put(Table::AuthUsers, user.name.clone(), user.encode_to_vec()));
+        let name = escape(&user.name).into_owned();
+        self.ops.push(TableOp::put(Table::AuthUsers, user.name.clone(), user_row::encode(&user)));
         self.permit(&name, permitted(&self.roles, &user));
         if let Some(before) = self.users.remove(&name) {
             release_roles(&mut self.holders, &name, &before);
@@ -609,19 +631,19 @@ impl Loader {
     /// # Errors
     /// The row is damaged.
     pub fn row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
-        let name = || std::str::from_utf8(key).map(str::to_owned).map_err(|_| Damaged);
+        let name = || escape(key).into_owned();
         match table {
             Table::Auth if key == ENABLED => self.enabled = value == [1],
             Table::Auth if key == REVISION => {
                 self.revision = u64::from_be_bytes(value.try_into().map_err(|_| Damaged)?);
             }
             Table::AuthUsers => {
-                let user = User::decode(value).ok().filter(|user| user.name == key).ok_or(Damaged)?;
-                self.users.insert(name()?, user);
+                let user = user_row::decode(value).filter(|user| user.name == key).ok_or(Damaged)?;
+                self.users.insert(name(), user);
             }
             Table::AuthRoles => {
                 let role = Role::decode(value).ok().filter(|role| role.name == key).ok_or(Damaged)?;
-                self.roles.insert(name()?, role);
+                self.roles.insert(name(), role);
             }
             _ => {}
         }

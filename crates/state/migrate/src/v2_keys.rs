@@ -5,9 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use api::etcdserverpb::Request;
 use api::raft_request;
-use prost::Message as _;
 use raft::Entry;
 use serde_json::Value;
 
@@ -43,7 +41,7 @@ impl KeySet {
         }
         let request = match raft_request::decode(&entry.data[..]) {
             Ok(wrapper) => wrapper.v2,
-            Err(_) => Request::decode(&entry.data[..]).ok(),
+            Err(_) => raft_request::decode_v2(&entry.data),
         };
         let Some(request) = request else { return };
         let path = match request.method() {
