@@ -50,6 +50,7 @@
 //! | [`tenancy`] | tenants, and the compaction floors above the kept history |
 //! | [`snapshot`] | exports the state and installs that of another member |
 //! | [`restore`], [`take_over`] | begin a cluster from a backup, or continue from etcd's own data |
+//! | [`Doubts`] | changes of members that etcd may have refused |
 //! | [`Sums`] | a running sum over all that was applied, and a checksum of users, roles, leases and members, by which members compare their states |
 //! | [`Shared`] | the handle for readers |
 #![forbid(unsafe_code)]
@@ -60,6 +61,7 @@ pub mod check;
 mod cluster;
 mod command;
 mod compare;
+mod doubts;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod lineage;
@@ -89,6 +91,7 @@ mod v2_store;
 pub use alarms::Alarms;
 pub use api::cairnpb::{ChangeFence, FenceAction, StateChange};
 pub use cluster::Cluster;
+pub use doubts::{Correction, Doubts, Evidence};
 pub use lineage::{Fence, Lineage, Succession};
 pub use lists::LongBody;
 pub use machine::{Machine, Options, admit, read_change};
@@ -100,4 +103,4 @@ pub use reply::{Applied, AuthReply, Body, Outcome, Reply};
 pub use restore::{Restored, restore, restore_received};
 pub use shared::{Published, Shared};
 pub use sum::{Agreement, Mark, STATE_FORMAT, SUM_FORMAT, Sums, compare_states, compare_sums};
-pub use takeover::{Membership, is_v2, take_over};
+pub use takeover::{Membership, StoredMembers, is_v2, take_over};

@@ -3,8 +3,10 @@
 //! etcd's database holds keys, leases, users and alarms at its consistent index. It does not hold the members
 //! reliably: up to 3.5, etcd keeps them in its v2 store, which is in memory, in the snapshots beside the
 //! database, and in the log. So [`Membership`] begins with such a snapshot, or with the first entry of the
-//! log, and applies the log up to the database's index.
+//! log, and applies the log up to the database's index. The log also has changes that etcd refused. What the database does say about
+//! the members ([`StoredMembers`]) decides these, and must agree with the result.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Seek};
 use std::sync::Arc;
 
@@ -15,16 +17,78 @@ use raft::{ConfState, Entry, EntryKind, Index, NodeId, Snapshot, SnapshotMeta, T
 
 use crate::cluster::{self, CLUSTER_VERSION, Cluster, DOWNGRADE, Refused};
 use crate::command::{self, Command};
+use crate::doubts::{Correction, Doubts, Evidence, is_promotion};
 use crate::machine::{not_understood, read_change};
 use crate::member::{Downgrade, from_json};
 use crate::rejection::Failure;
 use crate::snapshot::position;
 use crate::{v2, v2_store};
 
+/// What etcd's database says about the members.
+#[derive(Clone, Debug, Default)]
+pub struct StoredMembers {
+    /// The buckets `members` and `members_removed`. Up to 3.5 they can have former members, and the wrong role of a present one.
+    rows: Cluster,
+    /// Raft's configuration, which etcd stores since 3.5. After a restore it is that of the old cluster, until the members change.
+    conf_state: Option<ConfState>,
+}
+
+impl StoredMembers {
+    /// Reads the two buckets, and the row `confState`.
+    ///
+    /// # Errors
+    /// A row that cannot be read.
+    pub fn read(
+        members: &BTreeMap<Vec<u8>, Vec<u8>>,
+        removed: &BTreeMap<Vec<u8>, Vec<u8>>,
+        conf_state: Option<&[u8]>,
+    ) -> Result<StoredMembers, Failure> {
+        let mut rows = Cluster::default();
+        members.iter().try_for_each(|(key, value)| rows.load_member(key, value))?;
+        removed.keys().try_for_each(|key| rows.load_removed(key))?;
+        let ids = |learner| {
+            let some = rows.members.values().filter(move |member| member.is_learner == learner);
+            some.map(|member| NodeId(member.id)).collect()
+        };
+        rows.conf_state = ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() };
+        Ok(StoredMembers { rows, conf_state: conf_state.and_then(cluster::read_conf_state) })
+    }
+
+    /// The members in the buckets, which etcd relies on since 3.6.
+    pub fn membership(&self) -> Membership {
+        Membership { cluster: self.rows.clone(), ..Membership::default() }
+    }
+
+    fn evidence(&self, id: u64) -> Evidence {
+        let role = |conf: &ConfState| match conf.contains(NodeId(id)) {
+            true if conf.learners.contains(&NodeId(id)) => Some(Evidence::Learner),
+            is_member => is_member.then_some(Evidence::Voter),
+        };
+        let other = if self.rows.removed.contains(&id) { Evidence::Removed } else { Evidence::Absent };
+        role(self.conf_state.as_ref().unwrap_or(&self.rows.conf_state)).unwrap_or(other)
+    }
+
+    /// Whether raft has this learner. Nothing makes a voter a learner again, so etcd has refused all its promotions so far. Before 3.5.31
+    /// and 3.6.12, it does so after an update of the learner's URL.
+    fn has_learner(&self, id: u64) -> bool {
+        self.conf_state.as_ref().is_some_and(|conf| conf.learners.contains(&NodeId(id)))
+    }
+
+    /// Whether the row of a learner shows such an update.
+    fn lists_learner_as_voter(&self, id: u64) -> bool {
+        self.has_learner(id) && self.rows.members.get(&id).is_some_and(|row| !row.is_learner)
+    }
+}
+
 /// The members of a cluster, computed from the log entry by entry. The default is the cluster before its
 /// first entry.
 #[derive(Clone, Debug, Default)]
-pub struct Membership(Cluster);
+pub struct Membership {
+    cluster: Cluster,
+    doubts: Doubts,
+    /// Whether an entry has changed the members.
+    has_changed: bool,
+}
 
 impl Membership {
     /// The members in one of etcd's own snapshots; `None` if it holds no v2 store.
@@ -32,60 +96,98 @@ impl Membership {
         let mut cluster = Cluster { conf_state: snapshot.meta.conf_state.clone(), ..Cluster::default() };
         v2_store::update(&mut cluster, &snapshot.data)?;
         cluster.match_conf_state().ok()?;
-        Some(Membership(cluster))
+        Some(Membership { cluster, ..Membership::default() })
     }
 
-    /// The members in the buckets `members` and `members_removed` of the database, which etcd relies on since
-    /// 3.7.
-    ///
-    /// # Errors
-    /// A row that cannot be read.
-    pub fn of_rows<'a>(
-        members: impl Iterator<Item = (&'a [u8], &'a [u8])>,
-        removed: impl Iterator<Item = &'a [u8]>,
-    ) -> Result<Membership, Failure> {
-        let mut cluster = Cluster::default();
-        for (key, value) in members {
-            cluster.load_member(key, value)?;
-        }
-        for key in removed {
-            cluster.load_removed(key)?;
-        }
-        let ids = |learner| {
-            let some = cluster.members.values().filter(move |member| member.is_learner == learner);
-            some.map(|member| NodeId(member.id)).collect()
-        };
-        cluster.conf_state = ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() };
-        Ok(Membership(cluster))
-    }
-
-    /// Applies the next committed entry.
+    /// Applies the next entry, which the database includes. Returns true if it is doubtful, or if etcd has refused what Cairn would apply.
     ///
     /// # Errors
     /// A configuration change that this version cannot read.
-    pub fn follow(&mut self, entry: &Entry) -> Result<(), Failure> {
+    pub fn follow(&mut self, entry: &Entry, stored: &StoredMembers) -> Result<bool, Failure> {
+        let mut is_doubtful = false;
+        let ask = |id| {
+            is_doubtful = true;
+            stored.evidence(id)
+        };
+        let correction = self.follow_with(entry, ask, |id| stored.has_learner(id))?;
+        Ok(is_doubtful || correction.is_some())
+    }
+
+    /// Applies the next entry, which is behind the database, as etcd would with this limit of learners. Returns its correction.
+    ///
+    /// # Errors
+    /// As [`Membership::follow`].
+    pub fn predict(
+        &mut self,
+        entry: &Entry,
+        stored: &StoredMembers,
+        max_learners: usize,
+    ) -> Result<Option<Entry>, Failure> {
+        let ask = |id| match stored.evidence(id) {
+            Evidence::Absent => Evidence::Limit(max_learners),
+            // etcd 3.4 changes its members without moving the index of its database.
+            evidence => evidence,
+        };
+        self.follow_with(entry, ask, |id| stored.lists_learner_as_voter(id))
+    }
+
+    fn follow_with(
+        &mut self,
+        entry: &Entry,
+        ask: impl FnOnce(u64) -> Evidence,
+        refuses_promotion: impl FnOnce(u64) -> bool,
+    ) -> Result<Option<Entry>, Failure> {
         match entry.kind {
             EntryKind::ConfChange => {
-                let change = read_change(&entry.data).map_err(|what| not_understood(entry, what))?;
-                match self.0.change(&change) {
-                    Ok(_) | Err(Refused::Rejected(_)) => {}
+                let read =
+                    |entry: &Entry| read_change(&entry.data).map_err(|what| not_understood(entry, what));
+                let change = read(entry)?;
+                let correction = match is_promotion(&change) && refuses_promotion(change.change.node.0) {
+                    true => Some(Correction::refusal(entry, change.id)),
+                    false => self.doubts.correct(&self.cluster, entry, ask),
+                };
+                let corrected = correction.map(Correction::into_entry);
+                match self.cluster.change(&corrected.as_ref().map_or(Ok(change), read)?) {
+                    Ok(_) => self.has_changed = true,
+                    Err(Refused::Rejected(_)) => {}
                     Err(Refused::NotUnderstood(what)) => return Err(not_understood(entry, what)),
                 }
+                return Ok(corrected);
             }
             // The database already holds the effects of all other entries, also of those that this version
             // cannot read.
             EntryKind::Normal if !entry.data.is_empty() => match command::read(&entry.data) {
                 Ok(command::Request { command: Command::ClusterMemberAttrSet(request), .. }) => {
-                    let _ = self.0.set_attributes(&request);
+                    let _ = self.cluster.set_attributes(&request);
                 }
                 Ok(command::Request { command: Command::ClusterVersionSet(request), .. }) => {
-                    let _ = self.0.set_version(request.ver);
+                    let _ = self.cluster.set_version(request.ver);
                 }
                 _ => {}
             },
             _ => {}
         }
-        Ok(())
+        Ok(None)
+    }
+
+    /// Checks the members at the index of the database against its configuration.
+    ///
+    /// # Errors
+    /// The two lists, if they differ and it is not known which one etcd uses.
+    pub fn confirmed(self, stored: &StoredMembers) -> Result<Membership, String> {
+        let Some(conf_state) = stored.conf_state.as_ref().filter(|_| self.has_changed) else {
+            return Ok(self);
+        };
+        let (replayed, recorded) = (describe(&self.cluster.conf_state), describe(conf_state));
+        if replayed == recorded {
+            return Ok(self);
+        }
+        if self.version().is_some_and(cluster::notes_storage_version)
+            && describe(&stored.rows.conf_state) == recorded
+        {
+            return Ok(stored.membership());
+        }
+        Err(format!("its log leads to {replayed}, but its database has {recorded}"))
     }
 
     /// Checks that this version can apply the next entry.
@@ -93,13 +195,22 @@ impl Membership {
     /// # Errors
     /// The reason why it cannot.
     pub fn admits(&self, entry: &Entry) -> Result<(), String> {
-        crate::machine::admit(entry, &self.0)
+        crate::machine::admit(entry, &self.cluster)
     }
 
     /// The cluster version, if the log has set it.
     pub fn version(&self) -> Option<&str> {
-        self.0.version.as_deref()
+        self.cluster.version.as_deref()
     }
+}
+
+fn describe(conf_state: &ConfState) -> String {
+    let list = |nodes: &[NodeId]| {
+        let mut ids = Vec::from_iter(nodes.iter().map(|node| format!("{:x}", node.0)));
+        ids.sort();
+        ids.join(", ")
+    };
+    format!("the voters [{}] and the learners [{}]", list(&conf_state.voters), list(&conf_state.learners))
 }
 
 /// Whether an entry is a request of the v2 API, which etcd writes up to 3.5. Versions since 3.7 stop at it.
@@ -123,7 +234,7 @@ pub fn take_over(
     (index, term): (Index, Term),
     members: &Membership,
 ) -> Result<SnapshotMeta, Failure> {
-    let Membership(cluster) = members;
+    let cluster = &members.cluster;
     let meta = SnapshotMeta { conf_state: cluster.conf_state.clone(), index, term };
     let mut incoming = backend.receive(body, position(&meta), Target::Beside)?;
     let mut ops = Vec::new();

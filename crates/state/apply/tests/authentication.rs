@@ -4,8 +4,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use crate::support::{TestMember, encode, show, snapshot};
-use api::authpb::permission::Type;
 use api::authpb::Permission;
+use api::authpb::permission::Type;
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{

@@ -9,4 +9,5 @@ mod own_entries;
 mod repairs;
 mod replicas;
 mod support;
+mod takeover;
 mod tenancy;

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use api::{raftpb, snappb};
-use apply::Membership;
+use apply::{Membership, StoredMembers};
 use datadir::DataDir;
 use prost::Message as _;
 use raft::{ConfState, Entry, HardState, Index, NodeId, Snapshot, SnapshotMeta, Term};
@@ -51,11 +51,11 @@ pub(crate) struct EtcdMember {
 }
 
 impl EtcdMember {
-    /// Reads a member.
+    /// Reads a member that runs with this `--max-learners`.
     ///
     /// # Errors
     /// It is running, damaged or incomplete. Nothing has changed.
-    pub(crate) fn read(dirs: &DataDir) -> Result<EtcdMember, Error> {
+    pub(crate) fn read(dirs: &DataDir, max_learners: usize) -> Result<EtcdMember, Error> {
         let snapshots = dirs.snapshots();
         let mut database = dirs.etcd_database();
         let lock = lock(&database)?;
@@ -72,7 +72,15 @@ impl EtcdMember {
         }
         let index = Index(info.index);
         let reader = wal.reader();
-        let (members, mut v2_keys, recent) = replay(&snapshots, &reader, index, &info)?;
+        let stored = StoredMembers::read(&info.members, &info.removed, info.conf_state.as_deref())?;
+        let (members, mut v2_keys, recent) = replay(&snapshots, &reader, index, &stored)?;
+        let members = members.confirmed(&stored).map_err(|difference| {
+            let why = format!(
+                "the members of this etcd cannot be determined: {difference}. Nothing has been changed. Start that etcd once \
+                 more with --snapshot-count=1, so that it records its members, wait until it serves, and stop it with SIGTERM"
+            );
+            Error::refused(dirs.root(), why)
+        })?;
         recovered.entries.iter().for_each(|entry| v2_keys.follow(entry));
         let logged = reader.read(index, index, 0)?.map(|(term, _)| term);
         let known = recent.as_ref().map(RecentEntries::last_term);
@@ -81,7 +89,7 @@ impl EtcdMember {
             let why = format!("the term of entry {index}, which it is of, is not to be found. {HELP}");
             return Err(Error::refused(&database, why));
         };
-        let etcd = EtcdMember {
+        let mut etcd = EtcdMember {
             at: (index, term),
             // Up to etcd 3.4 only the log has the version.
             version: info.version.or_else(|| members.version().map(str::to_owned)),
@@ -95,14 +103,20 @@ impl EtcdMember {
             _held: (lock, wal),
             database,
         };
-        etcd.check_entries(dirs.wal())?;
+        etcd.correct_entries(dirs.wal(), &stored, max_learners)?;
         Ok(etcd)
     }
 
-    /// Checks that Cairn can apply all entries behind the database.
-    fn check_entries(&self, wal_dir: &Path) -> Result<(), Error> {
+    /// Checks that Cairn can apply all entries behind the database, and replaces the changes of members that etcd refuses. No member of
+    /// etcd may be left to ask when they are applied.
+    fn correct_entries(
+        &mut self,
+        wal_dir: &Path,
+        stored: &StoredMembers,
+        max_learners: usize,
+    ) -> Result<(), Error> {
         let mut members = self.members.clone();
-        for entry in &self.entries {
+        for entry in &mut self.entries {
             members.admits(entry).map_err(|what| {
                 let why = format!(
                     "entry {} of its log is {what}. Nothing has been changed. Start that etcd once more and stop it \
@@ -111,7 +125,9 @@ impl EtcdMember {
                 );
                 Error::refused(wal_dir, why)
             })?;
-            members.follow(entry)?;
+            if let Some(corrected) = members.predict(entry, stored, max_learners)? {
+                *entry = corrected;
+            }
         }
         Ok(())
     }
@@ -140,6 +156,8 @@ pub(crate) struct DatabaseInfo {
     term: u64,
     /// None up to etcd 3.4.
     version: Option<String>,
+    /// None up to etcd 3.4.
+    conf_state: Option<Vec<u8>>,
     members: BTreeMap<Vec<u8>, Vec<u8>>,
     removed: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -159,6 +177,7 @@ impl DatabaseInfo {
                 match key {
                     b"consistent_index" => info.index = number(),
                     b"term" => info.term = number(),
+                    b"confState" => info.conf_state = Some(value.to_vec()),
                     _ => {}
                 }
                 Ok(())
@@ -207,9 +226,10 @@ impl RecentEntries {
         RecentEntries { after: (index, term), entries: VecDeque::new(), bytes: 0 }
     }
 
-    fn push(&mut self, entry: Entry) {
-        // A follower may run a version that stops at v2 requests, so no older entries are kept.
-        if apply::is_v2(&entry) {
+    fn push(&mut self, entry: Entry, is_doubtful: bool) {
+        // A follower may run a version that stops at v2 requests, and may find no etcd to ask about a doubtful change. It gets a
+        // snapshot instead.
+        if is_doubtful || apply::is_v2(&entry) {
             *self = RecentEntries::after(entry.index, entry.term);
             return;
         }
@@ -232,7 +252,7 @@ fn replay(
     snapshots: &Path,
     log: &LogReader,
     at: Index,
-    info: &DatabaseInfo,
+    stored: &StoredMembers,
 ) -> Result<(Membership, KeySet, Option<RecentEntries>), Error> {
     let (meta, mut members, mut v2_keys) = newest_snapshot(snapshots, at).unwrap_or_default();
     let mut done = meta.index;
@@ -240,15 +260,13 @@ fn replay(
     while done < at {
         let Some((_, entries)) = log.read(done, at, PART)?.filter(|(_, entries)| !entries.is_empty()) else {
             // The log begins later. Only etcd 3.6 and later has no snapshot then, and its database has all members.
-            let rows = info.members.iter().map(|(key, value)| (&key[..], &value[..]));
-            let removed = info.removed.keys().map(|key| &key[..]);
-            return Ok((Membership::of_rows(rows, removed)?, v2_keys, None));
+            return Ok((stored.membership(), v2_keys, None));
         };
         for entry in entries {
-            members.follow(&entry)?;
+            let is_doubtful = members.follow(&entry, stored)?;
             v2_keys.follow(&entry);
             done = entry.index;
-            recent.push(entry);
+            recent.push(entry, is_doubtful);
         }
     }
     Ok((members, v2_keys, Some(recent)))

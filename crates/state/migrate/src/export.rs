@@ -106,7 +106,7 @@ pub fn export_in_place(dirs: &DataDir, progress: Progress<'_>) -> Result<Exporte
 
 /// The result of an earlier call.
 fn exported(dirs: &DataDir, kept: PathBuf) -> Result<Exported, Error> {
-    let etcd = EtcdMember::read(dirs)?;
+    let etcd = EtcdMember::read(dirs, usize::MAX)?;
     let (member_id, cluster_id) = log::ids(dirs.wal(), &etcd.metadata)?;
     let (at, behind, version) = (etcd.at, etcd.entries.len(), etcd.version);
     Ok(Exported { member_id, cluster_id, at, behind, version, kept })

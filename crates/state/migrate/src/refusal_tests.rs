@@ -71,7 +71,7 @@ fn invalid_files_are_named_and_not_changed() {
         dirs.remove_converted().unwrap();
         damage(&dirs);
         let before = tree(dir.path());
-        let said = take_over(&dirs, V2Keys::Refuse, &mut |_, _, _| {}).unwrap_err().to_string();
+        let said = take_over(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap_err().to_string();
         assert!(words.iter().all(|word| said.contains(word)), "{what}: {said}");
         assert!(before == tree(dir.path()), "{what}: files have been touched");
     }
@@ -106,11 +106,11 @@ fn v2_keys_are_dropped_only_on_request() {
         wal.append(None, &[v2_entry(5, requests[0]), v2_entry(6, requests[1])]).unwrap();
         wal.sync().unwrap();
         drop(wal);
-        let taken = take_over(&dirs, V2Keys::Refuse, &mut |_, _, _| {});
+        let taken = take_over(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {});
         assert_eq!(dirs.is_etcd(), is_refused, "{taken:?}");
         if let Err(error) = taken {
             assert!(error.to_string().contains("such as \"/a\""), "{error}");
-            take_over(&dirs, V2Keys::Drop, &mut |_, _, _| {}).unwrap();
+            take_over(&dirs, V2Keys::Drop, 1, &mut |_, _, _| {}).unwrap();
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{V2Keys, export, export_in_place, log, take_over};
 /// The contents of a member, and the number of entries behind them in its log.
 fn held(dir: &DataDir) -> (Digest, usize) {
     if dir.is_etcd() {
-        let etcd = EtcdMember::read(dir).unwrap();
+        let etcd = EtcdMember::read(dir, 1).unwrap();
         let mut reader = bolt::Reader::open(File::open(&etcd.database).unwrap()).unwrap();
         return (Digest::of_database(&mut reader).unwrap(), etcd.entries.len());
     }
@@ -37,7 +37,7 @@ fn a_member_keeps_its_data_and_its_log_wherever_that_is() {
         let convert = || format!("{:?}", export_in_place(&dir, &mut |_, _, _| {}).unwrap());
         assert_eq!(convert(), convert(), "a repeated call returns the same result");
         assert!(dir.is_etcd() && held(&dir) == before);
-        take_over(&dir, V2Keys::Refuse, &mut |_, _, _| {}).unwrap();
+        take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
         assert!(!dir.is_etcd() && held(&dir) == before);
         assert_eq!(fs::read_dir(dir.root()).unwrap().count(), 1);
     }
@@ -55,7 +55,7 @@ fn only_a_restored_directory_gets_an_origin_and_it_is_that_of_cairns_restore() {
                 .unwrap()
         };
         export_in_place(&dir, &mut |_, _, _| {}).unwrap();
-        take_over(&dir, V2Keys::Refuse, &mut |_, _, _| {}).unwrap();
+        take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
         assert_eq!(backup::Origin::read(&dir).unwrap().state, is_restored.then_some(digest));
     }
 }
@@ -74,6 +74,6 @@ fn without_a_snapshot_file_the_members_come_from_etcds_database() {
     export_in_place(&dir, &mut |_, _, _| {}).unwrap();
     let mut files = fs::read_dir(dir.member().join("snap")).unwrap().map(|entry| entry.unwrap().path());
     fs::remove_file(files.find(|path| path.extension() == Some("snap".as_ref())).unwrap()).unwrap();
-    take_over(&dir, V2Keys::Refuse, &mut |_, _, _| {}).unwrap();
+    take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
     assert_eq!((members(), held(&dir)), before);
 }

@@ -46,17 +46,22 @@ pub struct TakenOver {
     pub kept: PathBuf,
 }
 
-/// Converts a stopped member of etcd, and keeps its files.
+/// Converts a stopped member of etcd that has run with this `--max-learners`, and keeps its files.
 ///
 /// # Errors
 /// The member is unchanged.
-pub fn take_over(dirs: &DataDir, v2_keys: V2Keys, mut progress: Progress<'_>) -> Result<TakenOver, Error> {
+pub fn take_over(
+    dirs: &DataDir,
+    v2_keys: V2Keys,
+    max_learners: usize,
+    mut progress: Progress<'_>,
+) -> Result<TakenOver, Error> {
     let _alone = dirs.lock()?;
     if !dirs.has_wal() {
         return Err(without_wal(dirs));
     }
     refuse_foreign_log(dirs)?;
-    let etcd = EtcdMember::read(dirs).map_err(|error| advise(dirs, error))?;
+    let etcd = EtcdMember::read(dirs, max_learners).map_err(|error| advise(dirs, error))?;
     if let (Some(key), V2Keys::Refuse) = (etcd.v2_keys.first(), v2_keys) {
         let why = format!(
             "etcd has stored keys of the v2 API here, such as {key:?}, and Cairn does not serve that API. Nothing has been \

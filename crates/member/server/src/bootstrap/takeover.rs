@@ -39,7 +39,8 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
         migrate::take_over_database(&dirs, &founder(config), &mut progress)
     } else {
         let drops = config.v2_deprecation.iter().any(|stage| stage != "write-only");
-        migrate::take_over(&dirs, if drops { V2Keys::Drop } else { V2Keys::Refuse }, &mut progress)
+        let v2_keys = if drops { V2Keys::Drop } else { V2Keys::Refuse };
+        migrate::take_over(&dirs, v2_keys, config.duties.max_learners, &mut progress)
     };
     let taken = taken.map_err(refused)?;
     tracing::info!(
