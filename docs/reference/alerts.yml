@@ -64,6 +64,11 @@ groups:
     for: 1m
     labels: { severity: critical }
     annotations: { summary: "The alarm `CORRUPT` stops writes.", description: "Start all members with `--auto-repair`, or replace the one that the alarm names." }
+  - alert: CairnMemberListsDiffer
+    expr: max by (job) (cairn_problem{name="MemberListsDiffer"}) == 1
+    for: 1m
+    labels: { severity: critical }
+    annotations: { summary: "Members have different member lists after the same entries.", description: "Replace no member yet, and follow 'Members have different member lists' in docs/reference/corruption.md." }
   - alert: CairnDiskStalled
     expr: cairn_problem{name="DiskStalled"} == 1
     for: 1m

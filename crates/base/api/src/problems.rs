@@ -64,6 +64,7 @@ problems! {
 
     QuotaReached: Critical, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
     DataDiffers: Critical, "cairn alarm list", "Start all members with `--auto-repair`, or replace the one that the alarm names.";
+    MemberListsDiffer: Critical, "cairn status", "Replace no member yet, and follow 'Members have different member lists' in docs/reference/corruption.md.";
     DiskStalled: Critical, "journalctl -k -n 100", "Check the disk, or stop the member.";
     DiskNearlyFull: Critical, "df -h", "Free or add disk space: a member exits when its disk is full.";
     DataDamaged: Error, "journalctl -u cairn -n 100", "Check its disk, and replace the member unless it repairs itself.";
@@ -208,6 +209,22 @@ impl Problem {
     pub fn rank(&self) -> Severity {
         let known = [Severity::Critical, Severity::Error].into_iter().find(|one| one.name() == self.severity);
         known.unwrap_or(Severity::Warning)
+    }
+}
+
+/// Takes back the advice to replace a member. While member lists differ, the member that differs from the rest may be the right one.
+pub fn advise_no_replacement(problems: &mut [Problem]) {
+    let mend = Kind::MemberListsDiffer;
+    for problem in problems {
+        let fact = match &problem.subject {
+            _ if problem.is(Kind::DataDiffers) => {
+                "The alarm CORRUPT is raised, and writes are refused".to_owned()
+            }
+            name if problem.is(Kind::DataDamaged) => format!("The data of member {name} are damaged"),
+            _ => continue,
+        };
+        problem.text = format!("{fact}, and the member lists differ. {}", mend.next_step());
+        (problem.next_step, problem.command) = (mend.next_step().to_owned(), mend.command().to_owned());
     }
 }
 

@@ -16,6 +16,7 @@
 //! A majority decides which members are damaged (`verdict`). If one check leaves no majority, the others run too, and a
 //! difference that still names no member raises the alarm for member 0. While an alarm is raised the leader repeats all
 //! checks, and ends the alarm when its cause is gone (`causes`). Data that are in dispute are not copied (`copies`).
+//! While the member lists differ, a majority proves nothing (`member_lists`).
 //!
 //! A lone member hashes too, since HashKV responds for a compacted revision with the hash taken when it was compacted, as etcd does.
 //! Hashing that took more than 50 ms pauses for twenty times as long as it took, so that no client can keep a disk busy by
@@ -23,6 +24,7 @@
 
 mod causes;
 pub mod copies;
+pub(crate) mod member_lists;
 mod peer_hashes;
 mod verdict;
 
@@ -91,7 +93,12 @@ enum ComparisonError {
 /// Runs the periodic checks while this member leads. Never returns.
 pub(crate) async fn monitor(host: &impl RepairHost) {
     let monitor = Monitor { host, causes: Mutex::default() };
-    tokio::join!(monitor.check_current_data(), monitor.check_compactions(), monitor.check_sums());
+    tokio::join!(
+        monitor.check_current_data(),
+        monitor.check_compactions(),
+        monitor.check_sums(),
+        member_lists::monitor(host)
+    );
 }
 
 /// The checks of one member, which raise and end the alarm.
@@ -177,7 +184,15 @@ impl<H: RepairHost> Monitor<'_, H> {
     /// Raises the alarm for the damaged members, except for those that repair themselves.
     async fn raise(&self, findings: &Findings) {
         let host = self.host;
-        for id in damaged(host, findings).into_iter().filter(|id| !raised(host).contains(id)) {
+        let mut named = &damaged(host, findings) - &raised(host);
+        if !named.is_empty() && matches!(member_lists::compare(host).await, Ok(Some(_))) {
+            // One alarm is enough to stop the writes.
+            named = Ids::from_iter(raised(host).is_empty().then_some(UNKNOWN_MEMBER));
+        }
+        for id in named {
+            if raised(host).contains(&id) {
+                continue;
+            }
             // If writes are refused already, an alarm that names the member is better: it ends with the member's removal.
             if repair::is_expected(host, id).await && !raised(host).contains(&UNKNOWN_MEMBER) {
                 tracing::warn!("member-id" = format!("{id:x}"), "left a damaged member to repair itself");
@@ -233,10 +248,11 @@ fn damaged(host: &impl CorruptionHost, findings: &Findings) -> Ids {
     &findings.damaged(&cluster.voters(), &(&raised(host) | &cluster.removed)) - &cluster.removed
 }
 
-/// True if a majority of the voters has applied, compacted or stored something else than this member.
-pub(crate) async fn differs_from_majority(host: &impl CorruptionHost) -> bool {
+/// True if a majority of the voters has applied, compacted or stored something else than this member, and the member lists are equal.
+pub(crate) async fn differs_from_majority(host: &impl RepairHost) -> bool {
     let is_named = |findings: Findings| damaged(host, &findings).contains(&host.id());
-    is_named(compare_sums(host).await) || is_named(compare_all(host).await)
+    (is_named(compare_sums(host).await) || is_named(compare_all(host).await))
+        && member_lists::compare(host).await == Ok(None)
 }
 
 /// Compares the last compaction, the current data and the sums.

@@ -7,7 +7,8 @@
 //!
 //! The member list is replicated state, in the same record as raft's configuration, changed by the same entries one at a time.
 //! The two are compared after every change and at every start. `--max-learners` is checked by the member that is asked and by the
-//! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one.
+//! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one. Beside etcd, which
+//! does check it there, etcd's members decide ([`apply::Doubts`]).
 
 pub(crate) mod admission;
 pub mod downgrade;
@@ -68,6 +69,11 @@ pub trait MembershipHost: LocalMember + Transport {
     /// Whether other members fail to connect to this one, although it connects to them.
     fn is_unreachable(&self) -> bool;
 
+    /// The oldest release among the peers that are known to run etcd.
+    fn oldest_etcd(&self) -> Option<peer::EtcdVersion> {
+        None
+    }
+
     /// Calls [`crate::leadership::start_transfer`].
     fn transfer_leader(&self, to: u64);
 
@@ -108,6 +114,12 @@ pub enum ChangeError {
          data that may be damaged; remove the damaged member first"
     )]
     Disputed,
+    /// A member runs a release of etcd that lists a learner as a voter after its update, and then refuses to promote it.
+    #[error(
+        "a learner cannot be updated while a member runs etcd before 3.5.31 or 3.6.12, which would list it as a voter; remove \
+         the learner, and add it with the new URL"
+    )]
+    LearnerUpdateSplits,
     /// The request to the leader failed, or its response was unexpected.
     #[error("{0}")]
     Unforeseen(String),
@@ -209,6 +221,13 @@ pub async fn update(host: &impl MembershipHost, id: u64, peer_urls: &[String]) -
             true => ChangeError::BadUrls,
             false => ChangeError::Rejected(Rejection::MemberNotFound),
         })?;
+    if matches!(host.oldest_etcd(), Some((3, 5, ..31) | (3, 6, ..12))) {
+        // It may have been added or promoted just now.
+        host.linearize().await?;
+        if is_learner(&host.cluster(), id) {
+            return Err(ChangeError::LearnerUpdateSplits);
+        }
+    }
     let updated = Member { id, peer_urls, ..Member::default() };
     change(host, ChangeKind::UpdateNode, id, &apply::to_json(&updated)).await
 }

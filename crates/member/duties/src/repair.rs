@@ -99,9 +99,6 @@ pub trait RepairHost: MembershipHost + CorruptionHost {
         &self,
         work: impl FnOnce(&Self::Files, &Repairs) -> T + Send + 'static,
     ) -> impl Future<Output = io::Result<T>>;
-
-    /// Whether one of the peers is an etcd member.
-    fn has_etcd_peer(&self) -> bool;
 }
 
 /// What a running member knows of damage, its own and that of others.
@@ -124,6 +121,7 @@ pub struct Repairs {
     suspected: Notify,
     /// On the leader: since when members are suspected.
     suspects: Mutex<BTreeMap<u64, Duration>>,
+    other_member_list: Mutex<Option<String>>,
 }
 
 impl Repairs {
@@ -146,6 +144,21 @@ impl Repairs {
     /// True if the data must not be repaired, because no other member may have them.
     pub fn may_be_only_copy(&self) -> bool {
         self.may_be_only_copy.load(Ordering::Acquire)
+    }
+
+    /// The name of a member that had another member list than this one at the last comparison.
+    pub fn other_member_list(&self) -> Option<String> {
+        self.other_member_list.lock().clone()
+    }
+
+    pub(crate) fn note_other_member_list(&self, other: Option<String>) {
+        let before = std::mem::replace(&mut *self.other_member_list.lock(), other.clone());
+        if let (None, Some(name)) = (before, other) {
+            tracing::error!(
+                "remote-peer-name" = name,
+                "another member has a different member list; see `cairn status`"
+            );
+        }
     }
 
     /// The last repair, if there was one.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use apply::{Body, Failure, Machine};
+use apply::{Applied, Body, Cluster, Correction, Doubts, Failure, Machine, Rejection};
 use auth::Caller;
 use raft::{ConfChangeV2, Entry, EntryKind, Snapshot, Term};
 use watch::Batch;
@@ -25,6 +25,7 @@ const RUN_BYTES: usize = 8 << 20;
 /// The only writer of the replicated state, and the results of the present run.
 pub(crate) struct ApplyWorker {
     machine: Machine,
+    doubts: Doubts,
     /// By shard.
     answers: Vec<Vec<(RequestId, Answer)>>,
     events: mvcc::Events,
@@ -35,6 +36,8 @@ pub(crate) struct ApplyWorker {
     /// it has the answer (etcd does the same).
     over_quota: Vec<(RequestId, Answer)>,
     compacts: bool,
+    /// Whether an entry was corrected.
+    corrects: bool,
     /// The term of a leader's first entry.
     begins: Option<Term>,
 }
@@ -43,12 +46,14 @@ impl ApplyWorker {
     pub(crate) fn new(machine: Machine, shards: usize) -> ApplyWorker {
         ApplyWorker {
             machine,
+            doubts: Doubts::default(),
             answers: (0..shards).map(|_| Vec::new()).collect(),
             events: mvcc::Events::default(),
             event_bytes: 0,
             conf_changes: Vec::new(),
             over_quota: Vec::new(),
             compacts: false,
+            corrects: false,
             begins: None,
         }
     }
@@ -129,7 +134,11 @@ impl ApplyWorker {
             EntryKind::Normal => failpoints::hit("beforeApplyOneEntryNormal"),
             _ => failpoints::hit("beforeApplyOneConfChange"),
         }
-        let applied = self.machine.apply(entry, now)?;
+        let (corrected, applied) = match &before {
+            Some(cluster) => self.apply_change(host, cluster, entry, now)?,
+            None => (None, self.machine.apply(entry, now)?),
+        };
+        let entry = corrected.as_ref().unwrap_or(entry);
         let began = std::mem::replace(clock, host.now());
         let took = *clock - began;
         host.applied(&AppliedEntry { entry, applied: &applied, took, before });
@@ -159,6 +168,27 @@ impl ApplyWorker {
         Ok(())
     }
 
+    /// Applies a change of the members as etcd's members have. Returns the corrected entry too, if there is one.
+    fn apply_change<H: Host>(
+        &mut self,
+        host: &H,
+        cluster: &Cluster,
+        entry: &Entry,
+        now: Duration,
+    ) -> Result<(Option<Entry>, Applied), Failure> {
+        let Some(correction) = self.doubts.correct(cluster, entry, |id| host.ask_etcd(id)) else {
+            return Ok((None, self.machine.apply(entry, now)?));
+        };
+        self.corrects = true;
+        let is_refusal = matches!(correction, Correction::Refusal(_));
+        let corrected = correction.into_entry();
+        let mut applied = self.machine.apply(&corrected, now)?;
+        if is_refusal {
+            applied.outcome = Err(Rejection::TooManyLearners);
+        }
+        Ok((Some(corrected), applied))
+    }
+
     /// Keeps the answer to a request of one of this member's clients.
     fn answer(&mut self, member: u64, id: RequestId, answer: Answer) {
         // No client waits here for proposals of other members, or of the member itself.
@@ -179,6 +209,10 @@ impl ApplyWorker {
         failpoints::hit("beforeWritebackBuf");
         self.machine.seal();
         failpoints::hit("afterWritebackBuf");
+        if std::mem::take(&mut self.corrects) {
+            // The WAL has the original, and after a crash no etcd may be there to ask again.
+            host.engine().backend.ask_for_flush();
+        }
         if compacts {
             failpoints::hit("compactAfterCommitScheduledCompact");
             // On every member, and at once: the leader will ask for the hash of the history before it.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apply::snapshot::Installed;
-use apply::{Applied, Cluster, Failure, Machine};
+use apply::{Applied, Cluster, Evidence, Failure, Machine};
 use parking_lot::{Mutex, MutexGuard};
 use raft::{Entry, Message, NodeId, PersistId, Raft, Ready, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
@@ -40,6 +40,12 @@ pub trait Host: Sized {
 
     /// True if one of the peers is an etcd member.
     fn has_etcd_peer(&self) -> bool;
+
+    /// Asks etcd's members what they have made of a [doubtful](apply::Doubts) learner. Called by the thread "apply" alone, which
+    /// it blocks for some round trips, or for seconds if a member is silent.
+    fn ask_etcd(&self, _learner: u64) -> Evidence {
+        Evidence::NO_ETCD
+    }
 
     /// True if there is a connection from another member.
     fn is_connected(&self, id: NodeId) -> bool;

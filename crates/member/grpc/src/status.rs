@@ -29,7 +29,9 @@ pub(crate) fn change(error: ChangeError) -> Status {
         ChangeError::NotEnoughStarted => etcd(Etcd::MemberNotEnoughStarted),
         ChangeError::Unhealthy => etcd(Etcd::Unhealthy),
         ChangeError::LearnerNotReady => etcd(Etcd::LearnerNotReady),
-        ChangeError::Disputed => Status::failed_precondition(error.to_string()),
+        ChangeError::Disputed | ChangeError::LearnerUpdateSplits => {
+            Status::failed_precondition(error.to_string())
+        }
         ChangeError::Unforeseen(words) => Status::unknown(words),
     }
 }

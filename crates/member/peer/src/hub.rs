@@ -23,6 +23,7 @@ use crate::connect::Address;
 use crate::events::Events;
 use crate::framing::Kind;
 use crate::health::Health;
+use crate::identity::EtcdVersion;
 use crate::link::{Link, is_append};
 use crate::settings::Settings;
 use crate::snapshot::Sending;
@@ -106,6 +107,10 @@ impl Hub {
 
     pub(crate) fn links(&self) -> Vec<Arc<Link>> {
         self.links.read().values().cloned().collect()
+    }
+
+    pub(crate) fn oldest_etcd(&self) -> Option<EtcdVersion> {
+        self.links.read().values().filter_map(|link| link.program.lock().etcd_version()).min()
     }
 
     /// The headers by which a request to the peer `to` introduces this member.

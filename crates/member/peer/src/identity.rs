@@ -46,6 +46,38 @@ impl Directories {
     }
 }
 
+/// The major, minor and patch number of a release of etcd.
+pub type EtcdVersion = (u64, u64, u64);
+
+/// The program that a peer runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Program {
+    /// It has opened no stream since this process started.
+    #[default]
+    Unknown,
+    /// Any release of Cairn.
+    Cairn,
+    /// This release of etcd.
+    Etcd(EtcdVersion),
+}
+
+impl Program {
+    /// That of the sender of a request.
+    pub(crate) fn of(headers: &HeaderMap) -> Program {
+        if headers.contains_key(CAIRN) {
+            return Program::Cairn;
+        }
+        let mut numbers =
+            text(headers, &VERSION).split(['.', '-', '+']).map(|part| part.parse().unwrap_or(0));
+        let mut next = || numbers.next().unwrap_or(0);
+        Program::Etcd((next(), next(), next()))
+    }
+
+    pub(crate) fn etcd_version(self) -> Option<EtcdVersion> {
+        if let Program::Etcd(version) = self { Some(version) } else { None }
+    }
+}
+
 /// What a request of a peer with this cluster's ID presents.
 #[derive(Clone, Copy, Debug)]
 pub struct Greeting<'a> {

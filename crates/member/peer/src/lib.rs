@@ -120,7 +120,7 @@ use crate::hub::Hub;
 pub use append_batcher::AppendBatcher;
 pub use events::{Events, Measured, Receipt};
 pub use health::{Health, Quality};
-pub use identity::{Directories, Greeting, Refusal};
+pub use identity::{Directories, EtcdVersion, Greeting, Refusal};
 pub use secret::Secret;
 pub use settings::Settings;
 pub use snapshot::{Arriving, Database, Delivery};
@@ -344,7 +344,8 @@ impl Peers {
     /// True if a member runs with another secret or with none, although it should have this one's.
     pub fn lacks_secret(&self, id: u64) -> bool {
         let Some(link) = self.0.hub.member(id) else { return false };
-        let is_excused = link.is_etcd.load(Ordering::Relaxed) || self.0.hub.settings.secret.takes_unsigned();
+        let is_excused =
+            link.program.lock().etcd_version().is_some() || self.0.hub.settings.secret.takes_unsigned();
         link.lacks_secret.load(Ordering::Relaxed) && !is_excused
     }
 
@@ -359,9 +360,26 @@ impl Peers {
         hub.member(id).map_or(Quality::Doubtful, |link| link.health.lock().quality(hub.now()))
     }
 
-    /// True if a peer is known to be an etcd member.
-    pub fn any_is_etcd(&self) -> bool {
-        self.0.hub.links().iter().any(|link| link.is_etcd.load(Ordering::Relaxed))
+    /// The oldest release among the peers that are known to run etcd.
+    pub fn oldest_etcd(&self) -> Option<EtcdVersion> {
+        self.0.hub.oldest_etcd()
+    }
+
+    /// The URLs of all peers that are not known to run Cairn, also of those that the applied member list lacks.
+    pub fn urls_of_possible_etcds(&self) -> Vec<String> {
+        let links =
+            self.0.hub.links().into_iter().filter(|link| *link.program.lock() != identity::Program::Cairn);
+        links.flat_map(|link| link.urls()).collect()
+    }
+
+    /// A request to which etcd responds with 410 if it has removed the member `id`, and with 404 if it does not know it. etcd has no other
+    /// call for its removed members. The request names no receiver, so it opens no stream.
+    pub fn removal_probe(&self, id: u64) -> Request<Bytes> {
+        let mut request = client::get(&format!("{}{}/{id:x}", paths::STREAM, framing::Kind::Message.path()));
+        *request.headers_mut() = identity::introduction(&self.0.hub.settings);
+        // With URLs, etcd would begin to connect to `id`.
+        request.headers_mut().remove(identity::PEER_URLS);
+        request
     }
 
     /// The state of each peer, in the order of ids.

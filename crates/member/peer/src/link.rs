@@ -15,13 +15,14 @@ use crate::channel::{Bound, Channel, Push};
 use crate::connect::Address;
 use crate::framing::Kind;
 use crate::health::Health;
+use crate::identity::Program;
 
 pub(crate) struct Link {
     pub(crate) id: u64,
     /// True if it is a member of the cluster. Others get messages only by requests.
     pub(crate) is_member: bool,
-    /// True if the last stream to it was opened by an etcd member.
-    pub(crate) is_etcd: AtomicBool,
+    /// The program that has opened the last stream to it.
+    pub(crate) program: Mutex<Program>,
     /// True if its last request said that it accepts snapshots in Cairn's own format.
     pub(crate) accepts_pairs: AtomicBool,
     /// True if it has proved that it knows this member's secret.
@@ -147,7 +148,7 @@ impl Link {
         Link {
             id,
             is_member,
-            is_etcd: AtomicBool::new(false),
+            program: Mutex::default(),
             accepts_pairs: AtomicBool::new(false),
             lacks_secret: AtomicBool::new(false),
             shares_secret: AtomicBool::new(false),
@@ -268,6 +269,11 @@ impl Link {
     }
 
     // ------------------------------------------------------------ addresses
+
+    /// All of its addresses.
+    pub(crate) fn urls(&self) -> Vec<String> {
+        self.addresses.lock().all.iter().map(Address::url).collect()
+    }
 
     /// The address in use.
     pub(crate) fn address(&self) -> Option<Address> {

@@ -303,7 +303,7 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
     if hub.standing.reached() {
         tracing::info!("a peer has connected at the member's peer URL; this process takes part again");
     }
-    link.is_etcd.store(!headers.contains_key(&identity::CAIRN), Ordering::Relaxed);
+    *link.program.lock() = identity::Program::of(headers);
     match StreamBody::attach(Arc::clone(hub), link, kind) {
         Some(body) => {
             let mut answer = Response::new(Reply::Stream(Box::new(body)));

@@ -190,6 +190,10 @@ impl MembershipHost for Member {
         self.peers().is_unreachable()
     }
 
+    fn oldest_etcd(&self) -> Option<peer::EtcdVersion> {
+        self.peers().oldest_etcd()
+    }
+
     fn transfer_leader(&self, to: u64) {
         leadership::start_transfer(self, to);
     }
@@ -250,10 +254,6 @@ impl RepairHost for Member {
     ) -> io::Result<T> {
         let member = self.this().expect("a member lives as long as its tasks");
         Ok(spawn::blocking(move || work(member.config(), &member.repairs)).await?)
-    }
-
-    fn has_etcd_peer(&self) -> bool {
-        self.peers().any_is_etcd()
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::raft_request::Op;
 use apply::snapshot::Installed;
-use apply::{Failure, Machine, Rejection};
+use apply::{Evidence, Failure, Machine, Rejection};
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Synced};
 use raft::{Body, EntryKind, Message, NodeId, Raft, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
@@ -12,7 +12,7 @@ use wal::DiskFile;
 use crate::access::auth_log;
 use crate::background;
 use crate::member::Member;
-use crate::membership::peer_events;
+use crate::membership::{doubtful_learners, peer_events};
 use crate::metrics::op_counters;
 use crate::snapshots::{remove_incoming, transfer};
 use crate::{replicas, slow};
@@ -55,7 +55,11 @@ impl Host for Member {
     }
 
     fn has_etcd_peer(&self) -> bool {
-        self.peers().any_is_etcd()
+        self.peers().oldest_etcd().is_some()
+    }
+
+    fn ask_etcd(&self, learner: u64) -> Evidence {
+        doubtful_learners::ask_etcd(self, learner)
     }
 
     fn is_connected(&self, id: NodeId) -> bool {

@@ -171,6 +171,10 @@ impl ServiceHost for Member {
         self.backend().size_in_use()
     }
 
+    fn oldest_etcd(&self) -> Option<(u64, u64, u64)> {
+        self.peers().oldest_etcd()
+    }
+
     fn enforced_memory_limit(&self) -> Option<usize> {
         self.memory().limit().filter(|_| self.config().overload == admission::Mode::Enforce)
     }

@@ -8,7 +8,7 @@ use apply::Body;
 use apply::permission::Need;
 
 use crate::consensus::execute;
-use crate::{Call, Error, ServiceHost, access, flow, header};
+use crate::{Call, Error, ServiceHost, access, beside_etcd, flow, header};
 
 /// `Cluster/MemberList`.
 pub async fn member_list(
@@ -40,6 +40,7 @@ pub async fn alarm(
     call.record(|details| details.only_read = only_read);
     if !only_read {
         access::allow(host, &access::caller(host, call)?, &[Need::Root])?;
+        beside_etcd::check_alarm(host, &request)?;
     }
     match execute(host, call, request).await? {
         (header, Body::Alarm(response)) => Ok(AlarmResponse { header: Some(header), ..response }),

@@ -12,7 +12,7 @@ use prost::Message as _;
 use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
 use tokio::sync::oneshot;
 
-use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, header};
+use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, beside_etcd, header};
 
 /// The result of applying a command. It is the same on every member.
 pub type Outcome = Result<Reply, Rejection>;
@@ -95,6 +95,11 @@ pub(crate) async fn execute<C: Command>(
 ) -> Result<(ResponseHeader, Body), Error> {
     let began = host.now();
     let caller = access::caller(host, call)?;
+    beside_etcd::check_name(host, &caller.user)?;
+    if beside_etcd::skips_permissions(host) {
+        let header = RequestHeader { id: 1, username: caller.user.clone(), auth_revision: caller.revision };
+        Box::pin(beside_etcd::check_entry(host, raft_request::encode_as(&header, &command))).await?;
+    }
     let mut entry = Arc::default();
     let outcome =
         propose_entry(host, &caller, command, ProposalMode::Normal, call.link.as_ref(), &mut entry).await;

@@ -27,6 +27,8 @@ pub enum Error {
     UnexpectedReply,
     /// The name of a user or role has so many bytes, which is too long for a snapshot and for etcd's members.
     NameTooLong(usize),
+    /// The request would stop a member that runs etcd, or have another effect there. The text says what cannot be done.
+    BesideEtcd(&'static str),
     /// The request cannot be decoded.
     Malformed(prost::DecodeError),
     /// A transaction would exceed the memory limit even if it ran alone.
@@ -91,6 +93,9 @@ impl Error {
                 let text =
                     format!("etcdserver: the name has {length} bytes, and the longest may have {NAME_BYTES}");
                 (Code::InvalidArgument, text.into())
+            }
+            Error::BesideEtcd(what) => {
+                (Code::FailedPrecondition, format!("{what} while a member runs etcd").into())
             }
             Error::TxnNeedsTooMuchMemory { needed, limit } => {
                 let (needed, limit) = (needed >> 20, limit >> 20);

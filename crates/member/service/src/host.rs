@@ -73,6 +73,11 @@ pub trait ServiceHost: Consensus + Clock {
     /// The bytes of the database that count against the quota.
     fn bytes_in_use(&self) -> u64;
 
+    /// The major, minor and patch number of the oldest release among the members that are known to run etcd.
+    fn oldest_etcd(&self) -> Option<(u64, u64, u64)> {
+        None
+    }
+
     /// The memory limit of the process, if it has one and refuses requests for it.
     fn enforced_memory_limit(&self) -> Option<usize> {
         None

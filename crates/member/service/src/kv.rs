@@ -13,7 +13,9 @@ use crate::consensus::execute;
 use crate::flow::{self, Flow, LONG_READ_KEYS};
 use crate::operations::{self, TxnOperations};
 use crate::tenants::{self, Write};
-use crate::{Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, cost, floors, header, quota};
+use crate::{
+    Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, beside_etcd, cost, floors, header, quota,
+};
 
 /// A transaction with at most so many operations is decoded without a reservation.
 const FREE_OPERATIONS: usize = 32;
@@ -243,6 +245,9 @@ async fn write_txn(
         Box::pin(quota::execute_txn(host, call, creation)).await?;
     }
     let cost = check_memory(host, call, &request, cost, kept).await?;
+    if beside_etcd::concerns_txn(host, &request) {
+        Box::pin(beside_etcd::check_txn(host, call, &request, cost)).await?;
+    }
     let _reserved = tenants::admit(host, call, Write::Txn(&request)).await?;
     let permits = flow::admit_write(host, call, cost::first_key(&request), cost).await?;
     if call.memory.as_ref().is_some_and(|memory| memory.0.lock().is_shared()) || kept > 0 {

@@ -15,6 +15,7 @@
 //! | `host`, `call`, `error` | the traits, the call with its observer, and the errors with their gRPC codes |
 //! | [`consensus`] | proposals and read rounds |
 //! | [`access`], `tokens` | who calls, and whether the call is permitted |
+//! | `beside_etcd` | requests that must not enter the log while a member runs etcd |
 //! | [`quota`] | the space quota, and its alarm |
 //! | [`tenants`], [`floors`] | the quota of each tenant, and the history that each client may read |
 //! | [`flow`], [`cost`], `encoded_txn` | admission to the memory budget |
@@ -44,6 +45,7 @@
 //! | all others, including `Alarm`, `AuthStatus` and `UserGet`, which only read | through the Raft log |
 
 pub mod access;
+mod beside_etcd;
 mod call;
 pub mod cluster;
 pub mod consensus;

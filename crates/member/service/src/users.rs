@@ -15,17 +15,19 @@ use futures_util::future::join;
 
 use crate::access::Reader;
 use crate::consensus::{execute, propose_anonymously};
-use crate::{Call, Error, ServiceHost, flow, header};
+use crate::{Call, Error, ServiceHost, beside_etcd, flow, header};
 
 /// How often a password is checked again because users or roles changed during the check.
 const LOGIN_ATTEMPTS: usize = 16;
 
-/// Defines RPCs that only execute their request, by the reply that each expects and the fields that it takes from it.
+/// Defines RPCs that only execute their request, by the names that each changes, the reply that it expects and the fields that it
+/// takes from that.
 macro_rules! logged_rpcs {
-    ($($name:ident($request:ident): $reply:pat => $response:ident { $($field:ident),* };)+) => {$(
+    ($($name:ident($request:ident $(, $changed:ident)*): $reply:pat => $response:ident { $($field:ident),* };)+) => {$(
         #[doc = concat!("Executes an `", stringify!($request), "`.")]
         pub async fn $name(host: &impl ServiceHost, call: &Call, request: pb::$request) -> Result<pb::$response, Error> {
             let _in_flight = flow::admit_call(host, call, b"", || 0)?;
+            $(beside_etcd::check_name(host, &request.$changed)?;)*
             match execute(host, call, request).await? {
                 (header, Body::Auth($reply)) => Ok(pb::$response { header: Some(header), $($field),* }),
                 _ => Err(Error::UnexpectedReply),
@@ -37,11 +39,12 @@ macro_rules! logged_rpcs {
 logged_rpcs! {
     enable(AuthEnableRequest): AuthReply::Done => AuthEnableResponse {};
     disable(AuthDisableRequest): AuthReply::Done => AuthDisableResponse {};
-    user_delete(AuthUserDeleteRequest): AuthReply::Done => AuthUserDeleteResponse {};
-    user_grant_role(AuthUserGrantRoleRequest): AuthReply::Done => AuthUserGrantRoleResponse {};
-    user_revoke_role(AuthUserRevokeRoleRequest): AuthReply::Done => AuthUserRevokeRoleResponse {};
-    role_delete(AuthRoleDeleteRequest): AuthReply::Done => AuthRoleDeleteResponse {};
-    role_revoke_permission(AuthRoleRevokePermissionRequest): AuthReply::Done => AuthRoleRevokePermissionResponse {};
+    user_delete(AuthUserDeleteRequest, name): AuthReply::Done => AuthUserDeleteResponse {};
+    user_grant_role(AuthUserGrantRoleRequest, user, role): AuthReply::Done => AuthUserGrantRoleResponse {};
+    user_revoke_role(AuthUserRevokeRoleRequest, name, role): AuthReply::Done => AuthUserRevokeRoleResponse {};
+    role_delete(AuthRoleDeleteRequest, role): AuthReply::Done => AuthRoleDeleteResponse {};
+    role_revoke_permission(AuthRoleRevokePermissionRequest, role):
+        AuthReply::Done => AuthRoleRevokePermissionResponse {};
     status(AuthStatusRequest):
         AuthReply::Status { enabled, revision: auth_revision } => AuthStatusResponse { enabled, auth_revision };
     user_get(AuthUserGetRequest): AuthReply::UserRoles(roles) => AuthUserGetResponse { roles };
@@ -63,7 +66,8 @@ async fn change(
     }
 }
 
-fn check_name(name: &str) -> Result<(), Error> {
+fn check_new_name(host: &impl ServiceHost, name: &str) -> Result<(), Error> {
+    beside_etcd::check_name(host, name)?;
     if name.len() > NAME_BYTES { Err(Error::NameTooLong(name.len())) } else { Ok(()) }
 }
 
@@ -84,7 +88,7 @@ pub async fn user_add(
     call: &Call,
     mut request: pb::AuthUserAddRequest,
 ) -> Result<pb::AuthUserAddResponse, Error> {
-    check_name(&request.name)?;
+    check_new_name(host, &request.name)?;
     if request.options.is_some_and(|options| options.no_password) {
         request.password.clear();
     } else {
@@ -102,6 +106,7 @@ pub async fn user_change_password(
     call: &Call,
     mut request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Error> {
+    beside_etcd::check_name(host, &request.name)?;
     if !request.password.is_empty() {
         // Others are refused in the log, and must not learn from the latency whether they have guessed the password.
         let root = Reader::of(host, call, &[Need::Root]).ok();
@@ -118,7 +123,7 @@ pub async fn role_add(
     call: &Call,
     request: pb::AuthRoleAddRequest,
 ) -> Result<pb::AuthRoleAddResponse, Error> {
-    check_name(&request.name)?;
+    check_new_name(host, &request.name)?;
     Ok(pb::AuthRoleAddResponse { header: change(host, call, request).await? })
 }
 
@@ -126,7 +131,8 @@ pub async fn role_add(
 ///
 /// etcd's members update only the first permission with the same key, and otherwise add one, so an old permission for the same
 /// range could remain. If that permits more than the new one, it is revoked by an entry right before the grant. Nothing else is
-/// revoked, because watches can end between the two entries.
+/// revoked, because watches can end between the two entries. The exception is a large role beside etcd, whose members may have another
+/// permission first.
 pub async fn role_grant_permission(
     host: &impl ServiceHost,
     call: &Call,
@@ -134,19 +140,26 @@ pub async fn role_grant_permission(
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Error> {
     host.read_index().await?;
     let new = request.perm.clone().unwrap_or_default();
-    let header = match host.shared().auth.read(|store| store.permission_kept_beside(&request.name, &new)) {
+    beside_etcd::check_name(host, &request.name)?;
+    request.perm.iter().try_for_each(|new| beside_etcd::check_permission(host, call, new))?;
+    let (kept, mut unordered) = host.shared().auth.read(|store| {
+        (
+            store.permission_kept_beside(&request.name, &new),
+            store.permissions_in_unknown_order(&request.name, &new),
+        )
+    });
+    unordered.retain(|_| host.oldest_etcd().is_some());
+    let header = if kept == Some(new.perm_type) || unordered == [new.perm_type] {
         // An entry would add a copy.
-        Some(kept) if kept == new.perm_type => {
-            Reader::of(host, call, &[Need::Root])?;
-            Some(header(host, 0))
-        }
-        Some(_) if new.perm_type() != Type::Readwrite => {
-            let (role, key, range_end) = (request.name.clone(), new.key, new.range_end);
-            let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-            // The revocation fails if another client was faster.
-            join(change(host, call, revoke), change(host, call, request)).await.1?
-        }
-        _ => change(host, call, request).await?,
+        Reader::of(host, call, &[Need::Root])?;
+        Some(header(host, 0))
+    } else if kept.is_some() && new.perm_type() != Type::Readwrite || !unordered.is_empty() {
+        let (role, key, range_end) = (request.name.clone(), new.key, new.range_end);
+        let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
+        // The revocation fails if another client was faster.
+        join(change(host, call, revoke), change(host, call, request)).await.1?
+    } else {
+        change(host, call, request).await?
     };
     Ok(pb::AuthRoleGrantPermissionResponse { header })
 }

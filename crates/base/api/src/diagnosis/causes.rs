@@ -8,8 +8,9 @@ use crate::etcdserverpb::AlarmType;
 use crate::problems::{Kind, Severity};
 
 /// States of the whole cluster, of which each member reports its own view.
-const SHARED: [Kind; 7] = [
+const SHARED: [Kind; 8] = [
     Kind::NoLeader,
+    Kind::MemberListsDiffer,
     Kind::Fenced,
     Kind::QuotaReached,
     Kind::QuotaNearlyReached,

@@ -8,6 +8,7 @@ use go::page::{error, reply};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use peer::client;
 
+use super::versions::DOWNGRADE_ENABLED;
 use super::{CLUSTER_ID, JSON, Signing, Transport, hex};
 use crate::identity::Standing;
 use crate::joining::Known;
@@ -107,6 +108,17 @@ pub async fn ask(
         machines: urls_in(&response, MACHINES),
         standing: text(STANDING).and_then(|json| serde_json::from_str(json).ok()),
     })
+}
+
+/// The member list at `url`, once that member has applied all that was committed before this call. None if it has no quorum.
+pub async fn ask_current(network: &impl Transport, url: &str) -> Option<Known> {
+    // Of etcd's requests between members, only this one runs a read round.
+    let round =
+        network.send(url, client::get(DOWNGRADE_ENABLED), Signing::Unsigned, PROBE_TIMEOUT).await.ok()?;
+    if round.status() != StatusCode::OK {
+        return None;
+    }
+    Some(ask(network, url, Signing::Unsigned, PROBE_TIMEOUT).await?.known)
 }
 
 /// The response of a replica to a request for a member. A former member says where its cluster is now.

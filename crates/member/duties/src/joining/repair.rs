@@ -17,6 +17,7 @@
 //!   because the cluster loses a working vote.
 //! - A voter is removed only by a cluster in which it has served, or that was restored. A majority that was emptied founds the
 //!   cluster again under the same IDs, and the member that it has never seen has the only copy of the data.
+//! - No member is removed while the member lists differ: it may be the only one with the right list.
 //! - Only the process that listens at a member's peer URL can ask for its repair. A copy of its directory cannot.
 //! - A member that was removed in any other way stays out, and so does an old copy of one that was repaired.
 //! - A repair that cannot go on raises the alarm [`apply::REPAIR_BLOCKED`], which ends with its cause.
@@ -33,6 +34,7 @@ use serde::{Deserialize, Serialize};
 use super::admission::{AdmissionError, HEALTHY, expected, has_caught_up};
 use crate::RepairHost;
 use crate::calls::repair::request_condition;
+use crate::corruption::member_lists;
 use crate::leadership::connected_voters;
 use crate::membership::{ChangeError, add_successor, promote_as_leader, remove_for_repair, uptime};
 use crate::repair::leader::{blocked, learner_limit, set_blocked};
@@ -222,6 +224,8 @@ struct View {
     learner_limit: usize,
     /// The log began with an empty cluster.
     began_empty: bool,
+    /// A member that has another member list than the leader.
+    other_member_list: Option<String>,
 }
 
 impl View {
@@ -282,6 +286,11 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
 fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), String> {
     if view.of(view.leader).is_damaged || member.id == view.leader {
         return Err("the leader is damaged, and has found no undamaged voter to take over".to_owned());
+    }
+    if let Some(other) = &view.other_member_list {
+        return Err(format!(
+            "member {other} has another member list than the leader; `cairn status` shows what to do"
+        ));
     }
     // Planted: two-repairs-at-once.
     if let Some((former, repair)) = cluster.unfinished_repair()
@@ -359,7 +368,8 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
         return Err(RepairError::NotLeader);
     }
     let hard_state = leader.raft_status().hard_state;
-    let conditions = ask_conditions(leader, request).await;
+    let (conditions, lists) = tokio::join!(ask_conditions(leader, request), member_lists::compare(leader));
+    lists.map_err(|error| AdmissionError::Refused(error.to_string()))?;
     let memory = &mut leader.admissions().0.lock().await.repairs;
     memory.enter(hard_state.term);
     leader.linearize().await.map_err(|error| AdmissionError::Refused(error.to_string()))?;
@@ -445,6 +455,7 @@ fn observe(
         committed: status.hard_state.commit,
         learner_limit: learner_limit(leader),
         began_empty: leader.first_state().is_some_and(|origin| origin == crate::identity::EMPTY),
+        other_member_list: leader.repairs().other_member_list(),
     }
 }
 

@@ -72,7 +72,7 @@ pub(super) async fn hand_over(host: &impl RepairHost) -> bool {
 
 /// True if a member may run etcd. A cluster version below 3.6 shows one that is down, too.
 fn may_have_etcd(host: &impl RepairHost) -> bool {
-    host.has_etcd_peer() || host.cluster().storage_version() == "3.5.0"
+    host.oldest_etcd().is_some() || host.cluster().storage_version() == "3.5.0"
 }
 
 /// True if a connected member other than `damaged` does not report its condition, as earlier releases do not.

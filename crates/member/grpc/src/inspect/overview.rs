@@ -79,6 +79,7 @@ fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
         tenants: service::tenants::list(member),
         process: member.peers().process(),
         lists_problems: true,
+        auth_revision: member.auth().revision(),
         ..OverviewResponse::default()
     }
 }
@@ -115,6 +116,9 @@ fn peers(member: &Member, with_progress: bool) -> Vec<Peer> {
             is_connected: member.active_since(id).is_some(),
             matched_index: matched(id),
             dial_failure: member.peers().dial_failure(id).unwrap_or_default(),
+            is_repair_successor: cluster
+                .unfinished_repair()
+                .is_some_and(|(_, repair)| repair.successor == id),
             lacks_secret: member.peers().lacks_secret(id),
             round_trip_microseconds: member.peers().round_trip(id).map_or(0, |time| time.as_micros() as i64),
             has_bad_link: member.active_since(id).is_some() && member.has_bad_link(id),

@@ -50,6 +50,13 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     found.add(Kind::BackupNotRestored, member.scheduled_backups.unrestored());
     found.add(Kind::RestoreWouldFail, member.scheduled_backups.forecast(member));
     found.0.extend(server::backup_problems(member));
+    if let Some(other) = duties::RepairHost::repairs(member).other_member_list() {
+        problems::advise_no_replacement(&mut found.0);
+        let fact = format!(
+            "Member {other} has another member list than this one, so they may count different quorums."
+        );
+        found.0.push(Kind::MemberListsDiffer.advise(fact));
+    }
     found.0.sort_by_key(Problem::rank);
     found.0
 }

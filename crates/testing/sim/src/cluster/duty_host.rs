@@ -381,10 +381,6 @@ impl RepairHost for Thread<'_> {
     ) -> io::Result<T> {
         Ok(work(self.files(), self.repairs()))
     }
-
-    fn has_etcd_peer(&self) -> bool {
-        false
-    }
 }
 
 impl IdentityHost for Thread<'_> {

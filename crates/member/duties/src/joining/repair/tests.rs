@@ -95,6 +95,14 @@ fn a_cluster_that_began_empty_does_not_remove_a_voter_that_it_has_never_seen_ser
 }
 
 #[test]
+fn no_member_is_removed_while_the_member_lists_differ() {
+    let (cluster, view) = cluster("VVD");
+    assert!(matches!(decided(&cluster, &view, 3), Decision::Remove(3, _)));
+    let view = View { other_member_list: Some("m3".to_owned()), ..view };
+    assert!(waits(&decided(&cluster, &view, 3), "m3 has another member list"));
+}
+
+#[test]
 fn the_next_repair_waits_until_the_member_has_its_vote_again() {
     let (mut cluster, view) = cluster("VVV--");
     let repair = begin(&mut cluster, &view, 4);

@@ -1,0 +1,56 @@
+//! Asks etcd's members whether they have added a [doubtful](apply::Doubts) learner.
+
+use apply::Evidence;
+use duties::calls::members::{self, PROBE_TIMEOUT};
+use duties::{Signing, Transport as _};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _, future};
+use http::StatusCode;
+
+use crate::calls::members::wait;
+use crate::member::Member;
+
+/// The first response of an etcd member. Without one, the limit that etcd has if it runs with this member's flags. Applying must not wait
+/// for an etcd that may never return.
+pub(crate) fn ask_etcd(member: &Member, learner: u64) -> Evidence {
+    let urls = member.peers().urls_of_possible_etcds();
+    if urls.is_empty() {
+        return Evidence::NO_ETCD;
+    }
+    let asking = FuturesUnordered::from_iter(urls.iter().map(|url| ask(member, url, learner).boxed()));
+    let response = wait(async { asking.filter_map(future::ready).next().await }).flatten();
+    let evidence = response.unwrap_or_else(|| match member.peers().oldest_etcd() {
+        // A repair may exceed the limit if its leader knows of no etcd, and all members of Cairn must agree.
+        _ if member.cluster().repair_that_added(learner).is_some() => Evidence::NO_ETCD,
+        None => Evidence::NO_ETCD,
+        // It has no flag for the limit.
+        Some((3, ..=5, _)) => Evidence::Limit(1),
+        Some(_) => Evidence::Limit(member.config().duties.max_learners),
+    });
+    if evidence != Evidence::NO_ETCD {
+        tracing::info!(
+            "learner-id" = format!("{learner:x}"),
+            ?evidence,
+            "the log adds a second learner; applying the entry as etcd's members do"
+        );
+    }
+    evidence
+}
+
+/// None unless a member of etcd in this cluster responds at `url`.
+async fn ask(member: &Member, url: &str, learner: u64) -> Option<Evidence> {
+    let first = members::ask(member, url, Signing::Unsigned, PROBE_TIMEOUT).await?;
+    if first.process.is_some() || first.known.cluster_id != member.cluster_id() {
+        return None;
+    }
+    let current = members::ask_current(member, url).await?;
+    if let Some(listed) = current.members.iter().find(|listed| listed.id == learner) {
+        return Some(if listed.is_learner { Evidence::Learner } else { Evidence::Voter });
+    }
+    let probe = member.peers().removal_probe(learner);
+    match member.send(url, probe, Signing::Unsigned, PROBE_TIMEOUT).await.ok()?.status() {
+        StatusCode::GONE => Some(Evidence::Removed),
+        StatusCode::NOT_FOUND => Some(Evidence::Absent),
+        _ => None,
+    }
+}

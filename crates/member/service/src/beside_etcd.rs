@@ -1,0 +1,125 @@
+//! Keeps requests out of the log that etcd's members would apply otherwise than Cairn's, or not survive.
+//!
+//! A request that Cairn rejects usually enters the log, and is rejected where it is applied. Some releases of etcd apply it all the same. So
+//! while a member runs etcd, these requests get their error before the log. `docs/reference/clusters.md` lists the releases. A cluster
+//! without etcd runs none of these checks.
+
+use std::sync::Arc;
+
+use api::authpb::Permission;
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{AlarmRequest, AlarmType, TxnRequest};
+use api::raw_text;
+use apply::permission::{self, Need};
+use apply::{Alarms, Rejection};
+use mvcc::Cost;
+
+use crate::flow::Flow;
+use crate::{Call, Error, ServiceHost, access, cost};
+
+/// Whether a transaction that writes needs [`check_txn`].
+pub(crate) fn concerns_txn(host: &impl ServiceHost, request: &TxnRequest) -> bool {
+    (host.shared().auth.is_enabled() || !is_plain(request)) && host.oldest_etcd().is_some()
+}
+
+/// Whether only a missing permission can make members disagree on a transaction.
+fn is_plain(request: &TxnRequest) -> bool {
+    request.success.iter().chain(&request.failure).all(|op| match &op.request {
+        Some(Request::RequestRange(range)) => range.revision == 0,
+        Some(Request::RequestPut(put)) => !put.ignore_value && !put.ignore_lease,
+        Some(Request::RequestTxn(_)) => false,
+        Some(Request::RequestDeleteRange(_)) | None => true,
+    })
+}
+
+/// Rejects a transaction that would be rejected if it were applied now.
+///
+/// etcd 3.5 and 3.6 drop the reads of another member's transaction, with their errors. Older releases miss the permissions and the size of
+/// nested ones, and all panic at a put that keeps the value of a key which the transaction has deleted. An entry between this check and
+/// the transaction can still change its outcome.
+pub(crate) async fn check_txn(
+    host: &impl ServiceHost,
+    call: &Call,
+    request: &TxnRequest,
+    cost: Cost,
+) -> Result<(), Error> {
+    let (shared, is_plain) = (host.shared(), is_plain(request));
+    if !is_plain {
+        host.read_index().await?;
+        let alarms = shared.alarms.get();
+        if alarms.corrupt() {
+            return Err(Rejection::Corrupt.into());
+        }
+        if alarms.no_space() && apply::quota::txn_cost(request) > 0 {
+            return Err(Rejection::NoSpace.into());
+        }
+    }
+    let needs = permission::txn(request);
+    access::allow_before_limit(host, call, &needs).await?;
+    let caller = access::caller(host, call)?;
+    // etcd's search for a range that ends before its key misses some of several permissions.
+    let is_reversed =
+        |need: &Need<'_>| matches!(*need, Need::Keys(_, key, end) if !matches!(end, [] | [0]) && end < key);
+    if needs.iter().any(is_reversed)
+        && shared
+            .auth
+            .read(|store| store.check_root(&caller).is_err() && store.count_permissions(&caller.user) > 1)
+    {
+        return Err(auth::Error::PermissionDenied.into());
+    }
+    if is_plain {
+        return Ok(());
+    }
+    let flow = Flow::of(host, call, cost::first_key(request));
+    let (shared, request) = (shared.clone(), request.clone());
+    Ok(flow
+        .read(cost.keys, move || apply::txn::check_against(&shared.store, &shared.lessor, &request))
+        .await??)
+}
+
+/// Whether a member would apply entries without checking their permissions, as etcd before 3.5.36 does during an alarm.
+pub(crate) fn skips_permissions(host: &impl ServiceHost) -> bool {
+    let has_alarm = |alarms: &Alarms| alarms.no_space() || alarms.corrupt();
+    host.shared().auth.is_enabled()
+        && has_alarm(&host.shared().alarms.get())
+        && host.oldest_etcd().is_some_and(|version| version < (3, 5, 36))
+}
+
+/// Rejects an entry for which its user lacks a permission.
+pub(crate) async fn check_entry(host: &impl ServiceHost, entry: Arc<[u8]>) -> Result<(), Error> {
+    // The permission may have been granted through another member.
+    host.read_index().await?;
+    Ok(permission::check_entry(host.shared(), &entry)?)
+}
+
+/// Rejects a permission for no keys, which etcd before 3.5.8 grants.
+pub(crate) fn check_permission(host: &impl ServiceHost, call: &Call, new: &Permission) -> Result<(), Error> {
+    if host.oldest_etcd().is_none() || auth::is_grantable(&new.key, &new.range_end) {
+        return Ok(());
+    }
+    access::allow(host, &access::caller(host, call)?, &[Need::Root])?;
+    Err(auth::Error::InvalidManagement.into())
+}
+
+/// Refuses to raise an alarm of an unknown type, at which etcd 3.5 panics.
+pub(crate) fn check_alarm(host: &impl ServiceHost, request: &AlarmRequest) -> Result<(), Error> {
+    let is_unknown =
+        request.action == AlarmAction::Activate as i32 && AlarmType::try_from(request.alarm).is_err();
+    match host.oldest_etcd() {
+        Some((3, ..=5, _)) if is_unknown => {
+            Err(Error::BesideEtcd("an alarm of an unknown type cannot be raised"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses the [escaped](raw_text) name of a user or role, which is another name for etcd.
+pub(crate) fn check_name(host: &impl ServiceHost, name: &str) -> Result<(), Error> {
+    if raw_text::is_escaped(name) && host.oldest_etcd().is_some() {
+        return Err(Error::BesideEtcd(
+            "a user or role whose name is not UTF-8 can only be used through etcd",
+        ));
+    }
+    Ok(())
+}
