@@ -1,6 +1,7 @@
 //! Connects to the named cluster, checks its identity, and finds its members.
 
 pub(crate) mod cluster;
+pub(crate) mod comparison;
 pub(crate) mod connected;
 pub(crate) mod differences;
 pub(crate) mod landmark;

@@ -1,5 +1,6 @@
 //! The commands that operate a cluster. `usage` is `du` and `find`; `budget` and `replicas` are parts of `status` and `top`.
 
+mod agreement;
 mod budget;
 mod check;
 pub(crate) mod linearizability;

@@ -13,6 +13,7 @@ use api::problems::{Kind, Severity, of_certificates};
 use futures_util::future::{join, join_all};
 use go::json_string;
 
+use super::agreement::Agreement;
 use crate::base::client::Client;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
@@ -84,6 +85,13 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     let trial = Trial { call: &call, prefix: prefix()? };
     let mut findings = vec![answers];
     findings.extend(surveyed(&survey));
+    let agreement = Agreement::of(&survey).await;
+    findings.extend((!agreement.findings.is_empty()).then(|| Finding {
+        check: "agreement",
+        seen: String::new(),
+        wrong: agreement.findings.iter().map(ToString::to_string).collect(),
+        advice: "Change no members, users or roles until that is mended.",
+    }));
     match trial.ask(&first.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await {
         Ok(lease) => {
             let (reads, leases) = join(trial.reads(&voters, lease.id), trial.lease(first)).await;
@@ -107,6 +115,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     if voters.len() < members.len() && data.wrong.is_empty() {
         data.seen += "; learners are not compared";
     }
+    data.advice = agreement.next_step().unwrap_or(data.advice);
     findings.push(data);
     // The writes above count among the recent syncs.
     let mut rows = survey.census.members.clone();
@@ -135,6 +144,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     ] {
         findings.extend(seen.map(|seen| Finding { check, seen, wrong: Vec::new(), advice: "" }));
     }
+    agreement.correct_advice(&mut rows);
     super::problems::of(&rows).iter().for_each(|(names, problem)| add(&mut findings, names, problem));
     match output.format {
         Format::Json => output::line(&json(&findings))?,
@@ -157,6 +167,7 @@ fn add(findings: &mut Vec<Finding>, names: &str, problem: &Problem) {
         Some(Kind::DiskSlow | Kind::DiskStalled | Kind::DiskNearlyFull) => "disks",
         Some(Kind::CertificateExpires | Kind::CertificateReloadFails) => "certificates",
         Some(Kind::DataDiffers | Kind::DataDamaged) => "alarms",
+        Some(Kind::MemberListsDiffer) => "agreement",
         Some(Kind::TaskBlocked | Kind::TaskPanicked) => "survey",
         _ => "problems",
     };

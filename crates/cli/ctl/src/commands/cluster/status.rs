@@ -8,6 +8,7 @@ use api::problems::Severity;
 use go::json_string;
 use when::Time;
 
+use super::agreement::Agreement;
 use super::budget::Budgets;
 use super::problems::{answers, encryption, leader};
 use super::replicas::Tree;
@@ -35,6 +36,9 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     let Census { members, replicas, names_member, findings } = &survey.census;
     let mut rows = [&members[..], replicas].concat();
     let untested = standbys::examine(&cluster.settings, &mut rows).await;
+    let agreement = Agreement::of(&survey).await;
+    agreement.correct_advice(&mut rows);
+    let findings = &[&agreement.findings[..], findings].concat();
     let (members, replicas) = rows.split_at(members.len());
     let (mut asked, beside) = match names_member {
         true => (members.to_vec(), replicas),

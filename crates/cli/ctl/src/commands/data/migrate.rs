@@ -9,7 +9,8 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `members` | asks the members that the survey finds: server, version, data |
+//! | `members` | asks the members that the survey finds |
+//! | `verification` | compares them with each other |
 //! | `checks` | checks whether the cluster can be moved |
 //! | `steps` | moves the members |
 //! | `finish` | `cairn migrate finish`: raises the cluster version |
@@ -18,6 +19,7 @@ mod checks;
 mod finish;
 mod members;
 mod steps;
+mod verification;
 
 use std::collections::BTreeMap;
 
@@ -56,12 +58,13 @@ pub const MIGRATE_CLUSTER: Command = Command {
 const LONG: &str = r#"Migrates a running cluster from etcd to Cairn or back, one member at a time.
 
 By default this is a dry run: it checks the cluster, prints one line per check and what would happen to each member, and
-exits with 0 if the migration can proceed.
+exits with 0 if the migration can proceed. It also compares the members with each other: member lists, auth revision,
+roles, leases, alarms and keys. If you switch the members by hand, run it before the first switch and after each.
 
 With --dry-run=false it runs the checks and then handles each member, the leader last. It moves leadership away from
-the member, prints what to do on its machine, waits until the member is back and has caught up, and compares the data
-of all members. It stops if any check fails; run it again to resume. While a member is being switched, it counts as a
-failed member.
+the member, prints what to do on its machine, waits until the member is back and has caught up, and compares all
+members again. It stops if any check fails; run it again to resume. A difference between members does not stop --back.
+While a member is being switched, it counts as a failed member.
 
 Clients need no changes unless --replace gives a member a new address, or the check "logins" names calls that they make
 without a login. If authentication is enabled, --user must have the root role."#;
@@ -86,13 +89,13 @@ async fn cluster(mut call: Call) -> Result<(), Failure> {
     }
     let to = if call.flags.is_set("back") { Kind::Etcd } else { Kind::Cairn };
     let replaced = replaced(&call.flags.words("replace"))?;
-    let members = Members::of(&call, settings).await?;
+    let members = Members::of(&call, settings, to).await?;
     let is_dry = call.flags.is_set("dry-run");
-    let mut steps = Steps { members, to, replaced, wait: call.flags.duration("wait") };
+    let mut steps = Steps { members, replaced, wait: call.flags.duration("wait") };
     if !is_dry {
         steps.finish_last().await?;
     }
-    if !checks::all(&mut steps.members, to, &steps.replaced).await? {
+    if !checks::all(&mut steps.members, &steps.replaced).await? {
         return Err(Failure::new(
             ERROR,
             "the cluster cannot be migrated, see the STOP lines above; nothing was changed",

@@ -59,6 +59,8 @@ pub(crate) struct Row {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     SecondCluster,
+    /// Members disagree on the members or on the users.
+    Disagreement,
     /// A member has another cluster secret, or none.
     Secret,
     /// A member runs, but the anchor cannot connect to it.
@@ -162,9 +164,10 @@ impl Process {
         let leader = self.status.leader;
         let is_listed = anchor.listed(self.id()).is_some();
         let accepts_writes = leader != 0 && !self.is_fenced() && !self.is_stale_replica();
+        let has_other_leader = anchor.listed(leader).is_none() && leader != anchor.status.leader;
         if self.cluster_id() != anchor.cluster_id() {
             Relation::OtherCluster
-        } else if !is_listed && anchor.has_quorum && accepts_writes && anchor.listed(leader).is_none() {
+        } else if !is_listed && anchor.has_quorum && accepts_writes && has_other_leader {
             Relation::OtherSide
         } else if !is_listed && !self.is_replica() {
             Relation::Former
@@ -190,6 +193,14 @@ impl Process {
         if !is_current || !anchor.has_quorum || self.members.is_empty() {
             return false;
         }
+        // In one cluster whose member lists differ, the anchor can be missing, or a learner that never started can have its place.
+        let peer_urls = anchor.listed(anchor.id()).map(|member| &member.peer_ur_ls);
+        let has_its_place =
+            |one: &Member| one.is_learner && one.name.is_empty() && Some(&one.peer_ur_ls) == peer_urls;
+        let shares_leader = leaders[0] == leaders[1] && self.status.raft_term == anchor.status.raft_term;
+        if self.listed(anchor.id()).is_none() && (shares_leader || self.members.iter().any(has_its_place)) {
+            return false;
+        }
         let urls = [self, anchor].map(|one| one.listed(anchor.id()).map(|member| &member.client_ur_ls));
         urls[0] != urls[1] && urls.iter().flatten().all(|urls| !urls.is_empty())
     }
@@ -213,7 +224,8 @@ pub(super) fn anchor(visits: &[Visit]) -> Option<&str> {
             is_informed,
             votes,
             progress,
-            one.members.len(),
+            // Where member lists differ, the wrong one has a learner that never started in the place of a member.
+            (one.members.iter().filter(|member| !member.name.is_empty()).count(), one.members.len()),
             is_able,
             Reverse((one.cluster_id(), one.id(), address)),
         )

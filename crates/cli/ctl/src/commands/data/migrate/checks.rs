@@ -7,7 +7,8 @@ use api::cairnpb::OverviewRequest;
 use api::etcdserverpb::{AlarmType, AuthStatusRequest, RangeRequest};
 use futures_util::future::join_all;
 
-use super::members::{Kind, Member, Members};
+use super::members::{Kind, Member, Members, know_auth_status};
+use super::verification::{self, Verdict};
 use crate::base::failure::Failure;
 use crate::base::output::line;
 
@@ -24,12 +25,8 @@ enum Finding {
 ///
 /// # Errors
 /// The member list is not available.
-pub(super) async fn all(
-    members: &mut Members,
-    to: Kind,
-    replaced: &BTreeMap<String, String>,
-) -> Result<bool, Failure> {
-    let all = members.query_all().await?;
+pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, String>) -> Result<bool, Failure> {
+    let (all, to) = (members.query_all().await?, members.to);
     let mut is_fit = true;
     let mut print = |about: &str, found: Finding| {
         let (mark, message) = match found {
@@ -49,7 +46,13 @@ pub(super) async fn all(
     print("versions", versions(&all))?;
     print("cluster", cluster_version(members, &all, to).await)?;
     print("health", health(members, &all).await)?;
-    print("alarms", alarms(members).await)?;
+    // An earlier check reports members without an answer. One of them may exist only in a wrong member list.
+    let verdict = match all.iter().all(|member| member.info.is_ok()) {
+        true => Some(verification::compare(members, &all).await),
+        false => members.compare_lists(&all).await.map(|lists| Verdict::Different(lists.to_string())),
+    };
+    let goes_back_with_difference = to == Kind::Etcd && matches!(verdict, Some(Verdict::Different(_)));
+    print("alarms", alarms(members, goes_back_with_difference).await)?;
     if to == Kind::Etcd && has_tenants_or_history(members, &all).await {
         let advice = "etcd has neither tenants nor --keep-history: switch them off first (docs/tenants.md)";
         print("tenants", Fail(advice.to_owned()))?;
@@ -65,9 +68,8 @@ pub(super) async fn all(
         print("logins", finding)?;
     }
     print("learners", learners(&all))?;
-    // An earlier check reports members without an answer.
-    if all.iter().all(|member| member.info.is_ok()) {
-        print("data", data(members, &all).await)?;
+    for finding in verdict.map(|verdict| data(verdict, &all, to)).unwrap_or_default() {
+        print("data", finding)?;
     }
     print("entries", entries(members, &all).await)?;
     print("gates", gates(members, &all).await)?;
@@ -98,18 +100,9 @@ fn present(all: &[Member]) -> Finding {
     }
 }
 
-/// The major, minor and patch number of a version.
-fn numbers(version: &str) -> Option<(u32, u32, u32)> {
-    let mut parts = version.split(['.', '-', '+']).map(|part| part.parse().ok());
-    Some((parts.next()??, parts.next()??, parts.next()??))
-}
-
 /// The members that run etcd, with their versions.
 fn etcds(all: &[Member]) -> impl Iterator<Item = ((u32, u32, u32), &Member)> {
-    all.iter().filter(|member| member.kind() == Some(Kind::Etcd)).filter_map(|member| {
-        let info = member.info.as_ref().ok()?;
-        Some((numbers(&info.status.version)?, member))
-    })
+    all.iter().filter_map(|member| Some((member.etcd_version()?, member)))
 }
 
 fn versions(all: &[Member]) -> Finding {
@@ -123,12 +116,21 @@ fn versions(all: &[Member]) -> Finding {
     if let Some((_, new)) = newest.filter(|(version, _)| *version >= (3, 8, 0)) {
         return Fail(format!("{}: Cairn can share a cluster only with etcd 3.5 to 3.7", new.described()));
     }
-    let message = match oldest {
-        (3, 5, ..3) => "can lose an entry if it is killed, so stop it gracefully (SIGTERM)",
-        (3, 5, ..17) => "can diverge after a transaction that writes and then reads a compacted revision",
-        _ => return Pass("etcd 3.5 to 3.7 and Cairn can share a cluster".to_owned()),
+    // The releases before the last fix in the table of the manual.
+    let is_old = |(version, _): &(_, &Member)| matches!(version, (3, 5, ..36) | (3, 6, ..14) | (3, 7, ..1));
+    let Some((version, old)) = etcds(all).filter(is_old).min_by_key(|(version, _)| *version) else {
+        return Pass("etcd 3.5 to 3.7 and Cairn can share a cluster".to_owned());
     };
-    Note(format!("{} {message}; the latest patch release fixes this", old.described()))
+    let stop = if version < (3, 5, 3) {
+        " It can lose an entry if it is killed, so stop it with SIGTERM."
+    } else {
+        ""
+    };
+    Note(format!(
+        "{} applies some rare requests differently from later releases and Cairn (docs/reference/clusters.md).{stop} If you can, \
+         upgrade to the latest patch release first",
+        old.described()
+    ))
 }
 
 /// The cluster version decides which etcd can join.
@@ -175,9 +177,13 @@ async fn has_tenants_or_history(members: &Members, all: &[Member]) -> bool {
     overviews.iter().flatten().any(|one| one.has_tenancy())
 }
 
-async fn alarms(members: &Members) -> Finding {
+/// The alarm `CORRUPT` is one more sign of a difference, and so does not stop a cluster that goes back from one.
+async fn alarms(members: &Members, goes_back_with_difference: bool) -> Finding {
     match members.alarms().await {
         Ok(alarms) if alarms.is_empty() => Pass("none".to_owned()),
+        Ok(alarms) if goes_back_with_difference && alarms.iter().all(|alarm| alarm.alarm() == AlarmType::Corrupt) => {
+            Note("CORRUPT: writes are refused until you have mended the difference and run `etcdctl alarm disarm`".to_owned())
+        }
         Ok(alarms) => Fail(join_names(alarms.iter().map(|alarm| {
             let kind = AlarmType::try_from(alarm.alarm).map_or("unknown", |kind| kind.as_str_name());
             format!("{kind} at {:x}", alarm.member_id)
@@ -196,10 +202,8 @@ fn lenient_member(all: &[Member]) -> Option<&Member> {
 /// Warns of clients that Cairn will refuse, unless authentication is known to be disabled.
 async fn logins(members: &Members, all: &[Member]) -> Option<Finding> {
     let old = lenient_member(all)?;
-    // The request becomes an entry of the log, which etcd 3.4 cannot apply.
-    let may_ask =
-        all.iter().all(|member| member.info.is_ok()) && etcds(all).all(|(version, _)| version >= (3, 5, 0));
-    if may_ask && members.ask_one(&old.listed, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled)
+    if know_auth_status(all)
+        && members.ask_one(&old.listed, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled)
     {
         return None;
     }
@@ -220,10 +224,17 @@ fn learners(all: &[Member]) -> Finding {
     }
 }
 
-async fn data(members: &Members, all: &[Member]) -> Finding {
-    match members.compare(all).await {
-        Ok(revision) => Pass(format!("the same on all members at revision {revision}")),
-        Err(message) => Fail(message),
+fn data(verdict: Verdict, all: &[Member], to: Kind) -> Vec<Finding> {
+    match verdict {
+        Verdict::Same(revision, gaps) => {
+            let same = Pass(format!("the same on all members at revision {revision}"));
+            [same].into_iter().chain(gaps.into_iter().map(Note)).collect()
+        }
+        Verdict::Different(what) => {
+            let message = format!("{what}. {}", verification::next_step(all, to));
+            vec![if to == Kind::Etcd { Note(message) } else { Fail(message) }]
+        }
+        Verdict::Failed(why) => vec![Fail(why)],
     }
 }
 
@@ -313,7 +324,10 @@ mod tests {
             Note(_) => "note",
             Fail(_) => "against",
         };
-        assert_eq!(found(&["3.5.29", "3.7.4", "3.6.0"]), "ok");
+        assert_eq!(found(&["3.5.36", "3.7.1", "3.6.14"]), "ok");
+        for old in ["3.5.35", "3.6.13", "3.7.0"] {
+            assert_eq!(found(&["3.5.36", old]), "note", "{old}");
+        }
         assert_eq!(found(&["3.5.1", "3.7.4"]), "note");
         assert_eq!(found(&["3.5.16"]), "note");
         assert_eq!(found(&["3.5.29", "3.4.30"]), "against");

@@ -8,7 +8,7 @@ use api::etcdserverpb::DowngradeRequest;
 use api::etcdserverpb::downgrade_request::DowngradeAction;
 use tokio::time::Instant;
 
-use super::members::{Member, Members};
+use super::members::{Kind, Member, Members};
 use crate::base::command::{Call, Command, Run};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::flags::switch;
@@ -32,7 +32,7 @@ It first prints the members and the cluster version, and asks on a terminal."#;
 
 async fn finish(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
-    let mut members = Members::of(&call, connected.settings.clone()).await?;
+    let mut members = Members::of(&call, connected.settings.clone(), Kind::Cairn).await?;
     let all = members.query_all().await?;
     let mut version = None;
     for member in all.iter().filter(|member| member.info.is_ok()) {

@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use api::UnaryRequest;
 use api::etcdserverpb::alarm_request::AlarmAction;
-use api::etcdserverpb::{
-    AlarmMember, AlarmRequest, HashKvRequest, Member as Listed, StatusRequest, StatusResponse,
-};
+use api::etcdserverpb::{AlarmMember, AlarmRequest, Member as Listed, StatusRequest, StatusResponse};
 use futures_util::future::join_all;
 use tls::Client as Tls;
 use tokio::time::{Instant, sleep};
@@ -18,13 +16,17 @@ use crate::base::client::{Error, Settings, web};
 use crate::base::command::Call;
 use crate::base::failure::{BAD_CONNECTION, ERROR, Failure};
 use crate::connection::cluster::require_named;
+use crate::connection::comparison::{self, Difference, Subject};
 use crate::connection::connected::connect;
 use crate::connection::link::Link;
 use crate::connection::survey::Surveyor;
 use crate::connection::survey::census::Census;
 
-/// How long hashes may differ because of running compactions.
-const COMPARED_WITHIN: Duration = Duration::from_secs(60);
+/// How long etcd may refuse a change of the members.
+const CHANGED_WITHIN: Duration = Duration::from_secs(60);
+
+/// How long a member may be behind while the member lists are compared.
+const PATIENCE_FOR_LISTS: Duration = Duration::from_secs(5);
 
 /// The server of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +92,13 @@ impl Member {
         }
     }
 
+    /// The major, minor and patch number of its release, if it runs etcd.
+    pub(super) fn etcd_version(&self) -> Option<(u32, u32, u32)> {
+        let info = self.info.as_ref().ok().filter(|info| info.kind == Kind::Etcd)?;
+        let mut parts = info.status.version.split(['.', '-', '+']).map(|part| part.parse().ok());
+        Some((parts.next()??, parts.next()??, parts.next()??))
+    }
+
     /// The name and the server.
     pub(super) fn described(&self) -> String {
         let name = self.name();
@@ -101,10 +110,18 @@ impl Member {
     }
 }
 
+/// Whether all members can apply the entry of an `AuthStatus` request, at which etcd 3.4 panics.
+pub(super) fn know_auth_status(all: &[Member]) -> bool {
+    all.iter()
+        .all(|member| member.info.is_ok() && member.etcd_version().is_none_or(|version| version >= (3, 5, 0)))
+}
+
 /// Connections to all members.
 pub(super) struct Members {
     surveyor: Surveyor,
     cluster_id: u64,
+    /// The server that they move to.
+    pub(super) to: Kind,
     /// The endpoints are those of the voters that responded last.
     settings: Settings,
     /// TLS for HTTP requests.
@@ -120,7 +137,7 @@ impl Members {
     ///
     /// # Errors
     /// None of them responds, or they lead to several clusters.
-    pub(super) async fn of(call: &Call, settings: Settings) -> Result<Members, Failure> {
+    pub(super) async fn of(call: &Call, settings: Settings, to: Kind) -> Result<Members, Failure> {
         let mut surveyor = Surveyor::new(call, settings.clone());
         surveyor.is_patient = true;
         let survey = surveyor.survey().await.map_err(|failure| {
@@ -133,6 +150,7 @@ impl Members {
         require_named(call, &survey.anchor.endpoint, survey.anchor.header())?;
         Ok(Members {
             surveyor,
+            to,
             cluster_id: survey.anchor.header().cluster_id,
             web: settings.tls.speaking(&["http/1.1"]),
             settings,
@@ -183,7 +201,28 @@ impl Members {
             self.settings.endpoints = voters;
         }
         self.census = survey.census;
+        // A learner that only some members list never responds, and must not block the way back.
+        let is_unstarted = |member: &Member| member.listed.is_learner && member.listed.name.is_empty();
+        if self.to == Kind::Etcd
+            && members.iter().any(is_unstarted)
+            && let Some(lists) = self.compare_lists(&members).await
+        {
+            members.retain(|member| !is_unstarted(member) || !lists.names_member(member.listed.id));
+        }
         Ok(members)
+    }
+
+    /// The voters that respond, with their names.
+    pub(super) async fn voter_links(&self, all: &[Member]) -> Vec<(String, Link)> {
+        let voters = all.iter().filter(|member| !member.listed.is_learner && member.info.is_ok());
+        let links = voters.map(async |member| Some((member.name(), self.link(&member.listed).await.ok()?)));
+        join_all(links).await.into_iter().flatten().collect()
+    }
+
+    /// Compares the member lists of the voters that respond.
+    pub(super) async fn compare_lists(&self, all: &[Member]) -> Option<Difference> {
+        let voters = self.voter_links(all).await;
+        comparison::compare(&voters, &[Subject::Members], PATIENCE_FOR_LISTS).await.differences.pop()
     }
 
     /// The address at which a member has responded last.
@@ -200,7 +239,7 @@ impl Members {
     }
 
     /// A connection with a new status. A broken one is replaced by one that leads to the same IDs.
-    async fn link(&self, member: &Listed) -> Result<Link, String> {
+    pub(super) async fn link(&self, member: &Listed) -> Result<Link, String> {
         let is_it =
             |link: &Link| (link.header().cluster_id, link.header().member_id) == (self.cluster_id, member.id);
         let known = self.links().get(&member.id).cloned();
@@ -256,7 +295,7 @@ impl Members {
     /// # Errors
     /// It refuses for another reason, or for too long.
     pub(super) async fn change<Q: UnaryRequest + Clone>(&self, question: Q) -> Result<Q::Response, Failure> {
-        let until = Instant::now() + COMPARED_WITHIN;
+        let until = Instant::now() + CHANGED_WITHIN;
         loop {
             let client = connect(&self.settings).await?;
             match client.ask(question.clone(), self.until()).await {
@@ -288,80 +327,5 @@ impl Members {
         let page = self.page(member, "/version").await?;
         let version = page.split_once("\"etcdcluster\":\"")?.1.split('"').next()?;
         Some(version.rsplit_once('.').map_or(version, |(minor, _)| minor).to_owned())
-    }
-
-    /// Compares the data of all voters. Returns the revision at which they are equal.
-    ///
-    /// # Errors
-    /// They differ, a hash is not available, or compactions prevented the comparison.
-    pub(super) async fn compare(&self, members: &[Member]) -> Result<i64, String> {
-        const DENIED: [api::Error; 2] = [api::Error::PermissionDenied, api::Error::UserEmpty];
-        let members: Vec<&Member> = members.iter().filter(|member| !member.listed.is_learner).collect();
-        let until = Instant::now() + COMPARED_WITHIN;
-        loop {
-            // The current revision of one member, which the others reach soon.
-            let revision = match members.first() {
-                Some(first) => {
-                    self.query(&first.listed).await?.status.header.map_or(0, |header| header.revision)
-                }
-                None => return Err("the cluster has no members".to_owned()),
-            };
-            let asked = members.iter().map(|member| async move {
-                let link = self.link(&member.listed).await.map_err(Error::Settings)?;
-                link.ask_to_read_all(HashKvRequest { revision }).await
-            });
-            let mut hashes = Vec::new();
-            let mut trouble = String::new();
-            for (member, answer) in members.iter().zip(join_all(asked).await) {
-                match answer {
-                    Ok(hash) => hashes.push((hash.compact_revision, hash.hash, member.name())),
-                    Err(error) => {
-                        trouble = format!("cannot get the hash of {}: {error}", member.name());
-                        if DENIED.iter().any(|denied| error.is(*denied)) {
-                            return Err(trouble);
-                        }
-                    }
-                }
-            }
-            if let Some((one, other)) = find_difference(&hashes) {
-                return Err(format!("at revision {revision} {one} and {other} have different data"));
-            }
-            let is_compared = hashes.windows(2).all(|pair| pair[0].0 == pair[1].0);
-            if trouble.is_empty() && is_compared {
-                return Ok(revision);
-            }
-            if Instant::now() > until {
-                let message = "cannot compare the members while they are compacting".to_owned();
-                return Err(if trouble.is_empty() { message } else { trouble });
-            }
-            sleep(Duration::from_secs(1)).await;
-        }
-    }
-}
-
-/// Finds two members with the same compact revision and different hashes. Other hashes are not comparable.
-fn find_difference(hashes: &[(i64, u32, String)]) -> Option<(&str, &str)> {
-    let mut first: BTreeMap<i64, (u32, &str)> = BTreeMap::new();
-    hashes.iter().find_map(|(compacted, hash, name)| {
-        let (other, whose) = *first.entry(*compacted).or_insert((*hash, name));
-        (other != *hash).then_some((whose, &name[..]))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hashes_are_compared_at_equal_compacted_revisions() {
-        let hashes = |all: [(i64, u32); 3]| {
-            let names = ["a", "b", "c"].map(str::to_owned);
-            let hashes: Vec<_> =
-                all.into_iter().zip(names).map(|((at, hash), name)| (at, hash, name)).collect();
-            find_difference(&hashes).map(|(one, other)| format!("{one}{other}"))
-        };
-        assert_eq!(hashes([(5, 1), (5, 1), (5, 1)]), None);
-        assert_eq!(hashes([(5, 1), (7, 2), (5, 1)]), None, "one has compacted more");
-        assert_eq!(hashes([(5, 1), (7, 2), (5, 3)]).as_deref(), Some("ac"));
     }
 }

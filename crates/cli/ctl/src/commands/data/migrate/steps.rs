@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::members::{Kind, Member, Members};
+use super::verification::{self, Verdict};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::line;
 
@@ -24,8 +25,6 @@ const TRANSFERS: usize = 10;
 
 pub(super) struct Steps {
     pub(super) members: Members,
-    /// The server that all members shall run.
-    pub(super) to: Kind,
     /// The peer URLs of new members, by the names of the members that they replace.
     pub(super) replaced: BTreeMap<String, String>,
     /// How long to wait for the operator and for a member to catch up.
@@ -49,7 +48,9 @@ impl Steps {
         match (&failures[..], &learners[..]) {
             ([member], []) => self.swap(member, &all).await?,
             // Any other learner was not added by this command. The checks report it.
-            ([] | [_], [new]) if self.is_new(new) && new.kind().is_none_or(|kind| kind == self.to) => {
+            ([] | [_], [new])
+                if self.is_new(new) && new.kind().is_none_or(|kind| kind == self.members.to) =>
+            {
                 let name = if new.listed.name.is_empty() { self.name_for("new") } else { new.name() };
                 self.join(&new.listed.peer_ur_ls, &name, &all).await?;
             }
@@ -60,14 +61,14 @@ impl Steps {
 
     /// Whether all members have moved.
     pub(super) async fn is_done(&mut self) -> Result<bool, Failure> {
-        Ok(!self.query_all().await?.iter().any(|member| member.is_to_move(self.to)))
+        Ok(!self.query_all().await?.iter().any(|member| member.is_to_move(self.members.to)))
     }
 
     /// Moves all members that run another server.
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         loop {
             let all = self.query_all().await?;
-            let rest: Vec<&Member> = all.iter().filter(|member| member.is_to_move(self.to)).collect();
+            let rest: Vec<&Member> = all.iter().filter(|member| member.is_to_move(self.members.to)).collect();
             // The leader is last, so that leadership is transferred once, to a member that has moved.
             let Some(next) = rest.iter().min_by_key(|member| member.leads()) else { break };
             line(&format!("\n{} of {} members to go; next is {}", rest.len(), all.len(), next.described()))?;
@@ -80,13 +81,13 @@ impl Steps {
             }
             self.wait_until_equal().await?;
         }
-        let back = match self.to {
+        let back = match self.members.to {
             Kind::Cairn => {
                 "To roll back, run the same command with --back. After `cairn migrate finish`, that requires etcd 3.7."
             }
             Kind::Etcd => "To migrate to Cairn, run the same command without --back.",
         };
-        line(&format!("\nEvery member runs {}. {back}", self.to))
+        line(&format!("\nEvery member runs {}. {back}", self.members.to))
     }
 
     /// Whether `--replace` names this member as a new one.
@@ -103,7 +104,7 @@ impl Steps {
             member.listed.id != leaving.listed.id && !member.listed.is_learner && member.info.is_ok()
         });
         // Members that have moved are preferred, since the others would have to transfer it again.
-        let Some(successor) = successors.max_by_key(|member| member.kind() == Some(self.to)) else {
+        let Some(successor) = successors.max_by_key(|member| member.kind() == Some(self.members.to)) else {
             return Ok(());
         };
         let mut last = String::new();
@@ -129,7 +130,7 @@ impl Steps {
     async fn swap(&self, member: &Member, all: &[Member]) -> Result<(), Failure> {
         let name = member.name();
         line(&format!("  On the machine of {name} ({})", member.listed.peer_ur_ls.join(", ")))?;
-        line(match self.to {
+        line(match self.members.to {
             Kind::Cairn => {
                 "    stop etcd, and start Cairn with the same flags, environment or config file on the same data \
                  directory"
@@ -139,13 +140,13 @@ impl Steps {
                  with its previous settings"
             }
         })?;
-        line(&format!("  Waiting until {name} runs {} ...", self.to))?;
+        line(&format!("  Waiting until {name} runs {} ...", self.members.to))?;
         let others: Vec<&Member> = all.iter().filter(|other| other.listed.id != member.listed.id).collect();
         let mut failures = vec![0; others.len()];
         let until = Instant::now() + self.wait;
         loop {
             let own = self.members.query(&member.listed).await;
-            if own.as_ref().is_ok_and(|info| info.kind == self.to) {
+            if own.as_ref().is_ok_and(|info| info.kind == self.members.to) {
                 return Ok(());
             }
             if own.is_err()
@@ -158,10 +159,15 @@ impl Steps {
             }
             let info = join_all(others.iter().map(|other| self.members.query(&other.listed))).await;
             let mut moved = others.iter().zip(&info).filter(|(other, info)| {
-                other.is_to_move(self.to) && info.as_ref().is_ok_and(|info| info.kind == self.to)
+                other.is_to_move(self.members.to)
+                    && info.as_ref().is_ok_and(|info| info.kind == self.members.to)
             });
             if let Some((other, _)) = moved.next() {
-                return line(&format!("  {} was switched instead, and now runs {}", other.name(), self.to));
+                return line(&format!(
+                    "  {} was switched instead, and now runs {}",
+                    other.name(),
+                    self.members.to
+                ));
             }
             for (count, info) in failures.iter_mut().zip(info) {
                 *count = if info.is_ok() { 0 } else { *count + 1 };
@@ -179,7 +185,7 @@ impl Steps {
             if Instant::now() > until {
                 return Err(stopped(format!(
                     "{name} is still not running {} after {:?}",
-                    self.to, self.wait
+                    self.members.to, self.wait
                 )));
             }
             sleep(INTERVAL).await;
@@ -193,6 +199,8 @@ impl Steps {
         if !all.iter().any(|member| member.listed.peer_ur_ls.iter().any(|at| at == url)) {
             self.join(&[url.to_owned()], &name, all).await?;
         }
+        // The old member must not go before the new one is known to have its data.
+        self.wait_until_equal().await?;
         self.hand_over(old, all).await?;
         // The request may go to the old member itself, which can exit before it responds.
         if let Err(failure) = self.members.change(MemberRemoveRequest { id: old.listed.id }).await
@@ -204,7 +212,7 @@ impl Steps {
     }
 
     fn name_for(&self, old: &str) -> String {
-        format!("{old}-{}", self.to.to_string().to_lowercase())
+        format!("{old}-{}", self.members.to.to_string().to_lowercase())
     }
 
     /// Adds a learner, prints how to start it, and promotes it once it has caught up.
@@ -227,7 +235,7 @@ impl Steps {
             let founders = founders.collect::<Vec<_>>().join(",");
             line(&format!(
                 "  Start {} there on an empty data directory, with the usual flags and:",
-                self.to
+                self.members.to
             ))?;
             line(&format!("    --name={name} --initial-cluster-state=existing"))?;
             line(&format!("    --initial-advertise-peer-urls={}", urls.join(",")))?;
@@ -247,8 +255,8 @@ impl Steps {
                 return Err(stopped(format!("{name} is no longer a member")));
             };
             if let Ok(info) = &new.info {
-                if info.kind != self.to {
-                    return Err(stopped(format!("{name} runs {} instead of {}", info.kind, self.to)));
+                if info.kind != self.members.to {
+                    return Err(stopped(format!("{name} runs {} instead of {}", info.kind, self.members.to)));
                 }
                 if !new.listed.is_learner {
                     return Ok(());
@@ -268,7 +276,7 @@ impl Steps {
         }
     }
 
-    /// Waits until all members have a leader and have applied what was committed, and compares their data.
+    /// Waits until all members have a leader and have applied what was committed, and compares them.
     async fn wait_until_equal(&mut self) -> Result<(), Failure> {
         let until = Instant::now() + self.wait;
         let goal = self.committed().await;
@@ -279,16 +287,35 @@ impl Steps {
                 Err(_) => true,
             });
             let Some(behind) = behind else {
-                let revision = self.members.compare(&all).await.map_err(stopped)?;
-                return line(&format!(
-                    "  all {} members have the same data at revision {revision}",
-                    all.len()
-                ));
+                return self.report(verification::compare(&self.members, &all).await, &all);
             };
+            // A member with a wrong list may never catch up, and one that is only in such a list never responds.
+            if self.members.to == Kind::Cairn
+                && let Some(lists) = self.members.compare_lists(&all).await
+            {
+                return self.report(Verdict::Different(lists.to_string()), &all);
+            }
             if Instant::now() > until {
                 return Err(stopped(format!("{} has not caught up after {:?}", behind.name(), self.wait)));
             }
             sleep(INTERVAL).await;
+        }
+    }
+
+    fn report(&self, verdict: Verdict, all: &[Member]) -> Result<(), Failure> {
+        let next_step = verification::next_step(all, self.members.to);
+        match verdict {
+            Verdict::Same(revision, gaps) => {
+                line(&format!("  all {} members have the same data at revision {revision}", all.len()))?;
+                gaps.iter().try_for_each(|gap| line(&format!("  {gap}")))
+            }
+            Verdict::Different(what) if self.members.to == Kind::Etcd => {
+                line(&format!("  {what}. {next_step}"))
+            }
+            Verdict::Different(what) => {
+                Err(Failure::new(ERROR, format!("{what}\nThe migration has stopped. {next_step}.")))
+            }
+            Verdict::Failed(why) => Err(stopped(why)),
         }
     }
 

@@ -179,3 +179,11 @@ fn a_learner_without_its_snapshot_is_a_learner_that_has_started() {
     assert!(row.said.is_ok_and(|own| own.is_learner));
     assert!(row.absence.is_some_and(|why| why.contains("snapshot")));
 }
+
+#[test]
+fn a_member_that_lacks_the_anchor_is_inside_if_it_follows_the_same_leader() {
+    assert!(!process(1, 2, &[1, 2]).contradicts(&member(3)));
+    let mut forced = process(1, 1, &[1]);
+    forced.status.raft_term = 3;
+    assert!(forced.contradicts(&member(3)));
+}

@@ -1,0 +1,97 @@
+//! Finds members that disagree on who is a member or who may write, for `status` and `check cluster`.
+//!
+//! It asks the members directly, so it works for etcd and for earlier releases, which do not compare these themselves.
+
+use std::time::Duration;
+
+use api::cairnpb::{OverviewResponse, Peer};
+use api::problems::{Kind as Problem, advise_no_replacement};
+use futures_util::future::join_all;
+
+use crate::connection::comparison::{Subject, compare};
+use crate::connection::link::Link;
+use crate::connection::survey::Survey;
+use crate::connection::survey::census::{Finding, Kind, Row};
+
+/// How long a member may take to respond or to catch up, and for how long another process must respond at a learner's URL.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// What the comparison has found.
+pub(super) struct Agreement {
+    pub(super) findings: Vec<Finding>,
+    lists_differ: bool,
+}
+
+impl Agreement {
+    pub(super) async fn of(survey: &Survey) -> Agreement {
+        let rows = &survey.census.members;
+        let links = rows.iter().filter_map(|row| Some((row.name.clone(), survey.link(row).ok()?)));
+        let voters = Vec::from_iter(links.filter(|(_, link)| !link.is_learner()));
+        // A member that is down may run etcd 3.4, unless the cluster has one of Cairn.
+        let may_log = voters.iter().any(|(_, link)| link.is_cairn)
+            && !voters.iter().any(|(_, link)| link.status.version.starts_with("3.4."));
+        let subjects = [Subject::Members, Subject::AuthRevision];
+        let subjects = if may_log && survey.anchor.has_quorum { &subjects[..] } else { &subjects[..1] };
+        let (comparison, mut findings) =
+            tokio::join!(compare(&voters, subjects, PATIENCE), misplaced_learners(rows, &voters));
+        for difference in &comparison.differences {
+            let next_step = match difference.subject {
+                Subject::Members => Problem::MemberListsDiffer.next_step(),
+                _ => {
+                    "Members with the higher one drop the writes that the others acknowledge. Follow 'Members have different auth \
+                     revisions' in docs/reference/corruption.md."
+                }
+            };
+            let (name, text) =
+                ("cluster".to_owned(), format!("{difference}. {next_step}").replacen("the", "The", 1));
+            findings.push(Finding { kind: Kind::Disagreement, name, endpoint: String::new(), text });
+        }
+        Agreement {
+            findings,
+            lists_differ: comparison.differences.iter().any(|one| one.subject == Subject::Members),
+        }
+    }
+
+    /// The advice that replaces any to remove a member.
+    pub(super) fn next_step(&self) -> Option<&'static str> {
+        self.lists_differ.then(|| Problem::MemberListsDiffer.next_step())
+    }
+
+    /// Takes such advice out of the members' reports.
+    pub(super) fn correct_advice(&self, rows: &mut [Row]) {
+        for overview in rows.iter_mut().filter_map(|row| row.said.as_mut().ok()).filter(|_| self.lists_differ)
+        {
+            advise_no_replacement(&mut overview.problems);
+        }
+    }
+}
+
+/// The learners that have never started, and at whose peer URL another member of this cluster responds. A member that was replaced does
+/// so too, but only until it learns of its removal.
+async fn misplaced_learners(rows: &[Row], voters: &[(String, Link)]) -> Vec<Finding> {
+    let is_misplaced = |learner: &Row, overview: &OverviewResponse| {
+        let reaches_another =
+            |peer: &Peer| peer.dial_failure.contains("to field mismatch") && !peer.is_repair_successor;
+        overview.peers.iter().any(|peer| peer.id == learner.listed.id && reaches_another(peer))
+    };
+    let mut learners =
+        Vec::from_iter(rows.iter().filter(|row| row.listed.is_learner && row.listed.name.is_empty()));
+    learners.retain(|learner| rows.iter().flat_map(|row| &row.said).any(|one| is_misplaced(learner, one)));
+    if learners.is_empty() {
+        return Vec::new();
+    }
+    tokio::time::sleep(PATIENCE).await;
+    let later = join_all(voters.iter().map(|(_, link)| link.overview())).await;
+    learners.retain(|learner| later.iter().flatten().any(|one| is_misplaced(learner, one)));
+    let finding = |learner: &Row| Finding {
+        kind: Kind::Disagreement,
+        name: learner.name.clone(),
+        endpoint: learner.endpoint.clone(),
+        text: format!(
+            "This learner has never started, and keeps the peer URL {} of a running member, which the member list lacks. {}",
+            learner.listed.peer_ur_ls.join(","),
+            Problem::MemberListsDiffer.next_step()
+        ),
+    };
+    learners.into_iter().map(finding).collect()
+}

@@ -1,0 +1,274 @@
+//! Compares what members have after the same entries, while writes go on.
+//!
+//! Members cannot be read at one index. So each is read in three rounds, and between two rounds all of them apply what any had committed.
+//! A member that has something in all three has it throughout, and so also at the index at which another member lacks it in the second.
+//! Only that counts as a difference. If the first round shows none, there is no other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use api::etcdserverpb::{
+    AlarmRequest, AlarmType, AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, LeaseLeasesRequest,
+    StatusRequest,
+};
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::link::{Link, reason};
+use crate::base::client::Error;
+use crate::base::sheet;
+
+const ROUNDS: usize = 3;
+/// The interval at which a member that is behind is asked again.
+const POLL: Duration = Duration::from_millis(50);
+/// The roles that a member is asked for at once.
+const ROLES_AT_ONCE: usize = 32;
+/// The facts that a message names for each group of members.
+const NAMED: usize = 3;
+
+/// What is compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    Members,
+    /// Read through the log from etcd and from releases up to 0.6.0, as all further ones but the revision and the leases are. etcd 3.4
+    /// panics at that entry.
+    AuthRevision,
+    Revision,
+    Leases,
+    Alarms,
+    Roles,
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Subject::Members => "member lists",
+            Subject::AuthRevision => "auth revisions",
+            Subject::Revision => "revisions",
+            Subject::Leases => "leases",
+            Subject::Alarms => "alarms",
+            Subject::Roles => "roles",
+        })
+    }
+}
+
+/// What one member has of a subject, in words.
+type Facts = BTreeSet<String>;
+
+/// One round of a subject, by the names of the members that could be read.
+type Round<'a> = BTreeMap<&'a str, Facts>;
+
+/// A subject in which members differ.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Difference {
+    pub(crate) subject: Subject,
+    /// The facts that only these members have.
+    only: BTreeMap<Vec<String>, Vec<String>>,
+}
+
+impl Difference {
+    /// Whether it is about the member `id`.
+    pub(crate) fn names_member(&self, id: u64) -> bool {
+        self.subject == Subject::Members
+            && self.only.values().flatten().any(|fact| fact.contains(&format!(" {id:x} ")))
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let groups = self.only.iter().map(|(names, facts)| {
+            let more = if facts.len() > NAMED {
+                format!(" and {} more", facts.len() - NAMED)
+            } else {
+                String::new()
+            };
+            let verb = if names.len() == 1 { "has" } else { "have" };
+            format!("only {} {verb} {}{more}", names.join(", "), facts[..facts.len().min(NAMED)].join(", "))
+        });
+        write!(f, "the {} differ after the same entries: {}", self.subject, Vec::from_iter(groups).join("; "))
+    }
+}
+
+/// The result of [`compare`].
+#[derive(Debug, Default)]
+pub(crate) struct Comparison {
+    pub(crate) differences: Vec<Difference>,
+    /// For each subject that a member was left out of: its name and the reason.
+    pub(crate) gaps: BTreeMap<Subject, String>,
+}
+
+/// Compares voters, given with their names. A member is left out if it needs more than `patience` to respond or to catch up.
+pub(crate) async fn compare(
+    members: &[(String, Link)],
+    subjects: &[Subject],
+    patience: Duration,
+) -> Comparison {
+    let mut comparison = Comparison::default();
+    if members.len() < 2 {
+        return comparison;
+    }
+    let compared = join_all(subjects.iter().map(|subject| compare_one(members, *subject, patience))).await;
+    for (subject, (difference, gap)) in subjects.iter().zip(compared) {
+        comparison.differences.extend(difference);
+        comparison.gaps.extend(gap.map(|gap| (*subject, gap)));
+    }
+    comparison
+}
+
+async fn compare_one(
+    members: &[(String, Link)],
+    subject: Subject,
+    patience: Duration,
+) -> (Option<Difference>, Option<String>) {
+    let mut members = Vec::from_iter(members);
+    let (mut rounds, mut gap, mut goal) = (Vec::new(), None, 0);
+    loop {
+        let readings = members.iter().map(|(_, link)| async move {
+            catch_up(link, goal, patience).await?;
+            let read = timeout(patience, read(link, subject)).await.unwrap_or(Err(Error::Late));
+            read.map_err(reason)
+        });
+        let mut round = Round::new();
+        for ((name, _), facts) in members.iter().zip(join_all(readings).await) {
+            match facts {
+                Ok(facts) => drop(round.insert(name, facts)),
+                Err(why) => gap = Some(format!("{name}: {why}")),
+            }
+        }
+        members.retain(|(name, _)| round.contains_key(name.as_str()));
+        rounds.push(round);
+        let only = lasting(&rounds);
+        if only.is_empty() || rounds.len() == ROUNDS {
+            return ((!only.is_empty()).then_some(Difference { subject, only }), gap);
+        }
+        let statuses = join_all(members.iter().map(|(_, link)| link.ask(StatusRequest {}))).await;
+        // A member without a status may have been ahead of all others.
+        let mut has_status = statuses.iter().map(Result::is_ok);
+        members.retain(|_| has_status.next() == Some(true));
+        goal = statuses.iter().flatten().map(|status| status.raft_index).max().unwrap_or(0);
+    }
+}
+
+/// Waits until a member has applied the entry `goal`.
+async fn catch_up(link: &Link, goal: u64, patience: Duration) -> Result<(), String> {
+    let until = Instant::now() + patience;
+    while goal > 0 && link.ask(StatusRequest {}).await.map_err(reason)?.raft_applied_index < goal {
+        if Instant::now() > until {
+            return Err("it is behind the other members".to_owned());
+        }
+        sleep(POLL).await;
+    }
+    Ok(())
+}
+
+/// The facts that some members have in every round and another one in none, by those that have them.
+fn lasting(rounds: &[Round<'_>]) -> BTreeMap<Vec<String>, Vec<String>> {
+    let mut only: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
+    // It has only members that all earlier rounds have.
+    let Some(last) = rounds.last() else { return only };
+    let count = |name: &str, fact: &String| rounds.iter().filter(|round| round[name].contains(fact)).count();
+    for fact in BTreeSet::from_iter(last.values().flatten()) {
+        if last.keys().any(|name| count(name, fact) == 0) {
+            let holders = last.keys().filter(|name| count(name, fact) == rounds.len());
+            only.entry(holders.map(|name| (*name).to_owned()).collect()).or_default().push(fact.clone());
+        }
+    }
+    only.remove(&Vec::new());
+    only
+}
+
+async fn read(link: &Link, subject: Subject) -> Result<Facts, Error> {
+    Ok(match subject {
+        Subject::Members => Facts::from_iter(link.members().await?.into_iter().map(|mut member| {
+            member.peer_ur_ls.sort();
+            let role = if member.is_learner { "learner" } else { "voter" };
+            format!("the {role} {:x} at {}", member.id, sheet::name(&member.peer_ur_ls.join(",")))
+        })),
+        Subject::AuthRevision => {
+            let revision = match link.overview().await?.auth_revision {
+                0 => link.ask(AuthStatusRequest {}).await?.auth_revision,
+                revision => revision,
+            };
+            Facts::from([format!("auth revision {revision}")])
+        }
+        Subject::Revision => {
+            let header = link.ask(StatusRequest {}).await?.header.unwrap_or_default();
+            Facts::from([format!("revision {}", header.revision)])
+        }
+        Subject::Leases => {
+            let leases = link.ask(LeaseLeasesRequest {}).await?.leases;
+            leases.iter().map(|lease| format!("the lease {:x}", lease.id)).collect()
+        }
+        Subject::Alarms => {
+            Facts::from_iter(link.ask(AlarmRequest::default()).await?.alarms.iter().map(|one| {
+                let kind = AlarmType::try_from(one.alarm).map_or("unknown", |kind| kind.as_str_name());
+                format!("the alarm {kind} for {:x}", one.member_id)
+            }))
+        }
+        Subject::Roles => {
+            let roles = link.ask(AuthRoleListRequest {}).await?.roles;
+            let each = stream::iter(roles).map(|role| read_role(link, role)).buffered(ROLES_AT_ONCE);
+            each.try_concat().await?.into_iter().collect()
+        }
+    })
+}
+
+async fn read_role(link: &Link, role: String) -> Result<Vec<String>, Error> {
+    let permissions = match link.ask(AuthRoleGetRequest { role: role.clone() }).await {
+        Err(error) if error.is(api::Error::RoleNotFound) => return Ok(Vec::new()),
+        // For this role, some releases return a permission for all keys in place of the stored ones.
+        Ok(_) if role == "root" => Vec::new(),
+        response => response?.perm,
+    };
+    let role = sheet::name(&role);
+    let described = permissions.iter().map(|one| {
+        let (kind, key, end) =
+            (one.perm_type().as_str_name(), one.key.escape_ascii(), one.range_end.escape_ascii());
+        format!("{kind} of [{key}, {end}) in the role {role}")
+    });
+    Ok(described.chain([format!("the role {role}")]).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use testkit::Random;
+
+    use super::*;
+
+    /// Three members apply one log of grants and revocations, each at its own pace. `skipped` is a grant that the first one lacks.
+    fn compare_during_writes(
+        random: &mut Random,
+        skipped: Option<usize>,
+    ) -> BTreeMap<Vec<String>, Vec<String>> {
+        // Each lease lives for these entries. The first one is never revoked.
+        let mut lives = Vec::from_iter((0..60).map(|granted| granted..granted + 1 + random.below(12)));
+        lives[0].end = usize::MAX;
+        let (mut rounds, mut goal) = (Vec::new(), 0);
+        for _ in 0..ROUNDS {
+            let applied = ["a", "b", "c"].map(|name| (name, goal + random.below(10)));
+            goal = applied.iter().map(|(_, index)| *index).max().unwrap_or(0);
+            rounds.push(Round::from(applied.map(|(name, index)| {
+                let has =
+                    |lease: &usize| lives[*lease].contains(&index) && (name, Some(*lease)) != ("a", skipped);
+                (name, (0..lives.len()).filter(has).map(|lease| format!("the lease {lease}")).collect())
+            })));
+        }
+        lasting(&rounds)
+    }
+
+    #[test]
+    fn only_a_lasting_difference_counts() {
+        testkit::seeds::each(0..5_000, |seed| {
+            let random = &mut Random::new(seed);
+            assert_eq!(compare_during_writes(random, None), BTreeMap::new());
+            let difference =
+                Difference { subject: Subject::Leases, only: compare_during_writes(random, Some(0)) };
+            assert_eq!(
+                difference.to_string(),
+                "the leases differ after the same entries: only b, c have the lease 0"
+            );
+        });
+    }
+}
