@@ -103,11 +103,14 @@ SERVER = f"{MEMBER} crates/cairn/ crates/cli/settings/"
 AGED = f"{STATE} crates/member/duties/ crates/testing/aging/"
 # Other versions of etcd that people move from.
 OTHER_ETCDS = ["3.6.17", "3.8.0-alpha.0"]
+# The oldest and the newest release of each series beside the reference, and clusters that began before those.
+HISTORY_ETCDS = ["3.4.16", "3.5.0", "3.5.37", "3.6.0", "3.6.18", "3.7.0"]
+HISTORIES_OF_ETCD = "3.5.0 3.5.37 3.6.0 3.6.18 3.7.0 3.7.5 3.4.16+3.5.37 3.4.16+3.5.37+3.6.18"
 
 TOOLS = {
     "etcd": Tool(["scripts/install/etcd"], "CAIRN_ETCD_BIN_DIR", CACHE / "etcd-3.7.5"),
     "etcd-3.5.1": Tool(["scripts/install/etcd", "3.5.1"], "CAIRN_CLUSTER_ETCD_BIN_DIR", CACHE / "etcd-3.5.1"),
-    **{f"etcd-{version}": Tool(["scripts/install/etcd", version]) for version in OTHER_ETCDS},
+    **{f"etcd-{version}": Tool(["scripts/install/etcd", version]) for version in [*OTHER_ETCDS, *HISTORY_ETCDS]},
     "prometheus": Tool(
         ["scripts/install/prometheus"],
         "CAIRN_PROMETHEUS",
@@ -223,6 +226,9 @@ SUITES = {
         Step(Tests("cluster", ["the_leadership_leaves_a_distant"], are_long=True), 0.7, ALONE, "placement", release=True),
         Step(Tests("cluster", [*WITH_LAST_RELEASE, "released_backups::"], are_long=True), 2, LIGHT, "upgrade",
              tools=["release"], release=True),
+        Step(Tests("cluster", ["grown::"], are_long=True), 3, 2, "grown", {"CAIRN_CLUSTER_ETCD_BIN_DIR": "$CACHE/etcd-3.5.37"},
+             ["etcd-3.5.37"], gate=f"{SERVER} crates/cli/ctl/"),
+        Step(Tests("cluster", ["a_release_has_split"], are_long=True), 2, 1, "split", tools=["release"], gate=f"{SERVER} crates/cli/ctl/"),
         # That release has no compression and no write rates, and replicas of it read only etcd's snapshots.
         Step(Tests("cluster", [*WITH_LAST_RELEASE, "compression::", "write_rates_wait"], are_long=True), 2, LIGHT,
              "release-0.2.0", {"CAIRN_RELEASED_BIN": "$CACHE/cairn-0.2.0/cairn"}, ["release-0.2.0"]),
@@ -288,6 +294,10 @@ SUITES = {
         Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"],
              gate=f"{SERVER} crates/cli/ctl/"),
     ]),
+    "log": Suite(RUST, [Step(Tests("log"), 0.4, 1, variables=IN_MEMORY, ci=True)], [
+        Step(Tests("log"), 8, 1, variables={"CAIRN_TEST_HISTORIES": HISTORIES_OF_ETCD, "SEED": "$SOAK_SEED", "SEEDS": "5", **IN_MEMORY},
+             tools=[f"etcd-{version}" for version in HISTORY_ETCDS], gate=SERVER),
+    ], paths="crates/state/apply/ crates/state/auth/ crates/state/migrate/"),
     "manual": Suite(RUST, [Step(Tests("manual"), 0.4, LIGHT, ci=True)],
                     paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md crates/cairn/ crates/cli/"),
     "memory": Suite(["production"], long=[

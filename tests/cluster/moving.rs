@@ -18,14 +18,14 @@ use crate::tls::certificates;
 use crate::watches::{Follower, compare};
 
 /// The running command.
-struct Migration {
+pub(crate) struct Migration {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     said: Vec<String>,
 }
 
 impl Migration {
-    fn start(endpoints: &[String], flags: &[&str]) -> Result<Self> {
+    pub(crate) fn start(endpoints: &[String], flags: &[&str]) -> Result<Self> {
         let mut child = Command::new(Cairn.binary()?)
             .args(["migrate", "cluster", "--endpoints", &endpoints.join(",")])
             .arg("--command-timeout=30s")
@@ -51,8 +51,15 @@ impl Migration {
         }
     }
 
+    /// The member that it asks to switch next. `None` if the command ends before.
+    pub(crate) async fn names_member(&mut self) -> Result<Option<usize>> {
+        let Some(line) = self.says("On the machine of m").await? else { return Ok(None) };
+        let (_, name) = line.split_once("On the machine of m").context("a name")?;
+        Ok(Some(name.split(' ').next().context("a number")?.parse()?))
+    }
+
     /// Waits for its end. Returns its output, and true if it succeeded.
-    async fn ends(mut self) -> Result<(bool, String)> {
+    pub(crate) async fn ends(mut self) -> Result<(bool, String)> {
         while self.says("\n").await?.is_some() {}
         let output = self.child.wait_with_output().await?;
         let said = self.said.join("\n") + "\n" + &String::from_utf8_lossy(&output.stderr);
@@ -60,12 +67,12 @@ impl Migration {
     }
 }
 
-fn plan(systems: &[System]) -> Plan {
+pub(crate) fn plan(systems: &[System]) -> Plan {
     Plan { systems: systems.to_vec(), ..Plan::of(0) }
 }
 
 /// Starts a cluster, and waits until it has what the command checks: a version, and the client URLs of all members.
-async fn start(plan: Plan) -> Result<Cluster> {
+pub(crate) async fn start(plan: Plan) -> Result<Cluster> {
     let cluster = Cluster::start(plan).await?;
     let all: Vec<usize> = cluster.indexes().collect();
     wait_for_same_members(&cluster, &all).await?;
@@ -160,9 +167,7 @@ async fn a_member_that_is_changed_out_of_turn_is_noticed() -> Result<()> {
     let leader = cluster.leader().await?;
     let mut migration = Migration::start(&cluster.endpoints(&[0, 1, 2]), &["--dry-run=false"])?;
     let mut changed = Vec::new();
-    while let Some(line) = migration.says("On the machine of m").await? {
-        let (_, name) = line.split_once("On the machine of m").context("a name")?;
-        let named: usize = name.split(' ').next().context("a number")?.parse()?;
+    while let Some(named) = migration.names_member().await? {
         let other = cluster.others(named).into_iter().find(|index| *index != leader).context("a follower")?;
         let index = if changed.is_empty() { other } else { named };
         cluster.terminate(index).await?;
@@ -178,10 +183,10 @@ async fn a_member_that_is_changed_out_of_turn_is_noticed() -> Result<()> {
 }
 
 /// Name and password of the root user.
-const ROOT: (&str, &str) = ("root", "secret");
+pub(crate) const ROOT: (&str, &str) = ("root", "secret");
 
 /// Creates [`ROOT`] and enables authentication.
-async fn ask_for_names(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn ask_for_names(cluster: &Cluster) -> Result<()> {
     let mut client = cluster.client(&[0]).await?;
     retry("root is created", async || {
         // These two fail if an earlier attempt has taken effect. The others fail if none has.
@@ -224,6 +229,20 @@ async fn keep(
     Ok(())
 }
 
+/// Starts a stopped member as the other server.
+pub(crate) async fn start_as(cluster: &mut Cluster, index: usize, to: System) -> Result<()> {
+    if to != Cairn {
+        let exported = Command::new(Cairn.binary()?)
+            .args(["migrate", "export", "--in-place", "--data-dir"])
+            .arg(cluster.data_directory(index))
+            .output()
+            .await?;
+        ensure!(exported.status.success(), "{}", String::from_utf8_lossy(&exported.stderr));
+    }
+    cluster.set_system(index, to);
+    cluster.start_member(index)
+}
+
 /// Migrates all members in place, to Cairn or back, and does on each machine what the command asks for.
 async fn move_all(cluster: &mut Cluster, directory: &std::path::Path, to: System) -> Result<()> {
     let file = |name: &str| directory.join(name).display().to_string();
@@ -235,20 +254,9 @@ async fn move_all(cluster: &mut Cluster, directory: &std::path::Path, to: System
     }
     let endpoints: Vec<String> = cluster.indexes().map(|index| cluster.secure_endpoint(index)).collect();
     let mut migration = Migration::start(&endpoints, &flags)?;
-    while let Some(line) = migration.says("On the machine of m").await? {
-        let (_, name) = line.split_once("On the machine of m").context("a name")?;
-        let index = name.split(' ').next().context("a number")?.parse()?;
+    while let Some(index) = migration.names_member().await? {
         cluster.terminate(index).await?;
-        if to != Cairn {
-            let exported = Command::new(Cairn.binary()?)
-                .args(["migrate", "export", "--in-place", "--data-dir"])
-                .arg(cluster.data_directory(index))
-                .output()
-                .await?;
-            ensure!(exported.status.success(), "{}", String::from_utf8_lossy(&exported.stderr));
-        }
-        cluster.set_system(index, to);
-        cluster.start_member(index)?;
+        start_as(cluster, index, to).await?;
     }
     let (is_done, said) = migration.ends().await?;
     ensure!(is_done, "{said}\n{}", cluster.log_tails());
