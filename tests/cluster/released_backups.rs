@@ -16,8 +16,8 @@ fn run(binary: &Path, directory: &Path, line: &str) -> Result<()> {
     Ok(())
 }
 
-/// Writes keys, leases, users and tenants before a full backup and after it. Returns the revision of that backup.
-async fn back_up(binary: &Path, directory: &Path, flags: &[String]) -> Result<i64> {
+/// Writes keys, leases, users and tenants before a full backup and after it. Returns the revision and the index of that backup.
+async fn back_up(binary: &Path, directory: &Path, flags: &[String]) -> Result<(i64, u64)> {
     let member = Member::new("a", &directory.join("a"))?;
     let process = member.launch(binary, flags).spawn()?;
     process.ready()?;
@@ -46,7 +46,10 @@ async fn back_up(binary: &Path, directory: &Path, flags: &[String]) -> Result<i6
     }
     process.signal(Signal::TERM)?;
     process.wait()?;
-    Ok(full)
+    let cluster = fs::read_dir(directory.join("backups"))?.next().context("a cluster")??.path();
+    let names =
+        fs::read_dir(cluster.join("full"))?.filter_map(|file| file.ok()?.file_name().into_string().ok());
+    Ok((full, names.max().context("a full backup")?[..20].parse()?))
 }
 
 #[tokio::test]
@@ -65,8 +68,9 @@ async fn a_restore_equals_that_of_the_last_release() -> Result<()> {
             flags.push(format!("--backup-key-file={}/key", directory.display()));
             flags.extend(["--backup-compression=zstd", "--keep-history=1h"].map(str::to_owned));
         }
-        let full = back_up(&released, directory, &flags).await?;
-        let (base, later) = (format!("--at={full}"), format!("--at={}", full + 20));
+        let (full, index) = back_up(&released, directory, &flags).await?;
+        // The commands that a restore prints for the other members name the index too.
+        let (base, later) = (format!("--at={full} --index={index}"), format!("--at={}", full + 20));
         for choice in ["", &base, &later, "--bump-revision=0 --compression=zstd"] {
             let restore = |binary: &Path| -> Result<_> {
                 run(binary, directory, &format!("restore {url} --key-file=key --data-dir=new {choice}"))?;

@@ -283,3 +283,37 @@ async fn commands_follow_a_restore_that_changed_the_cluster_id() -> Result<()> {
     assert_eq!(cairn(&["get", "owner", &at])?, "owner\nbob\n");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revision_keeps_a_user_deleted_and_the_printed_index_brings_a_role_back() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let url = format!("file://{}", store.path().display());
+    let mut cluster = Cluster::start(lone().flags(&["--backup-url", &url])).await?;
+    let at = format!("--endpoints={}", cluster.endpoint(0));
+    let ask = |line: &str| cairn(&Vec::from_iter(line.split(' ').chain([&*at])));
+    wait_for("a backup", async || ask("backup now").ok()).await?;
+    for line in [
+        "user add ann --no-password",
+        "role add app",
+        "put k good",
+        "user delete ann",
+        "role delete app",
+        "put k bad",
+    ] {
+        ask(line)?;
+    }
+    cluster.terminate(0).await?;
+    let dry_run = Command::new(tests::binary()).args(["restore", &url, "--at=2", "--dry-run"]).output()?;
+    let note = String::from_utf8(dry_run.stderr)?;
+    let line =
+        note.lines().find(|line| line.ends_with("before role \"app\" was deleted")).context(note.clone())?;
+    for (index, roles) in [(0, ""), (2, "app\n")] {
+        std::fs::remove_dir_all(cluster.data_directory(0))?;
+        let index = line.split_whitespace().take(index);
+        cluster.restore_by(0, Command::new(tests::binary()).args(["restore", &url, "--at=2"]).args(index))?;
+        cluster.restart(0).await?;
+        assert_eq!([ask("get k")?, ask("user list")?, ask("role list")?], ["k\ngood\n", "", roles]);
+        cluster.terminate(0).await?;
+    }
+    Ok(())
+}

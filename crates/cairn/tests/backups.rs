@@ -179,6 +179,19 @@ fn get_prints_the_exact_bytes_of_a_value() {
 }
 
 #[test]
+fn an_index_selects_a_state_only_within_its_revision() {
+    let backups = Backups::new();
+    for command in
+        [&["restore", "--dry-run"][..], &["restore", "--data-dir=data"], &["backup", "save", "file"]]
+    {
+        assert!(backups.refusal(&[command, &["--index=6"]].concat()).contains("--index needs the revision"));
+        let error = backups.refusal(&[command, &["--at=2", "--index=8"]].concat());
+        assert!(error.contains("entry 8 has revision 4, not 2"), "{error}");
+        backups.printed(&[command, &["--at=2", "--index=5"]].concat());
+    }
+}
+
+#[test]
 fn backups_that_damage_makes_necessary_are_deleted_only_by_force() {
     let backups = Backups::new();
     let fulls = backups.fulls();

@@ -42,6 +42,13 @@ const AT: Flag = text(
     "a revision, or a time such as 10m, 14:05 or \"2026-12-20 14:05 UTC\" (default: the newest state)",
 );
 
+const INDEX: Flag = flag(
+    "index",
+    Kind::Uint,
+    "0",
+    "selects one of the states of the revision in --at; a restore prints the choices (default: the last one)",
+);
+
 const RELEASED_URL: Flag = text("url", "same as --backup-url").hidden();
 const RELEASED_TIMELINE: Flag = text("life", "same as --timeline").hidden();
 const TIME: Flag = text("time", "same as --at with a time").hidden();
@@ -65,7 +72,7 @@ pub(super) static COMMANDS: [Command; 8] = [
     Command {
         usage: "save <file> [<url>]",
         short: "Saves the state at a point in time as an etcd snapshot file",
-        flags: &[AT, TIME, REVISION],
+        flags: &[AT, TIME, REVISION, INDEX],
         run: Some(Run::Files(save)),
         ..Command::NONE
     },
@@ -132,7 +139,7 @@ pub(super) static RESTORE: [Flag; 19] = [
     AT,
     TIME,
     REVISION,
-    flag("index", Kind::Uint, "0", "selects exactly the first member's state; only for the printed commands"),
+    INDEX,
     flag(
         "bump-revision",
         Kind::Uint,
@@ -152,13 +159,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
         return Err(Failure::from(format!("{why}\nDid you mean {meant}?")));
     }
     let mut options = restore::new_member(call)?;
-    let mut wanted = wanted(call)?;
-    let revision = if let Until::Revision(revision) = wanted.until { revision } else { 0 };
-    match (call.flags.uint("index"), wanted.until) {
-        (0, _) => {}
-        (index, Until::Revision(_)) => wanted.until = Until::Entry(index),
-        _ => return Err(Failure::args("--index needs the revision in --at that was printed with it")),
-    }
+    let wanted = wanted_exactly(call)?;
     let is_dry_run = call.flags.is_set("dry-run");
     if !is_dry_run {
         offline::check_free(&options)?;
@@ -167,7 +168,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     if is_dry_run {
         return block_on(async || {
             let choice = store.choose(wanted).await?;
-            let found = choice.note(backup::find(&choice.archive, wanted).await?);
+            let found = choice.note(backup::preview(&choice.archive, wanted).await?);
             let (state, cluster, from) =
                 (described(found.moment), choice.archive.cluster, objects(&found.route));
             Ok(format!("would restore {state}, of cluster {cluster:x} from {from}\n"))
@@ -184,9 +185,6 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     })?;
     options.token = restore::token(call, &options, source);
     let Moment { index, revision: reached, .. } = found.moment;
-    if revision != 0 && reached != revision {
-        return Err(Failure::from(format!("entry {index} has revision {reached}, not {revision}")));
-    }
     let bump = bump(call, &found);
     options.continue_from(&found, bump);
     restore::make(&options)?;
@@ -226,7 +224,7 @@ fn save(call: &Call) -> Result<String, Failure> {
             (scratch, PathBuf::from(to))
         }
     };
-    let (wanted, store) = (wanted(call)?, store(call)?);
+    let (wanted, store) = (wanted_exactly(call)?, store(call)?);
     let found = block_on(async || save_to(&store.choose(wanted).await?, scratch.path(), &to).await)?;
     if argument(call)? == "-" {
         io::copy(&mut File::open(&to)?, &mut io::stdout()).and_then(|_| io::stdout().flush())?;
@@ -452,6 +450,18 @@ fn wanted(call: &Call) -> Result<Wanted, Failure> {
         ),
     };
     Ok(Wanted { timeline: timeline(call)?, until })
+}
+
+/// The same for a command that has `--index`.
+fn wanted_exactly(call: &Call) -> Result<Wanted, Failure> {
+    let wanted = wanted(call)?;
+    match (call.flags.uint("index"), wanted.until) {
+        (0, _) => Ok(wanted),
+        (index, Until::Revision(revision)) => {
+            Ok(Wanted { until: Until::Within { revision, index }, ..wanted })
+        }
+        _ => Err(Failure::args("--index needs the revision in --at that was printed with it")),
+    }
 }
 
 /// Runs `work` on a thread with the stack that deeply nested transactions need.

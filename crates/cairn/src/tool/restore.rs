@@ -115,7 +115,7 @@ pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String 
     let is_given =
         |name: &&str| call.flags.known().iter().any(|flag| flag.name == *name) && call.flags.is_given(name);
     // It is one of the printed commands itself.
-    if is_given(&"index") {
+    if ["index", "bump-revision"].iter().all(is_given) {
         return String::new();
     }
     let mut steps = "restore the other members with these commands, and then start all:\n".to_owned();
@@ -164,7 +164,8 @@ mod tests {
         let second = "restore 's3://b?x=1&y=2' STATE --initial-cluster a=http://h:1,b=http://h:2 --name b \
                       --initial-advertise-peer-urls http://h:2 --data-dir /a/b.etcd --wal-dir /log/all";
         assert_eq!(commands, [second]);
-        assert_eq!(steps(&format!("{first} --index 5")), "");
+        assert_eq!(steps(&format!("{first} --index 5 --bump-revision 9")), "");
+        assert_eq!(steps(&format!("{first} --index 5")), printed, "an operator has chosen that state");
         assert!(steps("restore s3://b").contains("start them with empty data directories"));
     }
 

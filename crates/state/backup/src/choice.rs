@@ -8,6 +8,7 @@ use moments::{Moment, time_text, unix_time};
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
+use crate::changes::Changes;
 use crate::error::Error;
 use crate::manifest::Id;
 use crate::objects::Objects;
@@ -181,6 +182,11 @@ impl Choice {
         if self.archive.has_keys() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {
             doubts.push(Doubt::Unencrypted(full.name.clone()));
         }
+        let revision = found.moment.revision;
+        if !found.changes.listed.is_empty() {
+            doubts.push(Doubt::Changed(revision, found.changes.clone()));
+        }
+        doubts.extend(found.hidden_by.clone().map(|cause| Doubt::Hidden(revision, cause)));
         doubts
     }
 
@@ -212,6 +218,10 @@ pub enum Doubt {
     OtherId(u64, Id, Moment),
     /// A key was given, and this full backup needs none.
     Unencrypted(String),
+    /// The revision has earlier states, before these changes.
+    Changed(i64, Changes),
+    /// This gap or damage may hide a later state of the revision.
+    Hidden(i64, String),
 }
 
 impl fmt::Display for Doubt {
@@ -242,6 +252,15 @@ impl fmt::Display for Doubt {
             Doubt::Unencrypted(name) => {
                 write!(f, "{name} is not encrypted, so the key does not vouch for it")
             }
+            Doubt::Changed(revision, changes) => write!(
+                f,
+                "revision {revision} has several states, and this is the last one. For an earlier one, keep --at {revision} and add --index:{changes}"
+            ),
+            Doubt::Hidden(revision, cause) => write!(
+                f,
+                "warning: revision {revision} may have had a later state, because {cause}. Check the restored users, roles and leases, and \
+                 repeat any compaction"
+            ),
         }
     }
 }

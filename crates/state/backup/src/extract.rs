@@ -16,17 +16,17 @@ use backend::{Backend, Receiving, RowKey, Storage};
 use bolt::REVISIONS;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use moments::Moment;
 use mvcc::{RangeQuery, Record};
 use prost::Message as _;
 use raft::{Entry, EntryKind};
 
 use crate::archive::Archive;
+use crate::changes::Changes;
 use crate::error::Error;
 use crate::planted::{Fault, is_planted};
 use crate::replay::{Base, read_pairs};
 use crate::room::Room;
-use crate::search::{RestorePoint, Search, Wanted};
+use crate::search::{Reached, RestorePoint, Search, Until, Wanted, find};
 use crate::timeline::Route;
 
 /// With more inspected ranges, keeping all keys takes less time than comparing each with all ranges.
@@ -41,22 +41,39 @@ pub async fn get(
     wanted: Wanted,
     range: &KeyRange,
 ) -> Result<(RestorePoint, Vec<KeyValue>), Error> {
+    let (found, pairs) = read_by_any_route(archive, wanted, range).await?;
+    // All states with one revision have the same keys.
+    Ok((RestorePoint { hidden_by: None, changes: Changes::default(), ..found }, pairs))
+}
+
+/// Returns what a restore would report about the wanted state. For a revision, that needs a replay.
+///
+/// # Errors
+/// Those of [`get`].
+pub async fn preview(archive: &Archive, wanted: Wanted) -> Result<RestorePoint, Error> {
+    if !matches!(wanted.until, Until::Revision(_) | Until::Within { .. }) {
+        return find(archive, wanted).await;
+    }
+    // No key is empty.
+    Ok(read_by_any_route(archive, wanted, &KeyRange::Key(Bytes::new())).await?.0)
+}
+
+async fn read_by_any_route(
+    archive: &Archive,
+    wanted: Wanted,
+    range: &KeyRange,
+) -> Result<(RestorePoint, Vec<KeyValue>), Error> {
     let mut search = Search::new(archive, wanted);
     loop {
         let found = search.next().await?;
         match read(archive, &found.route, range).await {
-            Ok((state, pairs)) => {
-                return Ok((
-                    RestorePoint { moment: Moment { time: found.moment.time, ..state }, ..found },
-                    pairs,
-                ));
-            }
+            Ok((reached, pairs)) => return Ok((search.conclude(found, reached)?, pairs)),
             Err(error) => search.reject(error)?,
         }
     }
 }
 
-async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Moment, Vec<KeyValue>), Error> {
+async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Reached, Vec<KeyValue>), Error> {
     let mut needed = Needed::default();
     needed.values.ranges.push(range.clone());
     let mut increments = pin!(archive.read_increments(&route.log, Room::Unlimited.buffer_bytes() as u64));
@@ -73,17 +90,19 @@ async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Mom
     rows.write(&mut state).map_err(|error| Error::damaged(&route.full.name, error))?;
     let mut replay = Base::new(&route.full, backend, state)?.open(Room::Unlimited)?;
     replay.follow(archive, &route.log, route.target, |entry| needed.reduce(entry), &mut |_, _, _| {}).await?;
-    let found = replay.shared.store.range(&RangeQuery::new(range.clone())).map_err(Error::local)?;
+    let reached = replay.reached();
+    let query = RangeQuery { revision: reached.state.revision, ..RangeQuery::new(range.clone()) };
+    let found = replay.shared.store.range(&query).map_err(Error::local)?;
     let mut pairs: Vec<KeyValue> = found.records.iter().map(Record::decode).collect();
     if is_planted(Fault::GetsValuesAsText) {
         pairs
             .iter_mut()
             .for_each(|pair| pair.value = String::from_utf8_lossy(&pair.value).into_owned().into());
     }
-    Ok((replay.state(), pairs))
+    Ok((reached, pairs))
 }
 
-fn request_of(entry: &Entry) -> Option<InternalRaftRequest> {
+pub(crate) fn request_of(entry: &Entry) -> Option<InternalRaftRequest> {
     (entry.kind == EntryKind::Normal).then(|| api::raft_request::decode(&entry.data[..]).ok()).flatten()
 }
 

@@ -40,6 +40,7 @@
 //! | `unattended`, `liveness` | what a starting machine may restore, and whether a cluster still runs |
 //! | `search`, `times` | from a request to a route of objects |
 //! | `replay`, `extract`, `verify`, `thread` | from a route to a store or a snapshot, to keys, or to a verdict |
+//! | `changes` | what has changed within one revision |
 //! | `room` | how a drill stays within the memory and the disk of its member |
 //! | `prune`, `retention`, `pruning`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
 //! | `origin` | what a restored member knows about its state |
@@ -50,6 +51,7 @@
 mod archive;
 mod attempts;
 mod catalog;
+mod changes;
 mod checksum;
 mod choice;
 mod codec;
@@ -93,10 +95,11 @@ mod writer;
 pub use archive::{Archive, Taken};
 pub use attempts::Job;
 pub use catalog::Catalog;
+pub use changes::Changes;
 pub use choice::{Choice, Doubt, Store, described};
 pub use control::{Control, Status};
 pub use error::Error;
-pub use extract::get;
+pub use extract::{get, preview};
 #[cfg(any(test, feature = "simulated"))]
 pub use failing_store::{FailingStore, Usage};
 pub use manifest::{Full, Id, Manifest, Member, Parent, Part, Stored};

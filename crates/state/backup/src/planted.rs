@@ -21,6 +21,8 @@ pub(crate) enum Fault {
     FallsBackInGap,
     /// A time selects the last increment with an earlier time, even if a clock that was behind has dated it.
     TrustsWrongClock,
+    /// A revision selects the first state that has it, or any in a full backup.
+    StopsAtFirstState,
     /// `verify --all` reads only the newest backups.
     VerifiesOnlyNewest,
     /// `get` converts values to text.

@@ -99,7 +99,9 @@ impl Relatives {
     pub(crate) fn having(&self, cluster: u64, wanted: Wanted) -> BTreeSet<u64> {
         let has = |one: &&Relative| match (wanted.timeline, wanted.until) {
             (Some(timeline), _) => one.timeline == timeline,
-            (None, Until::Revision(revision)) => (one.begin.revision..=one.end.revision).contains(&revision),
+            (None, Until::Revision(revision) | Until::Within { revision, .. }) => {
+                (one.begin.revision..=one.end.revision).contains(&revision)
+            }
             (None, Until::Time(time)) => (one.begin.time..=one.end.time).contains(&time),
             (None, Until::Newest | Until::Entry(_)) => false,
         };

@@ -3,6 +3,9 @@
 //! than the member's was.
 //!
 //! The full backup is written to the store while it arrives. Nothing reads that store before the checksum has matched.
+//!
+//! Only applying an entry shows whether it raises the revision. So the replay to a revision applies one entry too many, and never
+//! seals it. The store then has the state before that entry, as after a crash.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -20,13 +23,15 @@ use moments::Moment;
 use mvcc::{HashKv, IndexedRows, ProgressState};
 use platform::SpaceGuard;
 use raft::{ConfState, Entry, Index, SnapshotMeta, Term};
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempDir};
 
 use crate::archive::Archive;
+use crate::changes::{Changes, Summary};
 use crate::error::Error;
+use crate::extract::request_of;
 use crate::manifest::{Full, Part};
 use crate::room::Room;
-use crate::search::{RestorePoint, Search, Wanted};
+use crate::search::{Reached, RestorePoint, Search, Wanted};
 use crate::timeline::{Route, Target};
 
 /// The compacted rows that are removed in one step.
@@ -63,21 +68,18 @@ pub async fn rebuild(
     progress: Progress<'_>,
 ) -> Result<(RestorePoint, Rebuilt), Error> {
     let mut rows = None;
-    let found = by_any_route(archive, wanted, scratch, async |route, work| {
+    let (found, work) = by_any_route(archive, wanted, scratch, async |route, work| {
         let base = Base::download(archive, &route.full, work, options, Room::Unlimited, progress).await?;
-        let reached = if route.log.is_empty() {
-            base.close()?;
-            (route.full.index, route.full.revision)
-        } else {
-            let mut replay = base.open(Room::Unlimited)?;
-            let reached = replay.complete(archive, route, progress).await?;
-            rows = Some(replay.shared.store.indexed_rows());
-            reached
-        };
-        std::fs::rename(work.join(STORE), file).map_err(cannot_write(file))?;
-        Ok(reached)
+        if route.log.is_empty() {
+            return base.close().map(|()| at_full(route));
+        }
+        let mut replay = base.open(Room::Unlimited)?;
+        replay.complete(archive, route, progress).await?;
+        rows = Some(replay.rows());
+        Ok(replay.reached())
     })
     .await?;
+    std::fs::rename(work.path().join(STORE), file).map_err(cannot_write(file))?;
     let index = found.moment.index;
     Ok((found, Rebuilt { index, rows }))
 }
@@ -94,34 +96,39 @@ pub async fn save(
     file: &Path,
     progress: Progress<'_>,
 ) -> Result<RestorePoint, Error> {
-    by_any_route(archive, wanted, scratch, async |route, work| {
-        let mut made = NamedTempFile::new_in(work).map_err(cannot_write(scratch))?;
-        let reached = write(archive, route, work, made.as_file_mut(), progress).await?;
-        made.as_file().sync_all().map_err(cannot_write(file))?;
-        made.persist(file).map_err(cannot_write(file))?;
-        Ok(reached)
+    let mut made = None;
+    let (found, _work) = by_any_route(archive, wanted, scratch, async |route, work| {
+        let made = made.insert(NamedTempFile::new_in(work).map_err(cannot_write(scratch))?);
+        write(archive, route, work, made.as_file_mut(), progress).await
     })
-    .await
+    .await?;
+    let made = made.expect("an attempt has succeeded");
+    made.as_file().sync_all().map_err(cannot_write(file))?;
+    made.persist(file).map_err(cannot_write(file))?;
+    Ok(found)
 }
 
-/// Tries routes until one has no damage. Each attempt gets an empty directory, and returns the index and the revision of its state.
+/// Tries routes until one has no damage. Each attempt gets an empty directory, and that of the last one is returned.
 async fn by_any_route(
     archive: &Archive,
     wanted: Wanted,
     scratch: &Path,
-    mut attempt: impl AsyncFnMut(&Route, &Path) -> Result<(u64, i64), Error>,
-) -> Result<RestorePoint, Error> {
+    mut attempt: impl AsyncFnMut(&Route, &Path) -> Result<Reached, Error>,
+) -> Result<(RestorePoint, TempDir), Error> {
     let mut search = Search::new(archive, wanted);
     loop {
         let found = search.next().await?;
         let work = tempfile::tempdir_in(scratch).map_err(cannot_write(scratch))?;
         match attempt(&found.route, work.path()).await {
-            Ok((index, revision)) => {
-                return Ok(RestorePoint { moment: Moment { index, revision, ..found.moment }, ..found });
-            }
+            Ok(reached) => return Ok((search.conclude(found, reached)?, work)),
             Err(error) => search.reject(error)?,
         }
     }
+}
+
+/// The result of a route without increments.
+fn at_full(route: &Route) -> Reached {
+    Reached { state: route.full.moment(), changes: Changes::default() }
 }
 
 /// Rebuilds the end of a route in the empty directory `scratch`, and returns the hash of its keys.
@@ -139,22 +146,22 @@ pub async fn rehearse(
     replay.hash()
 }
 
-/// Returns the index and the revision of the state that was written.
+/// Writes the state at the end of a route as an etcd snapshot.
 async fn write(
     archive: &Archive,
     route: &Route,
     scratch: &Path,
     file: &mut File,
     progress: Progress<'_>,
-) -> Result<(u64, i64), Error> {
+) -> Result<Reached, Error> {
     if route.log.is_empty() {
         let mut to = guard(file, scratch, route.full.size)?;
         let copy = |bytes: &[u8]| to.write_all(bytes).map_err(cannot_write(scratch));
         read(archive, &route.full, Room::Unlimited, progress, copy).await?;
-        return Ok((route.full.index, route.full.revision));
+        return Ok(at_full(route));
     }
     let mut replay = Replay::download(archive, &route.full, scratch, Room::Unlimited, progress).await?;
-    let reached = replay.complete(archive, route, progress).await?;
+    replay.complete(archive, route, progress).await?;
     let size = replay.backend.size();
     progress("writing", 0, size);
     let taken = snapshot::take(&replay.backend).map_err(Error::local)?;
@@ -165,7 +172,7 @@ async fn write(
         .map_err(cannot_write(scratch))?;
     bolt::digest::append(file).map_err(cannot_write(scratch))?;
     progress("writing", size, size);
-    Ok(reached)
+    Ok(replay.reached())
 }
 
 /// Reads a full backup. Its bytes are valid only if this succeeds.
@@ -271,7 +278,8 @@ impl<'a> Base<'a> {
         let prepared = snapshot::load(incoming, meta);
         machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
         let space = path.map(File::open).transpose().map_err(Error::local)?.map(SpaceGuard::new);
-        let replay = Replay { machine, shared, backend, room, space };
+        let replay =
+            Replay { machine, shared, backend, room, space, changes: Changes::default(), passed: None };
         replay.check_revision(&full.name, full.revision)?;
         Ok(replay)
     }
@@ -285,6 +293,10 @@ pub(crate) struct Replay<'a> {
     room: Room<'a>,
     /// For the store, if that is a file.
     space: Option<SpaceGuard>,
+    /// What has changed within the wanted revision.
+    changes: Changes,
+    /// The last state with that revision, and its rows, once the machine has applied the next entry.
+    passed: Option<(Moment, IndexedRows)>,
 }
 
 impl<'a> Replay<'a> {
@@ -299,21 +311,34 @@ impl<'a> Replay<'a> {
         Base::download(archive, full, scratch, room.options(), room, progress).await?.open(room)
     }
 
-    /// Applies the increments of a route durably. Returns the index and the revision at its end.
+    /// Applies the increments of a route durably.
     async fn complete(
         &mut self,
         archive: &Archive,
         route: &Route,
         progress: Progress<'_>,
-    ) -> Result<(u64, i64), Error> {
+    ) -> Result<(), Error> {
         self.follow(archive, &route.log, route.target, |entry| entry, progress).await?;
-        self.flush()?;
-        Ok((self.state().index, self.state().revision))
+        if self.passed.is_none() {
+            self.seal()?;
+        }
+        self.flush()
     }
 
     /// The last applied entry and the revision after it, without a time.
-    pub(crate) fn state(&self) -> Moment {
+    fn applied(&self) -> Moment {
         Moment { time: 0, index: self.machine.applied().0.0, revision: self.shared.store.current_revision() }
+    }
+
+    /// The state that the store has after a flush.
+    pub(crate) fn reached(&self) -> Reached {
+        let state = self.passed.as_ref().map_or(self.applied(), |(state, _)| *state);
+        Reached { state, changes: self.changes.clone() }
+    }
+
+    /// The rows of that state.
+    fn rows(&self) -> IndexedRows {
+        self.passed.as_ref().map_or_else(|| self.shared.store.indexed_rows(), |(_, rows)| rows.clone())
     }
 
     pub(crate) fn hash(&self) -> Result<HashKv, Error> {
@@ -332,34 +357,52 @@ impl<'a> Replay<'a> {
         let (mut done, total) = (0, log.iter().map(|part| part.size).sum());
         let mut steps = self.room.steps();
         self.room.check_increments(log)?;
-        let applied = log.iter().take_while(|part| part.last <= self.state().index).count();
+        let applied = log.iter().take_while(|part| part.last <= self.applied().index).count();
         let mut increments = pin!(archive.read_increments(&log[applied..], self.room.buffer_bytes() as u64));
         for (number, part) in log.iter().enumerate() {
             progress("applying", done, total);
             done += part.size;
-            if number < applied || target.is_reached_by(self.state()) {
+            if number < applied || target.ends_by(self.applied()) {
                 continue;
             }
             let Some(increment) = increments.try_next().await? else { break };
             for entry in increment.entries {
-                if entry.index.0 > self.state().index && !target.is_reached_by(self.state()) {
+                if entry.index.0 > self.applied().index && !target.ends_by(self.applied()) {
                     steps.advance(entry.size())?;
                     pace::worked(entry.size());
-                    self.apply(&adapt(entry), part)?;
+                    self.advance(&adapt(entry), part, target)?;
                 }
             }
-            self.machine.seal();
-            if self.state().index == part.last {
+            if self.passed.is_none() {
+                self.machine.seal();
+            }
+            if self.applied().index == part.last {
                 self.check_revision(&part.name, part.revision)?;
             }
         }
-        if !target.is_reached_by(self.state()) || target.is_passed_by(self.state()) {
-            return Err(Error::Local(format!(
-                "the replay ended at {:?} instead of {target:?}",
-                self.state()
-            )));
+        match self.reached().state {
+            state if target.matches(state) => Ok(()),
+            state => Err(Error::Local(format!("the replay ended at {state:?} instead of {target:?}"))),
         }
-        Ok(())
+    }
+
+    /// Applies an entry on the way to `target`.
+    fn advance(&mut self, entry: &Entry, part: &Part, target: Target) -> Result<(), Error> {
+        let state = self.applied();
+        if target == Target::Revision(state.revision) {
+            self.seal()?;
+            let (rows, before) = (self.rows(), Summary::of(&self.shared));
+            self.apply(entry, part)?;
+            if self.applied().revision > state.revision {
+                self.passed = Some((state, rows));
+                return Ok(());
+            }
+            let request = request_of(entry).unwrap_or_default();
+            self.changes.note(state.index, &before, &Summary::of(&self.shared), &request);
+        } else {
+            self.apply(entry, part)?;
+        }
+        if self.is_buffer_full() { self.seal().and_then(|()| self.flush()) } else { Ok(()) }
     }
 
     fn apply(&mut self, entry: &Entry, part: &Part) -> Result<(), Error> {
@@ -369,34 +412,36 @@ impl<'a> Replay<'a> {
                 format!("entry {} of term {} cannot follow {index} of term {term}", entry.index, entry.term);
             return Err(Error::damaged(&part.name, why));
         }
-        self.machine.apply(entry, Duration::ZERO).map_err(|failure| failed(&part.name, &failure))?;
-        if self.is_buffer_full() { self.flush() } else { Ok(()) }
+        self.machine.apply(entry, Duration::ZERO).map(drop).map_err(|failure| failed(&part.name, &failure))
     }
 
     fn is_buffer_full(&self) -> bool {
         self.backend.buffered_bytes() >= self.room.options().flush_bytes
     }
 
-    /// Writes what was applied to the store, and removes the versions that were compacted.
-    fn flush(&mut self) -> Result<(), Error> {
+    /// Ends the batch, and removes the versions that were compacted.
+    fn seal(&mut self) -> Result<(), Error> {
         self.machine.seal();
-        loop {
-            let step = self.shared.store.compact_step(COMPACTION_ROWS).map_err(Error::local)?;
-            let is_done = step.state == ProgressState::Done;
-            if is_done || self.is_buffer_full() {
-                if let Some(space) = &mut self.space {
-                    space.admit(self.backend.buffered_bytes()).map_err(Error::local)?;
-                }
-                self.backend.flush_all().map_err(Error::local)?;
-            }
-            if is_done {
-                return Ok(());
+        while self.shared.store.compact_step(COMPACTION_ROWS).map_err(Error::local)?.state
+            != ProgressState::Done
+        {
+            if self.is_buffer_full() {
+                self.flush()?;
             }
         }
+        Ok(())
+    }
+
+    /// Writes what is sealed to the store.
+    fn flush(&mut self) -> Result<(), Error> {
+        if let Some(space) = &mut self.space {
+            space.admit(self.backend.buffered_bytes()).map_err(Error::local)?;
+        }
+        self.backend.flush_all().map(drop).map_err(Error::local)
     }
 
     fn check_revision(&self, name: &str, expected: i64) -> Result<(), Error> {
-        match self.state().revision {
+        match self.applied().revision {
             found if found == expected => Ok(()),
             found => Err(Error::damaged(name, format!("it leads to revision {found} instead of {expected}"))),
         }

@@ -7,8 +7,9 @@ use tokio::time::sleep;
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
+use crate::changes::Changes;
 use crate::error::Error;
-use crate::manifest::Id;
+use crate::manifest::{Id, Part};
 use crate::planted::{Fault, is_planted};
 use crate::timeline::{Defects, Route, Target, Timeline};
 use crate::times;
@@ -28,8 +29,15 @@ pub(crate) const HEARTBEAT: i64 = 25;
 pub enum Until {
     /// The newest state in the backups.
     Newest,
-    /// The state with this revision.
+    /// The last state with this revision that the backups reach.
     Revision(i64),
+    /// One of the states with a revision.
+    Within {
+        /// The revision.
+        revision: i64,
+        /// The last entry of the state.
+        index: u64,
+    },
     /// The state after this log entry.
     Entry(u64),
     /// The state at this time, in seconds since 1970.
@@ -72,6 +80,16 @@ pub struct RestorePoint {
     pub highest_term: u64,
     /// The damage that the route avoids.
     pub avoided: Vec<String>,
+    /// For a revision: the gap or the damage that may hide a later state with it.
+    pub hidden_by: Option<String>,
+    /// For a revision: what has changed from its first state to this one. Known only after a replay.
+    pub changes: Changes,
+}
+
+/// The state at which a replay has ended.
+pub(crate) struct Reached {
+    pub(crate) state: Moment,
+    pub(crate) changes: Changes,
 }
 
 /// Finds the state that `wanted` selects, without restoring it.
@@ -125,7 +143,7 @@ fn is_of_earlier_term(timeline: &Timeline, until: Until) -> bool {
     fulls.chain(parts).filter(|(term, _)| *term < newest).any(|(_, end)| match until {
         Until::Newest => false,
         Until::Revision(revision) => revision <= end.revision,
-        Until::Entry(index) => index <= end.index,
+        Until::Entry(index) | Until::Within { index, .. } => index <= end.index,
         Until::Time(time) => time <= end.time,
     })
 }
@@ -151,6 +169,17 @@ impl<'a> Search<'a> {
                 Ok(())
             }
             _ => Err(error),
+        }
+    }
+
+    /// Completes `found` by the result of its replay.
+    pub(crate) fn conclude(&self, found: RestorePoint, reached: Reached) -> Result<RestorePoint, Error> {
+        let Reached { state, changes } = reached;
+        match self.wanted.until {
+            Until::Within { revision, index } if revision != state.revision => Err(Error::NotCovered(
+                format!("entry {index} has revision {}, not {revision}", state.revision),
+            )),
+            _ => Ok(RestorePoint { moment: Moment { time: found.moment.time, ..state }, changes, ..found }),
         }
     }
 
@@ -240,17 +269,20 @@ impl<'a> Search<'a> {
                     .await?
                     .map_err(|why| refuse(Some(why)))?,
             ),
-            Until::Revision(_) | Until::Entry(_) => None,
+            Until::Revision(_) | Until::Within { .. } | Until::Entry(_) => None,
         };
         let target = match until {
             Until::Revision(revision) => Target::Revision(revision),
-            Until::Entry(index) => Target::Entry(index),
+            Until::Entry(index) | Until::Within { index, .. } => Target::Entry(index),
             Until::Newest | Until::Time(_) => Target::Entry(known.map_or(0, |state| state.index)),
         };
-        let route = timeline.route(target, defects).ok_or_else(|| refuse(None))?;
+        // Without any readable route, the replay names the key that is missing.
+        let unusable: Defects = self.lacking_keys(timeline).chain(defects.clone()).collect();
+        let route = timeline.route(target, &unusable).or_else(|| timeline.route(target, defects));
+        let route = route.ok_or_else(|| refuse(None))?;
         let moment = match known {
             Some(moment) => moment,
-            None => self.first_state_with(&route).await?,
+            None => self.noted_state(&route).await?,
         };
         let rivals = timelines
             .iter()
@@ -261,6 +293,8 @@ impl<'a> Search<'a> {
             is_latest_timeline: timeline.is_latest,
             is_retired_timeline: timeline.is_retired,
             moment,
+            hidden_by: hidden_by(catalog, timeline, &route, &unusable),
+            changes: Changes::default(),
             route,
             highest_revision: catalog.highest_revision(),
             highest_term: catalog.highest_term(),
@@ -268,16 +302,49 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// The first noted state that includes the target of a route. It gives the target its time.
-    async fn first_state_with(&self, route: &Route) -> Result<Moment, Error> {
-        let Some(last) = route.log.last() else { return Ok(route.full.moment()) };
+    /// The objects of a timeline that are encrypted with a key which was not given.
+    fn lacking_keys<'b>(&'b self, timeline: &'b Timeline) -> impl Iterator<Item = (String, String)> {
+        timeline.manifests().flat_map(|manifest| manifest.objects()).filter_map(|(name, stored)| {
+            let key = stored?.key.as_ref().filter(|key| !self.archive.keys.has(key))?;
+            Some((name.to_owned(), format!("{name} is encrypted with the key {key}, which was not given")))
+        })
+    }
+
+    /// The noted state that is nearest to the target of a route. It gives the target its time.
+    async fn noted_state(&self, route: &Route) -> Result<Moment, Error> {
+        let Some((last, earlier)) = route.log.split_last() else { return Ok(route.full.moment()) };
+        let before = earlier.last().map_or(route.full.moment(), Part::end);
         let noted = self.archive.read_increment(last).await?.moments;
-        let state = noted.into_iter().find(|state| route.target.is_reached_by(*state)).unwrap_or(last.end());
+        let states = || [before].into_iter().chain(noted.iter().copied()).chain([last.end()]);
+        let own = states()
+            .filter(|state| route.target.matches(*state))
+            .max_by_key(|state| (state.index, -state.time));
+        let state = own.or_else(|| states().find(|state| route.target.ends_by(*state))).unwrap_or(last.end());
         Ok(match route.target {
             Target::Entry(index) => Moment { index, ..state },
             Target::Revision(revision) => Moment { revision, ..state },
         })
     }
+}
+
+/// Why the cluster may have had a later state with the revision that a route leads to.
+fn hidden_by(catalog: &Catalog, timeline: &Timeline, route: &Route, unusable: &Defects) -> Option<String> {
+    let end = route.end();
+    if route.target != Target::Revision(end.revision) || timeline.is_raised_after(end) {
+        return None;
+    }
+    let parts = timeline.parts(&Defects::new());
+    let next = parts.iter().filter(|part| (part.first..=part.last).contains(&(end.index + 1)));
+    let damaged = next.filter_map(|part| unusable.get(&part.name));
+    let broken = catalog
+        .broken
+        .iter()
+        .filter(|(name, _)| name.timeline == timeline.end.name.timeline && name.last > end.index);
+    let gap =
+        || (timeline.last().index > end.index).then(|| "the backups have a gap after this state".to_owned());
+    let unlisted =
+        || catalog.unlisted(timeline).map(|(name, _)| format!("{name} has later writes, but no manifest"));
+    damaged.chain(broken.map(|(_, why)| why)).next().cloned().or_else(gap).or_else(unlisted)
 }
 
 /// The one timeline that a request means.
@@ -295,7 +362,9 @@ pub(crate) fn choose<'a>(
         let (first, last) = timeline.extent();
         match wanted.until {
             Until::Newest | Until::Entry(_) => false,
-            Until::Revision(revision) => (first.revision..=last.revision).contains(&revision),
+            Until::Revision(revision) | Until::Within { revision, .. } => {
+                (first.revision..=last.revision).contains(&revision)
+            }
             Until::Time(time) => (first.time..=last.time).contains(&time),
         }
     };
@@ -358,7 +427,7 @@ fn not_covered(
     let wanted = match until {
         Until::Newest => "the newest state".to_owned(),
         Until::Revision(revision) => format!("revision {revision}"),
-        Until::Entry(index) => format!("entry {index}"),
+        Until::Entry(index) | Until::Within { index, .. } => format!("entry {index}"),
         Until::Time(time) => time_text(time),
     };
     let damage = catalog.broken_manifests().chain(defects.values().rev().map(String::as_str)).take(5);

@@ -11,6 +11,7 @@ mod jobs;
 mod losses;
 mod model;
 mod replay;
+mod revisions;
 mod timelines_format;
 
 use std::sync::Arc;

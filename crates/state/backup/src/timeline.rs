@@ -9,6 +9,7 @@ use moments::{Moment, time_text};
 
 use crate::catalog::Entry;
 use crate::manifest::{Full, Id, Manifest, Part};
+use crate::planted::{Fault, is_planted};
 
 /// Objects that cannot be used, with the cause.
 pub(crate) type Defects = BTreeMap<String, String>;
@@ -35,24 +36,25 @@ pub struct Timeline {
 pub enum Target {
     /// The state after this entry.
     Entry(u64),
-    /// A state with this revision.
+    /// The last state with this revision that its route reaches. Changes of users and compactions raise no revision.
     Revision(i64),
 }
 
 impl Target {
-    /// Whether `state` is this one or a later one.
-    pub(crate) fn is_reached_by(self, state: Moment) -> bool {
+    /// Whether the entries after `state` are of no use for this one.
+    pub(crate) fn ends_by(self, state: Moment) -> bool {
         match self {
             Target::Entry(index) => state.index >= index,
-            Target::Revision(revision) => state.revision >= revision,
+            Target::Revision(revision) if is_planted(Fault::StopsAtFirstState) => state.revision >= revision,
+            Target::Revision(revision) => state.revision > revision,
         }
     }
 
-    /// Whether `state` is a later one.
-    pub(crate) fn is_passed_by(self, state: Moment) -> bool {
+    /// Whether `state` has this index or revision.
+    pub(crate) fn matches(self, state: Moment) -> bool {
         match self {
-            Target::Entry(index) => state.index > index,
-            Target::Revision(revision) => state.revision > revision,
+            Target::Entry(index) => state.index == index,
+            Target::Revision(revision) => state.revision == revision,
         }
     }
 }
@@ -73,6 +75,11 @@ impl Route {
     pub(crate) fn of(manifest: &Manifest) -> Route {
         let target = Target::Entry(manifest.end().index);
         Route { full: manifest.full.clone(), log: manifest.log.clone(), target }
+    }
+
+    /// The state after its last object.
+    pub(crate) fn end(&self) -> Moment {
+        self.log.last().map_or(self.full.moment(), Part::end)
     }
 }
 
@@ -121,18 +128,38 @@ impl Timeline {
         self.manifests().map(|manifest| &manifest.full).filter(|full| !defects.contains_key(&full.name))
     }
 
-    /// The shortest route to `target`, if there is one.
+    /// The shortest route to `target`, if there is one. That to a revision passes all its states, as far as no gap divides them, so
+    /// that the replay finds the same changes whenever the full backups were made.
     pub(crate) fn route(&self, target: Target, defects: &Defects) -> Option<Route> {
+        let has_target = |(from, to): &(Moment, Moment)| match target {
+            Target::Entry(index) => (from.index..=to.index).contains(&index),
+            Target::Revision(revision) => (from.revision..=to.revision).contains(&revision),
+        };
+        let (from, to) = self.ranges(defects).into_iter().rfind(has_target)?;
+        let is_before = |full: &&Full| match target {
+            Target::Entry(index) => full.index <= index,
+            Target::Revision(revision) => full.revision < revision,
+        };
+        let fulls = || self.fulls(defects).filter(|full| (from.index..=to.index).contains(&full.index));
+        let full = fulls().rfind(is_before).or_else(|| fulls().next())?.clone();
         let parts = self.parts(defects);
-        self.fulls(defects).rev().filter(|full| !target.is_passed_by(full.moment())).find_map(|full| {
-            let (mut end, mut log) = (full.moment(), Vec::new());
-            let mut following = following(&parts, full.index);
-            while !target.is_reached_by(end) {
-                let part = following.next()?;
-                end = part.end();
-                log.push(part.clone());
+        let mut route = Route { full, log: Vec::new(), target };
+        for part in following(&parts, route.full.index) {
+            if target.ends_by(route.end()) {
+                break;
             }
-            Some(Route { full: full.clone(), log, target })
+            route.log.push(part.clone());
+        }
+        Some(route)
+    }
+
+    /// Whether a listed state shows that the entry after `state` has raised the revision, since all entries up to that one have.
+    pub(crate) fn is_raised_after(&self, state: Moment) -> bool {
+        let fulls = self.manifests().map(|manifest| manifest.full.moment());
+        let mut known = self.parts(&Defects::new()).into_iter().map(Part::end).chain(fulls);
+        known.any(|later| {
+            later.index > state.index
+                && later.revision == state.revision.saturating_add_unsigned(later.index - state.index)
         })
     }
 

@@ -206,9 +206,10 @@ fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
     if time > last.time {
         // The newest state may have the operator's mistake a few seconds from now.
         return format!(
-            "the backups end at {}; for that state, pass revision {} in place of the time",
+            "the backups end at {}; for that state, pass revision {} in place of the time, and to a restore also --index {}",
             time_text(last.time),
-            last.revision
+            last.revision,
+            last.index
         );
     }
     let before = spans.iter().filter(|span| span.until < time).max_by_key(|span| span.until);

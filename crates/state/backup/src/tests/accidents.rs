@@ -93,9 +93,10 @@ fn every_entry_revision_and_second_is_restored_across_leader_changes() {
         }
         assert!(scene.refusal(Until::Time(from.time - 9)).await.contains("before the first backup"));
         let exact = format!(
-            "the backups end at {}; for that state, pass revision {} ",
+            "the backups end at {}; for that state, pass revision {} in place of the time, and to a restore also --index {}",
             crate::time_text(to.time),
-            to.revision
+            to.revision,
+            to.index
         );
         assert!(scene.refusal(Until::Time(to.time + 9)).await.contains(&exact));
         let verified =

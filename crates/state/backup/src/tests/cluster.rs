@@ -7,11 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use api::authpb::Permission;
+use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, InternalRaftRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, PutRequest, RequestHeader, RequestOp, TxnRequest,
+    AlarmMember, AlarmRequest, AlarmType, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest,
+    AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserDeleteRequest, AuthUserGrantRoleRequest, CompactionRequest, Compare, DeleteRangeRequest,
+    InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestHeader, RequestOp,
+    TxnRequest,
 };
 use api::key_range::KeyRange;
 use api::mvccpb::KeyValue;
@@ -61,14 +66,28 @@ pub(super) struct State {
     pub(super) revision: i64,
     pub(super) keys: Vec<KeyValue>,
     hash: HashKv,
-    leases: Vec<i64>,
+    /// With their times to live.
+    leases: Vec<(i64, i64)>,
+    /// Whether it is on, and its revision.
+    authentication: (bool, u64),
+    /// With their passwords and roles.
+    users: Vec<(String, Option<Bytes>, Vec<String>)>,
+    roles: Vec<(String, Vec<Permission>)>,
+    alarms: Vec<AlarmMember>,
+    tenancy: apply::tenancy::Tenancy,
 }
 
 impl State {
     pub(super) fn of(shared: &Shared) -> State {
-        let mut leases: Vec<i64> =
-            shared.lessor.lock().page(None, usize::MAX).iter().map(|(_, id)| id.0).collect();
+        let mut leases =
+            Vec::from_iter(shared.lessor.lock().stored().iter().map(|lease| (lease.id.0, lease.ttl)));
         leases.sort_unstable();
+        let (users, roles) = shared.auth.read(|store| {
+            let user =
+                |name: String| (name.clone(), store.password_hash(&name), store.user_roles(&name).unwrap());
+            let role = |name: String| (name.clone(), store.role_permissions(&name).unwrap());
+            (store.users().into_iter().map(user).collect(), store.roles().into_iter().map(role).collect())
+        });
         let keys = shared.store.range(&RangeQuery::new(KeyRange::all())).unwrap();
         let keys = keys.records.iter().map(mvcc::Record::decode).collect();
         State {
@@ -76,6 +95,11 @@ impl State {
             keys,
             hash: shared.store.hash_kv(0).unwrap(),
             leases,
+            authentication: (shared.auth.is_enabled(), shared.auth.revision()),
+            users,
+            roles,
+            alarms: shared.alarms.get().get(AlarmType::None.into()).collect(),
+            tenancy: shared.cluster.get().tenancy.clone(),
         }
     }
 }
@@ -270,8 +294,60 @@ impl Cluster {
             }
             _ => request.put = Some(put(0)),
         }
-        request.header = Some(RequestHeader { id: dice.next(), ..RequestHeader::default() });
-        self.propose(request.encode_to_vec());
+        self.commit(request);
+    }
+
+    /// Commits a random request that raises no revision: about users, roles, leases, alarms or a compaction. Many are rejected.
+    pub(super) fn administer(&self) {
+        let (dice, mut request) = (&self.dice, InternalRaftRequest::default());
+        let name = (*dice.pick(&["root", "root", "ann"]).unwrap()).to_owned();
+        let hashed_password = ["b25l", "dHdv"][dice.below(2) as usize].to_owned();
+        let revision = self.last().revision - dice.below(3) as i64;
+        // An alarm stops writes, so it does not last long.
+        let raised = self.last().alarms.first().copied().filter(|_| dice.below(3) > 0);
+        match if raised.is_some() { 0 } else { dice.below(18) } {
+            0 => {
+                let alarm = [AlarmType::Nospace, AlarmType::Corrupt][dice.below(2) as usize].into();
+                let AlarmMember { member_id, alarm } = raised.unwrap_or(AlarmMember { member_id: 2, alarm });
+                let action = if raised.is_some() { AlarmAction::Deactivate } else { AlarmAction::Activate };
+                request.alarm = Some(AlarmRequest { action: action.into(), member_id, alarm });
+            }
+            1..4 => {
+                request.auth_user_add =
+                    Some(AuthUserAddRequest { name, hashed_password, ..Default::default() })
+            }
+            4 => request.auth_user_delete = Some(AuthUserDeleteRequest { name }),
+            5 => {
+                request.auth_user_change_password =
+                    Some(AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })
+            }
+            6 | 7 => request.auth_role_add = Some(AuthRoleAddRequest { name }),
+            8 => request.auth_role_delete = Some(AuthRoleDeleteRequest { role: name }),
+            9 | 10 => {
+                request.auth_user_grant_role =
+                    Some(AuthUserGrantRoleRequest { user: name.clone(), role: name })
+            }
+            11 => {
+                let perm =
+                    Some(Permission { key: format!("key{}", dice.below(3)).into(), ..Permission::default() });
+                request.auth_role_grant_permission = Some(AuthRoleGrantPermissionRequest { name, perm });
+            }
+            12 | 13 => request.auth_enable = Some(AuthEnableRequest {}),
+            14 => request.auth_disable = Some(AuthDisableRequest {}),
+            15 => request.lease_grant = Some(LeaseGrantRequest { ttl: 60, id: 5 + dice.below(2) as i64 }),
+            16 => request.lease_revoke = Some(LeaseRevokeRequest { id: 5 + dice.below(2) as i64 }),
+            _ => request.compaction = Some(CompactionRequest { revision, physical: false }),
+        }
+        self.commit(request);
+    }
+
+    /// Commits a request of the user `root`.
+    pub(super) fn commit(&self, request: InternalRaftRequest) {
+        let mut header = RequestHeader { id: self.dice.next(), ..RequestHeader::default() };
+        if let (true, revision) = self.last().authentication {
+            (header.username, header.auth_revision) = ("root".to_owned(), revision);
+        }
+        self.propose(InternalRaftRequest { header: Some(header), ..request }.encode_to_vec());
     }
 
     pub(super) fn propose(&self, data: Vec<u8>) {
@@ -303,6 +379,18 @@ impl Cluster {
 
     pub(super) fn last(&self) -> State {
         self.state(self.index()).unwrap()
+    }
+
+    /// The first and the last entry after which the cluster had a revision.
+    pub(super) fn entries_of(&self, revision: i64) -> (u64, u64) {
+        let states = &self.inner.lock().states;
+        let before = |revision| states.partition_point(|(state, _)| state.revision < revision) as u64;
+        (before(revision) + 1, before(revision + 1))
+    }
+
+    /// The last entry before the beginning of a second, by the true time.
+    pub(super) fn index_at(&self, time: i64) -> u64 {
+        self.inner.lock().states.partition_point(|(_, at)| *at < time) as u64
     }
 
     /// The revision at the beginning of a second, by the true time.

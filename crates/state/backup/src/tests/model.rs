@@ -162,6 +162,7 @@ impl World {
     async fn write(&self) {
         loop {
             self.production.write_for(5).await;
+            (0..self.dice.below(3)).for_each(|_| self.production.administer());
             if let Some((other, Some(process))) = &*self.other.borrow() {
                 other.write();
                 if process.control.status().timeline.is_some() && self.rivalled_at.get().is_none() {
@@ -202,7 +203,10 @@ impl World {
 
     async fn request(&self, archive: &Archive, until: Until) -> Result<bool, String> {
         let reported = self.reported.get();
-        let (found, cluster) = if self.dice.below(6) == 0 {
+        let mut may_be_hidden = true;
+        let (found, cluster) = if self.dice.below(if matches!(until, Until::Revision(_)) { 3 } else { 6 })
+            == 0
+        {
             let work = scratch();
             let file = work.path().join("saved");
             let Ok(found) = crate::save(archive, until.into(), work.path(), &file, &mut |_, _, _| {}).await
@@ -218,6 +222,7 @@ impl World {
                 "members with different states would accept each other"
             );
             let cluster = self.whose(&found, |truth| *truth == state)?;
+            may_be_hidden = found.hidden_by.is_some();
             (found, cluster)
         } else {
             let range = KeyRange::prefix(&Bytes::from(*self.dice.pick(&["key", "key1", "key7"]).unwrap()));
@@ -229,7 +234,13 @@ impl World {
         };
         let (index, revision) = (found.moment.index, found.moment.revision);
         match until {
-            Until::Revision(wanted) => ensure!(revision == wanted, "{until:?} gave revision {revision}"),
+            Until::Revision(wanted) => {
+                ensure!(revision == wanted, "{until:?} gave revision {revision}");
+                // An earlier timeline ends where its backups do, and the other cluster may have the revision too.
+                let last = cluster.entries_of(wanted).1.min(reported);
+                let is_exact = found.is_latest_timeline && self.other.borrow().is_none() && !may_be_hidden;
+                ensure!(index >= last || !is_exact, "{until:?} gave entry {index}, but {last} has it too");
+            }
             Until::Time(time) => {
                 // A clone has the times of production up to its start.
                 let fits = |of: &Cluster| {
@@ -464,6 +475,7 @@ fn the_model_finds_each_planted_fault() {
         (Fault::SkipsDamagedManifest, 27, "was reported"),
         (Fault::FallsBackInGap, 0, "gave revision"),
         (Fault::TrustsWrongClock, 0, "gave revision"),
+        (Fault::StopsAtFirstState, 0, "has it too"),
         (Fault::VerifiesOnlyNewest, 31, "has missed damage"),
         (Fault::GetsValuesAsText, 0, "no cluster ever had"),
     ];

@@ -21,7 +21,8 @@ async fn plain_compressed_and_encrypted_objects_are_restored() {
     let archive = Archive::all(&root.unwrap(), &key).await.unwrap().remove(0);
     for (until, revision, value, is_packed) in [
         (Until::Newest, 4, &b"last"[..], true),
-        (Until::Revision(3), 3, b"\xff\x00binary", true),
+        (Until::Entry(7), 3, b"\xff\x00binary", true),
+        (Until::Revision(3), 3, b"\xff\x00binary", false),
         (Until::Time(BETWEEN), 2, b"hello", false),
     ] {
         let work = scratch();
