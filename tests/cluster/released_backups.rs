@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use backend::{Backend, Options, Storage};
 use etcd_client::{Client, PutOptions};
 use testkit::{Member, Signal};
-use tests::wait_for;
+use tests::{Cluster, Plan, System, wait_for};
 
 fn run(binary: &Path, directory: &Path, line: &str) -> Result<()> {
     let output = Command::new(binary).args(line.split_whitespace()).current_dir(directory).output()?;
@@ -86,4 +86,29 @@ async fn a_restore_equals_that_of_the_last_release() -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+async fn the_last_release_reads_backups_to_which_a_stopping_follower_has_added() -> Result<()> {
+    let released =
+        PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);
+    let temporary = tempfile::tempdir()?;
+    let (directory, url) = (temporary.path(), format!("file://{}/backups", temporary.path().display()));
+    let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };
+    let mut cluster = Cluster::start(plan.flags(&["--backup-url", &url])).await?;
+    let now = format!("backup now --endpoints {}", cluster.endpoint(0));
+    wait_for("a backup", async || run(tests::binary(), directory, &now).ok()).await?;
+    let leader = cluster.leader().await?;
+    let others = cluster.others(leader);
+    cluster.client(&[others[0]]).await?.put("last", "write", None).await?;
+    cluster.kill(leader)?;
+    cluster.kill(others[1])?;
+    cluster.terminate(others[0]).await?;
+    for command in
+        ["backup list", "backup verify --all", "restore --data-dir=new", "backup prune --keep=1 --yes"]
+    {
+        run(&released, directory, &format!("{command} {url}"))?;
+    }
+    run(tests::binary(), directory, &format!("backup get last {url}"))
 }

@@ -1,10 +1,13 @@
 //! Backups that the leader writes by itself, whoever it is, and the way back to any moment.
 
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use tests::{Cluster, Plan, System, wait_for};
+use tokio::task::JoinSet;
 
 /// Runs a command of the binary under test, and returns what it prints.
 fn cairn(arguments: &[&str]) -> Result<String> {
@@ -315,5 +318,58 @@ async fn a_revision_keeps_a_user_deleted_and_the_printed_index_brings_a_role_bac
         assert_eq!([ask("get k")?, ask("user list")?, ask("role list")?], ["k\ngood\n", "", roles]);
         cluster.terminate(0).await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_backups_have_every_acknowledged_write_if_the_leaders_stop_costs_the_quorum() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let url = format!("file://{}", store.path().display());
+    let plan = Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) };
+    let mut cluster = Cluster::start(plan.flags(&["--backup-url", &url])).await?;
+    let endpoint = cluster.endpoint(0);
+    wait_for("a backup", async || cairn(&["backup", "now", "--endpoints", &endpoint]).ok()).await?;
+    let (acknowledged, mut writers) = (Arc::new(AtomicI64::new(0)), JoinSet::new());
+    for member in cluster.indexes() {
+        let (mut client, highest) = (cluster.client(&[member]).await?, Arc::clone(&acknowledged));
+        writers.spawn(async move {
+            while let Ok(put) = client.put("key", "", None).await {
+                highest.fetch_max(put.header().map_or(0, |header| header.revision()), Ordering::Relaxed);
+            }
+        });
+    }
+    wait_for("writes", async || (acknowledged.load(Ordering::Relaxed) > 20).then_some(())).await?;
+    let leader = cluster.leader().await?;
+    let mut order = cluster.others(leader);
+    order.insert(1, leader);
+    for member in order {
+        cluster.terminate(member).await?;
+    }
+    writers.shutdown().await;
+    let restored = json(&["backup", "get", "key", &url, "-w", "json"])?["header"]["revision"].as_i64();
+    let acknowledged = acknowledged.load(Ordering::Relaxed);
+    ensure!(restored >= Some(acknowledged), "{restored:?} of {acknowledged}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_logs_the_revisions_that_unreachable_backups_lack() -> Result<()> {
+    let store = tempfile::tempdir()?;
+    let folder = store.path().join("backups");
+    let mut cluster =
+        Cluster::start(lone().flags(&["--backup-url", &format!("file://{}", folder.display())])).await?;
+    let endpoint = cluster.endpoint(0);
+    wait_for("a backup", async || cairn(&["backup", "now", "--endpoints", &endpoint]).ok()).await?;
+    std::fs::rename(&folder, store.path().join("moved"))?;
+    std::fs::write(&folder, "no folder")?;
+    for _ in 0..3 {
+        cluster.client(&[0]).await?.put("key", "", None).await?;
+    }
+    cluster.terminate(0).await?;
+    let log = cluster.log(0);
+    ensure!(
+        log.lines().any(|line| line.contains("cannot back up the last writes") && line.contains("2 to 4")),
+        "{log}"
+    );
     Ok(())
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use backend::LongValues;
-use backup::{Error, Route};
+use backup::{Control, Error, Route, UNREACHABLE};
 use clock::Clock;
 use engine::Engine;
 use mvcc::{HashKv, Store};
@@ -19,13 +19,37 @@ use crate::{LocalMember, MembershipHost};
 /// How long the writer waits for a read round.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a leader that is to stop goes on serving while it uploads an increment. With the rest of the stop, this stays below the
+/// 30 seconds that Kubernetes and the systemd unit allow.
+pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
+
+/// Begins the stop of a member's writer. A leader first writes an increment, so that little is left once it has closed its connections.
+pub async fn wind_down(host: &impl LocalMember, control: &Control) {
+    if host.raft().is_leader() && !has_handed_over(host.engine()) {
+        let limit = if control.status().failures == 0 { LAST_UPLOAD } else { UNREACHABLE };
+        // A round needs a quorum, and there is none when all members stop. The writer reports what is missing in the end.
+        let _ = clock::timeout(host, limit, control.flush()).await;
+    }
+    control.wind_down();
+}
+
+/// Lets the writer save the rest and end, once the member acknowledges nothing any more. Its stop has lasted for `elapsed`.
+pub fn finish(control: &Control, elapsed: Duration) {
+    control.finish(LAST_UPLOAD.saturating_sub(elapsed) + UNREACHABLE);
+}
+
+/// See [`backup::Source::has_handed_over`].
+pub fn has_handed_over(engine: &Engine) -> bool {
+    engine.shared().cluster.get().lineage.successor().is_some()
+}
+
 /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
 pub fn leading_term(engine: &Engine) -> Option<u64> {
     // The clocks of leases start when the first entry of its term is applied.
     let raft = engine.status();
     // The promoted replica may write to the same bucket.
-    let has_handed_over = engine.shared().cluster.get().lineage.successor().is_some();
-    (raft.is_leader() && engine.shared().lessor.lock().is_primary() && !has_handed_over).then(|| raft.term())
+    (raft.is_leader() && engine.shared().lessor.lock().is_primary() && !has_handed_over(engine))
+        .then(|| raft.term())
 }
 
 /// The IDs of the other members that are connected.

@@ -257,7 +257,8 @@ impl Server {
     /// all references to the member, and wait on the result.
     pub fn stop(mut self) -> Closing {
         let member = Arc::clone(&self.member);
-        scheduled::flush(&member);
+        let began = member.now();
+        scheduled::wind_down(&member);
         wait(replicas::dismiss(&member));
         // After a handover the other members are leaving too.
         if !crate::is_superseded(&member) {
@@ -268,7 +269,7 @@ impl Server {
         join(self.shards.take());
         member.replication.stop();
         join(self.follower.take());
-        scheduled::finish(&member);
+        scheduled::finish(&member, began);
         join(self.backup.take());
         member.inbox().stop();
         self.stop_clock.store(true, Ordering::Release);

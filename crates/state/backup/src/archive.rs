@@ -133,17 +133,17 @@ impl Archive {
         Ok(Full { name, size, sha256, index, term, conf_state, revision, time, entry, stored })
     }
 
-    /// Uploads an increment while its entries are being read.
+    /// Uploads an increment while its entries are being read. The `ending` of its name keeps it apart from those of other writers.
     pub(crate) async fn write_increment(
         &self,
         outline: Outline,
         entries: impl Stream<Item = Result<Vec<Entry>, Error>>,
-        unique: u64,
+        ending: &str,
     ) -> Result<Part, Error> {
         let Outline { before: (after, term_before), end, term, entry, size, moments, spans } = outline;
         let Moment { time, index: last, revision } = end;
         let first = after + 1;
-        let name = format!("{LOGS}/{first:020}-{last:020}-{term:010}-{unique:016x}.log");
+        let name = format!("{LOGS}/{first:020}-{last:020}-{term:010}-{ending}");
         let times = spans.iter().map(|span| span.from).min().zip(spans.iter().map(|span| span.until).max());
         let periods = periods(spans.iter().copied());
         let head = Increment::encode_head(self.cluster, term_before);

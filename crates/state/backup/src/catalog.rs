@@ -18,6 +18,7 @@ use crate::manifest::{FULLS, Id, LOGS, Listed, MANIFESTS, Manifest, Name, PUBLIS
 use crate::objects::Object;
 use crate::planted::{Fault, is_planted};
 use crate::segments;
+use crate::tail::Tail;
 use crate::timeline::Timeline;
 
 /// How often a reader lists again because manifests were replaced while it read them.
@@ -110,6 +111,8 @@ pub struct Catalog {
     pub(crate) broken: Vec<(Name, String)>,
     /// Manifests that were deleted on purpose, but have a marker: it arrived late, or a leader of the first release left it.
     pub(crate) pruned: Vec<Name>,
+    /// The tails that have entries after the manifests of their timeline.
+    pub(crate) tails: Vec<Tail>,
     /// The files in `published`, and when each was written, by the bucket's clock.
     pub(crate) markers: BTreeMap<String, i64>,
     /// When each manifest was written, by the bucket's clock.
@@ -142,6 +145,7 @@ impl Catalog {
                 *cache =
                     catalog.entries.iter().filter_map(|entry| cache.remove_entry(&entry.name.file)).collect();
                 segments::join(&mut catalog.entries);
+                catalog.read_tails(archive).await?;
                 return Ok(catalog);
             }
             gone_before.extend(gone);
@@ -246,6 +250,18 @@ impl Catalog {
         Ok(gone)
     }
 
+    /// Reads the tails that no manifest has overtaken.
+    async fn read_tails(&mut self, archive: &Archive) -> Result<(), Error> {
+        let notes = Vec::from_iter(self.markers.keys().filter_map(|file| Some((file, Tail::parse(file)?))));
+        let timelines = if notes.is_empty() { Vec::new() } else { self.timelines() };
+        for (file, (id, last)) in notes {
+            if timelines.iter().any(|one| one.end.name.timeline == id && one.last().index < last) {
+                self.tails.extend(Tail::read(archive, file).await?);
+            }
+        }
+        Ok(())
+    }
+
     /// The group whose newest manifest stands for this one.
     pub(crate) fn group_of(&self, name: &Name) -> (Id, u64) {
         self.absorbed.get(&name.group()).copied().unwrap_or(name.group())
@@ -277,6 +293,7 @@ impl Catalog {
             Timeline {
                 is_retired: self.is_retired(&end.name),
                 has_rival: ends.iter().any(is_rival),
+                tails: self.tails.iter().filter(|tail| tail.continues(&timeline)).cloned().collect(),
                 ..timeline
             }
         };
@@ -337,9 +354,11 @@ impl Catalog {
         if is_planted(Fault::SkipsReplacedManifest) || is_planted(Fault::SkipsDamagedManifest) {
             return None;
         }
-        let (end, (term, _)) = (timeline.last().index, timeline.newest().end_entry());
+        let (end, (term, _)) = (timeline.furthest().end().index, timeline.newest().end_entry());
+        let reached = timeline.last().index;
         let is_listed = |name: &str| {
-            self.entries.iter().flat_map(|entry| &entry.manifest.log).any(|part| part.name == name)
+            let logs = self.entries.iter().map(|entry| &entry.manifest.log);
+            logs.chain(self.tails.iter().map(|tail| &tail.log)).flatten().any(|part| part.name == name)
         };
         // Timelines use the same indexes. A broken manifest lists increments within its range that were written before it.
         let is_of_other_timeline = |last: u64, written: i64| {
@@ -351,10 +370,17 @@ impl Catalog {
             })
         };
         self.objects.iter().find_map(|(name, object)| {
-            let (first, last, its_term) = position_of_increment(name)?;
-            let continues = first == end + 1 && its_term >= term;
-            (continues && !is_listed(name) && !is_of_other_timeline(last, object.written))
-                .then_some((name.as_str(), last))
+            let (continues, last) = match Tail::parse_increment(name) {
+                Some((id, last)) => (id == timeline.end.name.timeline, last),
+                None => {
+                    let (first, last, its_term) = position_of_increment(name)?;
+                    (
+                        first == end + 1 && its_term >= term && !is_of_other_timeline(last, object.written),
+                        last,
+                    )
+                }
+            };
+            (continues && last > reached && !is_listed(name)).then_some((name.as_str(), last))
         })
     }
 
@@ -386,7 +412,9 @@ impl Catalog {
 
     /// The objects of a timeline that the listing must show.
     fn listed<'a>(&self, timeline: &'a Timeline) -> impl Iterator<Item = Listed<'a>> {
-        timeline.manifests().flat_map(|manifest| manifest.objects_from(self.listed_from))
+        let tails = timeline.tail_parts().filter(|part| part.first >= self.listed_from);
+        let tails = tails.map(|part| (part.name.as_str(), part.stored.as_ref()));
+        timeline.manifests().flat_map(|manifest| manifest.objects_from(self.listed_from)).chain(tails)
     }
 
     /// Why an object cannot be used, as far as the listing and the notes of damage show.
@@ -410,12 +438,20 @@ impl Catalog {
     /// The highest revision in any timeline, including timelines that have no backup.
     pub fn highest_revision(&self) -> i64 {
         let begun = self.markers.keys().filter_map(|file| Some(parse_beginning(file)?.0));
-        self.entries.iter().map(|entry| entry.manifest.end().revision).chain(begun).max().unwrap_or(0)
+        let tails = self.tails.iter().flat_map(|tail| &tail.log).map(|part| part.revision);
+        self.entries
+            .iter()
+            .map(|entry| entry.manifest.end().revision)
+            .chain(begun)
+            .chain(tails)
+            .max()
+            .unwrap_or(0)
     }
 
     /// The highest Raft term in any backup.
     pub fn highest_term(&self) -> u64 {
-        self.entries.iter().map(|entry| entry.manifest.end_entry().0).max().unwrap_or(0)
+        let tails = self.tails.iter().flat_map(|tail| &tail.log).map(|part| part.term);
+        self.entries.iter().map(|entry| entry.manifest.end_entry().0).chain(tails).max().unwrap_or(0)
     }
 
     /// When a latest timeline was last written, by the bucket's clock. Older manifests may have later times, if that clock was wrong.

@@ -104,7 +104,9 @@ pub(crate) struct State {
 pub struct Control {
     pub(crate) state: Mutex<State>,
     pub(crate) wake: Notify,
-    is_finishing: watch::Sender<bool>,
+    is_winding_down: watch::Sender<bool>,
+    /// The time for the last writes, once the member acknowledges no more.
+    finish_within: watch::Sender<Option<Duration>>,
 }
 
 impl Control {
@@ -157,13 +159,19 @@ impl Control {
         tokio::select! {
             biased;
             result = result => result.unwrap_or_else(|_| stopped()),
-            () = self.finishing() => stopped(),
+            () = self.winding_down() => stopped(),
         }
     }
 
-    /// Makes [`crate::run`] drop its work, write a last increment if the member still leads, and return.
-    pub fn finish(&self) {
-        self.is_finishing.send_replace(true);
+    /// Makes [`crate::run`] drop its work, so that it publishes nothing beside a successor.
+    pub fn wind_down(&self) {
+        self.is_winding_down.send_replace(true);
+    }
+
+    /// Makes it also save all that the member has applied, and return after `limit` at the latest.
+    pub fn finish(&self, limit: Duration) {
+        self.wind_down();
+        self.finish_within.send_replace(Some(limit));
     }
 
     /// Reports that the writer has ended by a fault, so that the status no longer shows its last success.
@@ -177,10 +185,16 @@ impl Control {
         *self.state.lock() = State::default();
     }
 
-    /// Completes once [`Control::finish`] was called.
-    pub async fn finishing(&self) {
+    /// Completes once [`Control::wind_down`] or [`Control::finish`] was called.
+    pub async fn winding_down(&self) {
         // The sender lives as long as `self`.
-        let _ = self.is_finishing.subscribe().wait_for(|is_finishing| *is_finishing).await;
+        let _ = self.is_winding_down.subscribe().wait_for(|is_set| *is_set).await;
+    }
+
+    /// Returns the limit of [`Control::finish`], once that was called.
+    pub(crate) async fn finishing(&self) -> Duration {
+        let mut limit = self.finish_within.subscribe();
+        limit.wait_for(Option::is_some).await.ok().and_then(|limit| *limit).unwrap_or_default()
     }
 }
 

@@ -26,12 +26,15 @@
 //! 2. **Reported means restorable.** The status and the listed ranges include only what has all its objects, and the leader
 //!    restores its own backups on a schedule.
 //! 3. **Nothing deletes what a kept moment needs**, whatever runs at the same time.
+//! 4. **A planned stop loses nothing.** Each member that stops saves all that it has applied.
 //!
-//! None of them needs conditional writes, locks or correct clocks. `tests/model.rs` checks all three under concurrent faults.
+//! None of them needs conditional writes, locks or correct clocks. `tests/model.rs` checks the first three under concurrent faults,
+//! and the simulator's `planned-stop` checks the last.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `writer`, `session`, `drill` | when a leader writes, which timeline it writes, and how it proves its backups |
+//! | `tail` | what each member adds when it stops |
 //! | `survey`, `members` | how much of the folder a leader reads, and whether all members share it |
 //! | `attempts` | why a job waits after a process has died during it |
 //! | `source`, `control` | what the writer needs from its member, and what it offers |
@@ -85,6 +88,7 @@ mod segments;
 mod session;
 mod source;
 mod survey;
+mod tail;
 mod thread;
 mod timeline;
 mod times;
@@ -119,7 +123,7 @@ pub use thread::on_thread;
 pub use timeline::{Route, Target, Timeline};
 pub use unattended::{EmptyMachine, Unattended};
 pub use verify::{Verified, verify};
-pub use writer::{Plan, run};
+pub use writer::{Plan, UNREACHABLE, Unsaved, run};
 
 #[cfg(test)]
 mod tests;

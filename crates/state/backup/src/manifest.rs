@@ -11,7 +11,7 @@
 //! manifest would look like an older state. If a manifest is deleted before its marker has arrived, a tombstone with the suffix
 //! `.deleted` cancels the marker. A note `published/OBJECT.damaged` records that a full backup or an increment was found damaged,
 //! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest. A note
-//! `published/recheck-CAUSE` makes a running leader read the folder and respond: see `liveness`.
+//! `published/recheck-CAUSE` makes a running leader read the folder and respond: see `liveness`. `tail` has objects of its own.
 //!
 //! The first release wrote no timeline, writer and sequence number. It numbered *histories* instead, and it still reads manifests
 //! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.

@@ -33,7 +33,9 @@ pub(crate) enum Fault {
     TrustsSilentWriter,
     /// It restores a cluster of other machines as soon as that stops.
     ForgetsRunningCluster,
-    /// It waits for the manifest of a dead leader's last increment.
+    /// A stopping member saves its last writes only if it has a manifest of its own.
+    OnlyLeaderSaves,
+    /// An unattended restore waits for the manifest of a dead leader's last increment.
     AwaitsDeadLeader,
 }
 

@@ -5,6 +5,7 @@
 //! - Age is the time for which the cluster has run since, so a clock that jumps ahead expires nothing.
 //! - A timeline that another cluster may still write is left alone.
 //! - Manifests are deleted first. Then the folder is read again, and only objects that no manifest lists are deleted.
+//! - A tail is deleted once it continues no timeline, and no manifest is broken.
 //! - An object that no deleted manifest listed may be waiting for its manifest. It is deleted only after a day, and since the
 //!   bucket's clock may be wrong too, only if all writers have a later full backup.
 
@@ -22,6 +23,7 @@ use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, first_index};
 use crate::planted::{Fault, is_planted};
 use crate::retention::{Dated, Retention};
 use crate::search::{HEARTBEAT, Until, Wanted, choose};
+use crate::tail::Tail;
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
@@ -248,7 +250,11 @@ impl Surplus {
         for needed in objects_of(now.entries.iter().filter(may_share)) {
             unneeded.remove(needed);
         }
+        for part in now.tails.iter().flat_map(|tail| &tail.log) {
+            unneeded.remove(part.name.as_str());
+        }
         removed.delete(archive, unneeded.into_iter().map(str::to_owned).collect()).await;
+        delete_tails(archive, &now, &mut removed).await?;
         let is_expired = |(file, written): &(&String, &i64)| match file.strip_suffix(DELETED) {
             Some(marker) => !now.markers.contains_key(marker) && **written < orphaned_before,
             None if file.ends_with(DAMAGED) => {
@@ -268,6 +274,22 @@ impl Surplus {
         }
         Ok(removed)
     }
+}
+
+/// Deletes the tails that continue no timeline. Each was written after its manifest, so none will do so later.
+async fn delete_tails(archive: &Archive, catalog: &Catalog, removed: &mut Removed) -> Result<(), Error> {
+    for file in catalog.markers.keys().filter(|file| Tail::parse(file).is_some() && catalog.broken.is_empty())
+    {
+        if catalog.timelines().iter().flat_map(|timeline| &timeline.tails).any(|tail| tail.file == *file) {
+            continue;
+        }
+        let increments = Tail::read(archive, file).await?.into_iter().flat_map(|tail| tail.log);
+        if removed.delete(archive, increments.map(|part| part.name).collect()).await {
+            // A note that stays is tried again.
+            let _ = archive.objects.delete(&format!("{PUBLISHED}/{file}")).await;
+        }
+    }
+    Ok(())
 }
 
 /// What is known about the full backups on which a deletion relies.
@@ -376,7 +398,7 @@ fn surplus_of(
         timeline.manifests().filter(|one| Some(one.full.index) < oldest).map(|one| one.full.name.clone()),
     );
     // These lead to the newest state.
-    let last = timeline.last().index;
+    let last = timeline.furthest().end().index;
     for one in
         timeline.manifests().rfind(|one| one.end().index == last).into_iter().chain([timeline.newest()])
     {

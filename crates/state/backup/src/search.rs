@@ -304,10 +304,16 @@ impl<'a> Search<'a> {
 
     /// The objects of a timeline that are encrypted with a key which was not given.
     fn lacking_keys<'b>(&'b self, timeline: &'b Timeline) -> impl Iterator<Item = (String, String)> {
-        timeline.manifests().flat_map(|manifest| manifest.objects()).filter_map(|(name, stored)| {
-            let key = stored?.key.as_ref().filter(|key| !self.archive.keys.has(key))?;
-            Some((name.to_owned(), format!("{name} is encrypted with the key {key}, which was not given")))
-        })
+        let tails = timeline.tail_parts().map(|part| (part.name.as_str(), part.stored.as_ref()));
+        timeline.manifests().flat_map(|manifest| manifest.objects()).chain(tails).filter_map(
+            |(name, stored)| {
+                let key = stored?.key.as_ref().filter(|key| !self.archive.keys.has(key))?;
+                Some((
+                    name.to_owned(),
+                    format!("{name} is encrypted with the key {key}, which was not given"),
+                ))
+            },
+        )
     }
 
     /// The noted state that is nearest to the target of a route. It gives the target its time.

@@ -25,7 +25,7 @@ use crate::writer::LONGEST_BACKOFF;
 pub(crate) const READ: usize = 512 << 10;
 
 /// An increment ends after so many bytes, so that a bucket gets it in one request and a replay needs little memory.
-const INCREMENT: usize = 6 << 20;
+pub(crate) const INCREMENT: usize = 6 << 20;
 
 /// An idle leader publishes its manifest after so many seconds. The alert rules allow twice as many.
 pub(crate) const IDLE_HEARTBEAT: i64 = 300;
@@ -295,7 +295,8 @@ impl Session {
             return Ok(());
         };
         let entries = entries(source, from.index, outline.end.index);
-        manifest.log.push(archive.write_increment(outline, entries, source.random()).await?);
+        let ending = format!("{:016x}.log", source.random());
+        manifest.log.push(archive.write_increment(outline, entries, &ending).await?);
         manifest.spans.clear();
         self.rests_until = Duration::ZERO;
         Ok(())
@@ -370,7 +371,7 @@ impl Session {
 
 /// Measures the next increment of a manifest; none if the log no longer has its entries. Once it has
 /// `bytes`, it ends at the first entry whose revision is known.
-async fn outline(
+pub(crate) async fn outline(
     source: &impl Source,
     manifest: &Manifest,
     upto: Moment,
@@ -406,7 +407,7 @@ async fn outline(
 }
 
 /// The entries after `after` up to `upto`, in steps of [`READ`].
-fn entries(
+pub(crate) fn entries(
     source: &impl Source,
     after: u64,
     upto: u64,

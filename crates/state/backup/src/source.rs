@@ -41,6 +41,11 @@ pub trait Source: Send + Sync {
     /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
     fn leading_term(&self) -> Option<u64>;
 
+    /// Whether the cluster has handed over to a promoted replica, which writes the backups from then on.
+    fn has_handed_over(&self) -> bool {
+        false
+    }
+
     /// Asks a quorum whether this member still leads in `term`. If so, it has applied all that was committed before the call.
     fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send;
 

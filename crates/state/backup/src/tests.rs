@@ -12,6 +12,7 @@ mod losses;
 mod model;
 mod replay;
 mod revisions;
+mod stops;
 mod timelines_format;
 
 use std::sync::Arc;

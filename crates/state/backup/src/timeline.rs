@@ -10,6 +10,7 @@ use moments::{Moment, time_text};
 use crate::catalog::Entry;
 use crate::manifest::{Full, Id, Manifest, Part};
 use crate::planted::{Fault, is_planted};
+use crate::tail::Tail;
 
 /// Objects that cannot be used, with the cause.
 pub(crate) type Defects = BTreeMap<String, String>;
@@ -29,6 +30,8 @@ pub struct Timeline {
     pub(crate) end: Entry,
     /// All manifests. Several writers may have one for the same full backup.
     pub(crate) entries: Vec<Entry>,
+    /// The tails that continue them.
+    pub(crate) tails: Vec<Tail>,
 }
 
 /// A state within a timeline.
@@ -89,7 +92,7 @@ impl Timeline {
             let Manifest { full, log, .. } = &*entry.manifest;
             (full.index, full.name.clone(), entry.name.last, entry.name == end.name, log.len())
         });
-        Timeline { id, is_latest, is_retired: false, has_rival: false, end, entries }
+        Timeline { id, is_latest, is_retired: false, has_rival: false, end, entries, tails: Vec::new() }
     }
 
     /// The newest manifest.
@@ -109,15 +112,37 @@ impl Timeline {
         (first.full.moment(), self.last())
     }
 
-    /// The last state. A manifest of an earlier leader may reach further than the newest one.
+    /// The manifest with the last entry. One of an earlier leader may reach further than the newest one.
+    pub(crate) fn furthest(&self) -> &Manifest {
+        self.manifests()
+            .fold(self.newest(), |last, one| if one.end().index > last.end().index { one } else { last })
+    }
+
+    /// The last state.
     pub fn last(&self) -> Moment {
-        let later = |last: Moment, end: Moment| if end.index > last.index { end } else { last };
-        self.manifests().map(Manifest::end).fold(self.newest().end(), later)
+        self.tail_parts()
+            .map(Part::end)
+            .max_by_key(|end| (end.index, end.time))
+            .unwrap_or(self.furthest().end())
+    }
+
+    /// The increments of its tails.
+    pub(crate) fn tail_parts(&self) -> impl Iterator<Item = &Part> {
+        self.tails.iter().flat_map(|tail| &tail.log)
+    }
+
+    /// One of its manifests, continued by the longest tail if it is the furthest one.
+    pub(crate) fn with_tail(&self, manifest: &Manifest) -> Manifest {
+        let (mut whole, end) = (manifest.clone(), manifest.end().index);
+        let longest = self.tails.iter().max_by_key(|tail| tail.log.last().map(|part| part.last));
+        let longest = longest.filter(|_| manifest.full.name == self.furthest().full.name);
+        whole.log.extend(longest.iter().flat_map(|tail| &tail.log).filter(|part| part.last > end).cloned());
+        whole
     }
 
     /// The usable increments, each once, by their first entry.
     pub(crate) fn parts(&self, defects: &Defects) -> Vec<&Part> {
-        let all = self.entries.iter().flat_map(|entry| &entry.manifest.log);
+        let all = self.entries.iter().flat_map(|entry| &entry.manifest.log).chain(self.tail_parts());
         let mut parts: Vec<&Part> = all.filter(|part| !defects.contains_key(&part.name)).collect();
         parts.sort_by_key(|&part| (part.first, part.last, &part.name));
         parts.dedup_by_key(|&mut part| (part.first, &part.name));

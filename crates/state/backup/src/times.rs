@@ -73,7 +73,8 @@ pub(crate) async fn state_at(
 /// The periods in the manifests of a timeline.
 fn periods(timeline: &Timeline) -> Vec<Period> {
     let manifests = || timeline.entries.iter().map(|entry| &entry.manifest);
-    let of_parts = manifests().flat_map(|manifest| &manifest.log).flat_map(|part| &part.periods).copied();
+    let of_parts = manifests().flat_map(|manifest| &manifest.log).chain(timeline.tail_parts());
+    let of_parts = of_parts.flat_map(|part| &part.periods).copied();
     of_parts.chain(manifests().flat_map(|manifest| &manifest.spans).map(|span| Period::from(*span))).collect()
 }
 

@@ -210,6 +210,13 @@ impl Store {
             let before =
                 seen.iter().find(|(one, _)| one.cluster == archive.cluster).map(|(_, before)| before);
             check_unwritten(archive, before.unwrap_or(&Catalog::default()), now, machine).await?;
+            let last = |catalog: &Catalog| catalog.latest().map(|timeline| timeline.last().index).max();
+            if last(now) > before.and_then(last) {
+                let id = archive.cluster;
+                return Err(Error::Local(format!(
+                    "a member of cluster {id:x} has just stopped, and has added its last writes"
+                )));
+            }
         }
         check_silent(&all, machine).await
     }

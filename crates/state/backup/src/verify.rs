@@ -58,13 +58,14 @@ pub async fn verify(
         let mut expected = None;
         for (at, manifest) in manifests.iter().enumerate().skip(from) {
             if !manifest.is_whole() {
-                if !was_pruned(archive, manifest).await? {
+                if !was_pruned(archive, Some(&manifest.full.name)).await? {
                     verified.problems.push(manifest.loss());
                 }
                 expected = None;
                 continue;
             }
             let next = manifests.get(at + 1).copied();
+            let manifest = &timeline.with_tail(manifest);
             match check(archive, (manifest, next), expected.take(), scratch, &mut verified.lines, progress)
                 .await
             {
@@ -76,7 +77,7 @@ pub async fn verify(
                         let _ = archive.objects.delete(&format!("{PUBLISHED}/{note}")).await;
                     }
                 }
-                Err(error) if error.is_missing() && was_pruned(archive, manifest).await? => {}
+                Err(error) if error.is_missing() && was_pruned(archive, error.object()).await? => {}
                 Err(error) if error.object().is_some() => {
                     if let Error::Damaged { name, .. } = &error {
                         archive.note_damage(name).await;
@@ -129,7 +130,10 @@ async fn check(
     Ok(reached.map(|(_, hash)| hash))
 }
 
-async fn was_pruned(archive: &Archive, manifest: &Manifest) -> Result<bool, Error> {
-    let entries = Catalog::load(archive).await?.entries;
-    Ok(entries.iter().all(|entry| entry.manifest.full.name != manifest.full.name))
+/// Whether nothing lists an object any longer.
+async fn was_pruned(archive: &Archive, object: Option<&str>) -> Result<bool, Error> {
+    let catalog = Catalog::load(archive).await?;
+    let listed = catalog.entries.iter().flat_map(|entry| entry.manifest.objects());
+    let tails = catalog.tails.iter().flat_map(|tail| &tail.log).map(|part| part.name.as_str());
+    Ok(listed.map(|(name, _)| name).chain(tails).all(|name| Some(name) != object))
 }

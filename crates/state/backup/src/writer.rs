@@ -5,6 +5,8 @@
 //! that the last state is still current, and that the timeline is still alive. Full backups are uploaded between and beside rounds,
 //! so a slow or failing one delays no increment.
 
+mod stop;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +14,7 @@ use std::time::Duration;
 use moments::Moment;
 use tokio::time::Instant;
 
+pub use self::stop::{UNREACHABLE, Unsaved};
 use crate::archive::Archive;
 use crate::attempts::{Attempts, Job, Urgency};
 use crate::catalog::{Cache, Catalog, NO_INCREMENTS, damage_note};
@@ -27,7 +30,7 @@ use crate::retention::Retention;
 use crate::schedule::Schedule;
 use crate::seal::Key;
 use crate::session::Session;
-use crate::source::{Source, fingerprint, read_log};
+use crate::source::{Source, fingerprint};
 use crate::survey::{Surveys, WATCHFUL};
 
 /// When backups are written, and which are kept.
@@ -59,14 +62,8 @@ const PROGRESS: Duration = Duration::from_secs(2);
 /// The longest backoff after failures.
 pub(crate) const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 
-/// How long after losing its leadership a stopping member still writes the last increment of its term.
-const LATE_INCREMENT: Duration = Duration::from_secs(30);
-
-/// How long a stopping member looks for the backups of a successor.
-const SUCCESSOR_CHECK: Duration = Duration::from_secs(3);
-
-/// Writes backups while the member leads, until [`Control::finish`].
-pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) {
+/// Writes backups while the member leads, until [`Control::finish`]. Returns what they may lack of the member's last state.
+pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) -> Option<Unsaved> {
     let is_forced = source.beginning().is_forced;
     let attempts = &Attempts::new(source, archive);
     let mut writer = Writer {
@@ -78,24 +75,24 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
         is_forced,
         tenure: Tenure::default(),
         ended: None,
+        saved: None,
     };
     tokio::select! {
         biased;
-        () = control.finishing() => {}
+        () = control.winding_down() => {}
         () = members::register(source, archive) => {}
         () = members::check(source, archive, control) => {}
         () = writer.work() => {}
         () = drill::run(source, archive, plan.drills.as_ref(), control, attempts) => {}
         () = attempts.tidy() => {}
     }
-    let (written, ..) = tokio::join!(
-        writer.write_last_increment(),
-        attempts.remove_ended(),
+    let limit = control.finishing().await;
+    let (unsaved, ..) = tokio::join!(
+        writer.stop(limit),
+        stop::within(source, UNREACHABLE.min(limit), attempts.remove_ended()),
         members::unregister(source, archive)
     );
-    if let Err(error) = written {
-        tracing::warn!(%error, "cannot write the last increment of the backups");
-    }
+    unsaved
 }
 
 /// The failures of one kind of work since its last success.
@@ -160,6 +157,8 @@ struct Writer<'a, S> {
     tenure: Tenure,
     /// The last tenure that has published a manifest, and when it ended.
     ended: Option<(Tenure, Duration)>,
+    /// The last state that this process has seen in the backups.
+    saved: Option<Moment>,
 }
 
 impl<S: Source> Writer<'_, S> {
@@ -406,6 +405,7 @@ impl<S: Source> Writer<'_, S> {
                 self.tenure.cache.remove(&before);
             }
             self.is_forced = false;
+            self.saved = Some(published.end());
             let (ranges, full) = (&mut self.tenure.ranges, published.full.moment());
             match ranges.iter_mut().find(|(from, to)| (from.index..=to.index).contains(&full.index)) {
                 Some((_, to)) => *to = published.end(),
@@ -616,63 +616,6 @@ impl<S: Source> Writer<'_, S> {
         match refused {
             None => source.completed(Job::Pruning),
             Some(error) => tracing::warn!(%error, "cannot delete backups that are no longer needed"),
-        }
-    }
-
-    /// Saves what was applied since the last round. Applied entries are committed, so this needs no quorum, and there is none
-    /// when all members stop. It only continues this member's own manifest, and leaves that to a successor whose entries have arrived
-    /// or whose backups have the same entries.
-    async fn write_last_increment(&mut self) -> Result<(), Error> {
-        let mut published = self.control.state.lock().published.as_ref().map(|manifest| manifest.end().index);
-        if let Some((tenure, at)) = self.ended.take()
-            && self.tenure.term.is_none()
-            && self.source.elapsed() <= at + LATE_INCREMENT
-        {
-            self.tenure = tenure;
-            // The manifest may have increments that were uploaded, but not published.
-            published = self.manifest().map(|manifest| manifest.full.index);
-        }
-        let applied = self.source.moments().newest(0).index;
-        // A leader also publishes an unchanged state, to record that it has stopped.
-        let leads = self.source.leading_term().is_some();
-        if published.is_none() && leads {
-            tracing::warn!(
-                revision = self.source.moments().newest(0).revision,
-                hint = "keep the data directories, or start the cluster and run `cairn backup now`",
-                "this leader stops before its first increment; the newest writes may be in no backup"
-            );
-        }
-        if published.is_none_or(|index| index >= applied && !leads) {
-            return Ok(());
-        }
-        let last = read_log(self.source, (applied - 1, applied), 0).await?;
-        if last.and_then(|(_, entries)| entries.last().map(|entry| entry.term.0)) == self.tenure.term
-            && !self.is_saved_by_successor(applied).await
-        {
-            self.tenure
-                .session
-                .iter_mut()
-                .for_each(|session| (session.is_closed, session.omitted) = (true, 0));
-            self.write_increments().await?;
-        }
-        Ok(())
-    }
-
-    /// Whether a later leader has saved the entries up to `applied`. A manifest that is written after that leader's last one would
-    /// look like that of a second cluster. In doubt this is false, since a conflict loses no writes.
-    async fn is_saved_by_successor(&mut self, applied: u64) -> bool {
-        let Writer { source, archive, .. } = *self;
-        let Tenure { session: Some(session), term: Some(term), cache, .. } = &mut self.tenure else {
-            return false;
-        };
-        let check = async {
-            let catalog = Catalog::of_manifests(archive, cache).await?;
-            session.is_saved_by_successor(source, archive, &catalog, (applied, *term)).await
-        };
-        tokio::select! {
-            biased;
-            is_saved = check => is_saved.unwrap_or(false),
-            () = source.sleep(SUCCESSOR_CHECK) => false,
         }
     }
 

@@ -60,7 +60,8 @@ impl Member {
             drills: daily,
         };
         let (source, archive) = (Arc::clone(&host), host.state.bucket.archive());
-        let writer = Box::pin(async move { backup::run(&*source, &archive, &plan, &source.control).await });
+        let writer =
+            Box::pin(async move { drop(backup::run(&*source, &archive, &plan, &source.control).await) });
         Member { host, journal, schedules: AUTO_COMPACTIONS.map(schedule), writer, rewritten: 0 }
     }
 

@@ -107,6 +107,11 @@ fn backups_restore_what_was_committed() {
 }
 
 #[test]
+fn no_order_of_stops_keeps_an_acknowledged_write_out_of_the_backups() {
+    run_scenario("planned-stop", 1..25);
+}
+
+#[test]
 fn locks_and_elections_have_one_holder() {
     run_scenario("locks", 1..11);
 }

@@ -2,7 +2,6 @@
 //! bucket delays no client.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,13 +28,6 @@ use crate::spawn;
 
 /// The pieces of a full backup that are read ahead of the upload.
 const AHEAD: usize = 8;
-
-/// How long a leader that is to stop goes on serving while it uploads an increment. With the rest of the stop, this stays below the
-/// 30 seconds that Kubernetes and the systemd unit allow.
-pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
-
-/// How long a stopping member waits for an increment once it has closed its connections, or if the last round has failed.
-const LAST_INCREMENT: Duration = Duration::from_secs(5);
 
 /// The intervals between checks of the other clusters' backups: the first, the longest with a warning, and the longest without.
 const OTHER_BACKUPS: [Duration; 3] =
@@ -98,7 +90,7 @@ pub(crate) fn run(member: &Arc<Member>, reader: &LogReader, backups: &Backups) {
             }
             Err(delay) => {
                 control.fail("their writer has panicked");
-                if wait(async { timeout(delay, control.finishing()).await.is_err() }) != Some(true) {
+                if wait(async { timeout(delay, control.winding_down()).await.is_err() }) != Some(true) {
                     return;
                 }
                 control.reset();
@@ -119,22 +111,21 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     // A drill that was interrupted has left its files.
     let _ = std::fs::remove_dir_all(member.config().dir().drill());
     let control = &member.scheduled_backups.control;
-    runtime.block_on(async {
-        let mut writing = pin!(backup::run(&source, &archive, &backups.plan, control));
+    let unsaved = runtime.block_on(async {
         tokio::select! {
             biased;
-            () = &mut writing => return,
-            () = control.finishing() => {}
-            () = check_other_backups(member, backups, state.is_none()) => {}
-        }
-        if timeout(LAST_INCREMENT, writing).await.is_err() {
-            let revision = control.status().newest.map(|newest| newest.revision);
-            tracing::error!(
-                revision,
-                "timed out writing the last increment; later revisions are in no backup"
-            );
+            unsaved = backup::run(&source, &archive, &backups.plan, control) => unsaved,
+            () = check_other_backups(member, backups, state.is_none()) => None,
         }
     });
+    if let Some(unsaved) = unsaved {
+        tracing::warn!(
+            revisions = %unsaved,
+            error = unsaved.error,
+            hint = "keep the data directory until a leader has written a backup; `cairn backup list` shows what the backups have",
+            "cannot back up the last writes before stopping"
+        );
+    }
     runtime.shutdown_background();
     Ok(())
 }
@@ -173,35 +164,17 @@ async fn check_other_backups(member: &Member, backups: &Backups, mut may_lack_ol
     std::future::pending().await
 }
 
-/// Writes an increment before the member gives up its leadership, since the other members may be stopping too.
-pub(crate) fn flush(member: &Member) {
-    if member.config().backup.is_none() || !member.raft().is_leader() || crate::is_superseded(member) {
-        return;
-    }
-    let limit = if member.scheduled_backups.status().failures == 0 { LAST_UPLOAD } else { LAST_INCREMENT };
-    let has_backup = member.scheduled_backups.status().newest.is_some();
-    // The caller may be within a runtime.
-    let wait = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().ok()?;
-        runtime.block_on(async { timeout(limit, member.scheduled_backups.control.flush()).await }).ok()
-    };
-    let flushed = std::thread::scope(|scope| {
-        std::thread::Builder::new().spawn_scoped(scope, wait).ok()?.join().ok()?
-    });
-    match flushed.unwrap_or_else(|| Err("timed out".to_owned())) {
-        Ok(()) => {}
-        // A round needs a quorum, and there is none when all members stop. Either writer logs its own failure.
-        Err(reason) if has_backup => {
-            tracing::info!(reason, "leaving the last writes to the final increment or the next leader");
-        }
-        Err(error) => tracing::warn!(error, "cannot back up the last writes before stopping"),
+/// See [`backups::wind_down`].
+pub(crate) fn wind_down(member: &Member) {
+    if member.config().backup.is_some() {
+        wait(backups::wind_down(member, &member.scheduled_backups.control));
     }
 }
 
-/// Ends the backup thread. A member that still leads first writes what its last clients have added.
-pub(crate) fn finish(member: &Member) {
+/// Ends the backup thread, which first saves all that the member has applied. The stop began at `began`.
+pub(crate) fn finish(member: &Member, began: Duration) {
     member.moments().note(unix_time());
-    member.scheduled_backups.control.finish();
+    backups::finish(&member.scheduled_backups.control, member.now().saturating_sub(began));
 }
 
 /// What a member knows about the backups of its cluster, with a description.
@@ -288,6 +261,10 @@ impl Source for ThisMember {
 
     fn leading_term(&self) -> Option<u64> {
         backups::leading_term(self.member.engine())
+    }
+
+    fn has_handed_over(&self) -> bool {
+        backups::has_handed_over(self.member.engine())
     }
 
     async fn confirm(&self, term: u64) -> bool {

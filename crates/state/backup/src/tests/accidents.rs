@@ -399,7 +399,7 @@ fn a_paused_leader_that_stops_after_its_successor_is_no_second_cluster() {
             cluster.elect(1);
             cluster.write();
             cluster.start(1, &scene.archive, &plan()).control.flush().await.unwrap();
-            scene.process.control.finish();
+            scene.process.finish();
             wait(10).await;
             scene.assert_newest_is_restored().await;
         });
@@ -437,7 +437,7 @@ fn a_stopping_leader_does_not_take_a_copy_for_its_successor() {
         copy.elect(1);
         copy.start(1, &scene.archive, &plan()).control.flush().await.unwrap();
         scene.cluster.write();
-        scene.process.control.finish();
+        scene.process.finish();
         wait(10).await;
         let timelines = scene.timelines().await;
         assert!(
@@ -488,7 +488,7 @@ fn a_stopping_leader_writes_a_last_increment() {
     simulate(async || {
         let scene = Scene::after(30, &plan()).await;
         scene.cluster.write();
-        scene.process.control.finish();
+        scene.process.finish();
         wait(1).await;
         scene.assert_newest_is_restored().await;
     });
@@ -593,7 +593,7 @@ fn a_fresh_copy_does_not_win_before_the_original_writes_again() {
             scene.process.control.flush().await.unwrap();
             let before = Until::Time(EPOCH + 10);
             if has_stopped {
-                scene.process.control.finish();
+                scene.process.finish();
                 wait(1).await;
             }
             let copy =
@@ -771,7 +771,7 @@ fn a_member_is_reported_only_while_it_has_another_folder() {
             assert!(unregistered().is_empty());
             wait(1).await;
         }
-        third.control.finish();
+        third.finish();
         scene.cluster.pause(2, true);
         wait(2).await;
         scene.cluster.pause(2, false);

@@ -31,7 +31,7 @@ use raft::{Entry, EntryKind, Index, Term};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::{Archive, Beginning, Control, Error, Job, Moment, Moments, Plan, Route, Source, Taken};
+use crate::{Archive, Beginning, Control, Error, Job, Moment, Moments, Plan, Route, Source, Taken, Unsaved};
 
 /// The time at which tests begin, in seconds since 1970.
 pub(super) const EPOCH: i64 = 1_700_000_000;
@@ -428,7 +428,20 @@ impl Cluster {
 /// A running writer. Dropping it kills it.
 pub(super) struct Process {
     pub(super) control: Arc<Control>,
-    task: JoinHandle<()>,
+    task: JoinHandle<Option<Unsaved>>,
+}
+
+impl Process {
+    /// Makes it save its last state, and end.
+    pub(super) fn finish(&self) {
+        self.control.finish(Duration::from_secs(23));
+    }
+
+    /// The same, and returns what it could not save.
+    pub(super) async fn stop(mut self) -> Option<Unsaved> {
+        self.finish();
+        std::mem::replace(&mut self.task, tokio::spawn(async { None })).await.unwrap()
+    }
 }
 
 impl Drop for Process {
@@ -472,7 +485,7 @@ impl Source for Member {
     }
 
     fn term(&self) -> u64 {
-        self.cluster.inner.lock().term
+        self.leading_term().unwrap_or_else(|| self.cluster.inner.lock().term)
     }
 
     fn beginning(&self) -> Beginning {

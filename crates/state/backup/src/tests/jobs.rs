@@ -88,7 +88,7 @@ fn a_job_during_which_leaders_die_waits_longer_each_time_and_the_others_go_on() 
                 assert!(process.control.status().newest.unwrap().index + 4 >= scene.cluster.index());
             }
             assert!(scene.run_for(150).await.contains(&job));
-            process.control.finish();
+            process.finish();
             scene.run_for(10).await;
             assert_eq!(scene.bucket.names("job").await, [""; 0], "a success removes all records");
         });
@@ -106,7 +106,7 @@ fn a_stop_or_a_leader_change_delays_no_job_even_if_nothing_may_be_deleted() {
                 scene.run_for(150).await;
                 scene.until_started(name).await;
                 if stops {
-                    process.control.finish();
+                    process.finish();
                 }
                 let _next = scene.lead(1);
                 scene.until_started(name).await;
@@ -185,7 +185,7 @@ fn a_full_folder_is_pruned_to_the_retention_and_no_further() {
             scene.plan.drills = None;
             let process = scene.lead(0);
             scene.run_for(600).await;
-            process.control.finish();
+            process.finish();
             scene.run_for(120).await;
             let before = scene.bucket.names("full").await;
             scene.client.capacity.store(scene.client.used().await + room, Relaxed);

@@ -95,10 +95,18 @@ impl World {
         cluster.pause(leader, true);
         cluster.elect((leader + 1) % 3);
         sleep(Duration::from_millis(self.dice.below(5_000))).await;
-        self.processes.borrow()[leader].control.finish();
+        self.processes.borrow()[leader].finish();
         sleep(Duration::from_secs(5 + self.dice.below(60))).await;
         cluster.pause(leader, false);
         self.processes.borrow_mut()[leader] = self.start(leader);
+    }
+
+    /// Restarts a follower. Its tail is written beside the leader's increments.
+    async fn stop_follower(&self) {
+        let follower = (self.production.leader() + 1) % 3;
+        self.processes.borrow()[follower].finish();
+        sleep(Duration::from_secs(self.dice.below(20))).await;
+        self.processes.borrow_mut()[follower] = self.start(follower);
     }
 
     async fn cause_faults(&self) {
@@ -107,7 +115,8 @@ impl World {
         loop {
             sleep(Duration::from_secs(10 + dice.below(50))).await;
             let (leader, member) = (cluster.leader(), dice.below(3) as usize);
-            match dice.below(16) {
+            match dice.below(19) {
+                16.. => self.stop_follower().await,
                 0..3 => cluster.elect(member),
                 3..6 => {
                     cluster.pause(leader, true);

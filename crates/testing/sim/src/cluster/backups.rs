@@ -14,8 +14,8 @@ use std::time::Duration;
 use apply::{Machine, Shared, snapshot};
 use backend::{Backend, Storage};
 use backup::{
-    Archive, Beginning, Catalog, Control, FailingStore, Id, Keys, Moment, Moments, Objects, Retention, Route,
-    Schedule, Source, Taken, Until, Wanted,
+    Archive, Beginning, Catalog, Control, FailingStore, Id, Keys, Moment, Moments, Objects, RestorePoint,
+    Retention, Route, Schedule, Source, Taken, Unsaved, Until, Wanted,
 };
 use bytes::Bytes;
 use clock::Clock;
@@ -97,30 +97,42 @@ pub(crate) fn run(seed: u64) -> Checked {
 }
 
 /// The store, as far as all that use it know.
-struct Shelf {
+pub(super) struct Shelf {
     now: Time,
     random: Random,
-    is_healthy: bool,
+    pub(super) is_healthy: bool,
+    /// The longest delay of a request or a response while it is healthy.
+    pub(super) delay: Time,
+    pub(super) is_unreachable: bool,
 }
 
 /// One member's writer.
-struct Writer {
-    process: ProcessId,
+pub(super) struct Writer {
+    pub(super) process: ProcessId,
     view: Arc<Mutex<View>>,
     moments: Arc<Moments>,
-    control: Arc<Control>,
-    task: Task<()>,
+    pub(super) control: Arc<Control>,
+    task: Task<Option<Unsaved>>,
+    /// What it has returned, once it has ended.
+    pub(super) result: Option<Option<Unsaved>>,
 }
 
-struct Backups {
-    shelf: Arc<Mutex<Shelf>>,
-    archive: Archive,
-    writers: Vec<Writer>,
+pub(super) struct Backups {
+    pub(super) shelf: Arc<Mutex<Shelf>>,
+    pub(super) root: Objects,
+    pub(super) archive: Archive,
+    pub(super) writers: Vec<Writer>,
 }
 
 impl Backups {
-    fn new(random: &mut Random) -> Backups {
-        let shelf = Shelf { now: 0, random: Random::new(random.next_u64()), is_healthy: false };
+    pub(super) fn new(random: &mut Random) -> Backups {
+        let shelf = Shelf {
+            now: 0,
+            random: Random::new(random.next_u64()),
+            is_healthy: false,
+            delay: 0,
+            is_unreachable: false,
+        };
         let shelf = Arc::new(Mutex::new(shelf));
         let on = Arc::clone(&shelf);
         let store = FailingStore::new(move || {
@@ -131,15 +143,12 @@ impl Backups {
                 is_lost
             }
         });
-        Backups {
-            shelf,
-            archive: Archive::of(&Objects::of(Arc::new(store)), 1, Keys::default()),
-            writers: Vec::new(),
-        }
+        let root = Objects::of(Arc::new(store));
+        Backups { shelf, archive: Archive::of(&root, 1, Keys::default()), root, writers: Vec::new() }
     }
 
     /// Runs the world for a while, and the writers with it.
-    fn run_for(&mut self, world: &mut World, time: Time) -> Checked {
+    pub(super) fn run_for(&mut self, world: &mut World, time: Time) -> Checked {
         let end = world.env.queue.now + time;
         while world.env.queue.now < end {
             let next = end.min(world.env.queue.now + STEP);
@@ -173,7 +182,9 @@ impl Backups {
             *writer.view.lock() = View { now, peers, wrong_drill: None };
             writer.moments.applied(applied, world.env.checks.revision_at(applied));
             writer.moments.catch_up(seconds(now));
-            let _ = poll(&mut writer.task);
+            if writer.result.is_none() {
+                writer.result = poll(&mut writer.task);
+            }
             if let Some(error) = writer.view.lock().wrong_drill.take() {
                 return Err(unrestorable(error));
             }
@@ -201,36 +212,52 @@ impl Backups {
         Ok(self.ranges()?.iter().any(|(_, _, last)| *last >= world.env.checks.last()))
     }
 
-    /// Restores the newest moment and some others, and compares them with what the members had.
+    /// Restores the newest moment and some others, by entry and by revision.
     fn restore(&self, world: &mut World, random: &mut Random) -> Checked {
         let (ranges, newest) = (self.ranges()?, world.env.checks.last());
-        let wanted = |index: u64| {
-            let (timeline, ..) = ranges.iter().find(|(_, first, last)| (*first..=*last).contains(&index))?;
-            Some(Wanted { timeline: Some(*timeline), until: Until::Entry(index) })
-        };
-        for wanted in (0..4).map(|_| 1 + random.below(newest)).chain([newest]).filter_map(wanted) {
-            let work = scratch()?;
-            let file = work.path().join("restored");
-            let mut progress = |_: &str, _, _| {};
-            let made = backup::save(&self.archive, wanted, work.path(), &file, &mut progress);
-            let reached = at_once(made)?.map_err(unrestorable)?.moment;
-            let shared = open(&file)?;
-            let checks = &mut world.env.checks;
-            checks.check_revision(0, reached.index, shared.store.current_revision())?;
-            checks.check_revision(0, reached.index, reached.revision)?;
-            checks.check_leases(0, reached.index, &shared.lessor.lock())?;
-            checks.floors.check(0, reached.index, &shared)?;
-            checks.compare_hash(0, &shared.store, reached.revision)?;
+        let last_timeline = ranges.iter().find(|(.., last)| *last >= newest).map(|(timeline, ..)| *timeline);
+        for index in Vec::from_iter((0..4).map(|_| 1 + random.below(newest)).chain([newest])) {
+            let range = ranges.iter().find(|(_, first, last)| (*first..=*last).contains(&index));
+            let Some(&(timeline, ..)) = range else { continue };
+            let revision = world.env.checks.revision_at(index);
+            let is_by_revision = Some(timeline) == last_timeline && random.one_in(2);
+            let until = if is_by_revision { Until::Revision(revision) } else { Until::Entry(index) };
+            let found = self.compare(world, Wanted { timeline: Some(timeline), until })?;
+            let expected = if is_by_revision { world.env.checks.index_of(revision + 1) - 1 } else { index };
+            ensure!(
+                found.moment.index == expected || found.hidden_by.is_some(),
+                "{until:?} restores entry {} instead of {expected}",
+                found.moment.index
+            );
         }
         Ok(())
+    }
+
+    /// Restores a state as a new member, and compares it with what the members had.
+    pub(super) fn compare(&self, world: &mut World, wanted: Wanted) -> Result<RestorePoint, Violation> {
+        let work = scratch()?;
+        let file = work.path().join("restored");
+        let mut progress = |_: &str, _, _| {};
+        let made = backup::save(&self.archive, wanted, work.path(), &file, &mut progress);
+        let found = at_once(made)?.map_err(unrestorable)?;
+        let (reached, shared, checks) = (found.moment, open(&file)?, &mut world.env.checks);
+        checks.check_revision(0, reached.index, shared.store.current_revision())?;
+        checks.check_revision(0, reached.index, reached.revision)?;
+        checks.check_leases(0, reached.index, &shared.lessor.lock())?;
+        checks.floors.check(0, reached.index, &shared)?;
+        checks.compare_hash(0, &shared.store, reached.revision)?;
+        Ok(found)
     }
 }
 
 impl Shelf {
     /// When the store has done something, or the client gives up; and whether that was in vain.
     fn trouble(&mut self) -> (Time, bool) {
+        if self.is_unreachable {
+            return (self.now + GIVES_UP, true);
+        }
         if self.is_healthy {
-            return (self.now, false);
+            return (self.now + self.random.below(self.delay + 1), false);
         }
         match self.random.below(20) {
             0 => (self.now + GIVES_UP, true),
@@ -260,7 +287,7 @@ impl Writer {
         };
         let (archive, shared) = (archive.clone(), Arc::clone(&control));
         let task = Box::pin(async move { backup::run(&source, &archive, &plan, &shared).await });
-        Writer { process: member.process_id, view, moments, control, task }
+        Writer { process: member.process_id, view, moments, control, task, result: None }
     }
 }
 
@@ -302,6 +329,10 @@ impl Source for ThisMember {
 
     fn beginning(&self) -> Beginning {
         Beginning::default()
+    }
+
+    fn term(&self) -> u64 {
+        self.member.engine.status().term()
     }
 
     fn leading_term(&self) -> Option<u64> {
@@ -379,7 +410,7 @@ async fn wait_until(is_over: impl Fn() -> bool) {
 }
 
 /// The result of work on a healthy store, which waits for nothing.
-fn at_once<T>(work: impl Future<Output = T>) -> Result<T, Violation> {
+pub(super) fn at_once<T>(work: impl Future<Output = T>) -> Result<T, Violation> {
     let mut work = std::pin::pin!(work);
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     for _ in 0..1_000 {
@@ -390,7 +421,7 @@ fn at_once<T>(work: impl Future<Output = T>) -> Result<T, Violation> {
     Err(Violation("work on a healthy store does not end".to_owned()))
 }
 
-fn unrestorable(error: impl std::fmt::Display) -> Violation {
+pub(super) fn unrestorable(error: impl std::fmt::Display) -> Violation {
     Violation(format!("a backup cannot be restored: {error}"))
 }
 

@@ -71,6 +71,7 @@
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
 //! | `restores` | a run of its own: machines with `--restore-if-empty` lose all disks, and start in any order |
+//! | `planned_stops` | a run of its own: all members of a cluster with backups get SIGTERM, in any order |
 //! | `locks` | a run of its own: clients of a lock and an election |
 //! | `late_leases` | runs of their own: leases beside blocked shards, and renewals during an election |
 //! | `abandoned` | a run of its own: clients of locks that time out, retry and give up |
@@ -122,6 +123,7 @@ mod pending;
 mod permissions;
 mod placement;
 mod plan;
+mod planned_stops;
 mod quotas;
 mod repairs;
 mod request_handler;
@@ -149,7 +151,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 34] = [
+const SCENARIOS: [(&str, Scenario); 35] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("distance", distance::run),
     ("bad-links", bad_links::run),
@@ -184,6 +186,7 @@ const SCENARIOS: [(&str, Scenario); 34] = [
     ("failover", operator::failover),
     ("placement", placement::run),
     ("restore-if-empty", restores::run),
+    ("planned-stop", planned_stops::run),
 ];
 
 /// The names of the scenarios.

@@ -1,0 +1,159 @@
+//! What a stopping member has applied beyond the newest manifest.
+//!
+//! A write is acknowledged only by a member that has applied it, and applied entries are committed. So no write is missing once each
+//! member has saved what it has applied, in whichever order they stop, and whether one leads or not.
+//!
+//! Only a leader may publish a manifest, since those of two writers look like two clusters. So a member uploads a *tail*: increments,
+//! and then a note that lists them. A reader adds it to a timeline while it continues the manifests. Tails need no order among
+//! themselves, and the next increment of a leader makes them unnecessary.
+//!
+//! ```text
+//! CLUSTER/log/FIRST-LAST-TERM-UNIQUE-TIMELINE.tail
+//! CLUSTER/published/tail-TIMELINE-LAST-DIGEST
+//! ```
+//!
+//! Releases up to 0.6 ignore both, and prune the increments like any others without a manifest.
+
+use std::cmp::Reverse;
+use std::pin::pin;
+
+use futures_util::TryStreamExt as _;
+use moments::Moment;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::catalog::Catalog;
+use crate::error::Error;
+use crate::manifest::{Id, Manifest, Name, PUBLISHED, Part, digest};
+use crate::session::{INCREMENT, entries, outline};
+use crate::source::{Source, continues};
+use crate::timeline::Timeline;
+
+/// A stopping member reads the newest manifests of at most so many writers.
+const WRITERS: usize = 8;
+
+/// The note of a tail.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Tail {
+    /// Its file name.
+    #[serde(skip)]
+    pub(crate) file: String,
+    /// The file name of the manifest that it continues.
+    after: String,
+    /// The last entry of that manifest and the first one of each later term, with their terms.
+    terms: Vec<(u64, u64)>,
+    /// The increments, in order and without gaps.
+    pub(crate) log: Vec<Part>,
+}
+
+impl Tail {
+    /// The timeline and the last entry in the file name of a note.
+    pub(crate) fn parse(file: &str) -> Option<(Id, u64)> {
+        let mut words = file.strip_prefix("tail-")?.split('-');
+        Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+    }
+
+    /// The same in the name of an increment.
+    pub(crate) fn parse_increment(name: &str) -> Option<(Id, u64)> {
+        let (position, timeline) = name.strip_suffix(".tail")?.rsplit_once('-')?;
+        Some((timeline.parse().ok()?, position.split('-').nth(1)?.parse().ok()?))
+    }
+
+    /// None if the note is missing or damaged. Its increments then count as lacking their manifest.
+    pub(crate) async fn read(archive: &Archive, file: &str) -> Result<Option<Tail>, Error> {
+        let bytes = match archive.objects.get(&format!("{PUBLISHED}/{file}")).await {
+            Err(error) if error.is_missing() => return Ok(None),
+            bytes => bytes?,
+        };
+        let tail =
+            serde_json::from_slice::<Tail>(&bytes).ok().filter(|_| file.ends_with(&digest(&bytes)[..16]));
+        Ok(tail.map(|tail| Tail { file: file.to_owned(), ..tail }))
+    }
+
+    /// Whether it has entries after the manifests of `timeline`, and belongs to their log. A leader may have published more since the
+    /// tail was begun. That leader could be a copy's, but then its last entry has another term.
+    pub(crate) fn continues(&self, timeline: &Timeline) -> bool {
+        let Some(((id, last), base)) = Tail::parse(&self.file).zip(Name::parse(&self.after)) else {
+            return false;
+        };
+        let (manifest, own) = (timeline.furthest(), &timeline.end);
+        let term =
+            self.terms.iter().rfind(|(first, _)| *first <= manifest.end().index).map(|(_, term)| *term);
+        id == own.name.timeline
+            && (base.file == own.name.file || own.follows(&base))
+            && last > manifest.end().index
+            && term == Some(manifest.end_entry().0)
+    }
+}
+
+/// Makes sure that the backups have the entries up to `applied`. `catalog` needs only the names. `saved` is raised to the last state
+/// that they are found to have.
+pub(crate) async fn save(
+    source: &impl Source,
+    archive: &Archive,
+    catalog: &Catalog,
+    applied: Moment,
+    saved: &mut Option<Moment>,
+) -> Result<(), Error> {
+    let mut newest = Vec::from_iter(
+        catalog.names.chunk_by(|one, other| one.writer == other.writer).filter_map(<[Name]>::last),
+    );
+    newest.sort_by_key(|name| Reverse((name.history, name.last)));
+    for name in newest.into_iter().take(WRITERS) {
+        let manifest = match archive.read_manifest(&name.path()).await {
+            Err(error) if error.object().is_some() => continue,
+            manifest => manifest?,
+        };
+        let end = manifest.end();
+        // A follower may be behind the backups. A restored cluster has lower indexes too, but higher revisions.
+        if end.index >= applied.index && end.revision >= applied.revision {
+            *saved = Some(end);
+            return Ok(());
+        }
+        if continues(source, &manifest).await? == Some(true) {
+            *saved = Some(end);
+            write(source, archive, (name, manifest), applied).await?;
+            *saved = Some(applied);
+            return Ok(());
+        }
+    }
+    Err(Error::local("no backup leads up to this member's WAL"))
+}
+
+async fn write(
+    source: &impl Source,
+    archive: &Archive,
+    (name, mut manifest): (&Name, Manifest),
+    applied: Moment,
+) -> Result<(), Error> {
+    if manifest.encrypted && !archive.has_keys() {
+        return Err(Error::local("the backups are encrypted, and this member has no --backup-key-file"));
+    }
+    let (base, listed) = (manifest.end(), manifest.log.len());
+    let mut terms = vec![(base.index, manifest.end_entry().0)];
+    let mut read = pin!(entries(source, base.index, applied.index));
+    while let Some(entries) = read.try_next().await? {
+        terms.extend(entries.iter().map(|entry| (entry.index.0, entry.term.0)));
+        terms.dedup_by_key(|(_, term)| *term);
+    }
+    // A member without a quorum may stop long after its cluster has, and even after the restore.
+    let noted = source.moments().between(base.index, applied.index).last().map(|noted| noted.time);
+    let current =
+        source.moments().spans(applied.index, applied.index).into_iter().filter(|span| !span.is_inferred);
+    let time = current.map(|span| span.until).chain(noted).fold(base.time, i64::max);
+    while manifest.end().index < applied.index {
+        let after = manifest.end().index;
+        let outline = outline(source, &manifest, Moment { time, ..applied }, INCREMENT as u64).await?;
+        let outline = outline
+            .ok_or_else(|| Error::Local(format!("the WAL no longer has the entries after {after}")))?;
+        let entries = entries(source, after, outline.end.index);
+        let ending = format!("{:016x}-{}.tail", source.random(), name.timeline);
+        manifest.log.push(archive.write_increment(outline, entries, &ending).await?);
+        manifest.spans.clear();
+    }
+    let tail =
+        Tail { file: String::new(), after: name.file.clone(), terms, log: manifest.log.split_off(listed) };
+    let bytes = serde_json::to_vec(&tail).map_err(Error::local)?;
+    let file = format!("{PUBLISHED}/tail-{}-{:020}-{}", name.timeline, applied.index, &digest(&bytes)[..16]);
+    archive.objects.put(&file, bytes).await
+}
