@@ -218,6 +218,11 @@ groups:
     for: 5m
     labels: { severity: error }
     annotations: { summary: "Another cluster writes backups to the same URL.", description: "Stop the copy, and retire its backups." }
+  - alert: CairnOldClusterRuns
+    expr: max by (job) (cairn_problem{name="OldClusterRuns"}) == 1
+    for: 1m
+    labels: { severity: error }
+    annotations: { summary: "The cluster that this one was restored from is running too.", description: "Stop the old cluster, and follow 'The old machines return' in docs/recover.md." }
   - alert: CairnBackupUnverified
     expr: max by (job) (cairn_problem{name="BackupUnverified"}) == 1
     for: 1h

@@ -160,6 +160,38 @@ async fn stopping_the_old_cluster_leaves_one_writable_side() -> Result<()> {
     Ok(())
 }
 
+/// Restores the newest backup as a member with another ID.
+async fn restored(url: &str, plan: Plan) -> Result<Cluster> {
+    let mut cluster = Cluster::prepare(plan)?;
+    cluster.restore_by(0, std::process::Command::new(tests::binary()).args(["restore", url]))?;
+    cluster.start_member(0)?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_machines_that_return_after_a_restore_are_reported_until_they_stop() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let url = format!("file://{}", folder.path().display());
+    let plan = || Plan::of(1).flags(&["--backup-url", &url]);
+    let mut old = Cluster::start(plan()).await?;
+    retry("a backup", async || paste(&old, 0, "cairn backup now")?.ok()).await?;
+    old.kill(0)?;
+    let mut new = restored(&url, plan()).await?;
+    retry("a backup", async || paste(&new, 0, "cairn backup now")?.ok()).await?;
+    old.restart(0).await?;
+    let problem = raised(&new, 0, Kind::OldClusterRuns, "The old machines return").await?;
+    let shown = paste(&new, 0, &problem.command)?.out;
+    for cluster in [&old, &new] {
+        let written = cluster.client(&[0]).await?.put("key", "", None).await?;
+        ensure!(
+            shown.contains(&format!("cluster {:x}", written.header().context("a header")?.cluster_id())),
+            "{shown}"
+        );
+    }
+    old.terminate(0).await?;
+    ended(&mut new, Kind::OldClusterRuns).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_without_its_source_is_behind() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1).flags(&["--replica-max-lag=1s"])).await?;

@@ -96,6 +96,7 @@ problems! {
     BackupOld: Error, "cairn backup now", "Run `cairn backup now`, and read its error.";
     BackupDrillFails: Error, "journalctl -u cairn --grep drill", "Read the leader's server log, and run `cairn backup verify URL`.";
     BackupConflict: Error, "cairn status", "Stop the copy, and retire its backups.";
+    OldClusterRuns: Error, "cairn status", "Stop the old cluster, and follow 'The old machines return' in docs/recover.md.";
     BackupUnverified: Warning, "journalctl -u cairn --grep drill", "If the drill is skipped, add memory or disk space.";
     BackupGap: Warning, "journalctl -u cairn --grep backup", "To bridge longer outages of `--backup-url`, raise `--backup-log-bytes`.";
     BackupRetentionFails: Warning, "journalctl -u cairn --grep backup", "Allow the members to delete at `--backup-url`.";

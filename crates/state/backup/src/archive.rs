@@ -94,9 +94,14 @@ impl Archive {
         Ok(found)
     }
 
+    /// The clusters that have backups at the same URL.
+    pub(crate) async fn all_at_url(&self) -> Result<Vec<Archive>, Error> {
+        Archive::all(&self.root, &self.keys).await
+    }
+
     /// The other clusters at the same URL, if this process may list them.
     pub(crate) async fn neighbours(&self) -> Vec<Archive> {
-        let all = Archive::all(&self.root, &self.keys).await.unwrap_or_default();
+        let all = self.all_at_url().await.unwrap_or_default();
         all.into_iter().filter(|other| other.cluster != self.cluster).collect()
     }
 

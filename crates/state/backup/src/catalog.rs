@@ -153,6 +153,16 @@ impl Catalog {
         Err(Error::local("the manifests are replaced faster than they can be read"))
     }
 
+    /// Reads the manifests of all clusters at the URL of `archive`.
+    pub(crate) async fn of_all(archive: &Archive) -> Result<Vec<(Archive, Catalog)>, Error> {
+        let mut all = Vec::new();
+        for archive in archive.all_at_url().await? {
+            let catalog = Catalog::of_manifests(&archive, &mut Cache::new()).await?;
+            all.push((archive, catalog));
+        }
+        Ok(all)
+    }
+
     /// Lists the full backups, and the increments from an entry on. Called after the manifests were read, since objects are written
     /// before their manifest.
     pub(crate) async fn list_objects(&mut self, archive: &Archive, from: u64) -> Result<(), Error> {

@@ -10,6 +10,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::manifest::{Full, Id, Manifest};
+use crate::original::Original;
 
 /// A round that takes longer without progress is reported. Calls to a file system have no timeout, so it may never fail.
 const STALLED: Duration = Duration::from_secs(60);
@@ -91,6 +92,8 @@ pub(crate) struct State {
     pub(crate) progressed_at: Option<Instant>,
     /// An object in which a drill has found damage.
     pub(crate) damaged: Option<String>,
+    /// See [`Control::originals`].
+    pub(crate) originals: Vec<Original>,
     /// Why the writer has ended, if not by request.
     fault: Option<String>,
     /// Callers that wait for an increment.
@@ -121,6 +124,11 @@ impl Control {
             ));
         }
         status
+    }
+
+    /// The running clusters from which this one was restored. Only a leader knows them.
+    pub fn originals(&self) -> Vec<Original> {
+        self.state.lock().originals.clone()
     }
 
     /// The entry after which the writer needs the log. While a large backup is uploaded, clients may write more

@@ -48,6 +48,7 @@
 //! | `prune`, `retention`, `pruning`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal`, `checksum` | the objects and their formats |
+//! | `original` | whether the cluster from before a restore runs again |
 //! | `predecessor` | what a new cluster finds of an earlier one |
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
 
@@ -72,6 +73,7 @@ mod manifest;
 mod members;
 mod objects;
 mod origin;
+mod original;
 mod planted;
 mod predecessor;
 mod proxy;
@@ -110,6 +112,7 @@ pub use manifest::{Full, Id, Manifest, Member, Parent, Part, Stored};
 pub use moments::{Moment, Moments, time_text, unix_time};
 pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
+pub use original::Original;
 pub use predecessor::unrestored;
 pub use prune::{Removed, Surplus, retire};
 pub use replay::{DECOMPRESSING, Progress, Rebuilt, rebuild, rehearse, save};

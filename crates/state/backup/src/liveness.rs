@@ -41,6 +41,11 @@ impl Catalog {
         self.names.iter().map(|name| &name.file).chain(notes).map(String::as_str).collect()
     }
 
+    /// The cause of a request for the next sign of life. It is new after each one, so a stopped cluster gets only one note.
+    pub(crate) fn cause_of_request(&self) -> String {
+        digest(String::from_iter(self.signs_of_life()).as_bytes())[..16].to_owned()
+    }
+
     /// How many notes ask the leader to respond.
     pub(crate) fn requests(&self) -> usize {
         self.markers.keys().filter(|file| file.starts_with(RECHECK) && !file.starts_with(RUNNING)).count()
@@ -84,9 +89,9 @@ pub(crate) async fn await_sign(
         return Ok(None);
     }
     let known = before.signs_of_life();
-    let cause = digest(String::from_iter(known.iter().copied()).as_bytes());
     let unasked = before.idle_manifest_in().clamp(HEARTBEAT, IDLE_HEARTBEAT + HEARTBEAT);
-    ask(archive, &cause[..16], unasked, on_wait, |now| !now.signs_of_life().is_subset(&known)).await
+    ask(archive, &before.cause_of_request(), unasked, on_wait, |now| !now.signs_of_life().is_subset(&known))
+        .await
 }
 
 /// Whether a manifest continues the timeline after `end` within the time that a running leader needs for that.

@@ -21,6 +21,7 @@ use crate::error::Error;
 use crate::liveness::is_written_again;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, first_index};
 use crate::planted::{Fault, is_planted};
+use crate::relatives::Relatives;
 use crate::retention::{Dated, Retention};
 use crate::search::{HEARTBEAT, Until, Wanted, choose};
 use crate::tail::Tail;
@@ -454,12 +455,14 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wante
 /// then called with these seconds.
 ///
 /// # Errors
-/// There is no such timeline, it is the only latest one, its cluster is running, or the bucket failed.
+/// There is no such timeline, it is the only latest one under all IDs of its cluster, its cluster is running, or the bucket failed.
 pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
     let catalog = Catalog::load(archive).await?;
     let timelines = catalog.timelines();
     let timeline = choose(&catalog, &timelines, Wanted { timeline: Some(id), until: Until::Newest })?;
-    if !timelines.iter().any(|other| other.is_latest && other.id != timeline.id) {
+    if !timelines.iter().any(|other| other.is_latest && other.id != timeline.id)
+        && !has_relative(archive).await?
+    {
         return Err(Error::Settings(format!(
             "{id} is the only latest timeline, so a restore already selects it"
         )));
@@ -479,4 +482,13 @@ pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Res
         archive.objects.put(&format!("{PUBLISHED}/{}{RETIRED}", name.file), Vec::new()).await?;
     }
     Ok(())
+}
+
+/// Whether a restore connects this cluster with another ID that has a latest timeline.
+async fn has_relative(archive: &Archive) -> Result<bool, Error> {
+    let all = Catalog::of_all(archive).await?;
+    let family = Relatives::of(&all).family(archive.cluster);
+    let mut others =
+        all.iter().filter(|(other, _)| other.cluster != archive.cluster && family.contains(&other.cluster));
+    Ok(others.any(|(_, catalog)| catalog.latest().next().is_some()))
 }

@@ -27,6 +27,8 @@ pub(crate) struct Relative {
     parent: Option<Id>,
     /// True if it was retired, or written at the same time as another timeline.
     may_be_copy: bool,
+    /// True if an operator has retired it.
+    is_retired: bool,
 }
 
 /// All timelines, the oldest of each cluster first.
@@ -51,6 +53,7 @@ impl Relatives {
                 end: timeline.last(),
                 parent: timeline.newest().parent.map(|parent| parent.timeline),
                 may_be_copy: timeline.is_retired || timeline.has_rival,
+                is_retired: timeline.is_retired,
             }));
         }
         Relatives { timelines: all, highest_revision, highest_term }
@@ -81,15 +84,31 @@ impl Relatives {
         family
     }
 
+    /// The other IDs from which restores lead to `cluster`, whose first state is of the timeline `parent`.
+    pub(crate) fn ancestors(&self, cluster: u64, parent: Id) -> BTreeSet<u64> {
+        let mut found = BTreeSet::from([cluster]);
+        while let Some(next) = self.timelines.iter().find(|one| {
+            let mut children = self.timelines.iter().filter(|child| found.contains(&child.cluster));
+            !found.contains(&one.cluster)
+                && (one.timeline == parent || children.any(|child| child.parent == Some(one.timeline)))
+        }) {
+            found.insert(next.cluster);
+        }
+        found.remove(&cluster);
+        found
+    }
+
     fn related(&self, cluster: u64) -> impl Iterator<Item = &Relative> {
         let family = self.family(cluster);
         self.timelines.iter().filter(move |one| family.contains(&one.cluster))
     }
 
-    /// The ID under which a cluster lives on: that of the restore which began after all its other IDs had stopped writing.
+    /// The ID under which a cluster lives on: that of the restore which began after all its other IDs had stopped writing, or
+    /// were retired.
     pub(crate) fn successor(&self, cluster: u64) -> Option<u64> {
         let is_last = |new: &&Relative| {
-            self.related(cluster).all(|old| old.cluster == new.cluster || old.end.time <= new.begin.time)
+            self.related(cluster)
+                .all(|old| old.cluster == new.cluster || old.is_retired || old.end.time <= new.begin.time)
         };
         let restored = self.related(cluster).filter(|one| one.parent.is_some() && !one.may_be_copy);
         only(restored.filter(is_last).map(|one| one.cluster).collect())
@@ -142,7 +161,15 @@ mod tests {
     fn span(cluster: u64, parent: Option<u64>, begin: i64, end: i64) -> Relative {
         let id = |number: u64| number.to_string().parse::<Id>().unwrap();
         let [begin, end] = [begin, end].map(|time| Moment { time, index: 9, revision: time });
-        Relative { cluster, timeline: id(cluster), begin, end, parent: parent.map(id), may_be_copy: false }
+        Relative {
+            cluster,
+            timeline: id(cluster),
+            begin,
+            end,
+            parent: parent.map(id),
+            may_be_copy: false,
+            is_retired: false,
+        }
     }
 
     #[test]
@@ -174,6 +201,7 @@ mod tests {
             end: Moment { time: number.cast_signed(), index: 9, revision },
             parent: parent.map(id),
             may_be_copy: number == 6,
+            is_retired: number == 6,
         };
         // Restored under another ID, twice started empty, a cluster that has nothing to do with it, and a retired copy.
         let timelines = [

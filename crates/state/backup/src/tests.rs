@@ -10,6 +10,7 @@ mod first_release;
 mod jobs;
 mod losses;
 mod model;
+mod originals;
 mod replay;
 mod revisions;
 mod stops;

@@ -23,6 +23,7 @@ use crate::drill;
 use crate::error::Error;
 use crate::manifest::{Full, Manifest};
 use crate::members;
+use crate::original;
 use crate::planted::{Fault, is_planted};
 use crate::prune::{Surplus, delete_manifests};
 use crate::pruning::{Next, Pruning};
@@ -83,6 +84,7 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
         () = members::register(source, archive) => {}
         () = members::check(source, archive, control) => {}
         () = writer.work() => {}
+        () = original::monitor(source, archive, control) => {}
         () = drill::run(source, archive, plan.drills.as_ref(), control, attempts) => {}
         () = attempts.tidy() => {}
     }

@@ -19,13 +19,16 @@ pub fn backup_problems(member: &Member) -> Vec<Problem> {
     let Some(backups) = member.config().backup.as_ref().filter(|_| is_writer) else { return Vec::new() };
     let now = backup::unix_time();
     let elected = now.saturating_sub_unsigned(member.recent.tenure(member.now()).as_secs());
-    judge(
-        &member.scheduled_backups.status(),
-        backups.plan.increments,
-        backups.plan.drills.as_ref(),
-        elected,
-        now,
-    )
+    let (status, plan) = (member.scheduled_backups.status(), &backups.plan);
+    let originals = member.scheduled_backups.control.originals().into_iter().map(|original| {
+        let fact = original.describe(member.cluster_id());
+        let step = format!(
+            "{} If this cluster is only a copy, give it another --backup-url instead.",
+            Kind::OldClusterRuns.next_step()
+        );
+        Kind::OldClusterRuns.with(fact).instead(step).about(format!("{:x}", original.cluster))
+    });
+    originals.chain(judge(&status, plan.increments, plan.drills.as_ref(), elected, now)).collect()
 }
 
 /// Nothing is overdue before the leader has had time for it, as after a cluster was stopped for a day.

@@ -1,0 +1,149 @@
+//! Notices that a cluster runs beside one that was restored from its backups.
+//!
+//! A restore with other members gives another cluster ID, so the two neither meet nor conflict in one folder. Only the restored
+//! cluster checks, by the manifests that appear at its own URL. The original therefore never hears of a drill or of a staging copy,
+//! and a copy with a URL of its own finds nothing. No clock is compared, and no write is needed.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::archive::Archive;
+use crate::catalog::{Cache, Catalog};
+use crate::control::Control;
+use crate::error::Error;
+use crate::manifest::{Id, Member, PUBLISHED};
+use crate::relatives::Relatives;
+use crate::search::HEARTBEAT;
+use crate::session::IDLE_HEARTBEAT;
+use crate::source::Source;
+
+/// How often a leader lists the folder of each earlier ID, and how often another member checks whether it leads.
+const POLLS: Duration = Duration::from_secs(30);
+const LEADERSHIP: Duration = Duration::from_secs(2);
+
+/// A cluster that runs publishes a manifest within this time, even if it is idle.
+const SILENCE: Duration = Duration::from_secs((IDLE_HEARTBEAT + 2 * HEARTBEAT).unsigned_abs());
+
+/// A running cluster from which this one descends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Original {
+    /// Its ID.
+    pub cluster: u64,
+    /// The timeline that it writes.
+    pub timeline: Id,
+    /// Its members; none up to release 0.5.
+    pub members: Vec<Member>,
+}
+
+impl Original {
+    /// Describes it to the operator of the cluster `own`.
+    pub fn describe(&self, own: u64) -> String {
+        let Original { cluster, timeline, members } = self;
+        let place = |member: &Member| format!("{} at {}", member.name, member.peer_urls.join(","));
+        let members = Vec::from_iter(members.iter().map(place)).join("; ");
+        let members = if members.is_empty() { members } else { format!(" ({members})") };
+        format!(
+            "This cluster {own:x} was restored from cluster {cluster:x}, which is running too{members}, and backs up to the same URL as \
+             timeline {timeline}. Writes that it accepts are missing here."
+        )
+    }
+}
+
+/// Keeps [`Control::originals`] current. Never returns.
+pub(crate) async fn monitor(source: &impl Source, archive: &Archive, control: &Control) {
+    let Some(parent) = source.beginning().parent else { return std::future::pending().await };
+    let mut ancestors = None;
+    loop {
+        if source.leading_term().is_none() {
+            ancestors = None;
+            control.state.lock().originals.clear();
+            source.sleep(LEADERSHIP).await;
+            continue;
+        }
+        // The writer reports a bucket that fails.
+        if ancestors.is_none() {
+            ancestors = Ancestor::all(archive, parent.timeline).await.ok();
+        }
+        let mut running = Vec::new();
+        for ancestor in ancestors.iter_mut().flatten() {
+            let _ = ancestor.poll(source.elapsed()).await;
+            running.extend(
+                ancestor.written_at.filter(|at| source.elapsed() < *at + SILENCE).and(ancestor.open.clone()),
+            );
+        }
+        let known = std::mem::replace(&mut control.state.lock().originals, running.clone());
+        for original in running.iter().filter(|one| known.iter().all(|known| known.cluster != one.cluster)) {
+            tracing::error!(
+                error = original.describe(archive.cluster),
+                "the cluster from before the restore is running"
+            );
+        }
+        source.sleep(POLLS).await;
+    }
+}
+
+/// What a leader has seen in the folder of an earlier ID of its cluster.
+struct Ancestor {
+    archive: Archive,
+    cache: Cache,
+    /// The files in `published` at the last poll.
+    markers: BTreeSet<String>,
+    signs_of_life: BTreeSet<String>,
+    /// When a poll last found a new sign of life.
+    written_at: Option<Duration>,
+    /// None if its last leader has recorded its stop, or an operator has retired its timeline.
+    open: Option<Original>,
+}
+
+impl Ancestor {
+    /// The other clusters that restores lead from to this one, whose first state is of the timeline `parent`.
+    async fn all(own: &Archive, parent: Id) -> Result<Vec<Ancestor>, Error> {
+        let clusters = Catalog::of_all(own).await?;
+        let ids = Relatives::of(&clusters).ancestors(own.cluster, parent);
+        let mut ancestors = Vec::new();
+        for (archive, catalog) in clusters.into_iter().filter(|(archive, _)| ids.contains(&archive.cluster)) {
+            let (markers, signs_of_life) = Default::default();
+            let mut ancestor = Ancestor {
+                archive,
+                cache: Cache::new(),
+                markers,
+                signs_of_life,
+                written_at: None,
+                open: None,
+            };
+            ancestor.note(&catalog);
+            // Without this, an idle cluster would be found only after minutes.
+            if ancestor.open.is_some() {
+                ancestor.archive.request_recheck(&catalog.cause_of_request()).await;
+            }
+            ancestors.push(ancestor);
+        }
+        Ok(ancestors)
+    }
+
+    async fn poll(&mut self, now: Duration) -> Result<(), Error> {
+        let listed = self.archive.objects.list(PUBLISHED).await?;
+        if listed
+            .iter()
+            .filter_map(|object| object.name.rsplit('/').next())
+            .any(|file| !self.markers.contains(file))
+        {
+            let catalog = Catalog::of_manifests(&self.archive, &mut self.cache).await?;
+            if catalog.signs_of_life().iter().any(|file| !self.signs_of_life.contains(*file)) {
+                self.written_at = Some(now);
+            }
+            self.note(&catalog);
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, catalog: &Catalog) {
+        self.markers = catalog.markers.keys().cloned().collect();
+        self.signs_of_life = catalog.signs_of_life().into_iter().map(str::to_owned).collect();
+        let open =
+            catalog.latest().filter(|one| !one.newest().closed || catalog.successor(one).is_some()).last();
+        let cluster = self.archive.cluster;
+        self.open =
+            open.map(|one| Original { cluster, timeline: one.id, members: one.newest().members.clone() });
+    }
+}
