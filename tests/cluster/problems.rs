@@ -10,6 +10,9 @@ use std::os::unix::fs::MetadataExt as _;
 use anyhow::{Context as _, Result, ensure};
 use api::cairnpb::inspect_client::InspectClient;
 use api::cairnpb::{OverviewRequest, Problem};
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::maintenance_client::MaintenanceClient;
+use api::etcdserverpb::{AlarmRequest, AlarmType};
 use api::problems::Kind;
 use tests::support::retry;
 use tests::{Cluster, Link, Plan, Server, wait_for, wait_for_problem};
@@ -166,6 +169,32 @@ async fn restored(url: &str, plan: Plan) -> Result<Cluster> {
     cluster.restore_by(0, std::process::Command::new(tests::binary()).args(["restore", url]))?;
     cluster.start_member(0)?;
     Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_alarm_corrupt_ends_by_the_command_that_is_named() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let url = format!("file://{}", folder.path().display());
+    let mut old = Cluster::start(Plan::of(1).flags(&["--backup-url", &url])).await?;
+    let mut client = old.client(&[0]).await?;
+    let member_id = client.put("key", "", None).await?.header().context("a header")?.member_id();
+    let alarm =
+        AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Corrupt.into() };
+    let channel = tonic::transport::Channel::from_shared(old.endpoint(0))?.connect().await?;
+    MaintenanceClient::new(channel).alarm(alarm).await?;
+    old.terminate(0).await?;
+    let mut new = restored(&url, Plan::of(1)).await?;
+    // With its former flags, the member keeps its ID.
+    fs::remove_dir_all(old.data_directory(0))?;
+    old.restore_by(0, std::process::Command::new(tests::binary()).args(["restore", &url]))?;
+    old.start_member(0)?;
+    for cluster in [&mut new, &mut old] {
+        let problem = raised(cluster, 0, Kind::DataDiffers, "`cairn alarm disarm`").await?;
+        refuses_writes(cluster, 0, "corrupt").await?;
+        paste(cluster, 0, &problem.command)?.ok()?;
+        ended(cluster, Kind::DataDiffers).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

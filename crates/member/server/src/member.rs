@@ -286,6 +286,14 @@ impl Member {
         duties::repair::is_requested(self)
     }
 
+    /// Whether the cluster was restored, and no key has changed since.
+    pub fn is_unchanged_since_restore(&self) -> bool {
+        let backup::Origin { state, revision, .. } = self.identity.lock().origin().clone();
+        state.is_some()
+            && self.cluster().lineage.succession.is_none()
+            && revision == self.store().current_revision()
+    }
+
     /// True if this member is a learner.
     pub fn is_learner(&self) -> bool {
         duties::membership::is_learner(&self.cluster(), self.id())

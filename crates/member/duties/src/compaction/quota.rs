@@ -1,7 +1,8 @@
 //! Warns before the quota is reached, and disarms its alarm when there is room again.
 //!
 //! A member that reaches its quota raises the alarm NOSPACE, which stops all writes. It disarms the alarm once it has
-//! been well below the quota for a while, and likewise the alarms of removed members. As in etcd, an operator may do so earlier.
+//! been well below the quota for a while, and likewise the alarms of members that the cluster does not have, as after a removal
+//! or a restore. As in etcd, an operator may do so earlier.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -86,9 +87,16 @@ pub(crate) async fn monitor_tenants(member: &impl CompactionHost) {
     }
 }
 
-/// Of the members with an alarm, those for which the member `own` may clear it: itself, and those that are gone.
-fn clearable(mut alarmed: Vec<u64>, own: u64, cluster: &Cluster) -> Vec<u64> {
-    alarmed.retain(|id| *id == own || cluster.removed.contains(id));
+/// Of the members with an alarm, those for which the member `own` may clear it: itself, and those that the cluster does not have.
+pub fn clearable(mut alarmed: Vec<u64>, own: u64, cluster: &Cluster) -> Vec<u64> {
+    let is_gone = |id: &u64| {
+        if planted::is("restored-alarm-stays") {
+            cluster.removed.contains(id)
+        } else {
+            !cluster.members.contains_key(id)
+        }
+    };
+    alarmed.retain(|id| *id == own || is_gone(id));
     alarmed
 }
 
@@ -149,10 +157,10 @@ mod tests {
     }
 
     #[test]
-    fn the_alarm_of_a_removed_member_is_cleared_by_the_others() {
-        let mut cluster = Cluster::default();
-        cluster.removed.insert(3);
-        assert_eq!(clearable(vec![0, 1, 2, 3], 1, &cluster), [1, 3]);
+    fn only_the_alarm_of_another_member_is_left_to_that_member() {
+        let members = [1, 2].map(|id| (id, apply::Member { id, ..apply::Member::default() }));
+        let cluster = Cluster { members: members.into(), removed: [3].into(), ..Cluster::default() };
+        assert_eq!(clearable(vec![0, 1, 2, 3, 4], 1, &cluster), [0, 1, 3, 4]);
     }
 
     #[test]

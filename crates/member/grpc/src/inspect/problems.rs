@@ -203,16 +203,30 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
 fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
     let who = name(member, alarm.member_id);
     Some(match alarm.alarm() {
-        AlarmType::Nospace => quota::reached(member, &who),
+        AlarmType::Nospace => quota::reached(member, alarm.member_id, &who),
         AlarmType::Corrupt if alarm.member_id == 0 => Kind::DataDiffers.with(
             "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one. If they agree again and the alarm stays, run `cairn alarm disarm`.",
         ),
+        AlarmType::Corrupt if !member.cluster().members.contains_key(&alarm.member_id) => {
+            about_restored_alarm(&who, "The cluster has no such member, as after a restore.")
+        }
+        AlarmType::Corrupt if member.is_unchanged_since_restore() => {
+            about_restored_alarm(&who, "Nothing was written since the restore, so the alarm may have come with the restored state.")
+        }
         AlarmType::Corrupt => about_other_data(member, alarm.member_id),
         AlarmType::None if alarm.alarm == apply::REPAIR_BLOCKED => Kind::DataDamaged.with(format!(
             "Member {who} is damaged, and its repair is blocked or --auto-repair is not set. Its log and the leader's have the reason."
         )).about(who),
         AlarmType::None => return None,
     })
+}
+
+/// No member can tell whether the cause of such an alarm is in the restored data.
+fn about_restored_alarm(who: &str, origin: &str) -> Problem {
+    Kind::DataDiffers
+        .with(format!("Writes are refused because of the alarm CORRUPT of member {who}. {origin}"))
+        .instead("Check the data, and run `cairn alarm disarm`. Members raise the alarm again if their data differ.")
+        .run("cairn alarm disarm")
 }
 
 /// A majority has outvoted this member, so its removal loses nothing. But that would keep it from repairing itself.

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{AlarmRequest, AlarmType};
 use apply::{Machine, Shared, snapshot};
 use backend::{Backend, Storage};
 use backup::{
@@ -19,7 +21,8 @@ use backup::{
 };
 use bytes::Bytes;
 use clock::Clock;
-use duties::backups;
+use duties::compaction::quota;
+use duties::{LocalMember as _, backups};
 use parking_lot::Mutex;
 use raft::{Entry, Index, Term};
 use send_wrapper::SendWrapper;
@@ -44,6 +47,10 @@ const WRITTEN_WITHIN: Time = 600 * SECOND;
 
 /// The start of the simulation, in seconds since 1970.
 const EPOCH: i64 = 1_700_000_000;
+
+/// The IDs of a member from before the cluster's beginning, and of a restored one.
+const FORMER: u64 = 77;
+const RESTORED: u64 = 99;
 
 /// Writes backups under faults, and restores from them.
 pub(crate) fn run(seed: u64) -> Checked {
@@ -82,6 +89,15 @@ pub(crate) fn run(seed: u64) -> Checked {
     backups.shelf.lock().is_healthy = true;
     backups.run_for(&mut world, 20 * SECOND)?;
     world.clients_stopped = true;
+    // The newest state has an alarm of a member, and one that an earlier restore has left.
+    for member_id in [1, FORMER] {
+        let alarm = AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id,
+            alarm: AlarmType::Nospace.into(),
+        };
+        world.run_at_any_member(async move |thread| drop(thread.commit(alarm, None).await));
+    }
     backups.run_for(&mut world, 10 * SECOND)?;
     let end = world.env.queue.now + WRITTEN_WITHIN;
     while !backups.has_all(&world)? {
@@ -93,7 +109,15 @@ pub(crate) fn run(seed: u64) -> Checked {
         );
         backups.run_for(&mut world, 10 * SECOND)?;
     }
-    backups.restore(&mut world, &mut random)
+    backups.restore(&mut world, &mut random)?;
+    world.run_for(60 * SECOND)?;
+    let alarms =
+        world.slots.iter().filter_map(|slot| slot.member()).map(|member| member.shared().alarms.get());
+    let stays = alarms
+        .into_iter()
+        .any(|alarms| alarms.get(AlarmType::Nospace.into()).any(|alarm| alarm.member_id == FORMER));
+    ensure!(!stays, "the alarm of a member that the cluster does not have stays");
+    Ok(())
 }
 
 /// The store, as far as all that use it know.
@@ -246,6 +270,13 @@ impl Backups {
         checks.check_leases(0, reached.index, &shared.lessor.lock())?;
         checks.floors.check(0, reached.index, &shared)?;
         checks.compare_hash(0, &shared.store, reached.revision)?;
+        let alarmed =
+            Vec::from_iter(shared.alarms.get().get(AlarmType::Nospace.into()).map(|alarm| alarm.member_id));
+        let cleared = quota::clearable(alarmed.clone(), RESTORED, &shared.cluster.get());
+        ensure!(
+            cleared == alarmed,
+            "of the alarms of {alarmed:?}, a restored member clears only {cleared:?}"
+        );
         Ok(found)
     }
 }
@@ -437,7 +468,7 @@ fn open(file: &Path) -> Result<Shared, Violation> {
     let body = std::fs::File::open(file).map_err(unrestorable)?;
     let path = file.with_extension("redb");
     let backend = Backend::open(Storage::File(path), backend::Options::default()).map_err(unrestorable)?;
-    let founder = apply::Member { id: 1, ..apply::Member::default() };
+    let founder = apply::Member { id: RESTORED, ..apply::Member::default() };
     apply::restore(&backend, body, &[founder], None).map_err(unrestorable)?;
     Machine::open(backend, apply::Options::default()).map(|(_, shared)| shared).map_err(unrestorable)
 }

@@ -11,13 +11,16 @@ use server::Member;
 /// More than a row occupies in the database beside its record.
 const ROW_OVERHEAD: u64 = 64;
 
-/// The alarm `NOSPACE` of the member `who`. Members have the same data, so this one judges by its own.
-pub(super) fn reached(member: &Member, who: &str) -> Problem {
+/// The alarm `NOSPACE` of the member `id`, named `who`. Members have the same data, so this one judges by its own.
+pub(super) fn reached(member: &Member, id: u64, who: &str) -> Problem {
     let problem =
         Kind::QuotaReached.advise(format!("Member {who} has reached its quota, and writes are refused."));
     let has_room = member.quota() == 0 || percent(member.backend().size_in_use(), member.quota()) < ROOM;
     if member.counts_as_full() {
         problem
+    } else if has_room && !member.cluster().members.contains_key(&id) {
+        let step = "That member is not in the cluster, and this one has room. Writes resume within a minute, or at once after `cairn alarm disarm`.";
+        problem.instead(step).run("cairn alarm disarm")
     } else if has_room {
         let step = "This member has room, so writes resume within a minute if that member runs and has room too, or at once \
                     after `cairn alarm disarm`. A member of etcd needs that command, after a compaction and a defragmentation.";
