@@ -1,10 +1,12 @@
 """What goes wrong around `cairn apply`: bad settings, a second operator, an interruption, and the loss of all machines."""
 
+import dataclasses
+import re
+
 from applying import Cluster, environment
 from deploying import SETTINGS
-from machines import Site
+from machines import Machine, Site
 from pages import RECOVER
-from recovering import restore
 from suite import until
 
 HOSTILE = "sesame'; touch /pwned; $(touch /pwned) `touch /pwned` @ok@"
@@ -25,15 +27,32 @@ def accidents(site: Site) -> None:
     for machine in members:
         machine.run("systemctl stop cairn && mount -t tmpfs empty /var/lib/cairn")
     cluster.refuse("this cluster has run", "--create")
+    members[2].execute(RECOVER.block("All machines get", "disable"))
     for machine in members:
         machine.power_off()
-    members = [site.add() for _ in range(3)]
+    old, members = members, [site.add() for _ in range(3)]
     for path, reason in (("/srv/backups", "has backups"), ("/srv", "has no working mount")):
         operator.run(f"cairn init 10.0.0.4 --dir third --backup-url file://{path}")
         cluster.refuse(reason, "--dir third --create --package cairn_*.deb")
-    operator.execute(RECOVER.block("All machines get"))
-    restore(operator, members[0])
+    operator.execute(RECOVER.block("All machines get", "cairn init"))
+    members[0].execute(RECOVER.block("All machines get", "cairn restore"))
+    operator.execute(RECOVER.block("All machines get", "check cluster"))
     cluster.check(members)
+    return_old_machines(operator, old[:2], members[0])
+
+
+def return_old_machines(operator: Machine, old: list[Machine], member: Machine) -> None:
+    for machine in old:
+        machine.power_on()
+    until("the old cluster is reported", lambda: "OldClusterRuns" in operator.attempt("cairn status")[1], 120)
+    (timeline,) = re.findall(r"timeline\s+(\w{16})", operator.execute(RECOVER.block("The old", "cairn status")))
+    for machine in old:
+        machine.execute(RECOVER.block("The old", "disable"))
+    retire = RECOVER.block("The old", "retire")
+    member.execute(dataclasses.replace(retire, text=re.sub(r"\b[0-9a-f]{16}\b", timeline, retire.text)))
+    retire.is_executed = True
+    command = RECOVER.block("All machines get", "cairn restore").commands()[0]
+    assert "would restore" in member.run(f"{command} --dry-run")
 
 
 def bad_settings(cluster: Cluster) -> None:

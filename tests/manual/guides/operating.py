@@ -11,7 +11,7 @@ from witness import Witness, endpoints
 DEFAULT_CLUSTER = "cdf818194e3a8c32"
 LOCAL = "127.0.0.1:2379"
 SET_ASIDE = RECOVER.block("All machines are lost", "sudo mv")
-RESCUE = RECOVER.block("Without a backup", "snapshot restore")
+RESCUE = RECOVER.block("The WAL", "snapshot restore")
 RESTART = BY_HAND.block("Accept both", "systemctl")
 
 
@@ -151,10 +151,11 @@ def rescue(site: Site) -> None:
     assert DEFAULT_CLUSTER not in machine.run("cairn status")
 
     # A second rescue must not restore the files of the first.
-    machine.attempt("\n".join(["set +e", *SET_ASIDE.commands(), *RESCUE.commands(), START.text]))
+    for block in (SET_ASIDE, RESCUE, START):
+        machine.execute(block)
     witness.check(LOCAL)
 
-    machine.run("rm -r /var/lib/cairn-old /var/lib/cairn/member/cairn.redb && cairn snapshot save rescued.db")
+    machine.run("rm /var/lib/cairn/member/cairn.redb && cairn snapshot save rescued.db")
     for command in (*SET_ASIDE.commands(), *RESCUE.commands(), START.text):
         machine.run(command.replace("/var/lib/cairn-old/cairn.redb", "rescued.db"))
     witness.check(LOCAL)

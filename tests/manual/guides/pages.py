@@ -93,7 +93,8 @@ def part_of(block: Block) -> str:
         return "docker"
     if block.where and block in PRODUCTION.blocks + CHANGE.blocks + UPGRADE.blocks + REVOKE.blocks + REPLICAS.blocks:
         return "apply"
-    headings = ("Install", "Copy", "Start", "One disk is lost", "One machine is lost", "All machines get new addresses")
+    headings = ["Install", "Copy", "Start", "One disk is lost", "One machine is lost"]
+    headings += ["All machines get new addresses", "The old machines return"]
     return "apply" if block.heading in headings and block in BY_HAND.blocks + RECOVER.blocks else "rest"
 
 

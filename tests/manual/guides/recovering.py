@@ -1,56 +1,54 @@
-"""Follows the guide on recovery. changing.py has its rows for one disk and one machine, and accidents.py that for new addresses."""
+"""Follows the guide on recovery. changing.py has its rows for one disk and one machine, and accidents.py those for new addresses."""
 
 import re
 
 from applying import Cluster
 from deploying import SECRET, SETTINGS, START, new_machine
 from machines import Machine, Site, at_once
-from operating import RESCUE, SET_ASIDE, require_passwords, start_cluster
-from pages import BACKUP, PRODUCTION, RECOVER, Block
+from operating import SET_ASIDE, require_passwords, start_cluster
+from pages import BACKUP, OWN_MACHINE, RECOVER
 from witness import Witness, endpoints
 
 FORCE = RECOVER.block("Most", "FORCE_NEW_CLUSTER")
 RESTORE = RECOVER.block("All machines are lost", "cairn restore")
 
 
-def restore(operator: Machine, member: Machine, how: Block = RESTORE) -> None:
-    """The steps after the data has been set aside."""
-    operator.execute(RECOVER.block("All machines are lost", "--files-only"))
-    member.execute(how)
-    operator.execute(RECOVER.block("All machines are lost", "check cluster"))
+def follow(case: str, operator: Machine, members: list[Machine]) -> None:
+    """Executes all blocks below a heading in their order, each where the page says."""
+    for block in RECOVER.blocks:
+        if block.heading != case:
+            continue
+        if block.where == OWN_MACHINE:
+            operator.execute(block)
+        elif block.where == "every":
+            at_once(members, block)
+        else:
+            members[0].execute(block)
 
 
 def recover(site: Site) -> None:
-    """The cluster of `cairn init`, with encrypted backups, loses most machines, then all data, and then its folder."""
+    """The cluster of `cairn init`, with encrypted backups, goes through one recovery after another on the same machines."""
     cluster, operator = Cluster(site), site.operator
-    first, second, third = cluster.create_idle(BACKUP.block("Encryption"))
+    members = first, second, third = cluster.create_idle(BACKUP.block("Encryption"))
     witness = Witness(operator)
     witness.check(*endpoints([third, second, first], "https"))
-    second.rebuild()
-    third.power_off()
-    members = [first, second, site.add()]
-    operator.execute(RECOVER.block("Most", "endpoint status"))
-    first.execute(FORCE)
-    operator.execute(RECOVER.block("Most", "cairn apply"))
-    witness.check_cluster(members, "https")
-
-    operator.run("cairn backup now")
-    at_once(members, SET_ASIDE)
     # An NFS server with root_squash treats root as this user.
     for command in ("backup verify", "restore --data-dir /tmp/restored"):
         status, output = first.attempt(f"sudo -u nobody cairn {command} file:///srv/backups")
         assert status != 0 and "cannot read /srv/backups: Permission denied" in output, output
-    restore(operator, first)
-    witness.check_cluster(members, "https")
+    for case in ("All machines are lost", "The folder is lost", "The WAL is damaged", "The database is damaged"):
+        if case == "The folder is lost":
+            operator.run("rm -r cairn-cluster")
+        follow(case, operator, members)
+        witness.check_cluster(members, "https")
 
-    operator.execute(RECOVER.block("Without a backup", "snapshot save"))
-    for machine in members:
-        machine.run("rm -r /var/lib/cairn-old")
-        machine.execute(SET_ASIDE)
-        machine.run("sudo mv -T /etc/cairn /etc/cairn-old")
-    operator.run("rm -r cairn-cluster")
-    operator.run(PRODUCTION.block("Init").commands()[0].replace(third.address, members[2].address))
-    restore(operator, first, RESCUE)
+    third.power_off()
+    operator.execute(RECOVER.block("Most", "endpoint status"))
+    second.execute(RECOVER.block("Most", "sudo mv"))
+    second.rebuild()
+    members = [first, second, site.add()]
+    first.execute(FORCE)
+    operator.execute(RECOVER.block("Most", "cairn apply"))
     witness.check_cluster(members, "https")
 
 

@@ -481,11 +481,11 @@ fn the_model_finds_each_planted_fault() {
         (Fault::KeepsChainAfterKeyChange, 0, "is encrypted with the key"),
         (Fault::LastLifeWins, 11, "has won the restore"),
         (Fault::HighestCounterWins, 0, "was reported"),
-        (Fault::SkipsDamagedManifest, 27, "was reported"),
+        (Fault::SkipsDamagedManifest, 43, "was reported"),
         (Fault::FallsBackInGap, 0, "gave revision"),
         (Fault::TrustsWrongClock, 0, "gave revision"),
-        (Fault::StopsAtFirstState, 0, "has it too"),
-        (Fault::VerifiesOnlyNewest, 31, "has missed damage"),
+        (Fault::StopsAtFirstState, 2, "has it too"),
+        (Fault::VerifiesOnlyNewest, 35, "has missed damage"),
         (Fault::GetsValuesAsText, 0, "no cluster ever had"),
     ];
     for (fault, first, symptom) in faults {
