@@ -96,6 +96,35 @@ async fn a_difference_stops_a_migration_but_not_the_way_back() -> Result<()> {
     Ok(())
 }
 
+/// Its WAL has the entry as etcd has logged it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn a_refused_learner_stays_out_after_a_crash_when_no_etcd_is_left() -> Result<()> {
+    let mut cluster =
+        start(plan(&[Etcd, Cairn]).quick_elections().flags(&["--strict-reconfig-check=false"])).await?;
+    cluster.add(Etcd, true).await?;
+    let (second, mut etcd) = (cluster.expect(Etcd)?, cluster.client(&[0]).await?);
+    let learner = || Some(MemberAddOptions::new().with_is_learner());
+    retry("the second learner is refused", async || {
+        let refusal = format!("{:?}", etcd.member_add([cluster.advertised_peer(second)], learner()).await);
+        ensure!(refusal.contains("too many learner members"), "{refusal}");
+        Ok(())
+    })
+    .await?;
+    let mut cairn = cluster.client(&[1]).await?;
+    retry("it has applied the entry", async || cairn.get("any", None).await).await?;
+    let members = list_of(&cluster, 0).await?;
+    for index in [1, 0] {
+        cluster.kill(index)?;
+    }
+    for index in [0, 1] {
+        start_as(&mut cluster, index, Cairn).await?;
+    }
+    retry("it serves again", async || cairn.get("any", None).await).await?;
+    ensure!([list_of(&cluster, 0).await?, list_of(&cluster, 1).await?] == [members.clone(), members]);
+    Ok(())
+}
+
 /// The ID and the peer URL of each member that one member lists.
 async fn list_of(cluster: &Cluster, index: usize) -> Result<BTreeSet<(u64, String)>> {
     let line = format!("cairn member list --consistency=s --endpoints {}", cluster.endpoint(index));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use apply::{Applied, Body, Cluster, Correction, Doubts, Failure, Machine, Rejection};
+use apply::{Applied, Body, Cluster, Correction, Doubts, Evidence, Failure, Machine, Rejection};
 use auth::Caller;
 use raft::{ConfChangeV2, Entry, EntryKind, Snapshot, Term};
 use watch::Batch;
@@ -36,8 +36,8 @@ pub(crate) struct ApplyWorker {
     /// it has the answer (etcd does the same).
     over_quota: Vec<(RequestId, Answer)>,
     compacts: bool,
-    /// Whether an entry was corrected.
-    corrects: bool,
+    /// Whether etcd's members have decided an entry.
+    has_asked_etcd: bool,
     /// The term of a leader's first entry.
     begins: Option<Term>,
 }
@@ -53,7 +53,7 @@ impl ApplyWorker {
             conf_changes: Vec::new(),
             over_quota: Vec::new(),
             compacts: false,
-            corrects: false,
+            has_asked_etcd: false,
             begins: None,
         }
     }
@@ -107,6 +107,10 @@ impl ApplyWorker {
             }
         }
         self.seal(host);
+        if std::mem::take(&mut self.has_asked_etcd) {
+            // The WAL does not have the decision, and after a crash no etcd may be there to ask again.
+            engine.backend.flush_all().map_err(Failure::Backend)?;
+        }
         engine.status.set_applied(last.0);
         host.pause(Pause::Step);
         engine.release_reads(last);
@@ -176,10 +180,14 @@ impl ApplyWorker {
         entry: &Entry,
         now: Duration,
     ) -> Result<(Option<Entry>, Applied), Failure> {
-        let Some(correction) = self.doubts.correct(cluster, entry, |id| host.ask_etcd(id)) else {
+        let ask = |id| {
+            let evidence = host.ask_etcd(id);
+            self.has_asked_etcd |= evidence != Evidence::NO_ETCD;
+            evidence
+        };
+        let Some(correction) = self.doubts.correct(cluster, entry, ask) else {
             return Ok((None, self.machine.apply(entry, now)?));
         };
-        self.corrects = true;
         let is_refusal = matches!(correction, Correction::Refusal(_));
         let corrected = correction.into_entry();
         let mut applied = self.machine.apply(&corrected, now)?;
@@ -209,10 +217,6 @@ impl ApplyWorker {
         failpoints::hit("beforeWritebackBuf");
         self.machine.seal();
         failpoints::hit("afterWritebackBuf");
-        if std::mem::take(&mut self.corrects) {
-            // The WAL has the original, and after a crash no etcd may be there to ask again.
-            host.engine().backend.ask_for_flush();
-        }
         if compacts {
             failpoints::hit("compactAfterCommitScheduledCompact");
             // On every member, and at once: the leader will ask for the hash of the history before it.
