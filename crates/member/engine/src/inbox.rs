@@ -20,6 +20,8 @@ pub type Call = Box<dyn FnOnce(&mut Raft) + Send>;
 pub struct Inputs {
     /// The process has not run for an election timeout or more: [`Raft::stalled`].
     pub stalled: bool,
+    /// The member has begun to stop.
+    pub is_leaving: bool,
     /// The waits at the latest tick. The node counts those for the WAL and for applying itself.
     pub waits: Option<Waits>,
     /// How far the log is applied, each time with the configuration changes that were among the last entries, except for
@@ -184,6 +186,11 @@ impl Inbox {
     /// Adds the waits at a tick.
     pub fn set_waits(&self, waits: Waits) {
         self.add(|inputs| inputs.waits = Some(waits));
+    }
+
+    /// Makes the member decline the leadership from now on.
+    pub fn leave(&self) {
+        self.add(|inputs| inputs.is_leaving = true);
     }
 
     /// Asks for a transfer of leadership.

@@ -35,6 +35,7 @@ pub struct Node {
     /// Ticks for which entries have waited to be applied while none was.
     pub(crate) apply_stall: u64,
     waits: Waits,
+    is_leaving: bool,
     /// Set until this index is applied: the last committed configuration change that was in the log at the start. Before
     /// that, this member does not know whether it is the only voter.
     starts_at: Option<Index>,
@@ -85,6 +86,7 @@ impl Node {
             withheld: None,
             apply_stall: 0,
             waits: Waits::default(),
+            is_leaving: false,
             starts_at: Some(starts_at),
             held: Vec::new(),
             held_bytes: 0,
@@ -161,7 +163,8 @@ impl Node {
             self.backlog_bytes -= self.backlog.drain(..done).map(|(_, bytes)| bytes).sum::<usize>();
         }
         self.waits = inputs.waits.unwrap_or(self.waits);
-        self.raft.decline_leadership(self.stall().declines);
+        self.is_leaving |= inputs.is_leaving;
+        self.raft.decline_leadership(self.is_leaving || self.stall().declines);
         if let Some(id) = inputs.persisted {
             let durable = self.unsynced.partition_point(|(write, _)| *write <= id);
             self.unsynced.drain(..durable);

@@ -111,6 +111,25 @@ fn without_a_quorum_requests_time_out() {
     alone.stop();
 }
 
+/// It would not record in the backups that the cluster has stopped.
+#[test]
+fn a_follower_that_stops_declines_the_leadership() {
+    let directory = tempfile::tempdir().unwrap();
+    let members = start_cluster(directory.path(), &["a", "b", "c"]);
+    let at = leader(&members);
+    let (leading, stopping, other) = (&members[at], &members[(at + 1) % 3], &members[(at + 2) % 3]);
+    let term = leading.member().raft().term();
+    stopping.run(|member| async move { duties::leadership::hand_over(&*member).await });
+    stopping.put("k", "v").unwrap();
+    duties::leadership::start_transfer(&**leading.member(), stopping.id());
+    // The read round passes through the follower after the request to campaign.
+    stopping.run(|member| async move { duties::LocalMember::linearize(&*member).await.unwrap() });
+    duties::leadership::start_transfer(&**leading.member(), other.id());
+    wait_until("the other follower leads", || other.member().raft().is_leader());
+    assert_eq!(other.member().raft().term(), term + 1);
+    stop_all(members);
+}
+
 /// A leader asks all members for their versions before it sets the cluster's. Another one may have set a later one by then.
 #[test]
 fn what_a_leader_has_found_out_is_void_under_the_next() {

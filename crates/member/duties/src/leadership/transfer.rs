@@ -35,13 +35,16 @@ pub fn explain_timeout(host: &impl MembershipHost, since: Duration) -> Error {
 }
 
 /// Transfers the leadership before this member stops, so that the others need not wait for an election timeout. It lasts one
-/// election timeout at most.
+/// election timeout at most. A follower declines the leadership instead: it would pass it to nobody, and write no last backup.
 pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
     if host.raft().is_alone() {
         // This member will lead again, and continue with these lease times.
         engine::checkpoint_all_leases(host);
     } else if host.raft().is_leader() {
         transfer_to_successor(host).await;
+    } else {
+        engine::Host::engine(host).inbox().leave();
+        engine::drive(host);
     }
 }
 
@@ -52,7 +55,7 @@ async fn transfer_to_successor(host: &impl MembershipHost) {
     let began = host.now();
     host.transfer_leader(to.0);
     while host.raft().is_leader() || host.raft().leader() == 0 {
-        if host.now() - began > host.settings().election_timeout {
+        if host.now() - began > host.settings().election_timeout || host.connected_for(to.0).is_none() {
             return tracing::warn!(
                 "local-member-id" = format!("{:x}", host.id()),
                 "transferee-member-id" = format!("{:x}", to.0),
