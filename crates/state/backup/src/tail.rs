@@ -117,7 +117,10 @@ pub(crate) async fn save(
             return Ok(());
         }
     }
-    Err(Error::local("no backup leads up to this member's WAL"))
+    Err(Error::local(match catalog.names.is_empty() {
+        true => "--backup-url has no backups of this cluster; if it is a share, check that it is mounted",
+        false => "no backup leads up to this member's WAL",
+    }))
 }
 
 async fn write(
