@@ -365,10 +365,13 @@ impl Peers {
         self.0.hub.oldest_etcd()
     }
 
-    /// The URLs of all peers that are not known to run Cairn, also of those that the applied member list lacks.
-    pub fn urls_of_possible_etcds(&self) -> Vec<String> {
-        let links =
-            self.0.hub.links().into_iter().filter(|link| *link.program.lock() != identity::Program::Cairn);
+    /// The URLs of the peers that run etcd, and of those that have never connected but `may_run`. The applied member list may lack them.
+    pub fn urls_of_possible_etcds(&self, may_run: impl Fn(u64) -> bool) -> Vec<String> {
+        let links = self.0.hub.links().into_iter().filter(|link| match *link.program.lock() {
+            identity::Program::Etcd(_) => true,
+            identity::Program::Unknown => may_run(link.id),
+            identity::Program::Cairn => false,
+        });
         links.flat_map(|link| link.urls()).collect()
     }
 

@@ -13,7 +13,10 @@ use crate::member::Member;
 /// The first response of an etcd member. Without one, the limit that etcd has if it runs with this member's flags. Applying must not wait
 /// for an etcd that may never return.
 pub(crate) fn ask_etcd(member: &Member, learner: u64) -> Evidence {
-    let urls = member.peers().urls_of_possible_etcds();
+    // The machine of a member that has never started may be silent.
+    let cluster = member.cluster();
+    let has_started = |id| cluster.members.get(&id).is_none_or(|one| !one.name.is_empty());
+    let urls = member.peers().urls_of_possible_etcds(has_started);
     if urls.is_empty() {
         return Evidence::NO_ETCD;
     }
@@ -21,7 +24,7 @@ pub(crate) fn ask_etcd(member: &Member, learner: u64) -> Evidence {
     let response = wait(async { asking.filter_map(future::ready).next().await }).flatten();
     let evidence = response.unwrap_or_else(|| match member.peers().oldest_etcd() {
         // A repair may exceed the limit if its leader knows of no etcd, and all members of Cairn must agree.
-        _ if member.cluster().repair_that_added(learner).is_some() => Evidence::NO_ETCD,
+        _ if cluster.repair_that_added(learner).is_some() => Evidence::NO_ETCD,
         None => Evidence::NO_ETCD,
         // It has no flag for the limit.
         Some((3, ..=5, _)) => Evidence::Limit(1),
