@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    MemberSetup, RunningMember, TIMEOUT, join, leader, put, ready, restart, start_cluster,
+    MemberSetup, RunningMember, TIMEOUT, elect, join, leader, put, ready, restart, start_cluster,
     start_cluster_with, start_cluster_with_elections, stop_all, wait_for, wait_until, with_duties,
 };
 use api::etcdserverpb::request_op::Request;
@@ -128,6 +128,20 @@ fn a_follower_that_stops_declines_the_leadership() {
     wait_until("the other follower leads", || other.member().raft().is_leader());
     assert_eq!(other.member().raft().term(), term + 1);
     stop_all(members);
+}
+
+#[test]
+fn a_leader_hands_over_to_the_follower_that_does_not_stop() {
+    for stopping in 1..3 {
+        let directory = tempfile::tempdir().unwrap();
+        let members = start_cluster(directory.path(), &["a", "b", "c"]);
+        elect(&members, 0);
+        for at in [stopping, 0] {
+            members[at].run(|member| async move { duties::leadership::hand_over(&*member).await });
+        }
+        assert_eq!(members[0].member().raft().leader(), members[3 - stopping].id());
+        stop_all(members);
+    }
 }
 
 /// A leader asks all members for their versions before it sets the cluster's. Another one may have set a later one by then.

@@ -49,13 +49,24 @@ pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
 }
 
 async fn transfer_to_successor(host: &impl MembershipHost) {
-    let Some(to) = host.successor(&connected_voters(host)) else {
+    let (mut untried, limit) = (connected_voters(host), host.settings().election_timeout);
+    let Some(mut to) = host.successor(&untried) else {
         return tracing::warn!("no connected voter can take over the leadership");
     };
     let began = host.now();
+    let mut asked = began;
     host.transfer_leader(to.0);
     while host.raft().is_leader() || host.raft().leader() == 0 {
-        if host.now() - began > host.settings().election_timeout || host.connected_for(to.0).is_none() {
+        // A successor that is stopping too declines, and soon disconnects.
+        let mut is_gone = host.raft().is_leader() && host.connected_for(to.0).is_none();
+        if is_gone || host.raft().is_leader() && host.now() - asked > limit / 5 {
+            untried.retain(|id| *id != to && host.connected_for(id.0).is_some());
+            if let Some(next) = host.successor(&untried) {
+                (to, asked, is_gone) = (next, host.now(), false);
+                host.transfer_leader(to.0);
+            }
+        }
+        if is_gone || host.now() - began > limit {
             return tracing::warn!(
                 "local-member-id" = format!("{:x}", host.id()),
                 "transferee-member-id" = format!("{:x}", to.0),
