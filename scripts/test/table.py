@@ -294,8 +294,8 @@ SUITES = {
         Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"],
              gate=f"{SERVER} crates/cli/ctl/"),
     ]),
-    "log": Suite(RUST, [Step(Tests("log"), 0.4, 1, variables=IN_MEMORY, ci=True)], [
-        Step(Tests("log"), 8, 1, variables={"CAIRN_TEST_HISTORIES": HISTORIES_OF_ETCD, "SEED": "$SOAK_SEED", "SEEDS": "5", **IN_MEMORY},
+    "log": Suite(RUST, [Step(Tests("log"), 0.6, 1, variables=IN_MEMORY, ci=True)], [
+        Step(Tests("log"), 13, 1, variables={"CAIRN_TEST_HISTORIES": HISTORIES_OF_ETCD, "SEED": "$SOAK_SEED", "SEEDS": "5", **IN_MEMORY},
              tools=[f"etcd-{version}" for version in HISTORY_ETCDS], gate=SERVER),
     ], paths="crates/state/apply/ crates/state/auth/ crates/state/migrate/"),
     "manual": Suite(RUST, [Step(Tests("manual"), 0.4, LIGHT, ci=True)],

@@ -100,17 +100,12 @@ async fn a_difference_stops_a_migration_but_not_the_way_back() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn a_refused_learner_stays_out_after_a_crash_when_no_etcd_is_left() -> Result<()> {
-    let mut cluster =
-        start(plan(&[Etcd, Cairn]).quick_elections().flags(&["--strict-reconfig-check=false"])).await?;
+    let mut cluster = start(plan(&[Etcd, Cairn]).flags(&["--strict-reconfig-check=false"])).await?;
+    // A leader of Cairn would keep the second learner out of the log.
+    cluster.make_leader(0).await?;
     cluster.add(Etcd, true).await?;
-    let (second, mut etcd) = (cluster.expect(Etcd)?, cluster.client(&[0]).await?);
-    let learner = || Some(MemberAddOptions::new().with_is_learner());
-    retry("the second learner is refused", async || {
-        let refusal = format!("{:?}", etcd.member_add([cluster.advertised_peer(second)], learner()).await);
-        ensure!(refusal.contains("too many learner members"), "{refusal}");
-        Ok(())
-    })
-    .await?;
+    let refusal = format!("{:?}", cluster.add(Etcd, true).await);
+    ensure!(refusal.contains("too many learner members"), "{refusal}");
     let mut cairn = cluster.client(&[1]).await?;
     retry("it has applied the entry", async || cairn.get("any", None).await).await?;
     let members = list_of(&cluster, 0).await?;
