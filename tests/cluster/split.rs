@@ -1,6 +1,8 @@
 //! Members that differ after the same entries are found, and the steps of `docs/reference/corruption.md` mend them.
 
 use std::collections::BTreeSet;
+use std::io::Read as _;
+use std::net::TcpListener;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
@@ -117,6 +119,27 @@ async fn a_refused_learner_stays_out_after_a_crash_when_no_etcd_is_left() -> Res
     }
     retry("it serves again", async || cairn.get("any", None).await).await?;
     ensure!([list_of(&cluster, 0).await?, list_of(&cluster, 1).await?] == [members.clone(), members]);
+    Ok(())
+}
+
+/// Applying the second learner would wait for the response.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_that_has_never_started_is_not_asked_about_the_next_one() -> Result<()> {
+    let flags = ["--max-learners=2", "--strict-reconfig-check=false"];
+    let mut cluster = start(plan(&[Cairn]).flags(&flags)).await?;
+    let silent = TcpListener::bind("127.0.0.1:0")?;
+    let (url, learner) =
+        (format!("http://{}", silent.local_addr()?), MemberAddOptions::new().with_is_learner());
+    cluster.client(&[0]).await?.member_add([url], Some(learner)).await?;
+    cluster.add(Cairn, true).await?;
+    cluster.kill(0)?;
+    silent.set_nonblocking(true)?;
+    let mut requests = Vec::new();
+    while let Ok((mut connection, _)) = silent.accept() {
+        connection.read_to_end(&mut requests)?;
+    }
+    let requests = String::from_utf8_lossy(&requests);
+    ensure!(!requests.contains("GET /members"), "{requests}");
     Ok(())
 }
 

@@ -172,6 +172,16 @@ fn a_member_adds_no_clear_text_to_encrypted_backups() {
     });
 }
 
+#[test]
+fn a_stop_names_a_folder_that_has_lost_its_backups() {
+    simulate(async || {
+        let (bucket, unmounted) = (Bucket::new(), Bucket::new());
+        let (cluster, _running) = running(&bucket, &bucket.archive(keys(None))).await;
+        let unsaved = cluster.start(2, &unmounted.archive(keys(None)), &plan()).stop().await.unwrap();
+        assert!(unsaved.error.contains("check that it is mounted"), "{unsaved:?}");
+    });
+}
+
 /// A lone member of that release added the user `ann`, put `greeting` (revision 2), deleted the user, put it again, and stopped.
 #[tokio::test]
 async fn backups_from_before_there_were_tails_are_restored() {
