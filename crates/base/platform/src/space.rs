@@ -2,10 +2,14 @@
 //!
 //! The length of a file does not predict the space that it occupies: the file system may compress it. So the free space is
 //! measured while the file grows. Only where nothing is compressed does a known length stop the file before it begins.
+//!
+//! Free space is always that of the file's directory. XFS and ext4 report a project quota only for directories.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Seek, SeekFrom, Write};
-use std::path::Path;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::StatVfs;
@@ -21,9 +25,9 @@ pub fn spare_root_blocks() {
     SPARES_ROOT_BLOCKS.store(true, Ordering::Relaxed);
 }
 
-/// The free bytes on the disk of `path`; `None` if the file system does not report them.
-pub fn free_bytes(path: &Path) -> Option<u64> {
-    available(rustix::fs::statvfs(path))
+/// The free bytes in `directory`; `None` if the file system does not report them.
+pub fn free_bytes(directory: &Path) -> Option<u64> {
+    available(rustix::fs::statvfs(directory))
 }
 
 /// False if the files in this directory certainly occupy their length.
@@ -46,10 +50,19 @@ fn available(disk: rustix::io::Result<StatVfs>) -> Option<u64> {
     disk.ok().filter(|disk| disk.f_blocks > 0).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
+/// The directory of an open file, also of a removed one. `None` for a directory, and without `/proc`.
+fn directory_of(file: &File) -> Option<PathBuf> {
+    let device = file.metadata().ok().filter(Metadata::is_file)?.dev();
+    let mut path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
+    // The path of a file in another mount namespace may lead to another disk.
+    (path.pop() && path.metadata().ok()?.dev() == device).then_some(path)
+}
+
 /// The bytes by which `file` may grow. Only on ext4 do root's blocks count: Btrfs reports unusable ones in the same way.
 pub(crate) fn room(file: &File) -> Option<u64> {
     let is_ext4 = || rustix::fs::fstatfs(file).is_ok_and(|disk| disk.f_type == 0xEF53);
-    available(rustix::fs::fstatvfs(file).map(|mut disk| {
+    let disk = directory_of(file).map_or_else(|| rustix::fs::fstatvfs(file), rustix::fs::statvfs);
+    available(disk.map(|mut disk| {
         if !SPARES_ROOT_BLOCKS.load(Ordering::Relaxed) && rustix::process::geteuid().is_root() && is_ext4() {
             disk.f_bavail = disk.f_bfree;
         }
@@ -133,5 +146,22 @@ impl Write for SpaceGuard {
 impl Seek for SpaceGuard {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.file.seek(to)
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_space_of_a_file_is_measured_at_its_directory() -> io::Result<()> {
+        let temporary = tempfile::tempdir()?;
+        let (directory, path) = (temporary.path().canonicalize()?, temporary.path().join("file"));
+        let file = File::create(&path)?;
+        assert_eq!(directory_of(&file).as_ref(), Some(&directory));
+        std::fs::remove_file(path)?;
+        assert_eq!(directory_of(&file).as_ref(), Some(&directory));
+        assert_eq!(directory_of(&File::open(directory)?), None);
+        Ok(())
     }
 }

@@ -75,7 +75,8 @@ impl StoreFile<'_> {
     /// use. A failure to read the old file, or one after the rename, closes the store.
     pub fn defragment(&self) -> Result<(), Error> {
         // Clients go on writing beside the copy.
-        let free = self.0.shared.path.as_deref().and_then(platform::free_bytes).unwrap_or(0);
+        let free =
+            self.0.shared.path.as_deref().map(open::parent_of).and_then(platform::free_bytes).unwrap_or(0);
         self.rewrite(Some((free / 5).clamp(SpaceGuard::RESERVE, 8 * SpaceGuard::RESERVE)), None)
     }
 
