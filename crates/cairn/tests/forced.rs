@@ -40,11 +40,14 @@ fn assert_forces_at_once(machine: &Machine, line: &str) {
 #[test]
 fn a_forgotten_flag_keeps_the_members_and_their_writes() {
     let ([a, b, _c], mut running) = grown("");
-    for value in ["first", "second"] {
+    let other = Machine::new("other");
+    let second_port = other.member.advertised();
+    let more_ports = format!("{FORCED} --listen-peer-urls={},{second_port}", a.member.advertised());
+    for (value, line) in [("first", FORCED), ("second", &more_ports), ("third", FORCED)] {
         assert!(is_reported(&a));
         running.remove(0);
         b.put(value);
-        running.insert(0, a.start(FORCED));
+        running.insert(0, a.start(line));
         assert_eq!((a.value(), voters(&a)), (value.to_owned(), 3));
         assert!(running[0].log().concat().contains("delete m0.etcd/member/forced"));
     }

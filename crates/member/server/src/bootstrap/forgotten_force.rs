@@ -96,7 +96,8 @@ fn is_copy(config: &Config, forced: &Addresses, own: &[String]) -> bool {
     // With --join, a machine that boots before its network cannot detect its address.
     let is_unknown = !config.duties.join.is_empty() && urls == duties::DutySettings::default().peer_urls;
     if urls == forced.urls || is_unknown {
-        ports != forced.ports
+        // A member may begin to listen at a further address.
+        !ports.is_empty() && !ports.iter().any(|port| forced.ports.contains(port))
     } else {
         !urls.iter().any(|url| own.contains(url))
     }
