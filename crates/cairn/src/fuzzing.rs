@@ -47,6 +47,7 @@ pub fn start(input: &[u8]) {
             let _ = config.initial_members(&config.initial_cluster);
         }
         Verdict::Help | Verdict::Version => {}
+        Verdict::Refuse(invalid) => assert!(!invalid.message.is_empty(), "a refusal without a word"),
         Verdict::Stop { stderr, code } => {
             let silent = stderr.is_empty() && loaded.notes.is_empty();
             assert!(!silent, "exit {code} without a word");

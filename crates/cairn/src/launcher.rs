@@ -10,7 +10,7 @@ use settings::note::{Level, Note};
 
 use crate::bootstrap::{self, Bootstrap, Found};
 use crate::listeners::Ports;
-use crate::offline::{check_no_restore, newest};
+use crate::offline::newest;
 use crate::{logging, repair, systemd};
 
 /// The shortest and the longest pause before a start begins again.
@@ -52,9 +52,6 @@ impl<'a> Launcher<'a> {
 
 impl server::Launcher for Launcher<'_> {
     fn search(&mut self, member: &mut server::Config) -> Result<Answer, StartError> {
-        if !member.restore_if_empty {
-            check_no_restore(&member.data_dir).map_err(StartError::Cluster)?;
-        }
         let ports = self.take_ports();
         let found =
             bootstrap::find(self.config, &member.duties.name, &ports.listeners.peer, member.peer_tls.clone());
@@ -88,7 +85,6 @@ impl server::Launcher for Launcher<'_> {
             match newest::restore(member.clone()).await {
                 Ok(true) => {}
                 Ok(false) => {
-                    check_no_restore(&member.data_dir)?;
                     tracing::info!("there are no backups to restore");
                     return Ok(Some(Answer::NoBackups));
                 }
@@ -98,7 +94,7 @@ impl server::Launcher for Launcher<'_> {
                     self.pause().await;
                 }
             }
-            Ok(None)
+            Ok::<_, String>(None)
         };
         bootstrap::wait(attempt).flatten().map_err(StartError::Cluster)
     }

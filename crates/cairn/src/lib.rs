@@ -45,10 +45,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use settings::config::load::{Loaded, System, Verdict, load};
+use settings::config::load::{Loaded, System, Verdict, WRONG_SETTING, load, refusal_notes};
 use settings::config::{self, Config};
 use settings::line::Line;
-use settings::note::{Level, Note};
+use settings::note::Note;
 
 use tool::invocation::{Action, Invocation};
 
@@ -88,10 +88,10 @@ fn start(line: &Line) -> ExitCode {
     }));
     let system = System {
         read: &repair::read_settings,
-        exists: &|path| path.exists(),
         default_host: &default_host,
         is_own_host: &|host| UdpSocket::bind((host, 0)).is_ok(),
         commit: help::COMMIT,
+        ..System::FILES
     };
     let Loaded { notes, verdict } = load(line, &env, &system);
     match verdict {
@@ -101,16 +101,19 @@ fn start(line: &Line) -> ExitCode {
                 run(*config)
             }
             Err(message) => {
-                let refusal = Note::new(Level::Warn, "failed to verify flags").text("error", &message);
-                log_refusal(&notes, Some(&refusal));
+                log_refusal(&[notes, refusal_notes(&message)].concat());
                 ExitCode::FAILURE
             }
         },
         Verdict::Help => output::print(&help::full(line.program)),
         Verdict::Version => output::print(&help::version()),
+        Verdict::Refuse(invalid) => {
+            tool::explain_refusal(line, || log_refusal(&[notes, refusal_notes(&invalid.message)].concat()));
+            ExitCode::from(WRONG_SETTING)
+        }
         Verdict::Stop { stderr, code } => {
             tool::explain_refusal(line, || {
-                log_refusal(&notes, None);
+                log_refusal(&notes);
                 let _ = io::stderr().write_all(stderr.as_bytes());
             });
             ExitCode::from(code)
@@ -119,12 +122,12 @@ fn start(line: &Line) -> ExitCode {
 }
 
 /// Logs why the process exits. As in etcd this goes to stderr, since other outputs may be invalid.
-fn log_refusal(notes: &[Note], last: Option<&Note>) {
-    if notes.is_empty() && last.is_none() {
+fn log_refusal(notes: &[Note]) {
+    if notes.is_empty() {
         return;
     }
     match logging::start(&logging::Options::default()) {
-        Ok(()) => notes.iter().chain(last).for_each(logging::note),
+        Ok(()) => notes.iter().for_each(logging::note),
         Err(error) => eprintln!("{error}"),
     }
 }

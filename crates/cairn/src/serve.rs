@@ -85,8 +85,6 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     // The ports come first: a port in use is the most common mistake, and is found without touching the data directory.
     let ports = Ports::open(config)?;
     let mut member = member_config(config, &ports)?;
-    crate::offline::finish_restore(&member.dir())
-        .map_err(|error| format!("cannot finish a restore: {error}"))?;
     let mut launcher = Launcher::new(config, ports);
     let role =
         server::prepare(&mut member, &mut launcher).map_err(|error| NotStarted::after(&member, &error))?;

@@ -12,6 +12,8 @@ use testkit::{Launch, Member, Process, Signal, etcd_binaries, output, wait_until
 
 pub(crate) const CAIRN: &str = env!("CARGO_BIN_EXE_cairn");
 
+const MARK: &str = "a.etcd/member/named-by-settings";
+
 /// A working directory, which has the home directory, and the addresses of a member.
 pub(crate) struct Machine {
     dir: TempDir,
@@ -66,6 +68,12 @@ impl Machine {
         self.put(value);
     }
 
+    /// The same in the default directory, as an earlier release would.
+    fn create_unmarked(&self, value: &str) {
+        self.create("$0 $@", value);
+        fs::remove_file(self.path(MARK)).unwrap();
+    }
+
     /// The value that a start serves, and whether `status` reports its directory.
     fn serves(&self, line: &str) -> (String, bool) {
         let _running = self.start(line);
@@ -85,11 +93,56 @@ fn a_member_of_a_misread_line_keeps_its_files_until_they_are_moved() {
         ("$0 --wal-dir=$PWD/cairn/ $@", "a.etcd/member/wal", "cairn"),
     ] {
         let machine = Machine::new("a");
-        machine.create("$0 $@", "kept");
+        machine.create_unmarked("kept");
         assert_eq!(machine.serves(line), ("kept".into(), true), "{line}");
         fs::rename(machine.path(from), machine.path(to)).unwrap();
         assert_eq!(machine.serves(line), ("kept".into(), false), "{line}");
     }
+}
+
+#[test]
+fn a_member_that_its_settings_have_named_is_taken_for_no_other() {
+    let machine = Machine::new("a");
+    machine.create("$0 $@", "trial");
+    for line in ["$0 --data-dir=./etcd $@", "$0 $@ --data-dir=~/data"] {
+        assert_eq!(machine.serves(line), (String::new(), false), "{line}");
+        if machine.path("a.etcd").exists() {
+            assert_eq!(machine.serves("$0 $@"), ("trial".into(), false));
+            fs::create_dir(machine.path("~")).unwrap();
+            fs::rename(machine.path("a.etcd"), machine.path("~/data")).unwrap();
+        }
+    }
+    // This release itself removes the quotes, until a file has that name.
+    fs::rename(machine.path("~/data"), machine.path("quoted")).unwrap();
+    fs::create_dir(machine.path("'quoted'")).unwrap();
+    assert_eq!(machine.serves(r"$0 $@ --data-dir=\'quoted\'"), ("trial".into(), true));
+}
+
+#[test]
+fn only_a_first_start_in_the_named_directory_marks_it() {
+    let (machine, misread) = (Machine::new("a"), "$0 --data-dir=./etcd $@");
+    let is_found = || machine.serves(misread) == ("kept".into(), true) && !machine.path(MARK).exists();
+    machine.create_unmarked("kept");
+    let running = machine.start("$0 $@");
+    machine.cairn("snapshot save saved.db");
+    drop(running);
+    assert!(is_found(), "after a start with other flags");
+    let restore = || {
+        fs::remove_dir_all(machine.path("a.etcd")).unwrap();
+        let peer = machine.member.advertised();
+        machine.cairn(&format!(
+            "snapshot restore saved.db --name=a --initial-cluster=a={peer} --initial-advertise-peer-urls={peer}"
+        ));
+    };
+    restore();
+    assert!(is_found() && is_found(), "after a restore");
+    restore();
+    drop(machine.start("$0 $@"));
+    assert!(machine.path(MARK).exists(), "after a restore and a start with its own flags");
+    machine.cairn("migrate export --in-place --data-dir a.etcd");
+    assert!(machine.path("a.etcd/member/snap/db").exists() && !machine.path(MARK).exists());
+    drop(machine.start("$0 $@"));
+    assert!(machine.path(MARK).exists(), "after a takeover");
 }
 
 #[test]
@@ -100,7 +153,7 @@ fn only_such_a_member_keeps_a_line_that_is_invalid_or_an_ignored_password() {
     for line in invalid {
         machine.spawn(CAIRN, line).refusal().unwrap();
     }
-    machine.create("$0 $@", "kept");
+    machine.create_unmarked("kept");
     assert!(machine.start(invalid[1]).log().concat().contains("Remove that argument"));
     for line in
         invalid.into_iter().chain(["CAIRN_IMAGE=1 ETCD_ROOT_PASSWORD=word $0 --data-dir=$PWD/etcd $@"])
@@ -115,7 +168,7 @@ fn two_members_are_refused_but_not_a_link_or_the_remains_of_a_failed_start() {
     machine.spawn(CAIRN, "$0 $@ --initial-cluster-state=existing").refusal().unwrap();
     assert!(machine.path("a.etcd/member/cairn.redb").exists());
     machine.create(line, "named");
-    machine.create("$0 $@", "other");
+    machine.create_unmarked("other");
     let (_, log) = machine.spawn(CAIRN, line).refusal().unwrap();
     assert!(
         log.contains("/etcd/member or /") && log.contains("/a.etcd/member, and both have a member"),
@@ -144,7 +197,7 @@ fn a_member_is_found_under_each_meaning_of_its_path() {
         fs::create_dir_all(machine.path(dir)).unwrap();
     }
     symlink("releases/1", machine.path("current")).unwrap();
-    machine.create("$0 $@", "kept");
+    machine.create_unmarked("kept");
     for (flag, place, is_reported) in [
         ("--data-dir=~/data", "home/data", false),
         ("--data-dir=~/data", "~/data", true),

@@ -2,9 +2,10 @@
 
 use backup::{Store, described, time_text, unix_time};
 use ctl::Failure;
+use datadir::Data;
 use server::{Compression, Config, EmptyMachine};
 
-use super::{Error, Restore, Staging};
+use super::{Error, Restore, RestoreScratch};
 
 /// Restores the newest state as a cluster of this one member. False if there are no backups.
 ///
@@ -21,7 +22,6 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     let (store, machine) = (Store { report, ..backups.store() }, EmptyMachine::new(member));
     let Some(chosen) = store.unattended(&machine).await? else { return Ok(false) };
     let choice = &chosen.choice;
-    let scratch = Staging::scratch(&member.data_dir)?;
     let mut options = Restore {
         name: member.duties.name.clone(),
         members: [(member.duties.name.clone(), member.duties.peer_urls.clone())].into(),
@@ -32,6 +32,7 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
         compresses: member.compression == Compression::Zstd,
         ..Restore::default()
     };
+    let scratch = RestoreScratch::new(&options)?;
     set_aside_unused(member)?;
     super::check_free(&options)?;
     report(&format!("reading the backups of cluster {:x}", choice.archive.cluster));
@@ -58,11 +59,11 @@ fn set_aside_unused(member: &Config) -> Result<(), Error> {
         return Ok(());
     }
     let _lock = dir.lock()?;
-    if dir.has_wal() {
+    if !matches!(dir.contents()?.data, Data::None | Data::Unused) {
         // An operator has restored a member meanwhile.
         return Err(Error::DataDir(member.data_dir.clone()));
     }
-    let kept = dir.root().join(format!("member-damaged-{}", time_text(unix_time()).replace(':', "")));
+    let kept = dir.set_aside(time_text(unix_time()).replace(':', ""))?;
     tracing::info!(path = %kept.display(), "setting aside the files of an unfinished first start");
-    std::fs::rename(dir.member(), kept).map_err(Error::io("rename", dir.member()))
+    Ok(())
 }

@@ -5,10 +5,10 @@
 //! 3. Opens the store as a start would, so that nothing is restored that cannot be served. The index of a replay is reused.
 //! 4. Writes the log. It says that the store has everything up to the entries of the founding members. A member that
 //!    is added later is sent the state.
-//! 5. Syncs everything, and renames it.
+//! 5. Commits it: see [`datadir::Restoring`].
 //!
-//! An error before the last step leaves nothing. A crash leaves a directory whose name ends in `.restoring`, which
-//! the next restore removes. Until then, no new member starts at the destination.
+//! An error before the last step leaves nothing. A signal empties the working directories, and leaves them as a record, so that
+//! no new member starts at the destination.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,15 +18,15 @@ use std::sync::Arc;
 use api::etcdserverpb::Metadata;
 use backend::{Backend, Storage};
 use backup::{Archive, Moment, Origin, Parent, Rebuilt, RestorePoint, Wanted};
-use datadir::DataDir;
+use ctl::cleanup::{Unfinished, uninterrupted};
+use datadir::{DataDir, FileSystem as _, Local, Workspace};
 use migrate::{Phase, Progress, ProgressReader};
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta, Term};
 use wal::{RealDisk, Wal};
 
 use super::error::Error;
-use super::staging::{Staging, is_free, make_dir, own_as, resolve, sync_dir};
-use super::{checksum, kind};
+use super::{checksum, kind, temporary};
 
 /// What to restore. The names and URLs of the members are already checked.
 #[derive(Clone, Debug, Default)]
@@ -67,7 +67,7 @@ impl Restore {
         &mut self,
         archive: &Archive,
         wanted: Wanted,
-        scratch: &Staging,
+        scratch: &RestoreScratch,
         progress: backup::Progress<'_>,
     ) -> Result<RestorePoint, backup::Error> {
         self.snapshot = scratch.path().join("cairn.redb");
@@ -76,6 +76,10 @@ impl Restore {
                 .await?;
         self.rebuilt = Some(rebuilt);
         Ok(found)
+    }
+
+    fn place(&self) -> DataDir {
+        DataDir::new(&self.data_dir, self.wal_dir.as_deref())
     }
 
     fn store(&self) -> backend::Options {
@@ -88,6 +92,23 @@ impl Restore {
         self.bump = Some(bump).filter(|bump| *bump > 0);
         self.parent = Some(Parent { timeline: found.timeline, index, revision });
         self.after_term = Some(found.highest_term);
+    }
+}
+
+/// A directory for scratch files on the file system of the new member.
+pub(crate) struct RestoreScratch {
+    dir: Workspace,
+    _emptied_on_signals: Unfinished,
+}
+
+impl RestoreScratch {
+    pub(crate) fn new(options: &Restore) -> Result<RestoreScratch, Error> {
+        let dir = options.place().restore_scratch()?;
+        Ok(RestoreScratch { _emptied_on_signals: Unfinished::contents(dir.path().to_owned()), dir })
+    }
+
+    fn path(&self) -> &Path {
+        self.dir.path()
     }
 }
 
@@ -123,7 +144,7 @@ pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Er
     let ids: Vec<u64> = founders.keys().copied().collect();
     let (member_id, cluster_id) = (own.id, server::cluster_id(&ids));
     let founders: Vec<apply::Member> = founders.into_values().collect();
-    let log_place = free_dirs(options)?;
+    check_free(options)?;
     let file = File::open(&options.snapshot).map_err(Error::io("open", &options.snapshot))?;
     if options.rebuilt.is_none() {
         if kind::is_cairn_database(&file) {
@@ -133,54 +154,25 @@ pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Er
         migrate::check_complete(&options.snapshot, options.etcd_wal_dir.as_deref())?;
     }
 
-    let is_there = options.data_dir.exists();
-    let data = Staging::building(&options.data_dir)?;
-    let (new, place) = (DataDir::new(data.path(), None), DataDir::new(&options.data_dir, None));
-    new.create()?;
-    let (_log, log_dir) = match &log_place {
-        LogPlace::Inside(relative) => (None, data.path().join(relative)),
-        LogPlace::Apart(dir) => {
-            let log = Staging::building(dir)?;
-            let log_dir = log.path().join("wal");
-            (Some(log), log_dir)
-        }
-    };
-    log_dir.parent().map_or(Ok(()), make_dir)?;
+    let staged = options.place().stage_restore()?;
+    let workspaces = staged.workspaces().iter();
+    let _emptied_on_signals =
+        Vec::from_iter(workspaces.map(|dir| Unfinished::contents(dir.path().to_owned())));
+    let new = staged.dir();
 
-    let mut write = || write_store(options, &file, &new, &founders, progress);
-    let written = match options.skip_hash_check || options.rebuilt.is_some() {
-        true => write(),
-        false => checksum::check_during(&options.snapshot, &file, write),
-    };
-    let (meta, origin) = match written {
-        Ok(written) => written,
-        Err(error) => {
-            data.abandon();
-            return Err(error);
-        }
+    let mut write = || write_store(options, &file, new, &founders, progress);
+    let (meta, origin) = match options.skip_hash_check || options.rebuilt.is_some() {
+        true => write()?,
+        false => checksum::check_during(&options.snapshot, &file, write)?,
     };
     let revision = origin.revision;
-    Origin { unconfirmed: ids.into_iter().filter(|id| *id != member_id).collect(), ..origin }.write(&new)?;
+    Origin { unconfirmed: ids.into_iter().filter(|id| *id != member_id).collect(), ..origin }.write(new)?;
     let mut metadata = Metadata { node_id: Some(member_id), cluster_id: Some(cluster_id) }.encode_to_vec();
-    server::bind_log(&mut metadata, &new).map_err(Error::io("write", new.member()))?;
+    server::bind_log(&mut metadata, new).map_err(Error::io("write", new.member()))?;
     // Only the current term is raised. The restored entries keep that of etcdutl, so that members restored by either agree.
     let term = options.after_term.map_or(meta.term, |highest| Term(highest.saturating_add(TERM_GAP)));
-    write_log(&log_dir, &metadata, &meta, term)?;
-    if is_there {
-        own_as(&options.data_dir, new.member())?;
-    }
-    let above_log = log_dir.ancestors().skip(1).take_while(|dir| dir.starts_with(data.path()));
-    for dir in [log_dir.as_path(), new.member()].into_iter().chain(above_log).chain([data.path()]) {
-        sync_dir(dir)?;
-    }
-    let moved = match log_place {
-        LogPlace::Apart(dir) => Some((log_dir, dir.to_owned())),
-        LogPlace::Inside(relative) => {
-            let top = relative.iter().next().filter(|top| is_there && *top != "member");
-            top.map(|top| (data.path().join(top), options.data_dir.join(top)))
-        }
-    };
-    data.publish(&place, moved)?;
+    write_log(new.wal(), &metadata, &meta, term)?;
+    uninterrupted(|| staged.commit())?;
     Ok(Restored { member_id, cluster_id, revision, rescued_revision: None })
 }
 
@@ -213,34 +205,20 @@ fn write_store(
 
 /// Restores a `cairn.redb`. It needs no SHA-256, since its pages have checksums.
 fn restore_database(options: &Restore, progress: Progress<'_>) -> Result<Restored, Error> {
-    let scratch = Staging::scratch(&options.data_dir)?;
+    let scratch = RestoreScratch::new(options)?;
     let rescued = migrate::rescue(&options.snapshot, options.etcd_wal_dir.as_deref(), scratch.path())?;
     let options =
         Restore { snapshot: rescued.snapshot, etcd_wal_dir: None, skip_hash_check: true, ..options.clone() };
     Ok(Restored { rescued_revision: Some(rescued.revision), ..restore(&options, progress)? })
 }
 
-/// Where the log of the new member will be.
-enum LogPlace<'a> {
-    /// At this relative path in the data directory. It is built together with the store.
-    Inside(PathBuf),
-    /// In a directory that may be on another file system.
-    Apart(&'a Path),
-}
-
 /// Checks that nothing is where the member will be.
 pub(crate) fn check_free(options: &Restore) -> Result<(), Error> {
-    free_dirs(options).map(drop)
-}
-
-fn free_dirs(options: &Restore) -> Result<LogPlace<'_>, Error> {
     let (data, log) = (resolve(&options.data_dir)?, options.wal_dir.as_deref().map(resolve).transpose()?);
     if !options.allows_other_files && !is_free(&options.data_dir, log.as_deref()) {
         return Err(Error::DataDir(options.data_dir.clone()));
     }
-    let Some((dir, log)) = options.wal_dir.as_deref().zip(log) else {
-        return Ok(LogPlace::Inside("member/wal".into()));
-    };
+    let Some((dir, log)) = options.wal_dir.as_deref().zip(log) else { return Ok(()) };
     if !is_free(dir, None) {
         return Err(Error::WalDir(dir.to_owned()));
     }
@@ -248,10 +226,31 @@ fn free_dirs(options: &Restore) -> Result<LogPlace<'_>, Error> {
         let why = std::io::Error::other("--wal-dir must not contain the member's other files");
         return Err(Error::Io("mkdir", dir.to_owned(), why));
     }
-    // What exists within the data directory may be another disk.
-    let is_new = |relative: &&Path| relative.iter().next().is_some_and(|top| !data.join(top).exists());
-    let inside = log.strip_prefix(&data).ok().filter(is_new);
-    Ok(inside.map_or(LogPlace::Apart(dir), |relative| LogPlace::Inside(relative.to_owned())))
+    Ok(())
+}
+
+/// True if `dir` does not exist, or has only what Cairn leaves beside `member`, and the way to a separate `wal`, which is a
+/// resolved path.
+fn is_free(dir: &Path, wal: Option<&Path>) -> bool {
+    match dir.read_dir() {
+        Ok(mut entries) => entries.all(|entry| {
+            entry.is_ok_and(|entry| {
+                let name = entry.file_name();
+                let name = name.to_string_lossy();
+                let leads_to = |wal: &Path| resolve(&entry.path()).is_ok_and(|path| wal.starts_with(path));
+                // A new ext4 volume is not empty.
+                name == "lost+found"
+                    || name.starts_with(temporary::PREFIX)
+                    || DataDir::is_leftover(&name)
+                    || (name != "member" && wal.is_some_and(leads_to))
+            })
+        }),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound && !dir.is_symlink(),
+    }
+}
+
+fn resolve(path: &Path) -> Result<PathBuf, Error> {
+    Local::SYNCED.resolve(path).map_err(Error::io("stat", path))
 }
 
 /// Writes a log that begins behind the state of the store.

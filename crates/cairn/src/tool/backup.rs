@@ -25,7 +25,7 @@ use super::commands::{COMPRESSION, NEW_MEMBER};
 use super::confirm::{DRY_RUN, YES, confirm};
 use super::progress::Line;
 use super::restore;
-use crate::offline::{self, Staging, temporary};
+use crate::offline::{self, RestoreScratch, temporary};
 
 /// Where the backups are.
 pub(super) static STORE: [Flag; 6] = [URL, KEY_FILE, CLUSTER, TIMELINE, RELEASED_URL, RELEASED_TIMELINE];
@@ -175,7 +175,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
         });
     }
     ctl::cleanup::on_signals()?;
-    let scratch = Staging::scratch(&options.data_dir)?;
+    let scratch = RestoreScratch::new(&options)?;
     let (source, found) = block_on(async || {
         let choice = store.choose(wanted).await?;
         let found = options.rebuild(&choice.archive, wanted, &scratch, &mut progress()).await?;

@@ -44,8 +44,9 @@ fn member_dirs(call: &Call) -> Result<DataDir, Failure> {
     let dirs = member_files(call, call.flags.text("wal-dir"))?;
     // Debian's package and the images keep the data directory one level below the well-known one.
     let mut below = dirs.root().read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    if !dirs.member().exists()
-        && let Some(meant) = below.find(|dir| dir.join("member").is_dir())
+    let has_member = |dir: &DataDir| dir.contents().is_ok_and(|found| found.has_member());
+    if !has_member(&dirs)
+        && let Some(meant) = below.find(|dir| has_member(&DataDir::new(dir, None)))
     {
         let (given, meant) = (dirs.root().display(), meant.display());
         return Err(format!("{given} is not a data directory; did you mean --data-dir {meant}?").into());

@@ -37,6 +37,7 @@ use self::discovery::Discovery;
 use self::join::Join;
 use self::load::System;
 use crate::flags::{self, Given, Kind};
+use crate::invalid::Invalid;
 use crate::logging;
 use crate::note::{Level, Note};
 use security::Security;
@@ -158,12 +159,12 @@ impl Config {
         source: Source,
         system: &System,
         notes: &mut Vec<Note>,
-    ) -> Result<(Config, Note), String> {
+    ) -> Result<(Config, Note), Invalid> {
         let log = logging::Options::new(given)?;
         checks::no_keys(given)?;
         let join = Join::new(given, source)?;
         let discovery = Discovery::new(given, source)?;
-        gates::check(&given.text("feature-gates"))?;
+        gates::check(&given.text("feature-gates")).map_err(Invalid::of("feature-gates"))?;
         checks::urls(given)?;
         checks::timing(given)?;
         checks::advertised(given, source, &join)?;

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use crate::config::gates;
 use crate::config::url::{self, Url};
+use crate::invalid::Invalid;
 
 pub use table::{FILE_ONLY, FLAGS, IGNORED};
 
@@ -260,17 +261,9 @@ impl Given {
         self.lines.insert(flag.name, line);
     }
 
-    /// The line of the configuration file to which an error message refers: it names a flag or quotes its value.
-    pub fn line_of(&self, message: &str) -> Option<u64> {
-        let is_named = |name: &str| message.contains(&format!("--{name}"));
-        let is_quoted = |name: &str| match self.values.get(name) {
-            Some(Value::Text(text)) => !text.is_empty() && message.contains(&format!("{text:?}")),
-            _ => false,
-        };
-        let names = || self.lines.iter();
-        // The name of a flag may be the beginning of another one.
-        let named = names().filter(|(name, _)| is_named(name)).max_by_key(|(name, _)| name.len());
-        named.or_else(|| names().find(|(name, _)| is_quoted(name))).map(|(_, line)| *line)
+    /// The line of the configuration file where a flag was given.
+    pub fn line(&self, name: &str) -> Option<u64> {
+        self.lines.get(name).copied()
     }
 
     /// True if the flag was given, even with its default.
@@ -346,10 +339,10 @@ impl Given {
     ///
     /// # Errors
     /// The duration is negative, which etcd accepts with odd results.
-    pub fn duration(&self, name: &str) -> Result<Duration, String> {
+    pub fn duration(&self, name: &'static str) -> Result<Duration, Invalid> {
         let Value::Nanos(nanos) = self.get(name) else { panic!("--{name} holds no duration") };
         let negative = || format!("--{name} must be >=0 (set to {})", go::duration::show(nanos));
-        u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| negative())
+        u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| Invalid::new([name], negative()))
     }
 
     /// The value of a flag for URLs.

@@ -3,6 +3,7 @@
 mod rules;
 
 use crate::flags::Given;
+use crate::invalid::Invalid;
 use crate::note::Level;
 pub use rules::Rules;
 
@@ -48,29 +49,38 @@ impl Options {
     ///
     /// # Errors
     /// etcd's message for an unsupported setting.
-    pub fn new(given: &Given) -> Result<Options, String> {
+    pub fn new(given: &Given) -> Result<Options, Invalid> {
         match given.text("logger").as_str() {
             "zap" => {}
-            "capnslog" => return Err("--logger=capnslog is removed in v3.5".to_owned()),
-            other => return Err(format!("unknown logger option {other:?}")),
+            "capnslog" => return Err(Invalid::new(["logger"], "--logger=capnslog is removed in v3.5")),
+            other => return Err(Invalid::new(["logger"], format!("unknown logger option {other:?}"))),
         }
         let mut outputs = given.words("log-outputs");
         if outputs.len() > 1 && outputs.iter().any(|output| output == "default") {
-            return Err("multi logoutput for \"default\" is not supported yet".to_owned());
+            return Err(Invalid::new(
+                ["log-outputs"],
+                "multi logoutput for \"default\" is not supported yet",
+            ));
         }
         if outputs.is_empty() {
             outputs = vec!["default".to_owned()];
         }
-        let rotation = match given.bool("enable-log-rotation") {
-            true => Some(Rules::new(&outputs, &given.text("log-rotation-config-json"))?),
-            false => None,
-        };
+        let rotation =
+            match given.bool("enable-log-rotation") {
+                true => Some(Rules::new(&outputs, &given.text("log-rotation-config-json")).map_err(
+                    |message| Invalid::new(["log-rotation-config-json", "enable-log-rotation"], message),
+                )?),
+                false => None,
+            };
         if outputs.len() > 1 && outputs.iter().any(|output| output == JOURNAL) {
             // etcd prints the list as Go does.
             let outputs = outputs.iter().map(|output| format!("{output:?}")).collect::<Vec<_>>().join(" ");
-            return Err(format!(
-                "running with systemd/journal but other '--log-outputs' values ([{outputs}]) are configured with \
+            return Err(Invalid::new(
+                ["log-outputs"],
+                format!(
+                    "running with systemd/journal but other '--log-outputs' values ([{outputs}]) are configured with \
                  'default'; override 'default' value with something else"
+                ),
             ));
         }
         if outputs == ["default"] {
@@ -80,12 +90,17 @@ impl Options {
         if outputs.iter().any(|output| output == "/dev/null") {
             outputs = vec!["/dev/null".to_owned()];
         }
-        let level = Level::parse(&given.text("log-level"))?;
+        let level = Level::parse(&given.text("log-level")).map_err(Invalid::of("log-level"))?;
         let format = match given.text("log-format").as_str() {
             "json" | "" if !given.has("log-format") => None,
             "json" | "" => Some(Format::Json),
             "console" => Some(Format::Console),
-            other => return Err(format!("unknown log format: {other}, supported values json, console")),
+            other => {
+                return Err(Invalid::new(
+                    ["log-format"],
+                    format!("unknown log format: {other}, supported values json, console"),
+                ));
+            }
         };
         Ok(Options { level, format, outputs, rotation })
     }

@@ -63,13 +63,24 @@ pub struct Note {
     pub fields: Vec<(&'static str, Value)>,
     /// The source location.
     pub at: &'static Location<'static>,
+    /// Set if the message is about a variable or key that is ignored.
+    pub ignored: Option<Ignored>,
+}
+
+/// A variable, or a key of the configuration file, that has no effect.
+#[derive(Clone, Debug)]
+pub struct Ignored {
+    /// Its name.
+    pub setting: String,
+    /// Why; none if the name is unknown.
+    pub reason: Option<&'static str>,
 }
 
 impl Note {
     /// A message without fields.
     #[track_caller]
     pub fn new(level: Level, message: &str) -> Note {
-        Note { level, message: message.to_owned(), fields: Vec::new(), at: Location::caller() }
+        Note { level, message: message.to_owned(), fields: Vec::new(), at: Location::caller(), ignored: None }
     }
 
     /// Adds a field.

@@ -43,6 +43,10 @@ pub trait FileSystem: Disk {
     /// Gives `dir` and everything in it the owner of `model`, since root may work on the member of a service that runs as
     /// another user.
     fn own_as(&self, model: &Path, dir: &Path) -> io::Result<()>;
+    /// False if `path` is known to belong to another user than root.
+    fn belongs_to_root(&self, _path: &Path) -> bool {
+        true
+    }
     /// True if both directories exist, on different mounts.
     fn are_mounted_apart(&self, _one: &Path, _other: &Path) -> bool {
         false
@@ -112,6 +116,10 @@ impl FileSystem for Local {
         // Device numbers do not show a bind mount. Linux compares the mounts of a rename before it looks for the file.
         let renamed = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));
         renamed.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
+    }
+
+    fn belongs_to_root(&self, path: &Path) -> bool {
+        !path.metadata().is_ok_and(|found| found.uid() != 0)
     }
 
     fn remove_all(&self, dir: &Path) -> io::Result<()> {

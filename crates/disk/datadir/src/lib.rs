@@ -12,15 +12,17 @@
 //! ```
 //!
 //! Runbooks for etcd move `member` away and expect an empty directory. So nothing is stored beside `member`, except by a
-//! [`Replacement`] of it.
+//! [`Replacement`] of it or a restore. [`Listing::contents`] decides what a directory holds.
 //!
 //! One checksummed superblock would be simpler than separate files, but earlier releases must be able to open the directory
 //! after a rollback. So the names and encodings are theirs.
 //!
 //! All I/O goes through a [`FileSystem`], so the simulator can cut the power at every step.
 
+mod contents;
 mod file_system;
 mod replacement;
+mod restore;
 mod state_file;
 #[cfg(test)]
 mod tests;
@@ -31,9 +33,15 @@ use std::sync::Arc;
 
 use wal::{Disk, Guard};
 
+pub use contents::{Contents, Data, Listing, Presence};
 pub use file_system::{FileSystem, Kind, Local};
 pub use replacement::{Kept, Replacement, Staged};
+pub use restore::{Restoring, Workspace};
 pub use state_file::StateFile;
+
+/// The name of Cairn's database in `member`, and of etcd's in `member/snap`.
+const DATABASE: &str = "cairn.redb";
+const ETCD_DATABASE: &str = "db";
 
 /// The reason why an operation on a data directory failed.
 #[derive(Debug, thiserror::Error)]
@@ -123,7 +131,7 @@ impl DataDir {
 
     /// Cairn's database.
     pub fn database(&self) -> PathBuf {
-        self.member.join("cairn.redb")
+        self.member.join(DATABASE)
     }
 
     /// The directory of snapshots that are sent or received.
@@ -133,7 +141,7 @@ impl DataDir {
 
     /// etcd's database.
     pub fn etcd_database(&self) -> PathBuf {
-        self.snapshots().join("db")
+        self.snapshots().join(ETCD_DATABASE)
     }
 
     /// The directory in which a backup is restored for a test.
@@ -154,21 +162,6 @@ impl DataDir {
     /// True if etcd's database exists. An empty file is none: it is a marker for tools such as k0s.
     pub fn has_etcd_database(&self) -> bool {
         self.size(&self.etcd_database()).is_ok_and(|size| size > Some(0))
-    }
-
-    /// True if there is a member of etcd, and none of Cairn.
-    pub fn is_etcd(&self) -> bool {
-        self.has_etcd_database() && !self.has_database()
-    }
-
-    /// True if a member or a replica has run here or was restored here. A failed first start leaves only an unused database, and
-    /// a separate WAL alone may belong to another directory.
-    pub fn has_member(&self) -> bool {
-        let records = [StateFile::DirectoryIds, StateFile::Replica, StateFile::RepairInProgress];
-        self.has_etcd_database()
-            || self.has_database() && self.has_wal()
-            || self.has_segments(&self.member.join("wal")).unwrap_or(false)
-            || records.into_iter().any(|file| self.has(file).unwrap_or(false))
     }
 
     /// Creates the data directory and `member`, if they are missing.
@@ -203,7 +196,7 @@ impl DataDir {
     }
 
     fn has_segments(&self, dir: &Path) -> Result<bool, Error> {
-        Ok(self.list(dir)?.iter().any(|name| name.ends_with(".wal")))
+        Ok(contents::has_segments(&self.list(dir)?))
     }
 
     fn kind(&self, path: &Path) -> Result<Option<Kind>, Error> {
@@ -234,6 +227,32 @@ impl DataDir {
 
     fn create_dir(&self, dir: &Path) -> Result<(), Error> {
         self.fs.create_dir(dir).map_err(Error::io("create", dir))
+    }
+
+    /// Renames durably. A crash could otherwise keep a later change of names and lose this one.
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        self.fs.rename(from, to).map_err(Error::io("rename", from))?;
+        self.sync_parent(to)?;
+        if from.parent() == to.parent() { Ok(()) } else { self.sync_parent(from) }
+    }
+
+    /// Removes a directory with its contents durably, if it exists.
+    fn remove_all(&self, dir: &Path) -> Result<(), Error> {
+        let removed = found(self.fs.remove_all(dir)).map_err(Error::io("remove", dir))?;
+        removed.map_or(Ok(()), |()| self.sync_parent(dir))
+    }
+
+    fn sync_tree(&self, dir: &Path) -> Result<(), Error> {
+        for path in self.list(dir)?.iter().map(|name| dir.join(name)) {
+            if self.kind(&path)? == Some(Kind::Directory) {
+                self.sync_tree(&path)?;
+            }
+        }
+        self.sync(dir)
+    }
+
+    fn own_as(&self, model: &Path, dir: &Path) -> Result<(), Error> {
+        self.fs.own_as(model, dir).map_err(Error::io("change the owner of", dir))
     }
 
     fn sync(&self, dir: &Path) -> Result<(), Error> {

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use wal::Guard;
 
-use crate::{DataDir, Error, Kind, StateFile, found};
+use crate::{DataDir, Error, Kind, StateFile, restore};
 
 /// The suffix of the old directory from the commit until all is done.
 const ASIDE: &str = ".aside";
@@ -84,6 +84,11 @@ impl Replacement {
         name.strip_prefix("member-damaged-").map(|time| Self::Repair(time.to_owned()))
     }
 
+    /// True if a replacement has this name beside `member` from its commit until all is done.
+    pub(crate) fn is_aside(name: &str) -> bool {
+        name.ends_with(ASIDE) && Self::of_unfinished(name).is_some()
+    }
+
     /// The unfinished replacement to which this name belongs.
     fn of_unfinished(name: &str) -> Option<Replacement> {
         let name = name.trim_end_matches(ASIDE).trim_end_matches(COPYING);
@@ -121,7 +126,7 @@ impl Staged {
         let Steps { dir, why, building, .. } = &self.steps;
         let model = if dir.exists(&dir.member)? { &dir.member } else { &dir.root };
         for new in self.steps.wal_staging()?.iter().chain([building]) {
-            dir.fs.own_as(model, new).map_err(Error::io("change the owner of", new))?;
+            dir.own_as(model, new)?;
             dir.sync_tree(new)?;
             dir.sync_parent(new)?;
         }
@@ -147,8 +152,8 @@ impl Drop for Staged {
 impl DataDir {
     /// Begins to build a member that is to replace this one, which the caller has recovered and locked.
     ///
-    /// What belongs to the machine and not to the data is carried over: a link `member/wal`, and `secret-is-demanded` unless
-    /// etcd is involved, which has no secret.
+    /// What belongs to the machine and not to the data is carried over: a link `member/wal`, and unless etcd is involved, the
+    /// markers about the cluster's secret and about the settings.
     pub fn stage(&self, why: Replacement) -> Result<Staged, Error> {
         // The mount would move away with the old `member`, and cover the new WAL with the old one after the next boot.
         if self.separate_wal()?.is_none() && self.fs.are_mounted_apart(&self.wal, &self.member) {
@@ -182,8 +187,10 @@ impl DataDir {
         if let Some(Kind::Link(target)) = self.kind(&self.member.join("wal"))? {
             self.fs.link(&target, &new.wal).map_err(Error::io("create", &new.wal))?;
         }
-        if !why.is_conversion() && self.has(StateFile::SecretIsDemanded)? {
-            new.mark(StateFile::SecretIsDemanded)?;
+        for marker in [StateFile::SecretIsDemanded, StateFile::NamedBySettings] {
+            if !why.is_conversion() && self.has(marker)? {
+                new.mark(marker)?;
+            }
         }
         match self.separate_wal()? {
             Some(wal) if *why != Replacement::Create && self.exists(&wal)? => {
@@ -202,7 +209,7 @@ impl DataDir {
         Ok(staged)
     }
 
-    /// Completes a replacement that was interrupted after its commit, and removes members under construction.
+    /// Completes a replacement or a restore that was interrupted after its commit, and removes replacements under construction.
     pub fn recover(&self) -> Result<(), Error> {
         // A member that this user may not read is reported as that.
         self.list(&self.member)?;
@@ -211,7 +218,13 @@ impl DataDir {
         names.extend(self.list(&self.wal)?);
         let unfinished: BTreeSet<_> =
             names.iter().filter_map(|name| Replacement::of_unfinished(name)).collect();
-        unfinished.into_iter().try_for_each(|why| Steps::new(self, why).resume())
+        unfinished.into_iter().try_for_each(|why| Steps::new(self, why).resume())?;
+        self.recover_restore()
+    }
+
+    /// Gives `member` the name under which a repair at this time would keep it, and leaves none. Returns that path.
+    pub fn set_aside(&self, time: String) -> Result<PathBuf, Error> {
+        self.keep(&self.member, &self.kept(&Replacement::Repair(time)).member)
     }
 
     /// Where this replacement keeps the old files.
@@ -253,32 +266,11 @@ impl DataDir {
         let record = Path::new(StateFile::RepairInProgress.name());
         Replacement::of_kept(name).is_some()
             || name == Replacement::Create.building()
+            || [restore::BUILDING, restore::DOWNLOADING].contains(&name)
             // Earlier releases keep the files of a member there when it becomes a replica.
             || name.starts_with("member.handed-over-")
             || name.starts_with(StateFile::RestoreHeld.name())
             || [record, &record.with_extension("new")].contains(&Path::new(name))
-    }
-
-    /// Renames durably. A crash could otherwise keep a later change of names and lose this one.
-    fn rename(&self, from: &Path, to: &Path) -> Result<(), Error> {
-        self.fs.rename(from, to).map_err(Error::io("rename", from))?;
-        self.sync_parent(to)?;
-        if from.parent() == to.parent() { Ok(()) } else { self.sync_parent(from) }
-    }
-
-    /// Removes a directory with its contents durably, if it exists.
-    fn remove_all(&self, dir: &Path) -> Result<(), Error> {
-        let removed = found(self.fs.remove_all(dir)).map_err(Error::io("remove", dir))?;
-        removed.map_or(Ok(()), |()| self.sync_parent(dir))
-    }
-
-    fn sync_tree(&self, dir: &Path) -> Result<(), Error> {
-        for path in self.list(dir)?.iter().map(|name| dir.join(name)) {
-            if self.kind(&path)? == Some(Kind::Directory) {
-                self.sync_tree(&path)?;
-            }
-        }
-        self.sync(dir)
     }
 
     fn copy_tree(&self, from: &Path, to: &Path) -> Result<(), Error> {

@@ -46,6 +46,8 @@ pub enum StateFile {
     Forced,
     /// Why `--restore-if-empty` waits for an operator. It is beside `member`, which does not exist yet.
     RestoreHeld,
+    /// A marker: at the member's first start, its settings named this directory. So no release has chosen it by misreading them.
+    NamedBySettings,
 }
 
 /// The last field of a JSON object whose file cannot have a second line, because earlier releases would reject that.
@@ -72,7 +74,12 @@ impl StateFile {
             Self::FormerSources => "former-sources",
             Self::Forced => "forced",
             Self::RestoreHeld => "restore-held",
+            Self::NamedBySettings => "named-by-settings",
         }
+    }
+
+    pub(crate) fn is_beside_member(self) -> bool {
+        matches!(self, Self::RepairInProgress | Self::RestoreHeld)
     }
 
     /// True if the checksum is an optional field of the JSON object. In other files it is a second line.
@@ -108,11 +115,7 @@ impl DataDir {
     }
 
     fn directory_of(&self, file: StateFile) -> &Path {
-        if matches!(file, StateFile::RepairInProgress | StateFile::RestoreHeld) {
-            &self.root
-        } else {
-            &self.member
-        }
+        if file.is_beside_member() { &self.root } else { &self.member }
     }
 
     /// Whether a state file exists.

@@ -63,13 +63,14 @@ fn the_encodings_are_those_of_earlier_releases() {
 }
 
 #[test]
-fn a_replacement_keeps_the_link_to_the_wal_and_the_demand_for_the_secret() {
+fn a_replacement_keeps_the_link_to_the_wal_and_the_markers() {
     for why in [Replacement::Repair("now".to_owned()), Replacement::ToCairn] {
         let (temporary, dir) = created();
         write(temporary.path().join("fast/0.wal"), "old");
         std::os::unix::fs::symlink("../../fast", dir.wal()).unwrap();
         write(dir.etcd_database(), "old");
-        dir.mark(StateFile::SecretIsDemanded).unwrap();
+        let markers = [StateFile::SecretIsDemanded, StateFile::NamedBySettings];
+        markers.into_iter().for_each(|marker| dir.mark(marker).unwrap());
         let staged = dir.stage(why.clone()).unwrap();
         write(staged.dir().database(), "new");
         write(staged.dir().wal().join("0.wal"), "new");
@@ -79,7 +80,7 @@ fn a_replacement_keeps_the_link_to_the_wal_and_the_demand_for_the_secret() {
         assert_eq!([read(kept.member.join("snap/db")), read(kept.wal.unwrap().join("0.wal"))], ["old"; 2]);
         assert_eq!([read(dir.database()), read(temporary.path().join("fast/0.wal"))], ["new"; 2]);
         assert!(dir.wal().is_symlink());
-        assert_eq!(dir.has(StateFile::SecretIsDemanded).unwrap(), why != Replacement::ToCairn);
+        assert_eq!(markers.map(|marker| dir.has(marker).unwrap()), [why != Replacement::ToCairn; 2]);
     }
 }
 

@@ -10,6 +10,8 @@
 #[cfg(test)]
 mod tests;
 
+pub use datadir::Data;
+
 /// What a start finds in the data directory.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
@@ -23,28 +25,12 @@ pub struct Directory {
     pub has_handed_over: bool,
     /// A repair has begun, and the flags let it continue.
     pub is_repairing: bool,
+    /// A restore to it is running or was interrupted.
+    pub is_restoring: bool,
     /// Its last start had `--force-new-cluster`.
     pub was_forced: bool,
     /// The `--replica-of` with which it became a member. That flag is ignored while it names no other source.
     pub former_sources: Vec<String>,
-}
-
-/// The state of the database and the WAL.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Data {
-    /// There are no files.
-    #[default]
-    None,
-    /// There are files, but no member has run with them.
-    Unused,
-    /// Both are Cairn's.
-    Complete,
-    /// A member has run here, and its WAL is missing.
-    LostWal,
-    /// There is a WAL, and no database.
-    LostDatabase,
-    /// The database is etcd's.
-    Etcd,
 }
 
 /// What a directory was last used as.
@@ -151,6 +137,8 @@ pub enum Mismatch {
     LostWal,
     /// The same without its database.
     LostDatabase,
+    /// A new member would serve another state in place of the restored one.
+    UnfinishedRestore,
 }
 
 impl Directory {
@@ -168,7 +156,7 @@ impl Directory {
 /// Decides the next step. The first matching row wins.
 #[rustfmt::skip]
 pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer>) -> Step {
-    use Mismatch::{EtcdsDirectory, LostDatabase, LostWal, MembersDirectory, ReplicasDirectory};
+    use Mismatch::{EtcdsDirectory, LostDatabase, LostWal, MembersDirectory, ReplicasDirectory, UnfinishedRestore};
     use Role::{Diverged, Fetched, Following, Member, Promoted, Promoting};
     use Step::Refuse;
     let is_told_to_follow = directory.is_told_to_follow(flags);
@@ -189,7 +177,7 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
         (Member | Promoted, ..) if is_told_to_follow             => Refuse(MembersDirectory),
         (_, Data::Etcd, _) if flags.no_takeover                  => Refuse(EtcdsDirectory),
         (_, Data::Etcd, _)                                       => Step::TakeOver,
-        (_, Data::LostDatabase, _)                               => Refuse(LostDatabase),
+        (_, Data::LostDatabase | Data::OnlyWal, _)               => Refuse(LostDatabase),
         (_, Data::LostWal, _)
         | (Following | Promoted, Data::None | Data::Unused, _)   => Refuse(LostWal),
         (Following, ..) if !joins                                => Step::Follow,
@@ -199,6 +187,10 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
         (_, Data::Complete, None)
             if flags.force_new_cluster && directory.was_forced   => Step::AwaitMembers,
         (_, Data::Complete, _)                                   => Step::Resume,
+        (Member, _, None | Some(Answer::RepairBlocked))
+            if directory.is_restoring && !flags.restore_if_empty => Refuse(UnfinishedRestore),
+        (Member, _, Some(Answer::NoBackups))
+            if directory.is_restoring                            => Refuse(UnfinishedRestore),
         (Member, _, None | Some(Answer::RepairBlocked))          => Step::Search,
         (Member, _, Some(Answer::NoCluster)) if restores         => Step::Restore,
         (Member, _, Some(Answer::NoCluster | Answer::NoBackups))

@@ -30,6 +30,12 @@ fn post(handle: &Handle, path: &str, body: &str) -> String {
 fn a_stopped_member_releases_its_files_and_ports_and_keeps_its_data() {
     let directory = tempfile::tempdir().unwrap();
     let open_files = || std::fs::read_dir("/dev/fd").unwrap().count();
+    let remains = directory.path().join(".restoring");
+    std::fs::create_dir(&remains).unwrap();
+    let refused = embed::start(Config::local(directory.path()).unwrap()).err().unwrap();
+    assert!(refused.to_string().contains("was interrupted"), "{refused}");
+    std::fs::remove_dir(remains).unwrap();
+
     let first = ready(directory.path());
     assert!(post(&first, "/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#).starts_with("HTTP/1.1 200"));
     let refused = embed::start(Config::local(directory.path()).unwrap()).err().unwrap();

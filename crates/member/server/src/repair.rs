@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use backend::footprint::{self, Footprint};
-use datadir::{DataDir, Kept, Replacement, StateFile};
+use datadir::{Data, DataDir, Kept, Replacement, StateFile};
 use duties::joining::Condition;
 use duties::repair::RepairFiles;
 use duties::repair::record::{LastRepair, Obstacle, RepairRecord, Stage};
@@ -184,7 +184,9 @@ pub async fn rejoin(
         }));
     }
     let (dir, peers) = (config.dir(), PeerClient::new(&config.peer_tls, &config.duties.secret));
-    let (record, is_empty) = (config.read_record(), !dir.has_wal() && !dir.database().exists());
+    let record = config.read_record();
+    let is_empty =
+        crate::start::contents(&dir).is_ok_and(|found| matches!(found.data, Data::None | Data::Unused));
     let grant = tokio::select! {
         biased;
         grant = rejoin::rejoin(config, &peers, name, process) => grant?,

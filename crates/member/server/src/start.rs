@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use api::cairnpb::Promotion;
 use backend::{Backend, Options, Storage};
-use datadir::{DataDir, StateFile};
-use duties::start::{self, Answer, Data, Directory, Flags, Step};
+use datadir::{Contents, Data, DataDir, StateFile};
+use duties::start::{self, Answer, Directory, Flags, Step};
 use replica::Learned;
 
 use crate::bootstrap::{StartError, forgotten_force, mismatch, or_warn, takeover};
@@ -89,6 +89,7 @@ impl From<ClusterState> for Answer {
 /// The directory does not fit the settings, the other machines refuse, or the disk has failed.
 pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role, StartError> {
     takeover::recover(&config.dir())?;
+    let is_first_start = !contents(&config.dir())?.has_started();
     // A search replaces this setting with its result.
     let is_existing = config.cluster_state == ClusterState::Existing;
     let mut answer = None;
@@ -100,6 +101,10 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
         if matches!(step, Step::Found | Step::Join | Step::Resume | Step::Follow) {
             // An operator has decided, or the machine has found its cluster.
             let _ = config.dir().remove(StateFile::RestoreHeld);
+            if is_first_start && config.directory_warning.is_none() {
+                // Opening the member reports a disk that fails.
+                let _ = config.dir().create().and_then(|()| config.dir().mark(StateFile::NamedBySettings));
+            }
         }
         match step {
             Step::Repair => {
@@ -162,6 +167,11 @@ pub fn repair_after(config: &Config, error: &StartError) -> bool {
 }
 
 fn as_member(config: &mut Config, record: Option<Record>) -> Role {
+    let dir = config.dir();
+    if let Some(password) = &mut config.root_password {
+        password.has_founded =
+            [StateFile::BeganEmpty, StateFile::LogId].into_iter().any(|file| dir.has(file).unwrap_or(false));
+    }
     let promotion = match record.map(|record| record.stage) {
         Some(Stage::Promoted { is_planned, last_revision, first_revision, age, .. }) => {
             let peer_urls = config.duties.peer_urls.clone();
@@ -206,8 +216,10 @@ fn read(config: &Config) -> Result<(Directory, Option<Record>), StartError> {
         Some(Stage::Promoted { sources, .. }) => sources.clone(),
         _ => or_warn(dir.read(StateFile::FormerSources)).unwrap_or_default(),
     };
+    let Contents { data, is_restoring, .. } = contents(&dir)?;
     let directory = Directory {
-        data: data(&dir, record.is_some())?,
+        data,
+        is_restoring,
         role: record.as_ref().map(Record::role).unwrap_or_default(),
         was_member: record.as_ref().is_some_and(|record| record.was_member),
         has_handed_over: dir.has(StateFile::HandedOver)?,
@@ -218,24 +230,15 @@ fn read(config: &Config) -> Result<(Directory, Option<Record>), StartError> {
     Ok((directory, record))
 }
 
-fn data(dir: &DataDir, was_replica: bool) -> Result<Data, StartError> {
-    let database = dir.database();
-    let has_database = database.try_exists().map_err(|error| StartError::Io(database.clone(), error))?;
-    let has_applied = || {
-        let open = || Backend::open(Storage::File(database.clone()), Options::default());
+/// What the directory holds. Only the database itself tells whether one without a WAL and without records was used.
+pub(crate) fn contents(dir: &DataDir) -> Result<Contents, StartError> {
+    let mut listing = dir.listing()?;
+    if listing.contents().data == Data::Unused && dir.has_database() {
+        let open = || Backend::open(Storage::File(dir.database()), Options::default());
         // The start reports why a database cannot be opened.
-        catch_unwind(AssertUnwindSafe(|| open().is_ok_and(|store| store.consistent().index > 0)))
-            .unwrap_or(false)
-    };
-    Ok(if dir.is_etcd() {
-        Data::Etcd
-    } else if dir.has_wal() {
-        if has_database { Data::Complete } else { Data::LostDatabase }
-    } else if was_replica || dir.has(StateFile::DirectoryIds)? || has_database && has_applied() {
-        Data::LostWal
-    } else if std::fs::read_dir(dir.member()).is_ok_and(|mut entries| entries.next().is_some()) {
-        Data::Unused
-    } else {
-        Data::None
-    })
+        listing.has_applied =
+            catch_unwind(AssertUnwindSafe(|| open().is_ok_and(|store| store.consistent().index > 0)))
+                .unwrap_or(false);
+    }
+    Ok(listing.contents())
 }

@@ -13,7 +13,7 @@ use api::etcdserverpb::{
 };
 use apply::Rejection;
 use auth::{Caller, Error};
-use server::{ClusterState, Config, Member, RootPassword};
+use server::{ClusterState, Config, Member, PasswordSetup, RootPassword};
 use service::access::{authenticate, await_token};
 use service::consensus::{Outcome, ProposalMode, propose};
 use service::{Call, Credentials, users};
@@ -163,11 +163,11 @@ fn a_password_locks_a_cluster_with_data_only_through_a_founder() {
         .run(move |member| async move { duties::membership::add(&*member, &[url], true).await })
         .unwrap();
     let cluster = [members[0].setup.clone(), added.clone()];
-    let start = |setup: &MemberSetup, listener| {
-        let mut root_password = RootPassword::new("rootpw", false, true).ok();
-        root_password.as_mut().unwrap().opens_port = true;
-        let settings =
-            Config { cluster_state: ClusterState::Existing, root_password, ..setup.config(&cluster) };
+    let start = |setup: &MemberSetup, listener, joins_otherwise| {
+        let root_password =
+            RootPassword::new("rootpw", PasswordSetup { joins_otherwise, ..PasswordSetup::default() }).ok();
+        let cluster_state = if joins_otherwise { ClusterState::Existing } else { ClusterState::New };
+        let settings = Config { cluster_state, root_password, ..setup.config(&cluster) };
         RunningMember::start(setup, listener, config(settings)).unwrap()
     };
     let is_locked = |running: &RunningMember| {
@@ -178,14 +178,16 @@ fn a_password_locks_a_cluster_with_data_only_through_a_founder() {
             member.auth().is_enabled()
         })
     };
-    let joined = start(&added, listener);
+    let joined = start(&added, listener, true);
     assert!(!is_locked(&joined));
     joined.stop();
-    let restarted = start(&added, added.listen());
-    assert!(!is_locked(&restarted));
-    restarted.stop();
+    for joins in [true, false] {
+        let restarted = start(&added, added.listen(), joins);
+        assert!(!is_locked(&restarted));
+        restarted.stop();
+    }
     let founder = members.remove(0).stop();
-    members.push(start(&founder, founder.listen()));
+    members.push(start(&founder, founder.listen(), true));
     ready(&members);
     assert!(is_locked(&members[0]));
     stop_all(members);

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use apply::snapshot;
 use backend::{Backend, Storage};
-use datadir::{DataDir, FileSystem as _, Local, Replacement, StateFile};
+use datadir::{Data, DataDir, FileSystem as _, Local, Replacement, StateFile};
 use platform::SpaceGuard;
 use raft::{Index, NodeId, Snapshot, Term};
 
@@ -95,7 +95,7 @@ pub fn export(dirs: &DataDir, to: &Path, progress: Progress<'_>) -> Result<Expor
 pub fn export_in_place(dirs: &DataDir, progress: Progress<'_>) -> Result<Exported, Error> {
     dirs.recover()?;
     let kept = dirs.kept(&Replacement::ToEtcd).member;
-    if dirs.is_etcd() && kept.exists() {
+    if dirs.contents()?.data == Data::Etcd && kept.exists() {
         return exported(dirs, kept);
     }
     let _alone = held(dirs)?;
@@ -114,12 +114,10 @@ fn exported(dirs: &DataDir, kept: PathBuf) -> Result<Exported, Error> {
 
 /// Locks a member of Cairn, so that it cannot start, and checks that it may be exported.
 fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
-    if !dirs.has_database() {
-        let why = match dirs.is_etcd() {
-            true => "it is etcd's already: start etcd on it",
-            false => "there is no member of Cairn in it",
-        };
-        return Err(Error::refused(dirs.root(), why));
+    match dirs.contents()?.data {
+        Data::Etcd => return Err(Error::refused(dirs.root(), "it is etcd's already: start etcd on it")),
+        _ if dirs.has_database() => {}
+        _ => return Err(Error::refused(dirs.root(), "there is no member of Cairn in it")),
     }
     let locked = dirs.lock()?;
     for (mark, why) in MARKS {

@@ -107,7 +107,7 @@ fn v2_keys_are_dropped_only_on_request() {
         wal.sync().unwrap();
         drop(wal);
         let taken = take_over(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {});
-        assert_eq!(dirs.is_etcd(), is_refused, "{taken:?}");
+        assert_eq!(dirs.contents().unwrap().data == datadir::Data::Etcd, is_refused, "{taken:?}");
         if let Err(error) = taken {
             assert!(error.to_string().contains("such as \"/a\""), "{error}");
             take_over(&dirs, V2Keys::Drop, 1, &mut |_, _, _| {}).unwrap();

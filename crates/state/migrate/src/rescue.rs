@@ -74,7 +74,7 @@ fn write_snapshot(database: &Path, snapshot: &Path) -> Result<(Index, i64), Erro
 
 /// The last sentence of an error about the WAL of this member, which is Cairn's or etcd's.
 pub fn rescue_advice(dirs: &DataDir) -> String {
-    let command = match dirs.is_etcd() {
+    let command = match dirs.contents().is_ok_and(|found| found.data == datadir::Data::Etcd) {
         true => {
             let database = dirs.etcd_database();
             format!("cp {} copy.db && cairn snapshot restore copy.db --skip-hash-check", database.display())

@@ -14,7 +14,7 @@ use crate::{V2Keys, export, export_in_place, log, take_over};
 
 /// The contents of a member, and the number of entries behind them in its log.
 fn held(dir: &DataDir) -> (Digest, usize) {
-    if dir.is_etcd() {
+    if is_etcd(dir) {
         let etcd = EtcdMember::read(dir, 1).unwrap();
         let mut reader = bolt::Reader::open(File::open(&etcd.database).unwrap()).unwrap();
         return (Digest::of_database(&mut reader).unwrap(), etcd.entries.len());
@@ -36,9 +36,9 @@ fn a_member_keeps_its_data_and_its_log_wherever_that_is() {
         assert_eq!(held(&DataDir::new(&path("copy"), None)), before);
         let convert = || format!("{:?}", export_in_place(&dir, &mut |_, _, _| {}).unwrap());
         assert_eq!(convert(), convert(), "a repeated call returns the same result");
-        assert!(dir.is_etcd() && held(&dir) == before);
+        assert!(is_etcd(&dir) && held(&dir) == before);
         take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
-        assert!(!dir.is_etcd() && held(&dir) == before);
+        assert!(!is_etcd(&dir) && held(&dir) == before);
         assert_eq!(fs::read_dir(dir.root()).unwrap().count(), 1);
     }
 }
@@ -76,4 +76,8 @@ fn without_a_snapshot_file_the_members_come_from_etcds_database() {
     fs::remove_file(files.find(|path| path.extension() == Some("snap".as_ref())).unwrap()).unwrap();
     take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
     assert_eq!((members(), held(&dir)), before);
+}
+
+fn is_etcd(dir: &DataDir) -> bool {
+    dir.contents().unwrap().data == datadir::Data::Etcd
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use datadir::{DataDir, FileSystem as _, Kind, Replacement, StateFile};
+use datadir::{Data, DataDir, FileSystem as _, Kind, Replacement, StateFile};
 use sim::tree::{Renames, Tree};
 use sim::{CrashPoint, Disk, DiskFailure, Image, Random};
 use wal::Disk as _;
@@ -164,6 +164,122 @@ fn so_does_an_error_or_a_kill_at_any_step_and_a_loss_of_power_during_the_recover
                 let first = disk.position();
                 let is_new = case.recover(&disk);
                 if is_new && !has_failed {
+                    lose_power_anywhere(&disk, first, |disk, _| _ = case.recover(disk));
+                }
+            }
+        }
+    }
+}
+
+/// A restore to `/data/d`.
+#[derive(Clone, Copy, Debug)]
+struct Restore {
+    wal: &'static str,
+    /// The directory that exists before.
+    existing: &'static str,
+}
+
+impl Restore {
+    const ID: u64 = 0x0123_4567_89ab_cdef;
+    const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+
+    fn all() -> impl Iterator<Item = Restore> {
+        let wals = ["/data/d/member/wal", "/data/d/logs/wal", "/log", "/log/new/wal"];
+        let usual =
+            wals.into_iter().flat_map(|wal| ["/data", "/data/d"].map(|existing| Restore { wal, existing }));
+        usual.chain([Restore { wal: "/data/d/disk", existing: "/data/d/disk" }])
+    }
+
+    fn open(self, disk: &Disk) -> (Tree, DataDir) {
+        let tree = Tree::new(disk.clone(), &["/", "/data", "/log"]);
+        (tree.clone(), DataDir::new(Path::new("/data/d"), Some(Path::new(self.wal))).on(tree))
+    }
+
+    fn before(self) -> Image {
+        let disk = Disk::new(&Image::default());
+        let (tree, dir) = self.open(&disk);
+        tree.create_dir_all(Path::new(self.existing)).unwrap();
+        if self.existing != "/data" {
+            dir.mark(StateFile::RepairInProgress).unwrap();
+        }
+        disk.image()
+    }
+
+    fn run(self, disk: &Disk) -> io::Result<()> {
+        let (tree, dir) = self.open(disk);
+        let scratch = dir.restore_scratch()?;
+        write(&tree, &scratch.path().join("download"), "new")?;
+        let staged = dir.stage_restore()?;
+        write(&tree, &staged.dir().database(), "new")?;
+        staged.dir().write_log_id(Self::ID)?;
+        tree.create_dir(staged.dir().wal())?;
+        let segment = tree.create(&staged.dir().wal().join(Self::SEGMENT))?;
+        segment.write_at(&[[0; 8], Self::ID.to_le_bytes()].concat().repeat(32), 0)?;
+        segment.sync_data()?;
+        staged.commit()?;
+        disk.acknowledge(1);
+        Ok(())
+    }
+
+    /// Recovers, and checks that the disk has the whole member, or no part that would stop another restore. Returns true for the member.
+    fn recover(self, disk: &Disk) -> bool {
+        let (tree, dir) = self.open(disk);
+        dir.recover().unwrap();
+        let found = dir.contents().unwrap();
+        if found.data == Data::None {
+            return false;
+        }
+        assert!(found.is_restored && !found.is_restoring && !found.is_being_replaced, "{self:?}: {found:?}");
+        assert_eq!(tree.read(&dir.database()).unwrap(), b"new", "{self:?}");
+        assert_eq!(dir.log_id().unwrap(), Some(Self::ID), "{self:?}");
+        assert_eq!(tree.list(dir.wal()).unwrap(), [Self::SEGMENT], "{self:?}");
+        true
+    }
+}
+
+#[test]
+fn a_loss_of_power_at_any_step_of_a_restore_leaves_the_member_or_a_record_that_stops_an_empty_start() {
+    for case in Restore::all() {
+        let disk = Disk::new(&case.before());
+        case.run(&disk).unwrap();
+        let (mut outcomes, mut point, mut random) = ([0, 0], CrashPoint::new(&disk), Random::new(1));
+        let mut is_recorded = false;
+        while point.advance() {
+            let mut is_always_recorded = true;
+            for image in point.images(IMAGES, &mut random) {
+                let disk = Disk::new(&image);
+                let is_restored = case.recover(&disk);
+                assert!(is_restored || point.acknowledged() == 0, "{case:?} was not durable");
+                outcomes[usize::from(is_restored)] += 1;
+                if !is_restored {
+                    is_always_recorded &= case.open(&disk).1.contents().unwrap().is_restoring;
+                    case.run(&disk).unwrap();
+                    assert!(case.recover(&disk), "{case:?} cannot be repeated");
+                }
+            }
+            assert!(is_always_recorded || !is_recorded, "{case:?} loses its record at {}", point.position());
+            is_recorded = is_always_recorded;
+        }
+        assert!(is_recorded && !outcomes.contains(&0), "{case:?}: {outcomes:?}");
+    }
+}
+
+#[test]
+fn so_does_an_error_or_a_kill_at_any_step_of_a_restore_and_a_loss_of_power_during_its_recovery() {
+    for case in Restore::all() {
+        let before = case.before();
+        for failure in [DiskFailure::Call, DiskFailure::KillInSync] {
+            for calls in 0.. {
+                let disk = Disk::new(&before);
+                disk.set_failure(failure(calls));
+                let result = case.run(&disk);
+                if result.is_ok() && !disk.has_failed() {
+                    break;
+                }
+                let (has_failed, disk) = (disk.has_failed(), disk.restart());
+                let (first, is_restored) = (disk.position(), case.recover(&disk));
+                assert!(is_restored || result.is_err(), "{case:?} at {calls}");
+                if is_restored && !has_failed {
                     lose_power_anywhere(&disk, first, |disk, _| _ = case.recover(disk));
                 }
             }

@@ -68,10 +68,10 @@ fn served(words: &[String], env: &[(String, String)], file: &str) -> Option<Resu
             Ok(format!("{config:?}").replace(&format!("{:?}", config.member.peer_tls), ""))
         }
         verdict => {
-            let error = loaded
-                .notes
-                .last()
-                .map_or_else(|| format!("{verdict:?}"), |note| note.fields[0].1.as_str().unwrap().into());
+            let error = match verdict {
+                Verdict::Refuse(invalid) => invalid.message,
+                other => format!("{other:?}"),
+            };
             let in_file = error.strip_prefix("/etc/etcd, line ").and_then(|rest| rest.split_once(": "));
             Err(in_file.map_or(&*error, |(_, error)| error).to_owned())
         }

@@ -22,38 +22,42 @@ fn list() -> MutexGuard<'static, List> {
 }
 
 /// A file or directory that is removed when this is dropped, or [`on_signals`].
-pub struct Unfinished(PathBuf);
+pub struct Unfinished {
+    path: PathBuf,
+    is_removed_on_drop: bool,
+}
 
 impl Unfinished {
     /// Takes over a path that the caller has created.
     pub fn new(path: PathBuf) -> Unfinished {
         list().push((path.clone(), remove));
-        Unfinished(path)
+        Unfinished { path, is_removed_on_drop: true }
     }
 
-    /// A directory that a signal only empties, so that it records the interruption.
-    pub fn marker(path: PathBuf) -> Unfinished {
+    /// A directory that its owner removes. A signal only empties it, so that it records the interruption.
+    pub fn contents(path: PathBuf) -> Unfinished {
         list().push((path.clone(), empty));
-        Unfinished(path)
+        Unfinished { path, is_removed_on_drop: false }
     }
 
     /// Where it is.
     pub fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 
     /// Leaves the path alone.
-    pub fn keep(self) {
-        list().retain(|(path, _)| *path != self.0);
+    pub fn keep(mut self) {
+        self.is_removed_on_drop = false;
     }
 }
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
         let mut list = list();
-        if let Some(at) = list.iter().position(|(path, _)| *path == self.0) {
+        list.retain(|(path, _)| *path != self.path);
+        if self.is_removed_on_drop {
             // Fails if it was renamed.
-            let _ = remove(&list.swap_remove(at).0);
+            let _ = remove(&self.path);
         }
     }
 }
@@ -104,18 +108,10 @@ fn is_ignored(signal: i32) -> bool {
     mask.map_or(signal == SIGHUP, |mask| mask & (1 << (signal - 1)) != 0)
 }
 
-/// Removes a file, or a directory with its contents.
-///
-/// # Errors
-/// Those of the file system.
-pub fn remove(path: &Path) -> io::Result<()> {
+fn remove(path: &Path) -> io::Result<()> {
     if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
 }
 
-/// Removes the contents of a directory.
-///
-/// # Errors
-/// Those of the file system.
-pub fn empty(dir: &Path) -> io::Result<()> {
+fn empty(dir: &Path) -> io::Result<()> {
     fs::read_dir(dir)?.try_for_each(|entry| remove(&entry?.path()))
 }

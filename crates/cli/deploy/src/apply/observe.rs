@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use datadir::{Listing, StateFile};
 use serde_json::Value;
 use tls::{Issued, Serial};
 
@@ -113,26 +114,24 @@ pub(super) fn share(variables: &Variables) -> Option<&str> {
     value(variables, BACKUP_URL).strip_prefix("file://")
 }
 
-/// As for the server, the unused database of a failed first start is no data.
 fn data(session: &mut Session, variables: &Variables) -> Result<(Data, String), String> {
     let found = ask(session, [&["data_facts"][..], &directories(variables)].concat())?;
     let [replica, origin] = ["replica", "origin"]
         .map(|name| serde_json::from_str::<Value>(&text(&found, name)).unwrap_or_default());
-    let names = text(&found, "names");
-    let has = |wanted: &&str| {
-        names.lines().any(|name| name == *wanted || wanted.starts_with('.') && name.ends_with(wanted))
-    };
-    let data = if has(&"outdated") {
+    let [root, member, snapshots, default_wal, wal] = ["root", "member", "snapshots", "default_wal", "wal"]
+        .map(|name| text(&found, name).lines().map(str::to_owned).collect());
+    let listing = Listing { root, member, snapshots, default_wal, wal, ..Listing::default() };
+    let data = if listing.has(StateFile::Outdated) {
         Data::Outdated
     } else if replica["stage"] == "Fetched"
         || replica["stage"].get("Following").is_some()
-        || has(&"handed-over")
+        || listing.has(StateFile::HandedOver)
     {
         Data::Replica
-    } else if [".wal", "db", "directory-ids", "repair.json", "replica"].iter().any(has) {
-        Data::Member
-    } else {
+    } else if listing.contents().is_vacant() {
         Data::None
+    } else {
+        Data::Member
     };
     Ok((data, origin["state"].to_string()))
 }

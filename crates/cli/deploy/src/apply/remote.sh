@@ -77,13 +77,20 @@ binary_digest() {
   cut -c -64 "$cache"
 }
 
-# DATA WAL. It fails if a directory cannot be read, which must not pass for an empty one.
+# NAME DIRECTORY. It fails if the directory cannot be read, which must not pass for an empty one.
+list() {
+  timeout -s KILL 15 ls -A -- "$2/" > "$work/names" 2> "$work/error" 9>&- || grep -q 'No such file' "$work/error" ||
+    fail "$2 is unreadable or hangs. $(cat "$work/error")"
+  fact "$1" cat "$work/names"
+}
+
+# DATA WAL
 data_facts() {
-  for dir in "$1" "$1/member" "$1/member/snap" "${2:-$1/member/wal}"; do
-    timeout -s KILL 15 ls -A -- "$dir/" 2> "$work/error" 9>&- || grep -q 'No such file' "$work/error" ||
-      fail "$dir is unreadable or hangs. $(cat "$work/error")" >&2
-  done > "$work/names"
-  fact names cat "$work/names"
+  list root "$1"
+  list member "$1/member"
+  list snapshots "$1/member/snap"
+  list default_wal "$1/member/wal"
+  list wal "${2:-$1/member/wal}"
   fact replica head -n 1 -- "$1/member/replica"
   fact origin cat -- "$1/member/origin"
 }

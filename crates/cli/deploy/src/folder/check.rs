@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use settings::config::load::{System, Verdict, load};
-use settings::flags::{FLAGS, Flag, nearest::nearest};
+use settings::flags::{self, FLAGS, Flag, nearest::nearest};
+use settings::invalid::Invalid;
 use settings::line::Line;
+use settings::note::Ignored;
 
 use super::texts::{BACKUP_KEY, BACKUP_URL, HEADER, JOIN, OWN_LINES};
 use super::{Files, Folder, SETTINGS, named_files};
-use crate::env_file::{self, Assignment, Variables, assignments, flag_of, value};
+use crate::env_file::{self, Assignment, Variables, assignments, value};
 use crate::files::{self, SHARED, read};
 
 pub(super) fn corrected(file: &Path, text: &str) -> Result<String, String> {
@@ -21,25 +23,17 @@ pub(super) fn corrected(file: &Path, text: &str) -> Result<String, String> {
 struct Lines(Vec<(String, Assignment)>);
 
 impl Lines {
-    /// Puts before a message the place of the last line that it is about.
-    fn place(&self, host: &str, message: &str) -> String {
-        let words = Vec::from_iter(message.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c)));
-        let is_named = |one: &Assignment| {
-            let flag = flag_of(&one.name).map(|flag| flag.name).filter(|name| name.contains('-'));
-            words.iter().any(|word| *word == one.name || Some(word.trim_start_matches('-')) == flag)
-        };
-        let named = self.0.iter().rfind(|(_, one)| is_named(one));
-        match named.or_else(|| {
-            self.0.iter().rfind(|(_, one)| {
-                message.contains(&format!("{:?}", one.value))
-                    || message.starts_with(&format!("{}: ", one.value))
-            })
-        }) {
+    /// Puts before a message the place of the last line that sets the first of these variables.
+    fn place(&self, host: &str, (variables, message): &Complaint) -> String {
+        match variables.iter().find_map(|name| self.0.iter().rfind(|(_, one)| one.name == *name)) {
             Some((place, _)) => format!("{place}: {message}"),
             None => format!("{SHARED} or {host}/{SETTINGS}: {message}"),
         }
     }
 }
+
+/// The variables that a message is about, and the message.
+type Complaint = (Vec<String>, String);
 
 /// Returns the `cairn.env` of `host`, and the files that it gets from elsewhere in the folder.
 pub(super) fn machine(
@@ -98,10 +92,8 @@ pub(super) fn machine(
         places.insert(0, folder.dir.join(file));
         places.retain(|place| place.is_file());
         let Some(source) = places.first() else {
-            warnings.insert(lines.place(
-                host,
-                &format!("{name} names {file}, which the folder lacks: put it beside {SHARED}"),
-            ));
+            let message = format!("{name} names {file}, which the folder lacks: put it beside {SHARED}");
+            warnings.insert(lines.place(host, &(vec![name.to_owned()], message)));
             continue;
         };
         let bytes = files::bytes(source)?;
@@ -134,7 +126,7 @@ pub(super) fn machine(
 }
 
 /// Runs the server's parser, and returns its warnings about variables without an effect.
-fn parse(host: &str, mut variables: Variables, files: &Files) -> Result<Vec<String>, String> {
+fn parse(host: &str, mut variables: Variables, files: &Files) -> Result<Vec<Complaint>, Complaint> {
     variables.retain(|_, value| !value.is_empty());
     // The unit sets these.
     for name in ["ETCD_DATA_DIR", "HOME"] {
@@ -148,23 +140,19 @@ fn parse(host: &str, mut variables: Variables, files: &Files) -> Result<Vec<Stri
     };
     let system = System { read: &read, is_own_host: &|other| other == host, ..System::EMPTY };
     let loaded = load(&Line::read(&["cairn".to_owned()], |_| false), &Vec::from_iter(variables), &system);
-    let (known, mut warnings) = (Vec::from_iter(FLAGS.iter().map(Flag::variable)), Vec::new());
-    for note in &loaded.notes {
-        match Vec::from_iter(note.fields.iter().filter_map(|(name, value)| Some((*name, value.as_str()?))))[..]
-        {
-            [("error", why)] if !matches!(loaded.verdict, Verdict::Serve(_)) && !lacks_file.get() => {
-                return Err(why.to_owned());
-            }
-            [("setting", name), ("reason", why)] => {
-                warnings.push(format!("{name} has no effect, since {why}"))
-            }
-            [("environment-variable", name)] => {
-                let hint = nearest(name, known.iter().map(String::as_str))
-                    .map(|meant| format!(". Did you mean {meant}?"));
-                warnings.push(format!("{name} is unknown, and has no effect{}", hint.unwrap_or_default()));
-            }
-            _ => {}
-        }
+    if let Verdict::Refuse(Invalid { flags, message }) = loaded.verdict
+        && !lacks_file.get()
+    {
+        return Err((flags.into_iter().map(flags::variable).collect(), message));
     }
-    Ok(warnings)
+    let known = Vec::from_iter(FLAGS.iter().map(Flag::variable));
+    let complain = |Ignored { setting, reason }| {
+        let message = match (reason, nearest(&setting, known.iter().map(String::as_str))) {
+            (Some(why), _) => format!("{setting} has no effect, since {why}"),
+            (None, Some(meant)) => format!("{setting} is unknown, and has no effect. Did you mean {meant}?"),
+            (None, None) => format!("{setting} is unknown, and has no effect"),
+        };
+        (vec![setting], message)
+    };
+    Ok(loaded.notes.into_iter().filter_map(|note| note.ignored).map(complain).collect())
 }

@@ -6,12 +6,12 @@ use server::{Backups, ClusterState};
 use super::cluster;
 use super::discovery::Discovery;
 use crate::flags::Given;
+use crate::invalid::Invalid;
 use crate::note::{Level, Note};
 
 /// # Errors
 /// A value is wrong, or there is one without a URL.
-pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups>, String> {
-    let words = |error: backup::Error| error.to_string();
+pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups>, Invalid> {
     let (url, key) = (given.text("backup-url"), given.text("backup-key-file"));
     if url.is_empty() {
         let others = [
@@ -23,31 +23,39 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
             "backup-log-bytes",
         ];
         return match others.into_iter().find(|name| given.has(name)) {
-            Some(other) => Err(format!("--{other} is for backups, and --backup-url says where they go")),
+            Some(other) => Err(Invalid::new(
+                [other],
+                format!("--{other} is for backups, and --backup-url says where they go"),
+            )),
             None => Ok(None),
         };
     }
-    let to = Objects::open(&url, &tls::Client::default()).map_err(words)?;
+    let to = Objects::open(&url, &tls::Client::default()).map_err(Invalid::of("backup-url"))?;
     notes.extend(
         to.warnings().iter().map(|warning| Note::new(Level::Warn, warning).text("flag", "--backup-url")),
     );
     let (increments, increment_bytes) = Plan::INCREMENTS;
     Ok(Some(Backups {
         to,
-        keys: Keys::read(&key).map_err(words)?,
+        keys: Keys::read(&key).map_err(Invalid::of("backup-key-file"))?,
         zstd: match given.text("backup-compression").as_str() {
             "none" => false,
             "zstd" => true,
-            other => return Err(format!("--backup-compression is none or zstd, not {other:?}")),
+            other => {
+                return Err(Invalid::new(
+                    ["backup-compression"],
+                    format!("--backup-compression is none or zstd, not {other:?}"),
+                ));
+            }
         },
         plan: Plan {
-            schedule: given.text("backup-schedule").parse().map_err(words)?,
+            schedule: given.text("backup-schedule").parse().map_err(Invalid::of("backup-schedule"))?,
             increments,
             increment_bytes,
-            retention: given.text("backup-retention").parse().map_err(words)?,
+            retention: given.text("backup-retention").parse().map_err(Invalid::of("backup-retention"))?,
             drills: match given.text("backup-drill-schedule").as_str() {
                 "off" => None,
-                schedule => Some(schedule.parse().map_err(words)?),
+                schedule => Some(schedule.parse().map_err(Invalid::of("backup-drill-schedule"))?),
             },
         },
         log_bytes: log_bytes(given),
@@ -59,16 +67,19 @@ pub(super) fn check_restore(
     member: &server::Config,
     initial_cluster: &str,
     discovery: &Discovery,
-) -> Result<(), String> {
+) -> Result<(), Invalid> {
     let names_others = cluster::parse(initial_cluster).is_ok_and(|members| members.len() > 1);
     let discovers = !discovery.srv.is_empty() || !discovery.service.endpoints.is_empty();
     if !member.restore_if_empty {
         Ok(())
     } else if member.backup.is_none() {
-        Err("--restore-if-empty needs the --backup-url to restore from".to_owned())
+        Err(Invalid::new(["restore-if-empty"], "--restore-if-empty needs the --backup-url to restore from"))
     } else if member.cluster_state == ClusterState::New && (names_others || discovers) {
-        Err("--restore-if-empty needs a single member or --join: the members of --initial-cluster or of a discovery could each \
-             restore another state".to_owned())
+        Err(Invalid::new(
+            ["restore-if-empty"],
+            "--restore-if-empty needs a single member or --join: the members of --initial-cluster or of a discovery could each \
+             restore another state",
+        ))
     } else {
         Ok(())
     }

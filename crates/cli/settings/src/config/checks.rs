@@ -6,6 +6,7 @@ use super::join::Join;
 use super::url::{self, Url};
 use super::{Source, UNSET_ADVERTISE};
 use crate::flags::{FLAGS, Given, Value, is_pem};
+use crate::invalid::Invalid;
 
 /// The flags for addresses to listen at.
 const LISTEN: [&str; 4] =
@@ -16,12 +17,15 @@ const MAX_ELECTION_MS: u64 = 50_000;
 
 /// # Errors
 /// A flag for a path holds a certificate or a key itself.
-pub(super) fn no_keys(given: &Given) -> Result<(), String> {
+pub(super) fn no_keys(given: &Given) -> Result<(), Invalid> {
     let holds_key = |value: Value| matches!(value, Value::Text(text) if is_pem(&text));
     match FLAGS.iter().find(|flag| holds_key(given.value(flag))) {
-        Some(flag) => Err(format!(
-            "--{} holds a certificate or a key itself; it takes the path of a file that holds it",
-            flag.name
+        Some(flag) => Err(Invalid::new(
+            [flag.name],
+            format!(
+                "--{} holds a certificate or a key itself; it takes the path of a file that holds it",
+                flag.name
+            ),
         )),
         None => Ok(()),
     }
@@ -29,9 +33,9 @@ pub(super) fn no_keys(given: &Given) -> Result<(), String> {
 
 /// # Errors
 /// etcd's message for a URL that cannot be listened at, or that nobody could reach.
-pub(super) fn urls(given: &Given) -> Result<(), String> {
+pub(super) fn urls(given: &Given) -> Result<(), Invalid> {
     for name in LISTEN {
-        given.urls(name).iter().try_for_each(Url::check_bind)?;
+        given.urls(name).iter().try_for_each(Url::check_bind).map_err(Invalid::of(name))?;
     }
     for (name, shape) in [
         ("initial-advertise-peer-urls", "\"host:port\""),
@@ -41,32 +45,38 @@ pub(super) fn urls(given: &Given) -> Result<(), String> {
         ),
     ] {
         let urls = given.urls(name);
-        urls.iter()
-            .try_for_each(Url::check_host)
-            .map_err(|message| format!("--{name} {:?} must be {shape} ({message})", url::join(&urls)))?;
+        urls.iter().try_for_each(Url::check_host).map_err(|message| {
+            Invalid::new([name], format!("--{name} {:?} must be {shape} ({message})", url::join(&urls)))
+        })?;
     }
     Ok(())
 }
 
 /// # Errors
 /// etcd's message for an election timeout that is too short or too long.
-pub(super) fn timing(given: &Given) -> Result<(), String> {
+pub(super) fn timing(given: &Given) -> Result<(), Invalid> {
     let tick = given.unsigned("heartbeat-interval");
     let election = given.unsigned("election-timeout");
     if tick == 0 {
-        return Err("--heartbeat-interval must be >0 (set to 0ms)".to_owned());
+        return Err(Invalid::new(["heartbeat-interval"], "--heartbeat-interval must be >0 (set to 0ms)"));
     }
     if election == 0 {
-        return Err("--election-timeout must be >0 (set to 0ms)".to_owned());
+        return Err(Invalid::new(["election-timeout"], "--election-timeout must be >0 (set to 0ms)"));
     }
     if tick.saturating_mul(5) > election {
-        return Err(format!(
-            "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{tick}ms]"
+        return Err(Invalid::new(
+            ["election-timeout", "heartbeat-interval"],
+            format!(
+                "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{tick}ms]"
+            ),
         ));
     }
     if election > MAX_ELECTION_MS {
-        return Err(format!(
-            "--election-timeout[{election}ms] is too long, and should be set less than {MAX_ELECTION_MS}ms"
+        return Err(Invalid::new(
+            ["election-timeout"],
+            format!(
+                "--election-timeout[{election}ms] is too long, and should be set less than {MAX_ELECTION_MS}ms"
+            ),
         ));
     }
     Ok(())
@@ -74,7 +84,7 @@ pub(super) fn timing(given: &Given) -> Result<(), String> {
 
 /// # Errors
 /// The command line says where to listen for clients, and not where they reach the member.
-pub(super) fn advertised(given: &Given, source: Source, join: &Join) -> Result<(), String> {
+pub(super) fn advertised(given: &Given, source: Source, join: &Join) -> Result<(), Invalid> {
     // `--join` uses one command line for all machines, so each detects its own address.
     let is_detected =
         || join.is_on() && given.urls("listen-client-urls").iter().all(|url| url.host == "0.0.0.0");
@@ -82,19 +92,22 @@ pub(super) fn advertised(given: &Given, source: Source, join: &Join) -> Result<(
         && given.has("listen-client-urls")
         && !given.has("advertise-client-urls")
         && !is_detected();
-    if is_missing { Err(UNSET_ADVERTISE.to_owned()) } else { Ok(()) }
+    if is_missing { Err(Invalid::new(["listen-client-urls"], UNSET_ADVERTISE)) } else { Ok(()) }
 }
 
 /// # Errors
 /// etcd's message for an address that two flags name.
-pub(super) fn ports(given: &Given) -> Result<(), String> {
+pub(super) fn ports(given: &Given) -> Result<(), Invalid> {
     let lists = LISTEN.map(|name| (name, given.urls(name)));
     for (at, (name, urls)) in lists.iter().enumerate() {
         for (other, others) in &lists[..at] {
             // Port 0 is a new port each time.
             let is_taken = |url: &&Url| url.is_fixed() && others.iter().any(|other| other.is_at(url));
             if let Some(url) = urls.iter().find(is_taken) {
-                return Err(format!("cannot bind both --{other} and --{name} on the same url {url}"));
+                return Err(Invalid::new(
+                    [name, other],
+                    format!("cannot bind both --{other} and --{name} on the same url {url}"),
+                ));
             }
         }
     }
@@ -103,13 +116,14 @@ pub(super) fn ports(given: &Given) -> Result<(), String> {
 
 /// # Errors
 /// The log would be in the directory that holds the member's other files.
-pub(super) fn directories(given: &Given) -> Result<(), String> {
+pub(super) fn directories(given: &Given) -> Result<(), Invalid> {
     let member = Path::new(&given.text("data-dir")).join("member");
     let wal_dir = given.text("wal-dir");
     match [member.join("snap"), member].iter().any(|taken| taken == Path::new(&wal_dir)) {
-        true => {
-            Err(format!("--wal-dir={wal_dir} holds other files of the member; name a directory of its own"))
-        }
+        true => Err(Invalid::new(
+            ["wal-dir"],
+            format!("--wal-dir={wal_dir} holds other files of the member; name a directory of its own"),
+        )),
         false => Ok(()),
     }
 }

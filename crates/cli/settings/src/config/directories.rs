@@ -1,18 +1,20 @@
 //! The data directory and the WAL directory that settings name, for the server and for the commands that work on its files.
 //!
 //! etcd, earlier releases and this one can take the same text for different places. The files decide: the place that has a member
-//! is used, and two such places are an error. Only if there is none does a start find an empty directory.
+//! is used, and two such places are an error. Only if there is none does a start find an empty directory. A marked member was
+//! created where its settings said, so it is found only by this release's reading.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf, absolute};
 
-use datadir::DataDir;
+use datadir::{DataDir, Presence};
 
 use super::image::places::{self, Mounts};
 use super::load::System;
 use super::paths;
+use crate::flags::Given;
 
 /// `--data-dir` and `--wal-dir`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,15 +35,20 @@ impl Directories {
         }
     }
 
+    /// Those of a server's flags.
+    pub(super) fn given(given: &Given) -> Self {
+        let data = if given.has("data-dir") { given.text("data-dir") } else { String::new() };
+        Self::written(&data, &given.text("wal-dir"), &given.text("name"))
+    }
+
     /// Those that a server with these values of `--data-dir`, `--wal-dir` and `--name` would use on this machine.
     ///
     /// # Errors
     /// Two places have a member, or `~` has no meaning.
     pub fn of_command(data: &str, wal: &str, name: &str) -> Result<Self, String> {
-        let system = System { read: &|path| std::fs::read(path), exists: &Path::exists, ..System::EMPTY };
         let (home, image) =
             (std::env::var("HOME").ok(), places::has_default_home().then_some(data.is_empty()));
-        Ok(resolve(&[Self::written(data, wal, name)], home.as_deref(), image, &system)?.0)
+        Ok(resolve(&[Self::written(data, wal, name)], None, home.as_deref(), image, &System::FILES)?.0)
     }
 
     /// The files in them.
@@ -64,45 +71,45 @@ impl Directories {
     pub(super) fn overlooked(&self, name: &str, system: &System) -> Option<String> {
         let default = Self::written("", "", name);
         let near = [default.map(|path| self.data.join(path)), default];
-        let found = near.iter().find(|dirs| (system.exists)(&dirs.data) && dirs.files().has_member())?;
+        let found = near.iter().find(|dirs| system.contents(dirs).presence() == Presence::Member)?;
         let (own, found) = (shown(&self.data), shown(&found.data));
-        (!self.files().has_member()).then(|| {
+        (system.contents(self).presence() == Presence::None).then(|| {
             format!("{own} has no member, but {found} has one; if you mean that, name it in --data-dir")
         })
     }
 
-    fn map(&self, spell: impl Fn(&Path) -> PathBuf) -> Self {
+    pub(super) fn map(&self, spell: impl Fn(&Path) -> PathBuf) -> Self {
         Directories { data: spell(&self.data), wal: self.wal.as_deref().map(spell) }
     }
 }
 
-/// Chooses among all meanings of `written`, whose first is today's. Also returns advice if the choice is another one.
+/// Chooses among all meanings of the settings. Also returns advice if the choice is not the first one.
 ///
-/// `image` is set in a container, and true if Bitnami's image would ignore the data directory.
+/// `written` has the values as this release can read them, and `uncleaned` as etcd does. `image` is set in a container, and true if
+/// Bitnami's image would ignore the data directory.
 pub(super) fn resolve(
     written: &[Directories],
+    uncleaned: Option<Directories>,
     home: Option<&str>,
     image: Option<bool>,
     system: &System,
 ) -> Result<(Directories, Option<String>), String> {
-    let mut meanings = Vec::new();
-    for literal in written {
+    let mounts = image.map(|with_bitnami| (Mounts::read(system.read), with_bitnami));
+    let (mut spellings, mut meanings) = (Vec::new(), Vec::new());
+    for (at, literal) in written.iter().chain(&uncleaned).enumerate() {
         let expanded = literal.map(|path| paths::expand(path, home).unwrap_or_else(|_| path.to_owned()));
         let lossy = expanded.map(|path| path.to_string_lossy().into_owned().into());
-        meanings.extend([
-            expanded.map(without_parents),
-            lossy,
-            literal.map(without_parents),
-            literal.clone(),
-        ]);
+        spellings.push((expanded.map(without_parents), at < written.len()));
+        spellings.extend([lossy, literal.map(without_parents), literal.clone()].map(|dirs| (dirs, false)));
     }
-    meanings.dedup();
-    if let Some(with_bitnami) = image {
-        let mounts = Mounts::read(system.read);
-        for dirs in &mut meanings {
-            let place = places::choose(&dirs.data, with_bitnami, &mounts, system.exists)?;
-            *dirs =
-                Directories { data: place.data_dir, wal: dirs.wal.as_ref().map(|wal| place.base.join(wal)) };
+    spellings.dedup_by(|(later, is_own), (earlier, _)| later == earlier && !*is_own);
+    for (dirs, is_own) in spellings {
+        let dirs = match &mounts {
+            Some((mounts, with_bitnami)) => places::choose(&dirs, *with_bitnami, mounts, system)?,
+            None => dirs,
+        };
+        if is_own || !system.contents(&dirs).is_marked {
+            meanings.push(dirs);
         }
     }
     let found = find_member(&meanings, system)?;
@@ -122,8 +129,7 @@ pub(super) fn resolve(
 /// # Errors
 /// The places have two members, or two WALs for one.
 pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Option<usize>, String> {
-    let all = places.iter().map(Directories::files).enumerate();
-    let mut found = Vec::from_iter(all.filter(|(_, dir)| (system.exists)(dir.root()) && dir.has_member()));
+    let mut found = Vec::from_iter(occupied(places, system).into_iter().map(|at| (at, places[at].files())));
     found.sort_by_key(|(_, dir)| !dir.has_wal());
     let Some((at, first)) = found.first() else { return Ok(None) };
     let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
@@ -142,6 +148,13 @@ pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Opt
         }
     }
     Ok(Some(*at))
+}
+
+/// The positions of the places that most certainly have a member. There are none if no place has any sign of one.
+pub(super) fn occupied(places: &[Directories], system: &System) -> Vec<usize> {
+    let all = Vec::from_iter(places.iter().map(|place| system.contents(place).presence()));
+    let highest = all.iter().copied().max().unwrap_or(Presence::None);
+    Vec::from_iter((0..all.len()).filter(|at| all[*at] == highest && highest != Presence::None))
 }
 
 /// Removes `name/..` from the text, as Go does. The kernel would follow a link first.

@@ -4,6 +4,7 @@ use discovery::Settings;
 
 use super::{Source, default_cluster, file};
 use crate::flags::Given;
+use crate::invalid::Invalid;
 
 /// SRV records or a discovery service. If both are empty, `--initial-cluster` names the members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,11 +20,13 @@ pub struct Discovery {
 impl Discovery {
     /// # Errors
     /// etcd's message if several ways to find the members are given, or one of them incompletely.
-    pub(crate) fn new(given: &Given, source: Source) -> Result<Discovery, String> {
+    pub(crate) fn new(given: &Given, source: Source) -> Result<Discovery, Invalid> {
         // etcd ignores this key in a file, and its old sample files have it.
         if source == Source::CommandLine && given.text("discovery-fallback") == "proxy" {
-            return Err("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\""
-                .to_owned());
+            return Err(Invalid::new(
+                ["discovery-fallback"],
+                "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
+            ));
         }
         // The default of `--initial-cluster` in a file counts as not given.
         let named = given.has("initial-cluster") && !given.text("initial-cluster").is_empty();
@@ -35,16 +38,24 @@ impl Discovery {
             endpoints.push(String::new());
         }
         if [named, !srv.is_empty(), !endpoints.is_empty()].iter().filter(|place| **place).count() > 1 {
-            return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
-                        \"discovery-endpoints\" or \"discovery-srv\""
-                .to_owned());
+            return Err(Invalid::new(
+                ["discovery-srv", "discovery-endpoints"],
+                "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
+                        \"discovery-endpoints\" or \"discovery-srv\"",
+            ));
         }
         let token = given.text("discovery-token");
         if token.is_empty() != endpoints.is_empty() {
-            return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
+            return Err(Invalid::new(
+                ["discovery-token", "discovery-endpoints"],
+                "both --discovery-token and --discovery-endpoints must be set",
+            ));
         }
         if endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
-            return Err("--discovery-endpoints must not contain empty endpoints".to_owned());
+            return Err(Invalid::new(
+                ["discovery-endpoints"],
+                "--discovery-endpoints must not contain empty endpoints",
+            ));
         }
         let service = Settings { token, endpoints, ..service(given)? };
         Ok(Discovery { srv, srv_name: given.text("discovery-srv-name"), service })
@@ -60,7 +71,7 @@ impl Discovery {
 }
 
 /// The client settings for the discovery service.
-fn service(given: &Given) -> Result<Settings, String> {
+fn service(given: &Given) -> Result<Settings, Invalid> {
     let default = Settings::default();
     let bytes = |name: &str, default: usize| match given.number(name) {
         ..=0 => default,
@@ -73,8 +84,9 @@ fn service(given: &Given) -> Result<Settings, String> {
     let [send, recv] =
         ["discovery-max-request-bytes", "discovery-max-recv-bytes"].map(|name| given.number(name));
     if recv > 0 && send > recv {
-        return Err(format!(
-            "gRPC message recv limit ({recv} bytes) must be greater than send limit ({send} bytes)"
+        return Err(Invalid::new(
+            ["discovery-max-recv-bytes"],
+            format!("gRPC message recv limit ({recv} bytes) must be greater than send limit ({send} bytes)"),
         ));
     }
     Ok(Settings {

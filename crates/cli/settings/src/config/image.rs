@@ -8,8 +8,9 @@ pub mod places;
 
 use std::path::Path;
 
+use datadir::Contents;
 use places::Mounts;
-use server::RootPassword;
+use server::{PasswordSetup, RootPassword};
 
 use super::Source;
 use super::load::System;
@@ -32,7 +33,7 @@ pub(super) struct Container<'a> {
     env: &'a [(String, String)],
     /// Its command is `etcd`, which bypasses Bitnami's script.
     runs_etcd: bool,
-    /// Earlier releases took its command for `etcd`, and ignored the password. No directory tells their members from later ones.
+    /// Earlier releases took its command for `etcd`, and ignored the password.
     ran_etcd: bool,
     system: &'a System<'a>,
 }
@@ -64,7 +65,7 @@ impl<'a> Container<'a> {
         &self,
         given: &mut Given,
         source: Source,
-        data_dir: &Path,
+        (data_dir, found): (&Path, Contents),
         notes: &mut Vec<Note>,
     ) -> Result<Option<RootPassword>, String> {
         let has_keys =
@@ -81,30 +82,31 @@ impl<'a> Container<'a> {
         notes.push(
             Note::new(Level::Info, "using the data directory").text("data-dir", &data_dir.to_string_lossy()),
         );
-        let has_data = (self.system.exists)(&data_dir.join("member"));
-        if !has_data && self.is_yes("ETCD_START_FROM_SNAPSHOT") {
+        if found.is_vacant() && self.is_yes("ETCD_START_FROM_SNAPSHOT") {
             return Err("ETCD_START_FROM_SNAPSHOT is set, and there is no data; first run `cairn snapshot restore FILE \
                         --data-dir DIR`"
                 .to_owned());
         }
-        // A variable that has had no effect must not lock out the clients of a cluster, also not through a new member.
-        let has_port = source == Source::File || given.has("listen-client-urls");
-        let opens_port = !has_port && !self.ran_etcd;
-        let may_join =
-            given.has("join") || given.has("replica-of") || given.text("initial-cluster-state") == "existing";
-        let mut password = if self.runs_etcd { None } else { self.password(data_dir, opens_port, may_join)? };
-        if let Some(password) = &mut password {
-            password.opens_port = opens_port && !given.has("join") && !self.is_yes(NO_PASSWORD);
-        }
+        let setup = PasswordSetup {
+            has_port: source == Source::File || given.has("listen-client-urls"),
+            has_join: given.has("join"),
+            joins_otherwise: given.has("replica-of") || given.text("initial-cluster-state") == "existing",
+            allows_no_password: self.is_yes(NO_PASSWORD),
+            may_be_etcds_image: ![places::CAIRN, places::BITNAMI_DATA]
+                .iter()
+                .any(|dir| data_dir.starts_with(dir)),
+            was_ignored: self.ran_etcd && found.has_started() && !found.is_marked,
+        };
+        let password = if self.runs_etcd { None } else { self.password(setup)? };
         if self.ignores_password() {
             notes.push(Note::new(
                 Level::Warn,
                 "ETCD_ROOT_PASSWORD has no effect with the command etcd, as in Bitnami's image",
             ));
         }
-        if source != Source::File
-            && (password.is_some() && (has_port || opens_port) || self.is_yes(NO_PASSWORD))
-        {
+        let supplies_urls =
+            setup.allows_no_password || password.is_some() && (setup.has_port || setup.opens_port());
+        if source != Source::File && supplies_urls {
             for (name, url) in [
                 ("listen-client-urls", "http://0.0.0.0:2379"),
                 ("advertise-client-urls", "http://127.0.0.1:2379"),
@@ -140,13 +142,7 @@ impl<'a> Container<'a> {
         ))
     }
 
-    /// A password that opens the client port of a founder must also protect it.
-    fn password(
-        &self,
-        data_dir: &Path,
-        opens_port: bool,
-        may_join: bool,
-    ) -> Result<Option<RootPassword>, String> {
+    fn password(&self, setup: PasswordSetup) -> Result<Option<RootPassword>, String> {
         let password = match self.variable(PASSWORD_FILE) {
             Some(path) => {
                 let bytes = (self.system.read)(Path::new(path))
@@ -157,10 +153,8 @@ impl<'a> Container<'a> {
         };
         let line = password.as_deref().map(|text| text.trim_end_matches(['\r', '\n']));
         let wanted = line.filter(|line| !line.is_empty() || !self.is_yes(NO_PASSWORD));
-        // Any other directory may be that of etcd's image, which ignores the variable.
-        let is_known = [places::CAIRN, places::BITNAMI_DATA].iter().any(|dir| data_dir.starts_with(dir));
         wanted
-            .map(|text| RootPassword::new(text, (!is_known || self.ran_etcd) && !opens_port, may_join))
+            .map(|text| RootPassword::new(text, setup))
             .transpose()
             .map_err(|why| format!("{PASSWORD}: {why}"))
     }
@@ -187,7 +181,8 @@ mod tests {
     use crate::config::Config;
     use crate::config::load::{Loaded, Verdict, load};
 
-    /// The words are variables, a command line, `@VOLUME` and `+PATH` for what exists. Returns the log too.
+    /// The words are variables, a command line, `@VOLUME` and `+PATH` for what exists. A path that ends in `member` has the
+    /// files of a member. Returns the log too.
     fn start(words: &str) -> (Option<Box<Config>>, String) {
         let marked = |mark: char| words.split(' ').filter_map(move |word| word.strip_prefix(mark));
         let (env, args): (Vec<&str>, Vec<&str>) = words
@@ -198,7 +193,25 @@ mod tests {
             .iter()
             .filter_map(|word| word.split_once('='))
             .map(|(name, value)| (name.into(), value.into()));
+        let files = Vec::from_iter(marked('+').flat_map(|path| {
+            let below = if path.ends_with("member") {
+                &["cairn.redb", "directory-ids", "wal/0.wal"][..]
+            } else {
+                &[""]
+            };
+            below.iter().map(move |name| absolute(path).expect(path).join(name))
+        }));
+        let names = |dir: &Path| {
+            let below =
+                files.iter().filter_map(|file| file.strip_prefix(absolute(dir).ok()?).ok()?.iter().next());
+            Vec::from_iter(below.map(|name| name.to_string_lossy().into_owned()))
+        };
         let system = System {
+            listing: &|dir| {
+                let [root, member, default_wal, wal] =
+                    [dir.root(), dir.member(), &dir.member().join("wal"), dir.wal()].map(names);
+                Ok(datadir::Listing { root, member, default_wal, wal, ..Default::default() })
+            },
             read: &|path| match path.to_str() {
                 Some("/proc/self/mounts") => {
                     let places = marked('@').chain(["/"]).map(|place| absolute(place).expect(place));
@@ -217,7 +230,10 @@ mod tests {
             &Vec::from_iter(env),
             &system,
         );
-        (if let Verdict::Serve(config) = verdict { Some(config) } else { None }, format!("{notes:?}"))
+        match verdict {
+            Verdict::Serve(config) => (Some(config), format!("{notes:?}")),
+            refusal => (None, format!("{notes:?} {refusal:?}")),
+        }
     }
 
     fn in_image(words: &str) -> (Box<Config>, String) {
@@ -246,6 +262,17 @@ mod tests {
             ("ETCD_START_FROM_SNAPSHOT=yes cairn +/bitnami/etcd/data/member", BITNAMI_DATA),
             ("ETCD_DATA_DIR=/d cairn +/bitnami/etcd/data/member", BITNAMI_DATA),
             ("ETCD_DATA_DIR=/d cairn +/d/member +/bitnami/etcd/data/member", "/d"),
+            ("ETCD_DATA_DIR=/d cairn +/d/member/ +/bitnami/etcd/data/member", BITNAMI_DATA),
+            (
+                "cairn +default.etcd/member/cairn.redb +/var/lib/etcd/default.etcd/member",
+                "/var/lib/etcd/default.etcd",
+            ),
+            (
+                "cairn +default.etcd/repair.json +/var/lib/etcd/default.etcd/member",
+                "/var/lib/etcd/default.etcd",
+            ),
+            ("cairn @. +/default.etcd/.cairn-taking-over.aside", "/default.etcd"),
+            ("cairn --wal-dir=w @. +/default.etcd/member/cairn.redb +/w/0.wal", "/default.etcd"),
             ("cairn --config-file=/file +/opt/bitnami/etcd/conf/etcd.yaml", "a.etcd"),
         ] {
             assert_eq!(in_image(words).0.member.data_dir, absolute(expected).expect(expected), "{words}");
@@ -278,6 +305,7 @@ mod tests {
             ("cairn +/opt/bitnami/etcd/conf/etcd.yaml", "with --config-file"),
             ("ETCD_CFG_DATA_DIR=/d cairn", "with --config-file"),
             ("ETCD_START_FROM_SNAPSHOT=Yes cairn", "snapshot restore"),
+            ("ETCD_START_FROM_SNAPSHOT=Yes cairn +default.etcd/member/cairn.redb", "snapshot restore"),
             ("ETCD_ROOT_PASSWORD= cairn", "1 to 72 bytes"),
             ("ETCD_ROOT_PASSWORD_FILE=/missing cairn", "open /missing"),
         ] {
@@ -302,22 +330,29 @@ mod tests {
             ("ETCD_ROOT_PASSWORD=hunter2 cairn +/bitnami/etcd/data/member", "hunter2", "0.0.0.0"),
             ("ETCD_ROOT_PASSWORD=hunter2 cairn --data-dir=/var/lib/cairn/data", "hunter2", "0.0.0.0"),
             ("ETCD_ROOT_PASSWORD=hunter2 cairn --data-dir=/var/lib/etcd", "hunter2", "0.0.0.0"),
+            ("ETCD_ROOT_PASSWORD=hunter2 cairn --log-outputs=/log/etcd", "hunter2", "0.0.0.0"),
             (
-                "ETCD_ROOT_PASSWORD=hunter2 cairn --log-outputs=/log/etcd --data-dir=/var/lib/cairn",
+                "ETCD_ROOT_PASSWORD=hunter2 cairn --log-outputs=/log/etcd +default.etcd/member",
                 "hunter2",
                 "localhost",
+            ),
+            (
+                "ETCD_ROOT_PASSWORD=hunter2 cairn --log-outputs=/log/etcd +default.etcd/member \
+                 +default.etcd/member/named-by-settings",
+                "hunter2",
+                "0.0.0.0",
             ),
             ("ETCD_ROOT_PASSWORD=hunter2 ETCD_INITIAL_CLUSTER_STATE=existing cairn", "hunter2", "0.0.0.0"),
             ("ETCD_ROOT_PASSWORD=hunter2 etcd", "", "localhost"),
             ("ETCD_ROOT_PASSWORD=hunter2 /bin/etcd +/default.etcd/member", "", "localhost"),
         ] {
             let (config, log) = in_image(words);
-            let mut expected =
-                RootPassword::new(password, host != "0.0.0.0", words.contains("existing")).ok();
-            if let Some(expected) = &mut expected {
-                expected.opens_port = host == "0.0.0.0" && !words.contains(NO_PASSWORD);
+            let setup = config.member.root_password.as_ref().map(|found| found.setup).unwrap_or_default();
+            assert_eq!(config.member.root_password, RootPassword::new(password, setup).ok(), "{words}");
+            if !password.is_empty() {
+                assert_eq!(setup.opens_port(), host == "0.0.0.0" && !words.contains(NO_PASSWORD), "{words}");
+                assert_eq!(setup.joins_otherwise, words.contains("existing"), "{words}");
             }
-            assert_eq!(config.member.root_password, expected, "{words}");
             assert_eq!(config.listen_client_urls[0].host, host, "{words}");
             assert_eq!(log.contains("add --listen-client-urls"), host == "localhost", "{words}");
             assert!(!log.contains("hunter2") && !log.contains("unrecognized"), "{log}");

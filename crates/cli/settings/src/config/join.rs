@@ -3,6 +3,7 @@
 use super::url::Url;
 use super::{Source, default_cluster};
 use crate::flags::Given;
+use crate::invalid::Invalid;
 
 /// The default port for peers.
 const PEER_PORT: &str = "2380";
@@ -19,47 +20,60 @@ pub struct Join {
 impl Join {
     /// # Errors
     /// An address is invalid, there are too few, or another flag names the members too.
-    pub(crate) fn new(given: &Given, source: Source) -> Result<Join, String> {
+    pub(crate) fn new(given: &Given, source: Source) -> Result<Join, Invalid> {
         // Templates end lists with a comma, and write an entry a line.
         let mut words = given.words("join");
         words.retain(|word| !word.trim().is_empty());
         if words.is_empty() && given.has("join") && !given.words("join").is_empty() {
-            return Err("--join names no machine".to_owned());
+            return Err(Invalid::new(["join"], "--join names no machine"));
         }
         let size = usize::try_from(given.unsigned("cluster-size")).unwrap_or(usize::MAX);
         if words.is_empty() {
             return match size {
                 0 => Ok(Join::default()),
-                _ => Err("--cluster-size counts addresses of --join, which is not given".to_owned()),
+                _ => Err(Invalid::new(
+                    ["cluster-size"],
+                    "--cluster-size counts addresses of --join, which is not given",
+                )),
             };
         }
         let is_default = source == Source::File && given.text("initial-cluster") == default_cluster();
         let others = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
         let is_set = |name: &&str| given.has(name) && !(is_default && *name == "initial-cluster");
         if let Some(other) = others.into_iter().find(is_set) {
-            return Err(format!("--join finds the members, and so does --{other}; leave out one of them"));
+            return Err(Invalid::new(
+                [other, "join"],
+                format!("--join finds the members, and so does --{other}; leave out one of them"),
+            ));
         }
         let scheme = scheme(given);
         let mut addresses = Vec::new();
         for word in &words {
-            let url = Url::parse_list(&full(word, scheme)).map_err(|message| format!("--join: {message}"))?;
+            let url = Url::parse_list(&full(word, scheme))
+                .map_err(|message| Invalid::new(["join"], format!("--join: {message}")))?;
             for url in url {
                 if addresses.contains(&url) {
-                    return Err(format!("--join names {url} twice"));
+                    return Err(Invalid::new(["join"], format!("--join names {url} twice")));
                 }
                 addresses.push(url);
             }
         }
         match size {
-            0 if addresses.len() == 1 => Err(format!(
-                "--join names one machine; name all that found the cluster, or, if {} is to found it alone, say \
+            0 if addresses.len() == 1 => Err(Invalid::new(
+                ["join"],
+                format!(
+                    "--join names one machine; name all that found the cluster, or, if {} is to found it alone, say \
                  --cluster-size=1",
-                addresses[0]
+                    addresses[0]
+                ),
             )),
-            size if size > addresses.len() => Err(format!(
-                "--cluster-size={size}, but --join names {}: each machine that founds the cluster needs an address \
+            size if size > addresses.len() => Err(Invalid::new(
+                ["cluster-size", "join"],
+                format!(
+                    "--cluster-size={size}, but --join names {}: each machine that founds the cluster needs an address \
                  of its own there",
-                addresses.len()
+                    addresses.len()
+                ),
             )),
             0 => Ok(Join { founders: addresses.len(), addresses }),
             founders => Ok(Join { addresses, founders }),

@@ -4,14 +4,18 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use datadir::{Contents, DataDir, Listing};
+
+use super::directories::Directories;
 use super::reading::{Reading, Refusal, home};
 use super::{Config, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, supervisors};
 use crate::flags::{self, Given, retired::deprecation};
+use crate::invalid::Invalid;
 use crate::line::Line;
 use crate::note::{Level, Note};
 
 /// The exit code for a setting that makes no sense, as for any other reason not to start.
-const WRONG_SETTING: u8 = 1;
+pub const WRONG_SETTING: u8 = 1;
 
 /// Access to the system, replaced in tests.
 pub struct System<'a> {
@@ -19,6 +23,8 @@ pub struct System<'a> {
     pub read: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
     /// True if there is a file or a directory of this name.
     pub exists: &'a dyn Fn(&Path) -> bool,
+    /// Lists a data directory.
+    pub listing: &'a dyn Fn(&DataDir) -> Result<Listing, datadir::Error>,
     /// The address of this machine as others see it, if it has one. The hosts are those of the cluster's members.
     pub default_host: &'a dyn Fn(&[&str]) -> Option<IpAddr>,
     /// True if this host name or address is one of this machine.
@@ -32,10 +38,28 @@ impl System<'_> {
     pub const EMPTY: System<'static> = System {
         read: &|_| Err(io::Error::from_raw_os_error(2)),
         exists: &|_| false,
+        listing: &|_| Ok(Listing::default()),
         default_host: &|_| None,
         is_own_host: &|_| false,
         commit: "none",
     };
+
+    /// This machine's files, and no addresses.
+    pub const FILES: System<'static> = System {
+        read: &|path| std::fs::read(path),
+        exists: &Path::exists,
+        listing: &DataDir::listing,
+        ..System::EMPTY
+    };
+
+    /// What a place holds. An unreadable `member` ranks with one that is being replaced: a start goes there unless another place
+    /// has a member, and then reports the error.
+    pub(super) fn contents(&self, place: &Directories) -> Contents {
+        let dir = place.files();
+        let unreadable =
+            |_| Contents { is_being_replaced: (self.exists)(dir.member()), ..Contents::default() };
+        (self.listing)(&dir).map_or_else(unreadable, |listing| listing.contents())
+    }
 }
 
 /// The result of loading.
@@ -56,6 +80,8 @@ pub enum Verdict {
     Help,
     /// Print the version.
     Version,
+    /// Log the refusal of a setting, and exit with [`WRONG_SETTING`].
+    Refuse(Invalid),
     /// Print an error, and exit.
     Stop {
         /// For standard error.
@@ -68,65 +94,58 @@ pub enum Verdict {
 /// Reads the command line, the environment and, if one is named, the file.
 pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
     let (args, mut notes) = (&cleaned::arguments(&line.words, system, &mut Vec::new()), Vec::new());
-    match Reading::choose(line, env, system, &mut notes)
-        .and_then(|reading| configure(reading, system, &mut notes))
-    {
-        Ok((config, starting)) => {
-            notes.extend([running(args), starting]);
-            Loaded { notes, verdict: Verdict::Serve(Box::new(config)) }
-        }
-        Err(refusal) => {
-            match refusal {
-                Refusal::Stop(verdict) => return Loaded { notes: Vec::new(), verdict },
-                Refusal::Flags(message) | Refusal::Stray(message) => {
-                    notes.push(running(args));
-                    notes.push(Note::new(Level::Warn, "failed to verify flags").text("error", &message));
-                    if message == UNSET_ADVERTISE {
-                        notes.push(
-                            Note::new(Level::Warn, "advertise client URLs are not set")
-                                .text("error", &message),
-                        );
-                    }
-                }
-                Refusal::Shadowed(variable) => notes.push(
-                    Note::new(
-                        Level::Fatal,
-                        "conflicting environment variable is shadowed by corresponding command-line flag \
-                         (either unset environment variable or disable flag))",
-                    )
-                    .text("environment-variable", &variable),
-                ),
+    let configured = Reading::choose(line, env, system, &mut notes).and_then(|mut reading| {
+        configure(&mut reading, system, &mut notes).map_err(|Invalid { flags, mut message }| {
+            if let Some(line) = flags.iter().find_map(|flag| reading.given.line(flag)) {
+                message = format!("{}, line {line}: {message}", reading.file);
             }
-            let verdict = Verdict::Stop { stderr: String::new(), code: WRONG_SETTING };
-            Loaded { notes, verdict }
+            Refusal::Flags(Invalid { flags, message })
+        })
+    });
+    let (last, verdict) = match configured {
+        Ok((config, starting)) => (vec![running(args), starting], Verdict::Serve(Box::new(config))),
+        Err(Refusal::Stop(verdict)) => return Loaded { notes: Vec::new(), verdict },
+        Err(Refusal::Flags(invalid)) => (vec![running(args)], Verdict::Refuse(invalid)),
+        Err(Refusal::Stray(message)) => (vec![running(args)], Verdict::Refuse(Invalid::new([], message))),
+        Err(Refusal::Shadowed(variable)) => {
+            let message = "conflicting environment variable is shadowed by corresponding command-line flag \
+                           (either unset environment variable or disable flag))";
+            let note = Note::new(Level::Fatal, message).text("environment-variable", &variable);
+            (vec![note], Verdict::Stop { stderr: String::new(), code: WRONG_SETTING })
         }
-    }
+    };
+    notes.extend(last);
+    Loaded { notes, verdict }
 }
 
-fn configure(reading: Reading, system: &System, notes: &mut Vec<Note>) -> Result<(Config, Note), Refusal> {
-    let Reading { mut given, source, file, ref env, container, directories, advice } = reading;
-    paths::resolve(&mut given, home(env), system, notes).map_err(Refusal::Flags)?;
-    let root_password = match &container {
-        Some(container) => {
-            container.complete(&mut given, source, &directories.data, notes).map_err(Refusal::Flags)?
-        }
-        None => None,
-    };
-    let (mut config, starting) = Config::new(&given, source, system, notes).map_err(|message| {
-        Refusal::Flags(match given.line_of(&message) {
-            Some(line) => format!("{file}, line {line}: {message}"),
-            None => message,
-        })
-    })?;
+/// The lines that etcd logs for a refused setting.
+pub fn refusal_notes(message: &str) -> Vec<Note> {
+    let advertise = (message == UNSET_ADVERTISE).then_some("advertise client URLs are not set");
+    let titles = ["failed to verify flags"].into_iter().chain(advertise);
+    titles.map(|title| Note::new(Level::Warn, title).text("error", message)).collect()
+}
+
+fn configure(
+    reading: &mut Reading,
+    system: &System,
+    notes: &mut Vec<Note>,
+) -> Result<(Config, Note), Invalid> {
+    let Reading { given, source, env, container, directories, advice, .. } = reading;
+    let found = system.contents(directories);
+    paths::resolve(given, home(env), system, notes)?;
+    let supplied =
+        container.as_ref().map(|image| image.complete(given, *source, (&directories.data, found), notes));
+    let root_password = supplied.transpose().map_err(|message| Invalid::new([], message))?.flatten();
+    let (mut config, starting) = Config::new(given, *source, system, notes)?;
     // They need not be UTF-8.
-    (config.member.data_dir, config.member.wal_dir) = (directories.data, directories.wal);
+    (config.member.data_dir, config.member.wal_dir) = (directories.data.clone(), directories.wal.clone());
     notes.extend(advice.iter().map(|advice| Note::new(Level::Warn, advice)));
-    config.member.directory_warning = advice;
+    config.member.directory_warning = advice.take();
     config.member.root_password = root_password;
-    config.member.volume_warning = container.and_then(|container| container.volume_warning(&config.member));
+    config.member.volume_warning = container.as_ref().and_then(|image| image.volume_warning(&config.member));
     notes.extend(config.member.volume_warning.iter().map(|warning| Note::new(Level::Warn, warning)));
-    config.member.duties.secret = secret::read(&given, env, system, notes).map_err(Refusal::Flags)?;
-    secret::review(&config, system, notes).map_err(Refusal::Flags)?;
+    config.member.duties.secret = secret::read(given, env, system, notes)?;
+    secret::review(&config, found.is_vacant(), notes)?;
     notes.extend(secret::warnings(&config));
     if gates::is_on(&given.text("feature-gates"), "SetMemberLocalAddr") {
         let message = "the feature gate SetMemberLocalAddr has no effect; the system chooses the address that other \
@@ -134,7 +153,7 @@ fn configure(reading: Reading, system: &System, notes: &mut Vec<Note>) -> Result
         notes.push(Note::new(Level::Warn, message));
     }
     notes.extend(given.names().filter_map(deprecation).map(|message| Note::new(Level::Warn, message)));
-    notes.extend(without_effect(&given));
+    notes.extend(without_effect(given));
     notes.extend(supervisors::warning(&config.member.data_dir));
     Ok((config, starting))
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::load::System;
 use crate::flags::{Given, Value};
+use crate::invalid::Invalid;
 use crate::note::{Level, Note};
 
 /// Replaces such paths by what they mean.
@@ -17,8 +18,8 @@ pub(super) fn resolve(
     home: Option<&str>,
     system: &System,
     notes: &mut Vec<Note>,
-) -> Result<(), String> {
-    let names: Vec<&str> = given.names().filter(|name| is_path(name)).collect();
+) -> Result<(), Invalid> {
+    let names: Vec<&'static str> = given.names().filter(|name| is_path(name)).collect();
     for name in names {
         let mut resolve = |path: &str| {
             let meant = match path.to_ascii_lowercase().as_str() {
@@ -35,7 +36,9 @@ pub(super) fn resolve(
                 );
                 return Ok(path.to_owned());
             }
-            meant.map(|path| path.display().to_string()).map_err(|why| format!("--{name}={why}"))
+            meant
+                .map(|path| path.display().to_string())
+                .map_err(|why| Invalid::new([name], format!("--{name}={why}")))
         };
         let value = match given.value(Given::flag(name)) {
             // It accepts a list.

@@ -5,11 +5,14 @@
 
 use std::path::Path;
 
+use datadir::Data;
+
 use super::directories::{self, Directories};
 use super::image::Container;
 use super::load::{System, Verdict};
 use super::{Source, cleaned, secret, strays, yaml};
 use crate::flags::{self, Given, Value, parse};
+use crate::invalid::Invalid;
 use crate::line::Line;
 use crate::note::{Level, Note};
 
@@ -39,10 +42,17 @@ pub(super) enum Refusal {
     Stop(Verdict),
     /// The message about an argument that is no flag.
     Stray(String),
-    /// The message about an invalid setting.
-    Flags(String),
+    /// An invalid setting.
+    Flags(Invalid),
     /// A variable whose flag is also given.
     Shadowed(String),
+}
+
+/// A message that is about no flag, or that names its line itself.
+impl From<String> for Refusal {
+    fn from(message: String) -> Self {
+        Refusal::Flags(Invalid::new([], message))
+    }
 }
 
 impl<'a> Reading<'a> {
@@ -57,7 +67,11 @@ impl<'a> Reading<'a> {
         let mut earlier_notes = Vec::new();
         let earlier = line.misread().and_then(|line| Self::of(&line, env, system, &mut earlier_notes).ok());
         // Cairn would have converted a directory of etcd, so it has not run there.
-        let Some(earlier) = earlier.filter(|earlier| !earlier.directories.files().is_etcd()) else {
+        let may_be_misread = |earlier: &Reading| {
+            let found = system.contents(&earlier.directories);
+            found.data != Data::Etcd && !found.is_marked
+        };
+        let Some(earlier) = earlier.filter(may_be_misread) else {
             return today;
         };
         let mut places = match &today {
@@ -69,9 +83,8 @@ impl<'a> Reading<'a> {
         let first = line.words[1].split('=').next().unwrap_or_default();
         let why = format!("releases up to 0.5.0 ignored the first argument, {first}");
         let used = directories::shown(&earlier.directories.data);
-        let found = directories::find_member(&places, system).map_err(|both| {
-            Refusal::Flags(format!("{both}. Cairn's {why}, and may have written to {used}. {UNRELATED}"))
-        })?;
+        let found = directories::find_member(&places, system)
+            .map_err(|both| format!("{both}. Cairn's {why}, and may have written to {used}. {UNRELATED}"))?;
         if found != Some(places.len() - 1) {
             return today;
         }
@@ -102,18 +115,16 @@ impl<'a> Reading<'a> {
         };
         let today = clean(system, notes);
         let (mut given, source, file) = from_sources(&today.0, &today.1, system, notes)?;
-        let mut all = vec![written(&given)];
+        let mut all = vec![Directories::given(&given)];
+        let read = |other: (Vec<String>, Vec<(String, String)>)| {
+            let sources = (other != today).then(|| from_sources(&other.0, &other.1, system, &mut Vec::new()));
+            Some(Directories::given(&sources?.ok()?.0))
+        };
         // An earlier start may have cleaned a value that now names a file, and etcd cleans nothing.
-        for other in [clean(&System::EMPTY, &mut Vec::new()), (line.words.clone(), env)] {
-            if other != today
-                && let Ok((given, ..)) = from_sources(&other.0, &other.1, system, &mut Vec::new())
-            {
-                all.push(written(&given));
-            }
-        }
+        all.extend(read(clean(&System::EMPTY, &mut Vec::new())));
+        let uncleaned = read((line.words.clone(), env));
         let image = container.as_ref().map(|container| container.may_use_bitnamis_directory(&given, source));
-        let (directories, advice) =
-            directories::resolve(&all, home(&today.1), image, system).map_err(Refusal::Flags)?;
+        let (directories, advice) = directories::resolve(&all, uncleaned, home(&today.1), image, system)?;
         notes.extend(
             directories.overlooked(&given.text("name"), system).map(|text| Note::new(Level::Warn, &text)),
         );
@@ -124,11 +135,6 @@ impl<'a> Reading<'a> {
         }
         Ok(Reading { given, source, file, env: today.1, container, directories, advice })
     }
-}
-
-fn written(given: &Given) -> Directories {
-    let data = if given.has("data-dir") { given.text("data-dir") } else { String::new() };
-    Directories::written(&data, &given.text("wal-dir"), &given.text("name"))
 }
 
 pub(super) fn home(env: &[(String, String)]) -> Option<&str> {
@@ -164,14 +170,14 @@ fn from_sources(
         let env = strays::without_variables(&of_flags(env, notes), &given, notes);
         parse::environment(&mut given, &env, notes).map_err(|error| match error {
             parse::EnvError::Shadowed(variable) => Refusal::Shadowed(variable),
-            parse::EnvError::Invalid(message) => Refusal::Flags(message),
+            parse::EnvError::Invalid(invalid) => Refusal::Flags(invalid),
         })?;
         Source::CommandLine
     } else {
         let bytes = (system.read)(Path::new(&file))
-            .map_err(|error| Refusal::Flags(format!("open {file}: {}", go::system_words(&error))))?;
+            .map_err(|error| format!("open {file}: {}", go::system_words(&error)))?;
         passed_over(&given, env, notes);
-        given = yaml::read(&file, &bytes, notes).map_err(Refusal::Flags)?;
+        given = yaml::read(&file, &bytes, notes)?;
         strays::remove_keys(&mut given, notes);
         notes.push(
             Note::new(

@@ -10,10 +10,14 @@ use super::Config;
 use super::load::System;
 use super::url::Url;
 use crate::flags::Given;
+use crate::invalid::Invalid;
 use crate::note::{Level, Note};
 
 /// The variable with the secret itself. It counts beside `--config-file` too, which has no key for it.
 pub const VARIABLE: &str = "ETCD_CLUSTER_SECRET";
+
+/// What stands for that variable among flags.
+const NAME: &str = "cluster-secret";
 
 /// The flag with the path of a file.
 pub const FILE: &str = "cluster-secret-file";
@@ -27,7 +31,7 @@ pub fn read(
     env: &[(String, String)],
     system: &System,
     notes: &mut Vec<Note>,
-) -> Result<Secret, String> {
+) -> Result<Secret, Invalid> {
     let variable = env.iter().find(|(name, value)| name == VARIABLE && !value.is_empty());
     let file = given.text(FILE);
     match (variable, file.as_str()) {
@@ -38,16 +42,18 @@ pub fn read(
                     .text("variable-name", VARIABLE)
                     .text("variable-value", "***"),
             );
-            parse(variable.map_or("", |(_, value)| value), VARIABLE)
+            parse(variable.map_or("", |(_, value)| value), VARIABLE).map_err(Invalid::of(NAME))
         }
         (None, path) => {
-            let bytes = (system.read)(Path::new(path))
-                .map_err(|error| format!("--{FILE}: open {path}: {}", go::system_words(&error)))?;
-            parse(&String::from_utf8_lossy(&bytes), &format!("--{FILE}: {path}"))
+            let bytes = (system.read)(Path::new(path)).map_err(|error| {
+                Invalid::new([FILE], format!("--{FILE}: open {path}: {}", go::system_words(&error)))
+            })?;
+            parse(&String::from_utf8_lossy(&bytes), &format!("--{FILE}: {path}")).map_err(Invalid::of(FILE))
         }
-        (Some(_), _) => {
-            Err(format!("{VARIABLE} holds the secret, and --{FILE} names a file with it; leave out one"))
-        }
+        (Some(_), _) => Err(Invalid::new(
+            [FILE],
+            format!("{VARIABLE} holds the secret, and --{FILE} names a file with it; leave out one"),
+        )),
     }
 }
 
@@ -59,14 +65,14 @@ fn parse(text: &str, source: &str) -> Result<Secret, String> {
 ///
 /// # Errors
 /// It is public, and this is the first start. A member that has run keeps it, since its peers may know no other.
-pub fn review(config: &Config, system: &System, notes: &mut Vec<Note>) -> Result<(), String> {
+pub fn review(config: &Config, is_new: bool, notes: &mut Vec<Note>) -> Result<(), Invalid> {
     const PUBLIC: &str = "the cluster secret is a comment or the example of the manual, which strangers know too; \
                           `openssl rand -hex 32` prints a good one. In a running cluster, set `NEW,OLD` on all \
                           members, and then `NEW`";
     let secret = &config.member.duties.secret;
     if secret.is_public() {
-        if !(system.exists)(config.member.dir().member()) {
-            return Err(PUBLIC.to_owned());
+        if is_new {
+            return Err(Invalid::new([NAME, FILE], PUBLIC));
         }
         notes.push(Note::new(Level::Warn, PUBLIC));
     }

@@ -4,6 +4,7 @@ use tls::{Ciphers, Settings, Version, Versions};
 
 use super::{Source, file};
 use crate::flags::Given;
+use crate::invalid::Invalid;
 
 /// TLS for clients and for peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,22 +27,27 @@ pub struct Security {
 impl Security {
     /// # Errors
     /// An unknown version or cipher suite, or a contradiction.
-    pub(crate) fn new(given: &Given, source: Source) -> Result<Security, String> {
-        let message = |error: tls::Error| error.to_string();
-        let min = Version::parse(&given.text("tls-min-version")).map_err(message)?;
-        let max = Version::parse(&given.text("tls-max-version")).map_err(message)?;
+    pub(crate) fn new(given: &Given, source: Source) -> Result<Security, Invalid> {
+        let min = Version::parse(&given.text("tls-min-version")).map_err(Invalid::of("tls-min-version"))?;
+        let max = Version::parse(&given.text("tls-max-version")).map_err(Invalid::of("tls-max-version"))?;
         if let (Some(min_version), Some(max_version)) = (min, max)
             && min_version > max_version
         {
-            return Err(format!(
-                "min version ({}) is greater than max version ({})",
-                given.text("tls-min-version"),
-                given.text("tls-max-version")
+            return Err(Invalid::new(
+                ["tls-min-version", "tls-max-version"],
+                format!(
+                    "min version ({}) is greater than max version ({})",
+                    given.text("tls-min-version"),
+                    given.text("tls-max-version")
+                ),
             ));
         }
-        let ciphers = Ciphers::new(list(given, "cipher-suites")).map_err(message)?;
+        let ciphers = Ciphers::new(list(given, "cipher-suites")).map_err(Invalid::of("cipher-suites"))?;
         if min == Some(Version::Tls13) && !ciphers.is_empty() {
-            return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
+            return Err(Invalid::new(
+                ["cipher-suites", "tls-min-version"],
+                "cipher suites cannot be configured when only TLS1.3 is enabled",
+            ));
         }
         let default = Versions::default();
         let versions = Versions { min: min.unwrap_or(default.min), max: max.unwrap_or(default.max) };

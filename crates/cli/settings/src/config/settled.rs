@@ -1,17 +1,17 @@
 //! Values that stand for others: 0 for a default, an empty name for the usual one, a flag that includes others.
 
-use std::path::Path;
 use std::time::Duration;
 
-use datadir::{DataDir, StateFile};
 use server::AutoCompaction;
 
+use super::directories::Directories;
 use super::discovery::Discovery;
 use super::join::{self, Join};
 use super::load::System;
 use super::url::{Scheme, Url};
 use super::{Source, default_cluster};
 use crate::flags::{Given, Value, number};
+use crate::invalid::Invalid;
 use crate::note::{Level, Note};
 
 /// The default of `--name`.
@@ -49,7 +49,7 @@ pub(super) fn settle(
     join: &Join,
     discovery: &Discovery,
     notes: &mut Vec<Note>,
-) -> Result<Given, String> {
+) -> Result<Given, Invalid> {
     let mut settled = given.clone();
     for name in ZERO_IS_DEFAULT {
         settled.zero_is_default(name);
@@ -64,7 +64,7 @@ pub(super) fn settle(
     if join.is_on() && !given.has("listen-peer-urls") {
         // The other members are on other machines.
         let url = format!("{}://0.0.0.0:2380", join::scheme(given));
-        settled.put("listen-peer-urls", Value::Urls(Url::parse_list(&url)?));
+        settled.put("listen-peer-urls", Value::Urls(Url::parse_list(&url).map_err(Invalid::of("join"))?));
     }
     let listened = given.urls("listen-peer-urls");
     let is_named =
@@ -116,7 +116,7 @@ impl Given {
     }
 
     /// Raises a duration to a minimum, in nanoseconds. True if it was lower.
-    fn raise(&mut self, name: &'static str, least: i64) -> Result<bool, String> {
+    fn raise(&mut self, name: &'static str, least: i64) -> Result<bool, Invalid> {
         let is_low = self.duration(name)? < Duration::from_nanos(least.unsigned_abs());
         if is_low {
             self.put(name, Value::Nanos(least));
@@ -146,7 +146,7 @@ fn data_dir(settled: &mut Given, notes: &mut Vec<Note>) {
 }
 
 /// The server pings no idle connection if either of two flags is 0.
-fn keepalive(settled: &mut Given) -> Result<(), String> {
+fn keepalive(settled: &mut Given) -> Result<(), Invalid> {
     let interval = settled.duration("grpc-keepalive-interval")?;
     let timeout = settled.duration("grpc-keepalive-timeout")?;
     if interval.is_zero() || timeout.is_zero() {
@@ -156,14 +156,24 @@ fn keepalive(settled: &mut Given) -> Result<(), String> {
     Ok(())
 }
 
-fn never_zero(given: &Given, name: &str) -> Result<(), String> {
-    let interval = given.duration(name).map_err(|message| message.replace(">=0", ">0"))?;
-    if interval.is_zero() { Err(format!("--{name} must be >0 (set to 0s)")) } else { Ok(()) }
+fn never_zero(given: &Given, name: &'static str) -> Result<(), Invalid> {
+    let interval =
+        given.duration(name).map_err(|invalid| Invalid::new([name], invalid.message.replace(">=0", ">0")))?;
+    if interval.is_zero() {
+        Err(Invalid::new([name], format!("--{name} must be >0 (set to 0s)")))
+    } else {
+        Ok(())
+    }
 }
 
 /// Derives defaults from other settings. A member that listens at 0.0.0.0 advertises the address of its machine. A
 /// member with a name has that name in the default of `--initial-cluster`.
-fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<Note>) -> Result<(), String> {
+fn addresses(
+    settled: &mut Given,
+    system: &System,
+    join: &Join,
+    notes: &mut Vec<Note>,
+) -> Result<(), Invalid> {
     // The port, and whether it speaks TLS, if a member listens everywhere and advertises the default.
     let everywhere = |listen: &str, advertise: &str, default: &str| {
         let advertised = settled.urls(advertise);
@@ -182,7 +192,7 @@ fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<
             // etcd always uses http here.
             let is_secure = join.is_on() && scheme == Scheme::Https;
             let text = if is_secure { url.as_str().replacen("http", "https", 1) } else { url.to_string() };
-            settled.put(flag, Value::Urls(Url::parse_list(&text)?));
+            settled.put(flag, Value::Urls(Url::parse_list(&text).map_err(Invalid::of(flag))?));
         }
         notes.push(
             Note::new(Level::Info, "detected default host for advertise").text("host", &host.to_string()),
@@ -209,18 +219,13 @@ fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<
         // Other machines and their clients must not be sent to localhost. A service manager starts the member again.
         let is_listed = || members.iter().any(|member| (system.is_own_host)(member));
         // The cluster has stored the addresses of a member, also of one that is being repaired.
-        let dir = DataDir::new(Path::new(&settled.text("data-dir")), None);
-        let files = [
-            dir.database(),
-            dir.etcd_database(),
-            dir.path(StateFile::Repair),
-            dir.path(StateFile::RepairInProgress),
-        ];
-        let is_new = !files.iter().any(|file| (system.exists)(file));
+        let is_new = system.contents(&Directories::given(settled)).is_vacant();
         if is_new && peer.is_some() && !settled.has("initial-advertise-peer-urls") && !is_listed() {
-            return Err("this machine has no address yet from which it reaches those in --join; start again when its network is up, \
-                        or set --initial-advertise-peer-urls"
-                .to_owned());
+            return Err(Invalid::new(
+                ["join"],
+                "this machine has no address yet from which it reaches those in --join; start again when its network is up, \
+                        or set --initial-advertise-peer-urls",
+            ));
         }
         if let Some((port, scheme)) = client.filter(|_| !settled.has("advertise-client-urls"))
             && let Some(own) = settled.urls("initial-advertise-peer-urls").first()
@@ -230,7 +235,10 @@ fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<
             let scheme = if scheme == Scheme::Https { "https" } else { "http" };
             settled.put(
                 "advertise-client-urls",
-                Value::Urls(Url::parse_list(&format!("{scheme}://{host}:{port}"))?),
+                Value::Urls(
+                    Url::parse_list(&format!("{scheme}://{host}:{port}"))
+                        .map_err(Invalid::of("initial-advertise-peer-urls"))?,
+                ),
             );
         }
     }
@@ -249,15 +257,25 @@ fn addresses(settled: &mut Given, system: &System, join: &Join, notes: &mut Vec<
 ///
 /// # Errors
 /// etcd's message for an unknown mode or an invalid retention.
-pub(super) fn auto_compaction(given: &Given, notes: &mut Vec<Note>) -> Result<AutoCompaction, String> {
+pub(super) fn auto_compaction(given: &Given, notes: &mut Vec<Note>) -> Result<AutoCompaction, Invalid> {
     let by_revision = match given.text("auto-compaction-mode").as_str() {
         "periodic" => false,
         "revision" => true,
-        "" => return Err("undefined auto-compaction-mode".to_owned()),
-        other => return Err(format!("unknown auto-compaction-mode {other:?}")),
+        "" => return Err(Invalid::new(["auto-compaction-mode"], "undefined auto-compaction-mode")),
+        other => {
+            return Err(Invalid::new(
+                ["auto-compaction-mode"],
+                format!("unknown auto-compaction-mode {other:?}"),
+            ));
+        }
     };
     let retention = given.text("auto-compaction-retention");
-    let wrong = |message: &str| format!("error parsing CompactionRetention: time: {message} {retention:?}");
+    let wrong = |message: &str| {
+        Invalid::new(
+            ["auto-compaction-retention"],
+            format!("error parsing CompactionRetention: time: {message} {retention:?}"),
+        )
+    };
     let amount = match retention.parse::<i64>() {
         Ok(revisions) if revisions >= 0 && by_revision => revisions,
         Ok(hours) if hours >= 0 => {
@@ -289,12 +307,17 @@ pub(super) fn auto_compaction(given: &Given, notes: &mut Vec<Note>) -> Result<Au
 ///
 /// # Errors
 /// etcd's message for an invalid rate.
-pub(super) fn traces(given: &Given) -> Result<Option<server::Traces>, String> {
+pub(super) fn traces(given: &Given) -> Result<Option<server::Traces>, Invalid> {
     if !given.bool("enable-distributed-tracing") {
         return Ok(None);
     }
     // The first word is a slip of etcd's.
-    let wrong = |why: &str| Err(format!("distributed tracing configurition is not valid: ({why})"));
+    let wrong = |why: &str| {
+        Err(Invalid::new(
+            ["distributed-tracing-sampling-rate"],
+            format!("distributed tracing configurition is not valid: ({why})"),
+        ))
+    };
     match given.number("distributed-tracing-sampling-rate") {
         ..0 => wrong("tracing sampling rate must be positive"),
         0..=1_000_000 => given.read().map(Some),

@@ -4,7 +4,7 @@
 //! dropped with a warning. On the command line it is still an error, as it is in etcd.
 
 use crate::flags::{self, FLAGS, Given, Value};
-use crate::note::{Level, Note};
+use crate::note::{Ignored, Level, Note};
 
 /// The environment without such variables. Their values are not parsed.
 pub(super) fn without_variables(
@@ -41,9 +41,10 @@ pub(super) fn remove_keys(given: &mut Given, notes: &mut Vec<Note>) {
 }
 
 /// The warning about a variable or key.
-fn warning(name: &str, reason: &str) -> Note {
+fn warning(name: &str, reason: &'static str) -> Note {
     let note = Note::new(Level::Warn, "ignoring a setting that has no effect");
-    note.text("setting", name).text("reason", reason)
+    let ignored = Some(Ignored { setting: name.to_owned(), reason: Some(reason) });
+    Note { ignored, ..note.text("setting", name).text("reason", reason) }
 }
 
 /// Why a flag can have no effect. `setting` returns the values of the flags that are set.

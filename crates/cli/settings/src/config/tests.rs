@@ -8,7 +8,8 @@
 use std::io;
 use std::path::Path;
 
-use super::load::{Loaded, System, Verdict, load};
+use super::load::{Loaded, System, Verdict, WRONG_SETTING, load, refusal_notes};
+use crate::invalid::Invalid;
 use crate::line::Line;
 use crate::note::Note;
 
@@ -42,6 +43,10 @@ fn run(case: &str) -> String {
     let mut out: String = notes.iter().filter(|note| !is_always_there(note)).map(show).collect();
     match verdict {
         Verdict::Help | Verdict::Version => out += &format!("{verdict:?}\n"),
+        Verdict::Refuse(invalid) => {
+            out.extend(refusal_notes(&invalid.message).iter().map(show));
+            out += &format!("exit {WRONG_SETTING}\n");
+        }
         Verdict::Stop { stderr, code } => {
             out += &stderr.lines().take(2).map(|line| format!("stderr: {line}\n")).collect::<String>();
             out += &format!("exit {code}\n");
@@ -148,6 +153,37 @@ fn a_member_without_flags_has_the_defaults_of_its_crate() {
     assert_eq!(format!("{member:#?}"), format!("{expected:#?}"));
 }
 
+/// The lines around the refused one have its value too.
+#[test]
+fn the_refusal_of_a_key_names_its_line() {
+    let values = ["prod", "0", "-5", "-5s", "70000", "true", "http://example.com:1", "~/file", "a,a"];
+    let mut refused = std::collections::BTreeSet::new();
+    for flag in crate::flags::FLAGS
+        .iter()
+        .filter(|flag| !["discovery-server-name", "initial-cluster-token"].contains(&flag.name))
+    {
+        for value in values {
+            let file = format!(
+                "initial-cluster-token: '{value}'\n{}: {value}\ndiscovery-server-name: '{value}'",
+                flag.name
+            );
+            let read = |path: &Path| {
+                if path == "c.yml" { Ok(file.clone().into()) } else { (System::EMPTY.read)(path) }
+            };
+            let system = System { read: &read, is_own_host: &|_| true, ..System::EMPTY };
+            let line = Line::read(&["cairn", "--config-file=c.yml"].map(str::to_owned), |_| false);
+            // The directories are chosen among several readings of the settings, before the checks.
+            if let Verdict::Refuse(invalid) = load(&line, &[], &system).verdict
+                && !(["data-dir", "wal-dir", "name"].contains(&flag.name) && value.starts_with('~'))
+            {
+                assert!(invalid.message.starts_with("c.yml, line 2"), "{file}\n{invalid:?}");
+                refused.extend(invalid.flags);
+            }
+        }
+    }
+    assert!(refused.len() > 50, "{refused:?}");
+}
+
 /// etcd's help lists these flags, but etcd does not accept them.
 #[test]
 fn removed_flags_are_unknown() {
@@ -203,7 +239,10 @@ fn a_key_in_the_place_of_its_path_is_not_logged() {
     ] {
         let args: Vec<String> = ["cairn".to_owned()].into_iter().chain(args).collect();
         let Loaded { notes, verdict } = load(&Line::read(&args, |_| false), &env, &system);
-        let Verdict::Stop { stderr, .. } = verdict else { panic!("{args:?}") };
+        let (Verdict::Stop { stderr, .. } | Verdict::Refuse(Invalid { message: stderr, .. })) = verdict
+        else {
+            panic!("{args:?}")
+        };
         let log: String = notes.iter().map(show).chain([stderr]).collect();
         assert!(log.contains("***") && !log.contains("hunter2"), "{log}");
     }

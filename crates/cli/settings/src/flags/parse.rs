@@ -14,7 +14,8 @@
 use super::nearest::nearest;
 use super::retired::Retired;
 use super::{FLAGS, Flag, Given, IGNORED, Kind, find, variable};
-use crate::note::{Level, Note};
+use crate::invalid::Invalid;
+use crate::note::{Ignored, Level, Note};
 
 /// The content of a command line.
 #[derive(Debug)]
@@ -146,7 +147,12 @@ pub(crate) fn environment(
                         .text("variable-value", shown),
                 );
             }
-            Err(message) => wrong = Some(invalid(&variable, value, &message)),
+            Err(message) => {
+                wrong = Some(Invalid::new(
+                    [flag.name],
+                    format!("invalid value {value:?} for {variable}: {message}"),
+                ))
+            }
         }
         used.push(variable);
     }
@@ -167,20 +173,16 @@ pub(crate) fn environment(
             return Err(EnvError::Shadowed(name.clone()));
         }
         // etcd also logs the value. It may be a secret of a wrapper script.
-        notes.push(
-            Note::new(Level::Warn, "unrecognized environment variable").text("environment-variable", name),
-        );
+        let note =
+            Note::new(Level::Warn, "unrecognized environment variable").text("environment-variable", name);
+        notes.push(Note { ignored: Some(Ignored { setting: name.clone(), reason: None }), ..note });
     }
-    wrong.map_or(Ok(()), |message| Err(EnvError::Invalid(message)))
+    wrong.map_or(Ok(()), |invalid| Err(EnvError::Invalid(invalid)))
 }
 
 /// The replacement of a removed flag, by its variable.
 fn old(variable: &str) -> Option<Retired> {
     Retired::find(&variable.strip_prefix("ETCD_")?.to_ascii_lowercase().replace('_', "-"))
-}
-
-fn invalid(variable: &str, value: &str, message: &str) -> String {
-    format!("invalid value {value:?} for {variable}: {message}")
 }
 
 /// Why the environment is invalid.
@@ -189,5 +191,5 @@ pub(crate) enum EnvError {
     /// The variable and its flag are both given.
     Shadowed(String),
     /// etcd's message for an invalid value.
-    Invalid(String),
+    Invalid(Invalid),
 }

@@ -4,6 +4,7 @@
 //! flag is a row in `table.rs` and a field, and nothing copies values from one struct to the next. A field whose name is
 //! no flag's holds another such struct.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use serde::de::value::{Error, MapDeserializer, SeqDeserializer};
@@ -12,6 +13,7 @@ use serde::forward_to_deserialize_any;
 
 use super::{Flag, Given, Kind, Value, find};
 use crate::config::url;
+use crate::invalid::Invalid;
 
 impl Given {
     /// Fills a struct from the flags that its fields name.
@@ -21,13 +23,19 @@ impl Given {
     ///
     /// # Panics
     /// If a field names no flag. Each configuration reads all fields, so any test finds it.
-    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, String> {
-        T::deserialize(Settings(self)).map_err(|error| error.to_string())
+    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Invalid> {
+        let last = Cell::new("");
+        T::deserialize(Settings { given: self, last: &last })
+            .map_err(|error| Invalid::new([last.get()], error.to_string()))
     }
 }
 
 /// All flags, as a struct.
-struct Settings<'a>(&'a Given);
+struct Settings<'a> {
+    given: &'a Given,
+    /// The field that is being read.
+    last: &'a Cell<&'static str>,
+}
 
 impl<'de> Deserializer<'de> for Settings<'_> {
     type Error = Error;
@@ -38,7 +46,7 @@ impl<'de> Deserializer<'de> for Settings<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let field = |name: &&'static str| (*name, Field { name, given: self.0 });
+        let field = |name: &&'static str| (*name, Field { name, given: self.given, last: self.last });
         visitor.visit_map(MapDeserializer::new(fields.iter().map(field)))
     }
 
@@ -56,6 +64,7 @@ impl<'de> Deserializer<'de> for Settings<'_> {
 struct Field<'a> {
     name: &'static str,
     given: &'a Given,
+    last: &'a Cell<&'static str>,
 }
 
 impl Field<'_> {
@@ -74,7 +83,7 @@ impl Field<'_> {
         match self.flag().kind {
             Kind::Millis => self.natural().map(Duration::from_millis),
             Kind::Seconds => self.natural().map(Duration::from_secs),
-            _ => self.given.duration(self.name).map_err(Error::custom),
+            _ => self.given.duration(self.name).map_err(|invalid| Error::custom(invalid.message)),
         }
     }
 }
@@ -83,6 +92,7 @@ impl IntoDeserializer<'_> for Field<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
+        self.last.set(self.name);
         self
     }
 }
@@ -146,7 +156,7 @@ impl<'de> Deserializer<'de> for Field<'_> {
             return visitor.visit_seq(SeqDeserializer::new(parts.into_iter()));
         }
         assert!(find(self.name).is_none(), "--{} holds a value, and no struct", self.name);
-        Settings(self.given).deserialize_struct(name, fields, visitor)
+        Settings { given: self.given, last: self.last }.deserialize_struct(name, fields, visitor)
     }
 
     forward_to_deserialize_any! {
@@ -227,7 +237,7 @@ mod tests {
 
     #[test]
     fn negative_values_are_refused_where_they_mean_nothing() {
-        let read = |name, value| given(&[(name, value)]).read::<All>().unwrap_err();
+        let read = |name, value| given(&[(name, value)]).read::<All>().unwrap_err().message;
         assert_eq!(read("max-learners", "-5"), "--max-learners must be >=0 (set to -5)");
         assert_eq!(
             read("grpc-keepalive-interval", "-5s"),

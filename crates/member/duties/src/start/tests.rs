@@ -4,9 +4,10 @@ use super::*;
 
 const ROLES: [Role; 6] =
     [Role::Member, Role::Fetched, Role::Following, Role::Diverged, Role::Promoting, Role::Promoted];
-const DATA: [Data; 6] =
-    [Data::None, Data::Unused, Data::Complete, Data::LostWal, Data::LostDatabase, Data::Etcd];
-const OPTIONS: [&str; 13] = [
+const DATA: [Data; 7] =
+    [Data::None, Data::Unused, Data::OnlyWal, Data::Complete, Data::LostWal, Data::LostDatabase, Data::Etcd];
+const OPTIONS: [&str; 14] = [
+    "restoring",
     "was-forced",
     "existing",
     "was-member",
@@ -42,6 +43,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         has_handed_over: has("handed-over"),
         was_forced: has("was-forced"),
         is_repairing: has("repairing"),
+        is_restoring: has("restoring"),
         former_sources: source("former-source"),
     };
     let mut answer = None;
@@ -91,6 +93,10 @@ fn each_kind_of_start_has_its_steps() {
         (Member, Data::None, "join existing", Admitted, "[Search, Join]"),
         (Member, Data::None, "join existing restore", NoCluster, "[Search, Restore, AwaitCluster]"),
         (Member, Data::None, "join existing restore backups", NoCluster, "[Search, Restore, Resume]"),
+        (Member, Data::None, "restoring", NoCluster, "[Refuse(UnfinishedRestore)]"),
+        (Member, Data::None, "restoring restore", NoCluster, "[Search, Restore, Refuse(UnfinishedRestore)]"),
+        (Member, Data::None, "restoring restore backups", NoCluster, "[Search, Restore, Resume]"),
+        (Member, Complete, "restoring", NoCluster, "[Resume]"),
         (Member, Data::Unused, "join", Admitted, "[Search, Join]"),
         (Member, Data::None, "join", Moved(Vec::new()), "[Search, Fetch, BeginLog, Follow]"),
         (Member, Data::None, "join replica-of", NoCluster, "[Fetch, BeginLog, Follow]"),
@@ -142,6 +148,10 @@ fn every_start_ends_and_none_replaces_the_data_of_a_member() {
                 let is_new = role == Role::Member && matches!(data, Data::None | Data::Unused);
                 let is_allowed = |step: &Step| match step {
                     Step::Found if options.contains(&"existing") => false,
+                    // Only the first founder restores.
+                    Step::Found if options.contains(&"restoring") && !options.contains(&"after-first") => {
+                        false
+                    }
                     Step::Found | Step::Restore => is_new && reply == Answer::NoCluster,
                     Step::Join => (is_new || options.contains(&"repairing")) && reply == Answer::Admitted,
                     Step::Fetch => is_new || role == Role::Diverged,

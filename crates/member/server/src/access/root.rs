@@ -1,4 +1,4 @@
-//! Enables authentication before the first client is accepted.
+//! `ETCD_ROOT_PASSWORD`: enables authentication before the first client is accepted, unless [`PasswordSetup::effect`] spares the cluster.
 
 use std::fmt;
 use std::sync::Once;
@@ -13,35 +13,84 @@ use service::{Call, Credentials, Error, users};
 use super::passwords::LONGEST;
 use crate::Member;
 
+/// The facts about a container that decide what its password does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PasswordSetup {
+    /// `--listen-client-urls` or a configuration file chooses the client port.
+    pub has_port: bool,
+    /// `--join` is given. Such a member detects its address, so the password supplies none.
+    pub has_join: bool,
+    /// `--replica-of` or `--initial-cluster-state=existing` is given.
+    pub joins_otherwise: bool,
+    /// `ALLOW_NONE_AUTHENTICATION` opens the port with or without a password.
+    pub allows_no_password: bool,
+    /// The data directory is neither Bitnami's nor Cairn's, and etcd's image ignores the password.
+    pub may_be_etcds_image: bool,
+    /// An earlier release may have run this member, and has ignored the password with this command line.
+    pub was_ignored: bool,
+}
+
+/// What a password does to a cluster without authentication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Effect {
+    /// It enables authentication.
+    Lock,
+    /// Nothing.
+    Ignore,
+    /// Nothing, so the port that it has opened serves only local clients.
+    LocalOnly,
+}
+
+impl PasswordSetup {
+    /// True if nothing but the password opens the client port to other machines.
+    pub fn opens_port(self) -> bool {
+        !(self.has_port || self.has_join || self.allows_no_password || self.was_ignored)
+    }
+
+    /// `is_in_use` is true if the cluster has been written to, so that it may have clients without a password.
+    #[rustfmt::skip]
+    fn effect(self, is_in_use: bool, was_added: bool) -> Effect {
+        match self {
+            _ if !is_in_use                                       => Effect::Lock,
+            Self { was_ignored: true, .. }                        => Effect::Ignore,
+            Self { may_be_etcds_image: true, has_port: true, .. } => Effect::Ignore,
+            _ if !was_added                                       => Effect::Lock,
+            _ if self.opens_port()                                => Effect::LocalOnly,
+            _                                                     => Effect::Ignore,
+        }
+    }
+
+    /// The IDs prove most founders. Any other process was added, unless its files say that it has founded the cluster and its flags
+    /// do not say that it joins.
+    fn was_added(self, has_founders_ids: bool, has_founded: bool) -> bool {
+        !has_founders_ids && (self.has_join || self.joins_otherwise || !has_founded)
+    }
+}
+
 /// The password that the user `root` gets if it does not exist yet.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RootPassword {
     text: String,
-    /// It has no effect on a cluster that has been written to, whose clients may have no password.
-    is_for_new_cluster: bool,
-    /// The settings let this process join a running cluster.
-    may_join: bool,
-    /// Nothing else has opened the client port to other machines.
-    pub opens_port: bool,
+    /// What the settings say.
+    pub setup: PasswordSetup,
+    /// The member's files are those of a founder or of a restore. The start sets this.
+    pub(crate) has_founded: bool,
 }
 
 impl RootPassword {
     /// # Errors
     /// It is empty, or too long for bcrypt.
-    pub fn new(password: &str, is_for_new_cluster: bool, may_join: bool) -> Result<Self, String> {
+    pub fn new(password: &str, setup: PasswordSetup) -> Result<Self, String> {
         match password.len() {
-            1..=LONGEST => {
-                Ok(Self { text: password.to_owned(), is_for_new_cluster, may_join, opens_port: false })
-            }
+            1..=LONGEST => Ok(Self { text: password.to_owned(), setup, has_founded: false }),
             _ => Err(format!("a password needs 1 to {LONGEST} bytes")),
         }
     }
 
-    /// A process that has joined a cluster does not decide who may use it.
-    fn spares_data(&self, member: &Member) -> bool {
+    fn effect(&self, member: &Member, is_in_use: bool) -> Effect {
         let token = &member.config().cluster_token;
-        self.is_for_new_cluster
-            || self.may_join && !is_founder(member.id(), &member.cluster(), member.cluster_id(), token)
+        let has_founders_ids = is_founder(member.id(), &member.cluster(), member.cluster_id(), token);
+        self.setup.effect(is_in_use, self.setup.was_added(has_founders_ids, self.has_founded))
     }
 }
 
@@ -61,11 +110,16 @@ impl fmt::Debug for RootPassword {
     }
 }
 
-/// The advice for a member whose password has no effect. A new cluster stays at revision 1 until authentication is enabled, even
-/// across restarts, since it accepts no client before.
+/// The present effect of the member's password; none once authentication is enabled. A new cluster stays at revision 1 until then,
+/// even across restarts, since it accepts no client before.
+fn effect(member: &Member) -> Option<Effect> {
+    let password = member.config().root_password.as_ref().filter(|_| !member.auth().is_enabled())?;
+    Some(password.effect(member, member.store().current_revision() > 1))
+}
+
+/// The advice for a member whose password has no effect.
 pub fn password_advice(member: &Member) -> Option<&'static str> {
-    let password = member.config().root_password.as_ref()?;
-    (password.spares_data(member) && member.store().current_revision() > 1 && !member.auth().is_enabled()).then_some(
+    (effect(member)? != Effect::Lock).then_some(
         "ETCD_ROOT_PASSWORD has no effect, because the cluster already has data, so clients need no password. Run \
          `cairn user add root` and `cairn auth enable`, or remove the variable.",
     )
@@ -73,20 +127,19 @@ pub fn password_advice(member: &Member) -> Option<&'static str> {
 
 /// Whether only local clients may connect, because the password that has opened the client port does not protect it.
 pub fn is_port_unprotected(member: &Member) -> bool {
-    member.config().root_password.as_ref().is_some_and(|password| password.opens_port)
-        && password_advice(member).is_some()
+    effect(member) == Some(Effect::LocalOnly)
 }
 
 /// Returns once authentication is enabled, or the password has no effect. Each step can be repeated, so all members may do this at once.
 pub(crate) async fn enable_authentication(member: &Member, password: &RootPassword) {
-    if password.spares_data(member) && !member.auth().is_enabled() && password_advice(member).is_none() {
+    if effect(member) == Some(Effect::Lock) && password.effect(member, true) != Effect::Lock {
         // Until then, a new member may lack the cluster's data.
         member.published().await;
     }
     if let Some(advice) = password_advice(member) {
         // Each listener waits here.
         static WARNING: Once = Once::new();
-        let closed = if password.opens_port {
+        let closed = if is_port_unprotected(member) {
             " Without authentication, only local clients can connect, unless you set --listen-client-urls."
         } else {
             ""
@@ -120,6 +173,72 @@ async fn propose(member: &Member, password: &RootPassword) -> Result<(), Error> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Every combination of the settings, of the use of the cluster, and of what the IDs and the files say about the founders.
+    fn combinations() -> impl Iterator<Item = (PasswordSetup, [bool; 3])> {
+        (0..1 << 9).map(|bits: u32| {
+            let [
+                has_port,
+                has_join,
+                joins_otherwise,
+                allows_no_password,
+                may_be_etcds_image,
+                was_ignored,
+                rest @ ..,
+            ] = std::array::from_fn::<bool, 9, _>(|at| bits >> at & 1 == 1);
+            (
+                PasswordSetup {
+                    has_port,
+                    has_join,
+                    joins_otherwise,
+                    allows_no_password,
+                    may_be_etcds_image,
+                    was_ignored,
+                },
+                rest,
+            )
+        })
+    }
+
+    fn effect(setup: PasswordSetup, [is_in_use, has_founders_ids, has_founded]: [bool; 3]) -> Effect {
+        setup.effect(is_in_use, setup.was_added(has_founders_ids, has_founded))
+    }
+
+    #[test]
+    fn no_added_member_locks_a_cluster_in_use_and_no_opened_port_is_unprotected() {
+        for (setup, facts @ [is_in_use, has_founders_ids, has_founded]) in combinations() {
+            let effect = effect(setup, facts);
+            let is_added = !has_founders_ids && !has_founded;
+            assert!(!(is_added && is_in_use && effect == Effect::Lock), "{setup:?} {facts:?}");
+            assert!(!(setup.opens_port() && effect == Effect::Ignore), "{setup:?} {facts:?}");
+            assert!(is_in_use || effect == Effect::Lock, "{setup:?} {facts:?}");
+        }
+    }
+
+    /// The conditions of 0.6.0. Also returns whether the password opened the port.
+    fn released(setup: PasswordSetup, is_in_use: bool, is_founder: bool) -> (Effect, bool) {
+        let supplies_port = !setup.has_port && !setup.was_ignored;
+        let is_for_new_cluster = (setup.may_be_etcds_image || setup.was_ignored) && !supplies_port;
+        let opens_port = supplies_port && !setup.has_join && !setup.allows_no_password;
+        let spares = is_for_new_cluster || (setup.has_join || setup.joins_otherwise) && !is_founder;
+        let ignored = if opens_port { Effect::LocalOnly } else { Effect::Ignore };
+        (if spares && is_in_use { ignored } else { Effect::Lock }, opens_port)
+    }
+
+    #[test]
+    fn only_an_added_member_without_flags_for_joining_differs_from_release_0_6() {
+        let mut differences = 0;
+        for (setup, facts @ [is_in_use, has_founders_ids, has_founded]) in combinations() {
+            let (before, opened_port) = released(setup, is_in_use, has_founders_ids);
+            assert_eq!(setup.opens_port(), opened_port, "{setup:?}");
+            if effect(setup, facts) != before {
+                let reasons = [has_founders_ids, has_founded, setup.has_join, setup.joins_otherwise];
+                assert_eq!((before, reasons), (Effect::Lock, [false; 4]), "{setup:?} {facts:?}");
+                differences += 1;
+            }
+        }
+        assert_eq!(differences, 6);
+    }
 
     #[test]
     fn founders_are_told_from_added_members() {

@@ -7,8 +7,8 @@ use duties::calls::members::{Description, PROBE_TIMEOUT, ask};
 use duties::identity::DirectoryIds;
 use futures_util::future::join_all;
 
+use super::StartError;
 use super::first_start::FirstStart;
-use super::{StartError, log_id};
 use crate::calls::members;
 use crate::config::Config;
 use crate::duty_host::PeerClient;
@@ -35,7 +35,7 @@ pub(super) fn record(config: &Config, start: &FirstStart) -> Result<(), datadir:
 pub(super) fn directory_ids(config: &Config, is_new: bool) -> Result<DirectoryIds, StartError> {
     let dir = config.dir();
     let is_forced = config.duties.force_new_cluster && !is_new;
-    let restored = log_id::read(&dir)?.filter(|_| !is_forced);
+    let restored = dir.log_id()?.filter(|_| !is_forced);
     let number = restored.unwrap_or_else(crate::run::random);
     Ok(DirectoryIds::open(&dir, number, is_new || restored.is_some(), is_forced)?)
 }

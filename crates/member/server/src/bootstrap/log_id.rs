@@ -5,8 +5,7 @@
 //! in both, and so may the entries. So a restored log has a random number in its metadata, where etcd passes over it, and
 //! the data directory notes that number. Other directories have neither.
 
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 
 use datadir::{DataDir, StateFile};
 use prost::Message;
@@ -31,22 +30,12 @@ struct LogId {
 pub fn bind_log(metadata: &mut Vec<u8>, dir: &DataDir) -> io::Result<()> {
     let id = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
     metadata.extend(LogId { id: Some(id) }.encode_to_vec());
-    Ok(dir.write_bytes(StateFile::LogId, name(id).as_bytes())?)
-}
-
-/// Whether a restored directory that was never started is bound to its WAL. Opening the WAL could change that of another member, so
-/// the number is searched in the first sector, which has the metadata.
-pub fn is_log_bound(dir: &DataDir) -> bool {
-    let Ok(id @ Some(_)) = read(dir) else { return false };
-    let (field, mut start) = (LogId { id }.encode_to_vec(), Vec::new());
-    let segment = File::open(dir.wal().join("0000000000000000-0000000000000000.wal"));
-    segment.and_then(|segment| segment.take(512).read_to_end(&mut start)).is_ok()
-        && start.windows(field.len()).any(|bytes| bytes == field)
+    Ok(dir.write_log_id(id)?)
 }
 
 /// Refuses a log to which the member's directory is not bound.
 pub(crate) fn check(metadata: &[u8], dir: &DataDir) -> Result<(), StartError> {
-    let Some(expected) = read(dir)? else { return Ok(()) };
+    let Some(expected) = dir.log_id()? else { return Ok(()) };
     let found = LogId::decode(metadata).ok().and_then(|log| log.id);
     if found == Some(expected) {
         return Ok(());
@@ -61,18 +50,6 @@ pub(crate) fn check(metadata: &[u8], dir: &DataDir) -> Result<(), StartError> {
         dir.member().display()
     );
     Err(StartError::NotOurs(dir.wal().to_owned(), what))
-}
-
-/// The random number of a restored directory.
-pub(crate) fn read(dir: &DataDir) -> Result<Option<u64>, datadir::Error> {
-    let Some(bytes) = dir.read_bytes(StateFile::LogId)? else { return Ok(None) };
-    let text = String::from_utf8_lossy(&bytes);
-    let id = u64::from_str_radix(text.trim(), 16).ok().filter(|id| name(*id) == text.trim());
-    id.map(Some).ok_or_else(|| datadir::Error::Damaged(dir.path(StateFile::LogId)))
-}
-
-fn name(id: u64) -> String {
-    format!("{id:016x}")
 }
 
 #[cfg(test)]
@@ -99,7 +76,7 @@ mod tests {
         bind_log(&mut own, &dir).unwrap();
         assert!(check(&own, &dir).is_ok());
         assert_eq!(Metadata::decode(&own[..]).unwrap(), plain);
-        let other = LogId { id: read(&dir).unwrap().map(|id| !id) };
+        let other = LogId { id: dir.log_id().unwrap().map(|id| !id) };
         for foreign in [plain.encode_to_vec(), other.encode_to_vec()] {
             assert!(matches!(check(&foreign, &dir), Err(StartError::NotOurs(..))));
         }

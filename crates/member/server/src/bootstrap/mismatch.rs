@@ -49,6 +49,12 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
             );
             StartError::Damaged(wal_dir, what)
         }
+        Mismatch::UnfinishedRestore => StartError::Cluster(format!(
+            "a restore to {} is running or was interrupted. Wait for it or run it again; to start without the restored data, \
+             remove {}",
+            config.data_dir.display(),
+            config.dir().unfinished_restore().unwrap_or_default().display()
+        )),
         // A repair must not move the WAL of another member that runs.
         Mismatch::LostDatabase if is_locked() => StartError::Wal(WalError::Locked(wal_dir)),
         Mismatch::LostDatabase => {

@@ -68,7 +68,7 @@ fn founder(config: &Config) -> Founder {
     Founder { member, cluster_id: cluster_id(&[id]), bind_log }
 }
 
-/// Finishes an interrupted replacement of `member`. This is the first access of a start, so its errors have advice on permissions.
+/// Finishes an interrupted replacement of `member`, or restore. This is the first access of a start, so its errors have advice on permissions.
 pub(crate) fn recover(dir: &DataDir) -> Result<(), StartError> {
     dir.recover().map_err(|error| refused(error.into()))
 }

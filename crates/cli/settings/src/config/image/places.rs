@@ -13,6 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::MARKER;
+use crate::config::directories::{Directories, occupied};
+use crate::config::load::System;
 
 /// The working directories of the images.
 pub(super) const CAIRN: &str = "/var/lib/cairn";
@@ -21,21 +23,6 @@ const OLD_ETCD: &str = "/";
 const BITNAMI: &str = "/opt/bitnami/etcd";
 /// Bitnami's script overwrites `ETCD_DATA_DIR` with this.
 pub(super) const BITNAMI_DATA: &str = "/bitnami/etcd/data";
-
-/// A data directory, and the working directory of its image, where a relative WAL directory begins.
-#[derive(Clone)]
-pub(crate) struct Place {
-    /// The data directory.
-    pub data_dir: PathBuf,
-    /// The working directory.
-    pub base: PathBuf,
-}
-
-impl Place {
-    fn new(base: impl AsRef<Path>, dir: impl AsRef<Path>) -> Self {
-        Self { data_dir: base.as_ref().join(dir), base: base.as_ref().into() }
-    }
-}
 
 /// The mount table, unless there is no `/proc`.
 pub(crate) struct Mounts(Option<String>);
@@ -76,31 +63,31 @@ pub(crate) fn has_default_home() -> bool {
     std::env::var_os(MARKER).is_some() && home() == Path::new(CAIRN)
 }
 
-/// Applies the table. `with_bitnami` is true if Bitnami's image would ignore `dir`.
+/// Applies the table. `with_bitnami` is true if Bitnami's image would ignore the data directory of `dirs`.
 pub(crate) fn choose(
-    dir: &Path,
+    dirs: &Directories,
     with_bitnami: bool,
     mounts: &Mounts,
-    exists: &dyn Fn(&Path) -> bool,
-) -> Result<Place, String> {
-    let has_member = |place: &&Place| exists(&place.data_dir.join("member"));
-    let is_absolute = dir.is_absolute();
-    let own = Place::new(if is_absolute { std::env::current_dir().unwrap_or_default() } else { home() }, dir);
-    if is_absolute && has_member(&&own) {
+    system: &System,
+) -> Result<Directories, String> {
+    let below = |base: &Path| dirs.map(|path| base.join(path));
+    let is_absolute = dirs.data.is_absolute();
+    let own = below(&if is_absolute { std::env::current_dir().unwrap_or_default() } else { home() });
+    if is_absolute && system.contents(&own).has_member() {
         return Ok(own);
     }
-    let mut places = Vec::from([ETCD, OLD_ETCD, BITNAMI].map(|base| Place::new(base, dir)));
-    places.extend(with_bitnami.then(|| Place::new(BITNAMI, BITNAMI_DATA)));
-    places.retain(|place| place.data_dir != own.data_dir);
+    let mut places = Vec::from([ETCD, OLD_ETCD, BITNAMI].map(|base| below(base.as_ref())));
+    places.extend(with_bitnami.then(|| Directories { data: BITNAMI_DATA.into(), ..below(BITNAMI.as_ref()) }));
+    places.retain(|place| place.data != own.data);
     places.insert(if is_absolute { 0 } else { places.len() }, own.clone());
-    let on_volumes = places.iter().filter(|place| mounts.is_on_volume(&place.data_dir) == Some(true));
-    match places.iter().filter(has_member).collect::<Vec<_>>()[..] {
+    let on_volumes = places.iter().filter(|place| mounts.is_on_volume(&place.data) == Some(true));
+    match occupied(&places, system)[..] {
         [first, second, ..] => Err(format!(
             "there is data in both {} and {}; choose one with --data-dir and its absolute path",
-            first.data_dir.display(),
-            second.data_dir.display()
+            places[first].data.display(),
+            places[second].data.display()
         )),
-        [only] => Ok(only.clone()),
-        [] => Ok(on_volumes.min_by_key(|place| !exists(&place.data_dir)).cloned().unwrap_or(own)),
+        [only] => Ok(places.swap_remove(only)),
+        [] => Ok(on_volumes.min_by_key(|place| !(system.exists)(&place.data)).cloned().unwrap_or(own)),
     }
 }

@@ -1,0 +1,248 @@
+//! Puts a restored member into a data directory that has none.
+//!
+//! The member is built in `DATA/.restoring`, or in `DATA.restoring` if the data directory does not exist. A WAL that is outside of the
+//! data directory, or on a disk within it, is built in the same way in or beside its own directory.
+//!
+//! | step | after a crash |
+//! |---|---|
+//! | build and sync | no new member starts, until a restore is repeated or the operator removes that directory |
+//! | move the WAL, unless it is within `member`: the commit | [`DataDir::recover`] goes on |
+//! | move `member`: the commit otherwise | [`DataDir::recover`] removes the working directories |
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use wal::Guard;
+
+use crate::{DataDir, Error, Kind, StateFile, found};
+
+/// The suffix of directories under construction.
+pub(crate) const BUILDING: &str = ".restoring";
+
+/// The suffix of the directory in which a state is rebuilt from scheduled backups.
+pub(crate) const DOWNLOADING: &str = ".downloading";
+
+/// The only segment of a restored WAL.
+const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+
+/// A locked working directory of a restore. It is removed when dropped, but stays as an empty record of an earlier interruption
+/// until a restore succeeds.
+pub struct Workspace {
+    place: DataDir,
+    path: PathBuf,
+    was_left: bool,
+    _lock: Box<dyn Guard>,
+}
+
+impl Workspace {
+    /// Creates it beside `target`, or within an existing one, which may be a mount point. Removes the files of an earlier attempt.
+    fn new(place: &DataDir, target: &Path, suffix: &str) -> Result<Workspace, Error> {
+        let [within, beside] = workspaces(target, suffix);
+        let path = if place.size(target)?.is_some() { within } else { beside };
+        let was_left = place.exists(&path)?;
+        place.create_all(&path)?;
+        let _lock = place.fs.lock(&path).map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => Error::InUse(path.clone()),
+            _ => Error::Io("lock", path.clone(), error),
+        })?;
+        place.empty(&path)?;
+        Ok(Workspace { place: place.clone(), path, was_left, _lock })
+    }
+
+    /// Where it is.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        // After a failure, the next restore or start removes what is left.
+        let _ = match self.place.is_committed_in(&self.path) {
+            Ok(false) if self.was_left && !self.place.has_database() => self.place.empty(&self.path),
+            Ok(false) => self.place.remove_all(&self.path),
+            Ok(true) | Err(_) => Ok(()),
+        };
+    }
+}
+
+/// A restored member under construction.
+pub struct Restoring {
+    new: DataDir,
+    /// The present and the final name of the directory that moves before `member`, because it has the WAL.
+    wal: Option<(PathBuf, PathBuf)>,
+    /// The first is that of `member`.
+    workspaces: Vec<Workspace>,
+}
+
+impl Restoring {
+    /// The new member. Its writer syncs the files that it creates, and [binds](DataDir::log_id) the WAL to it.
+    pub fn dir(&self) -> &DataDir {
+        &self.new
+    }
+
+    /// The directories that have its files.
+    pub fn workspaces(&self) -> &[Workspace] {
+        &self.workspaces
+    }
+
+    /// Makes it the member, durably. If this fails, [`DataDir::recover`] leaves the whole member or none.
+    pub fn commit(&self) -> Result<(), Error> {
+        let place = &self.workspaces[0].place;
+        if place.exists(&place.root)? {
+            place.own_as(&place.root, &self.new.root)?;
+        }
+        self.workspaces.iter().try_for_each(|workspace| place.sync_tree(&workspace.path))?;
+        if let Some((built, dir)) = &self.wal {
+            place.create_all(&place.root)?;
+            place.move_into(built, dir)?;
+        }
+        place.move_restored(&self.new.root)
+    }
+}
+
+impl DataDir {
+    /// Begins to build the member of this directory, which the caller has found free.
+    pub fn stage_restore(&self) -> Result<Restoring, Error> {
+        let (root, wal) = (self.resolve(&self.root)?, self.resolve(&self.wal)?);
+        let inside = wal.strip_prefix(&root).ok().and_then(|path| Some((path, path.iter().next()?)));
+        let mut workspaces = vec![Workspace::new(self, &self.root, BUILDING)?];
+        let built = workspaces[0].path.clone();
+        let (new_wal, moved) = match inside {
+            Some((path, top)) if top == "member" => (built.join(path), None),
+            // What exists within the data directory may be another disk.
+            Some((path, top)) if !self.exists(&root.join(top))? => {
+                (built.join(path), Some((built.join(top), self.root.join(top))))
+            }
+            _ => {
+                workspaces.push(Workspace::new(self, &self.wal, BUILDING)?);
+                let new_wal = workspaces[1].path.join("wal");
+                (new_wal.clone(), Some((new_wal, self.wal.clone())))
+            }
+        };
+        let new = DataDir { member: built.join("member"), root: built, wal: new_wal, fs: self.fs.clone() };
+        self.create_dir(&new.member)?;
+        self.create_all(new.wal.parent().unwrap_or(&new.root))?;
+        Ok(Restoring { new, wal: moved, workspaces })
+    }
+
+    /// Creates a directory for the scratch files of a restore, on the file system of the new member.
+    pub fn restore_scratch(&self) -> Result<Workspace, Error> {
+        Workspace::new(self, &self.root, DOWNLOADING)
+    }
+
+    /// The working directory of a restore that is running or was interrupted.
+    pub fn unfinished_restore(&self) -> Option<PathBuf> {
+        let mut all = [BUILDING, DOWNLOADING].into_iter().flat_map(|suffix| workspaces(&self.root, suffix));
+        all.find(|path| matches!(self.kind(path), Ok(Some(Kind::Directory))))
+    }
+
+    /// The random number that a restore has written into `member` and, in little-endian order, into the first sector of the WAL.
+    pub fn log_id(&self) -> Result<Option<u64>, Error> {
+        let Some(bytes) = self.read_bytes(StateFile::LogId)? else { return Ok(None) };
+        let text = String::from_utf8_lossy(&bytes);
+        let id = u64::from_str_radix(text.trim(), 16).ok().filter(|id| format!("{id:016x}") == text.trim());
+        id.map(Some).ok_or_else(|| Error::Damaged(self.path(StateFile::LogId)))
+    }
+
+    /// Writes that number.
+    pub fn write_log_id(&self, id: u64) -> Result<(), Error> {
+        self.write_bytes(StateFile::LogId, format!("{id:016x}").as_bytes())
+    }
+
+    /// Finishes a restore that was interrupted after its commit.
+    pub(crate) fn recover_restore(&self) -> Result<(), Error> {
+        for built in workspaces(&self.root, BUILDING) {
+            if self.is_committed_in(&built).unwrap_or(false)
+                && let Ok(_lock) = self.fs.lock(&built)
+            {
+                tracing::info!(path = %built.display(), "finishing an interrupted restore");
+                self.move_restored(&built)?;
+            }
+        }
+        if self.contents()?.is_restored {
+            // A process that was killed may have left its last rename unsynced.
+            self.sync(&self.root)?;
+            self.remove_workspaces();
+        }
+        Ok(())
+    }
+
+    /// True if this directory lacks the member in `built`, and already has its WAL. That WAL may be another member's, which must not
+    /// change, so it is only read.
+    fn is_committed_in(&self, built: &Path) -> Result<bool, Error> {
+        let Some(id) = self.with_member(built.join("member")).log_id()? else { return Ok(false) };
+        let (segment, mut start) = (self.wal.join(FIRST_SEGMENT), [0; 512]);
+        let read = found(self.fs.open(&segment).and_then(|file| file.read_at(&mut start, 0)));
+        Ok(read.map_err(Error::io("read", &segment))?.is_some()
+            && start.windows(8).any(|bytes| bytes == id.to_le_bytes())
+            && self.size(&self.database())?.is_none())
+    }
+
+    /// The last step, which can be repeated.
+    fn move_restored(&self, built: &Path) -> Result<(), Error> {
+        self.create_all(&self.root)?;
+        self.sync_name(&self.root)?;
+        if self.exists(&self.wal)? {
+            // A new disk belongs to root, and either directory may be one.
+            if let Some(model) = [&self.root, &self.wal].into_iter().find(|dir| !self.fs.belongs_to_root(dir))
+            {
+                self.own_as(model, &self.resolve(&self.wal)?)?;
+            }
+            // A process that was killed may have left the move of the WAL unsynced.
+            self.sync(&self.wal)?;
+            self.sync_name(&self.wal)?;
+            self.sync(&self.root)?;
+        }
+        // The restored member has the IDs of the former one, and must not continue its repair.
+        self.remove(StateFile::RepairInProgress)?;
+        self.rename(&built.join("member"), &self.member)?;
+        self.remove_workspaces();
+        Ok(())
+    }
+
+    /// Removes the working directories that no restore uses. One that stays harms no member.
+    fn remove_workspaces(&self) {
+        let all = [(&self.root, BUILDING), (&self.root, DOWNLOADING), (&self.wal, BUILDING)];
+        for path in all.into_iter().flat_map(|(target, suffix)| workspaces(target, suffix)) {
+            let _ = self.fs.lock(&path).map(|_lock| self.remove_all(&path));
+        }
+    }
+
+    /// Renames the directory `from`. An existing `to` may be a mount point, so it gets the contents instead.
+    fn move_into(&self, from: &Path, to: &Path) -> Result<(), Error> {
+        if self.size(to)?.is_none() {
+            return self.rename(from, to);
+        }
+        self.list(from)?.iter().try_for_each(|name| self.rename(&from.join(name), &to.join(name)))
+    }
+
+    fn empty(&self, dir: &Path) -> Result<(), Error> {
+        self.list(dir)?.iter().map(|name| dir.join(name)).try_for_each(|path| match self.kind(&path)? {
+            Some(Kind::Directory) => self.remove_all(&path),
+            _ => self.fs.remove(&path).map_err(Error::io("remove", &path)),
+        })
+    }
+
+    /// Creates a directory with its parents, and makes its name durable.
+    fn create_all(&self, dir: &Path) -> Result<(), Error> {
+        let missing = Vec::from_iter(dir.ancestors().take_while(|dir| matches!(self.kind(dir), Ok(None))));
+        self.fs.create_dir_all(dir).map_err(Error::io("mkdir", dir))?;
+        missing.into_iter().try_for_each(|dir| self.sync_parent(dir))
+    }
+
+    /// Syncs the name of a directory that a killed restore may have created. It has created none in a parent that it cannot open.
+    fn sync_name(&self, dir: &Path) -> Result<(), Error> {
+        match self.sync_parent(dir) {
+            Err(Error::Io(_, _, error)) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+            synced => synced,
+        }
+    }
+}
+
+/// Where the working directory for `target` may be: within it, and beside it.
+fn workspaces(target: &Path, suffix: &str) -> [PathBuf; 2] {
+    let mut name = target.file_name().unwrap_or_default().to_os_string();
+    name.push(suffix);
+    [target.join(suffix), target.with_file_name(name)]
+}
