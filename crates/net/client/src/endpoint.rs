@@ -3,7 +3,6 @@
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -11,12 +10,13 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use tls::{Client as Tls, Socket, Stream};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tower::service_fn;
 
 use super::Settings;
-use super::greeting::Observed;
+use super::connection::{Connection, Life, Observed};
 use go::system_words;
 
 /// The shortest time between two pings, as in Go's gRPC. Servers close connections with pings more often than every five
@@ -27,7 +27,7 @@ const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 /// block the other streams.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
-/// The time for a server's first bytes, as in Go's gRPC.
+/// The time to connect and to receive the server's greeting, as in Go's gRPC.
 const GREETING: Duration = Duration::from_secs(20);
 
 /// The address of a server.
@@ -134,12 +134,16 @@ impl Endpoint {
         }
     }
 
-    /// Opens a gRPC connection. If there are other endpoints, it waits for the server's first bytes, so that a frozen one gets no
-    /// requests.
+    /// Opens a gRPC connection, and waits until the server has greeted or closed it.
     ///
     /// # Errors
     /// The reason, in the words of Go's client.
-    pub(crate) async fn connect(&self, tls: &Tls, settings: &Settings) -> Result<Channel, String> {
+    pub(crate) async fn connect(&self, settings: &Settings) -> Result<Connection, String> {
+        let connected = timeout(GREETING, self.connect_without_limit(settings)).await;
+        connected.unwrap_or_else(|_| Err(format!("{self} does not respond")))
+    }
+
+    async fn connect_without_limit(&self, settings: &Settings) -> Result<Connection, String> {
         let is_secure = self.is_secure(settings);
         let authority = match &self.address {
             Address::Network(address) => address.clone(),
@@ -163,42 +167,19 @@ impl Endpoint {
                 .http2_keep_alive_interval(interval)
                 .keep_alive_while_idle(settings.keepalive_while_idle);
         }
-        let failure = Arc::new(Mutex::new(None));
-        let (silence, greeted) = tokio::sync::oneshot::channel();
-        let connector = {
-            let mut silence = Some(silence);
-            let (endpoint, failure) = (self.clone(), Arc::clone(&failure));
-            let tls = is_secure.then(|| tls.clone());
-            // The channel calls this again when its connection has broken.
-            let (is_single, mut has_dialled) = (settings.single_connection, false);
-            service_fn(move |_: Uri| {
-                let is_refused = std::mem::replace(&mut has_dialled, true) && is_single;
-                let (endpoint, tls, failure) = (endpoint.clone(), tls.clone(), Arc::clone(&failure));
-                let silence = silence.take();
-                async move {
-                    if is_refused {
-                        return Err(io::Error::other(format!("the connection to {endpoint} was lost")));
-                    }
-                    let dialled = endpoint.dial(tls.as_ref()).await;
-                    if let Err(error) = &dialled {
-                        let words = endpoint.words(error);
-                        *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(words);
-                    }
-                    dialled.map(|stream| TokioIo::new(Observed { stream, silence }))
-                }
-            })
-        };
+        let stream =
+            self.dial(is_secure.then_some(&settings.tls)).await.map_err(|error| self.words(&error))?;
+        let life = watch::Sender::new(Life::default());
+        let mut socket = Some(TokioIo::new(Observed::new(stream, life.clone())));
+        let lost = format!("the connection to {self} was lost");
+        // The channel calls this again when its connection has broken.
+        let connector = service_fn(move |_: Uri| {
+            std::future::ready(socket.take().ok_or_else(|| io::Error::other(lost.clone())))
+        });
         let channel = builder.connect_with_connector(connector).await.map_err(|error| {
-            let dialling = failure.lock().unwrap_or_else(PoisonError::into_inner).take();
-            dialling.unwrap_or_else(|| {
-                let source = std::error::Error::source(&error).map(ToString::to_string);
-                source.unwrap_or_else(|| error.to_string())
-            })
+            std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string)
         })?;
-        if settings.endpoints.len() > 1 && timeout(GREETING, greeted).await.is_err() {
-            return Err(format!("{self} does not respond"));
-        }
-        Ok(channel)
+        Ok(Connection::after_greeting(channel, life).await)
     }
 
     /// The message for a failed connection, in the words of Go's client.

@@ -1,7 +1,7 @@
 //! A client of a cluster. It uses any endpoint that answers, and repeats requests if that is safe.
 //!
 //! `etcdctl` sends its own requests ([`Client::ask`], [`Client::open`]), a proxy forwards those of its clients
-//! ([`Client::forward`], [`Client::forward_stream`]). [`Method::is_repeatable`] decides whether a request is repeated.
+//! ([`Client::forward`], [`Client::forward_stream`]). For all of them, `attempts` chooses the endpoint and decides whether to try again.
 //!
 //! Only encoding and decoding are generic. The calls work on bytes and return boxed futures, because the body of an `async fn` is
 //! compiled again in every crate that awaits it.
@@ -9,17 +9,19 @@
 //! | module | contents |
 //! |---|---|
 //! | `settings` | endpoints, TLS, user, limits |
-//! | `endpoint`, `greeting`, `pool` | connections to all endpoints, which are used in turn |
+//! | `endpoint`, `connection`, `pool` | connections to all endpoints, which are used in turn |
+//! | `attempts` | which endpoint gets a call or a stream, and whether it is tried again |
 //! | `forward` | calls of other clients |
 //! | `watch`, `lease` | watches and leases that outlive their connections |
 //! | `web` | requests over HTTP/1 |
 //! | `explain` | what is wrong with an endpoint, for people |
 #![forbid(unsafe_code)]
 
+mod attempts;
+mod connection;
 mod endpoint;
 mod explain;
 mod forward;
-mod greeting;
 pub mod lease;
 mod pool;
 mod raw;
@@ -30,32 +32,29 @@ pub mod web;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Duration;
 
-use api::etcdserverpb::{AuthenticateRequest, MemberListRequest};
+use api::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, MemberListRequest};
 use api::{Method, UnaryRequest};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 use http::uri::PathAndQuery;
 use prost::Message;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tonic::client::Grpc;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use attempts::{ATTEMPTS, Attempts, Repeat};
+use connection::Connection;
 use endpoint::Endpoint;
 pub use explain::{explain, is_listening};
-use pool::{Picked, Pool};
+use pool::Pool;
 pub use raw::Raw;
 pub use settings::{FailedAttempt, Settings};
-
-/// The most attempts for a request.
-const ATTEMPTS: usize = 100;
-/// The pause after a quorum of the endpoints was tried.
-const BACKOFF: Duration = Duration::from_millis(25);
 
 /// Why a request failed.
 #[derive(Clone, Debug)]
@@ -124,8 +123,10 @@ impl Client {
     /// # Errors
     /// The settings are invalid, or the login fails.
     pub async fn connect(settings: &Settings) -> Result<Client, Error> {
+        let token = (!settings.token.is_empty()).then(|| settings.token.parse()).transpose();
         let pool = RwLock::new(Arc::new(Pool::start(settings)?));
-        let inner = Inner { settings: settings.clone(), pool, token: Mutex::new(None) };
+        let token = token.map_err(|_| Error::Settings("the token is no text".to_owned()))?;
+        let inner = Inner { settings: settings.clone(), pool, token: Mutex::new(token) };
         let client = Client { inner: Arc::new(inner) };
         client.log_in(Some(Instant::now() + settings.dial_timeout)).await?;
         Ok(client)
@@ -161,24 +162,34 @@ impl Client {
         Ok(())
     }
 
-    /// Gets a token for the user.
-    async fn log_in(&self, until: Option<Instant>) -> Result<(), Error> {
+    /// Whether the client gets its tokens by logging in.
+    fn has_password(&self) -> bool {
         let settings = &self.inner.settings;
-        let token = if settings.token.is_empty() {
-            if settings.user.is_empty() || settings.password.is_empty() {
+        settings.token.is_empty() && !settings.user.is_empty() && !settings.password.is_empty()
+    }
+
+    /// Gets a token for the user, from any endpoint.
+    fn log_in(&self, until: Option<Instant>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            if !self.has_password() {
                 return Ok(());
             }
-            let question =
-                AuthenticateRequest { name: settings.user.clone(), password: settings.password.clone() };
-            match self.ask(question, until).await {
-                Ok(answer) => answer.token,
-                Err(error) if error.is(api::Error::AuthNotEnabled) => return Ok(()),
-                Err(error) => return Err(error),
-            }
-        } else {
-            settings.token.clone()
+            let mut attempts = Attempts::new(self, Method::Authenticate, Repeat::OncePerEndpoint, until);
+            attempts.run(|connection| self.log_in_at(connection, until)).await
+        })
+    }
+
+    async fn log_in_at(&self, connection: Connection, until: Option<Instant>) -> Result<(), Status> {
+        let settings = &self.inner.settings;
+        let question =
+            AuthenticateRequest { name: settings.user.clone(), password: settings.password.clone() };
+        let asked =
+            self.ask_at(connection, Method::Authenticate, question.encode_to_vec().into(), until).await;
+        let answer: AuthenticateResponse = match asked {
+            Err(status) if status.message() == api::Error::AuthNotEnabled.message() => return Ok(()),
+            answer => decode(answer?.into_inner())?,
         };
-        let token = token.parse().map_err(|_| Error::Settings("the token is no text".to_owned()))?;
+        let token = answer.token.parse().map_err(|_| Status::unknown("the token is no text"))?;
         *self.inner.token.lock().unwrap_or_else(PoisonError::into_inner) = Some(token);
         Ok(())
     }
@@ -192,7 +203,19 @@ impl Client {
         question: Q,
         until: Option<Instant>,
     ) -> Result<Q::Response, Error> {
-        let answer = self.ask_encoded(Q::METHOD, question.encode_to_vec(), until).await?;
+        let answer =
+            self.ask_encoded(Q::METHOD, question.encode_to_vec(), Repeat::of(Q::METHOD), until).await?;
+        decode(answer.into_inner()).map_err(Error::Refused)
+    }
+
+    /// As [`Client::ask`] without a deadline, for a write that does no harm if it is executed twice, even much later. It is
+    /// repeated if its outcome is unknown.
+    ///
+    /// # Errors
+    /// As those of [`Client::ask`].
+    pub async fn ask_idempotent<Q: UnaryRequest>(&self, question: Q) -> Result<Q::Response, Error> {
+        let answer =
+            self.ask_encoded(Q::METHOD, question.encode_to_vec(), Repeat::OncePerEndpoint, None).await?;
         decode(answer.into_inner()).map_err(Error::Refused)
     }
 
@@ -205,8 +228,10 @@ impl Client {
         question: Q,
         until: Option<Instant>,
     ) -> Result<Response<Q::Response>, Error> {
-        let (metadata, answer, extensions) =
-            self.ask_encoded(Q::METHOD, question.encode_to_vec(), until).await?.into_parts();
+        let (metadata, answer, extensions) = self
+            .ask_encoded(Q::METHOD, question.encode_to_vec(), Repeat::of(Q::METHOD), until)
+            .await?
+            .into_parts();
         let answer = decode(answer).map_err(Error::Refused)?;
         Ok(Response::from_parts(metadata, answer, extensions))
     }
@@ -215,73 +240,31 @@ impl Client {
         &self,
         method: Method,
         question: Vec<u8>,
+        repeat: Repeat,
         until: Option<Instant>,
     ) -> BoxFuture<'_, Result<Response<Bytes>, Error>> {
-        Box::pin(self.ask_any(method, question.into(), until))
-    }
-
-    async fn ask_any(
-        &self,
-        method: Method,
-        question: Bytes,
-        until: Option<Instant>,
-    ) -> Result<Response<Bytes>, Error> {
-        let pool = self.pool();
-        let endpoints = pool.names().len();
-        let mut last = Error::Late;
-        for attempt in 0..ATTEMPTS {
-            if attempt > 0 && attempt % (endpoints / 2 + 1) == 0 {
-                sleep(BACKOFF).await;
-            }
-            let Some(picked) = before(until, pool.pick()).await else {
-                let words = pool.trouble();
-                self.note(method, attempt, &format!("rpc error: code = DeadlineExceeded desc = {words}"));
-                return Err(Error::Late);
-            };
-            let asked = before(until, self.ask_one(&picked, method, question.clone(), until)).await;
-            let status = match asked {
-                Some(Ok(answer)) => return Ok(answer),
-                Some(Err(status)) => status,
-                None => Status::deadline_exceeded("context deadline exceeded"),
-            };
-            let broken = cause(&status);
-            if broken.is_some()
-                && let Some(Some(words)) = before(until, pool.lacks_tls(&picked)).await
-            {
-                return Err(Error::Settings(words));
-            }
-            let status = match &broken {
-                Some(cause) => Status::unavailable(format!("error reading from server: {cause}")),
-                None => status,
-            };
-            self.note(method, attempt, &rpc_words(&status));
-            let is_closed = broken.is_some() && self.inner.settings.single_connection;
-            if let Some(cause) = broken {
-                pool.lost(&picked, cause);
-            }
-            if until.is_some_and(|until| until <= Instant::now()) {
-                return Err(Error::Late);
-            }
-            last = Error::Refused(status.clone());
-            let is_stale =
-                [api::Error::InvalidAuthToken, api::Error::AuthOldRevision].iter().any(|e| last.is(*e));
-            let has_user = !self.inner.settings.user.is_empty() && !self.inner.settings.password.is_empty();
-            if has_user && method != Method::Authenticate && (is_stale || last.is(api::Error::UserEmpty)) {
+        const NEED_LOGIN: [api::Error; 3] =
+            [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
+        let question = Bytes::from(question);
+        Box::pin(async move {
+            let mut attempts = Attempts::new(self, method, repeat, until);
+            let mut logins = if self.has_password() { 1..ATTEMPTS } else { 0..0 };
+            loop {
+                let result =
+                    attempts.run(|connection| self.ask_at(connection, method, question.clone(), until)).await;
+                let is_stale =
+                    result.as_ref().is_err_and(|error| NEED_LOGIN.iter().any(|known| error.is(*known)));
+                if !is_stale || logins.next().is_none() {
+                    return result;
+                }
                 self.log_in(until).await?;
-                continue;
             }
-            let elsewhere = endpoints > 1 && last.is(api::Error::NotSupportedForLearner);
-            let again = method.is_repeatable() && status.code() == Code::Unavailable && !is_closed;
-            if !elsewhere && !again {
-                return Err(last);
-            }
-        }
-        Err(last)
+        })
     }
 
-    async fn ask_one(
+    async fn ask_at(
         &self,
-        picked: &Picked,
+        connection: Connection,
         method: Method,
         question: Bytes,
         until: Option<Instant>,
@@ -290,14 +273,13 @@ impl Client {
         if let Some(until) = until {
             request.set_timeout(until.saturating_duration_since(Instant::now()));
         }
-        let mut grpc = self.grpc(picked).await?;
-        grpc.unary(request, path(method), Raw).await
+        self.grpc(&connection).await?.unary(request, path(method), Raw).await
     }
 
     /// Opens a stream of requests and answers.
     ///
     /// # Errors
-    /// As [`Client::ask`]. It is not repeated.
+    /// As [`Client::ask`]. A stream that breaks later is not opened again.
     pub async fn open<Q: Message, A: Message + Default>(
         &self,
         method: Method,
@@ -305,8 +287,8 @@ impl Client {
         needs_leader: bool,
     ) -> Result<Answers<A>, Error> {
         let questions = questions.map(|question| Bytes::from(question.encode_to_vec())).boxed();
-        let answers = self.open_encoded(method, questions, needs_leader).await?;
-        Ok(Answers { answers, kind: PhantomData })
+        let (connection, answers) = self.open_encoded(method, questions, needs_leader).await?;
+        Ok(Answers { connection, answers, kind: PhantomData })
     }
 
     fn open_encoded(
@@ -314,44 +296,73 @@ impl Client {
         method: Method,
         questions: BoxStream<'static, Bytes>,
         needs_leader: bool,
-    ) -> BoxFuture<'_, Result<Streaming<Bytes>, Error>> {
-        Box::pin(self.open_any(method, questions, needs_leader))
+    ) -> BoxFuture<'_, Result<(Connection, Streaming<Bytes>), Error>> {
+        let attempt = move |connection: Connection, questions| async move {
+            let answers = self.open_at(connection.clone(), method, questions, needs_leader).await?;
+            Ok((connection, answers))
+        };
+        // No stream writes.
+        let mut attempts = Attempts::new(self, method, Repeat::OncePerEndpoint, None);
+        Box::pin(async move { attempts.open(questions, attempt).await })
     }
 
-    async fn open_any(
+    /// Opens a stream on one connection with its first request. Further ones go to the sender.
+    async fn converse<Q: Message + 'static, A>(
         &self,
+        connection: Connection,
+        method: Method,
+        first: Q,
+        needs_leader: bool,
+    ) -> Result<(mpsc::UnboundedSender<Q>, Answers<A>), Status> {
+        let (questions, mut asked) = mpsc::unbounded_channel();
+        let _ = questions.send(first);
+        let asked = stream::poll_fn(move |context| asked.poll_recv(context));
+        let asked = asked.map(|question: Q| Bytes::from(question.encode_to_vec())).boxed();
+        let answers = self.open_at(connection.clone(), method, asked, needs_leader).await?;
+        Ok((questions, Answers { connection, answers, kind: PhantomData }))
+    }
+
+    /// A stream cannot replace its token later, so it gets a new one, from the member that will check it.
+    fn open_at(
+        &self,
+        connection: Connection,
         method: Method,
         questions: BoxStream<'static, Bytes>,
         needs_leader: bool,
-    ) -> Result<Streaming<Bytes>, Error> {
-        self.log_in(None).await?;
-        let pool = self.pool();
-        let picked = pool.pick().await;
-        let mut request = self.request(questions);
-        if needs_leader {
-            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        }
-        let opened = async {
-            let mut grpc = self.grpc(&picked).await?;
-            grpc.streaming(request, path(method), Raw).await
-        };
-        match opened.await {
-            Ok(answers) => Ok(answers.into_inner()),
-            Err(status) => {
-                if let Some(cause) = cause(&status) {
-                    pool.lost(&picked, cause);
-                    if let Some(words) = pool.lacks_tls(&picked).await {
-                        return Err(Error::Settings(words));
-                    }
-                }
-                Err(Error::Refused(status))
+    ) -> BoxFuture<'_, Result<Streaming<Bytes>, Status>> {
+        Box::pin(async move {
+            if self.has_password() {
+                self.log_in_at(connection.clone(), None).await?;
             }
-        }
+            let mut request = self.request(questions);
+            if needs_leader {
+                request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+            }
+            self.stream_at(connection, method, request).await
+        })
     }
 
-    async fn grpc(&self, picked: &Picked) -> Result<Grpc<Channel>, Status> {
+    fn stream_at(
+        &self,
+        connection: Connection,
+        method: Method,
+        request: Request<BoxStream<'static, Bytes>>,
+    ) -> BoxFuture<'_, Result<Streaming<Bytes>, Status>> {
+        Box::pin(self.stream_at_unboxed(connection, method, request))
+    }
+
+    async fn stream_at_unboxed(
+        &self,
+        connection: Connection,
+        method: Method,
+        request: Request<BoxStream<'static, Bytes>>,
+    ) -> Result<Streaming<Bytes>, Status> {
+        Ok(self.grpc(&connection).await?.streaming(request, path(method), Raw).await?.into_inner())
+    }
+
+    async fn grpc(&self, connection: &Connection) -> Result<Grpc<Channel>, Status> {
         let settings = &self.inner.settings;
-        let mut grpc = Grpc::new(picked.channel.clone())
+        let mut grpc = Grpc::new(connection.channel.clone())
             .max_encoding_message_size(settings.max_request_bytes)
             .max_decoding_message_size(settings.max_recv_bytes);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
@@ -370,26 +381,10 @@ impl Client {
         }
         request
     }
-
-    /// Reports a failed attempt.
-    fn note(&self, method: Method, attempt: usize, error: &str) {
-        let settings = &self.inner.settings;
-        let endpoint = settings.endpoints.first().map_or("", String::as_str);
-        (settings.report)(&FailedAttempt { endpoint, method: method.path(), attempt, error });
-    }
 }
 
 fn path(method: Method) -> PathAndQuery {
     PathAndQuery::from_static(method.path())
-}
-
-/// Why the connection broke; none if the status is the server's.
-pub fn cause(status: &Status) -> Option<String> {
-    let mut cause = std::error::Error::source(status)?;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
-    }
-    Some(cause.to_string())
 }
 
 /// The version of the API.
@@ -397,6 +392,7 @@ pub const VERSION: &str = "3.7";
 
 /// The answers of a stream.
 pub struct Answers<A> {
+    connection: Connection,
     answers: Streaming<Bytes>,
     kind: PhantomData<A>,
 }
@@ -409,17 +405,14 @@ impl<A: Message + Default> Answers<A> {
     pub async fn message(&mut self) -> Result<Option<A>, Status> {
         self.answers.message().await?.map(decode).transpose()
     }
+
+    /// The next answer of a stream that only the client ends.
+    async fn expect(&mut self) -> Result<A, Status> {
+        self.message().await?.ok_or_else(|| Status::unavailable("EOF"))
+    }
 }
 
 fn decode<A: Message + Default>(bytes: Bytes) -> Result<A, Status> {
     A::decode(bytes)
         .map_err(|error| Status::internal(format!("grpc: failed to unmarshal the received message: {error}")))
-}
-
-/// The result of `work`; none if the deadline passes before.
-async fn before<T>(until: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
-    match until {
-        Some(until) => timeout_at(until, work).await.ok(),
-        None => Some(work.await),
-    }
 }

@@ -1,74 +1,76 @@
 //! Connections to all endpoints, which are used in turn.
+//!
+//! Each endpoint has a task, and nothing else dials. The task offers a connection from the server's greeting until the connection
+//! ends or is retired, and then dials again. So a member that is stopped, frozen or unreachable gets no new calls.
 
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use tls::Client as Tls;
-use tokio::sync::{Notify, OnceCell, watch};
-use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::endpoint::Endpoint;
-use super::{Error, Settings};
+use crate::connection::Connection;
+use crate::endpoint::Endpoint;
+use crate::explain::tls_mismatch;
+use crate::{Error, Settings};
 
-/// The first and the longest pause before an endpoint is tried again.
+/// The shortest and the longest time between two attempts to connect. The shortest applies while a call waits.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(20));
 
 /// Connections to all endpoints.
 pub(crate) struct Pool {
     state: Arc<State>,
     next: AtomicUsize,
-    changes: watch::Receiver<()>,
+    /// The tasks of the endpoints, which end with the pool.
+    _tasks: JoinSet<()>,
 }
 
 struct State {
     settings: Settings,
-    tls: Tls,
-    endpoints: Vec<Endpoint>,
-    /// For each endpoint whose connection broke, the mistake in the TLS settings for it, if there is one.
-    need_tls: Vec<OnceCell<Option<String>>>,
-    /// The open connection of each endpoint, with its number.
-    channels: Mutex<Vec<Option<(usize, Channel)>>>,
-    connections: AtomicUsize,
-    /// Why the last attempt to connect failed.
-    trouble: Mutex<String>,
-    changed: watch::Sender<()>,
-    /// Notifies that a request waits for a connection.
+    /// One for each endpoint.
+    slots: watch::Sender<Vec<Slot>>,
+    /// Notifies that a call waits for a connection.
     wanted: Notify,
 }
 
-/// An open connection. It may have broken since.
-pub(crate) struct Picked {
-    at: usize,
-    number: usize,
-    pub(crate) channel: Channel,
+/// The result of the last attempt to connect to an endpoint.
+#[derive(Clone)]
+enum Slot {
+    Dialling,
+    Open(Connection),
+    Failed {
+        words: String,
+        at: Instant,
+    },
+    /// The TLS settings do not fit the server, so that no retry helps.
+    Mismatch {
+        words: String,
+        dialled: Instant,
+    },
 }
 
 impl Pool {
-    /// Begins to connect.
+    /// Begins to connect, with a random endpoint as in Go's gRPC. So a command that is run again gets past a member that has lost the others.
     ///
     /// # Errors
     /// There is no endpoint.
     pub(crate) fn start(settings: &Settings) -> Result<Pool, Error> {
-        let endpoints: Vec<Endpoint> = settings.endpoints.iter().map(|text| Endpoint::parse(text)).collect();
-        if endpoints.is_empty() {
+        Pool::start_with(settings, RandomState::new().hash_one(()) as usize)
+    }
+
+    pub(crate) fn start_with(settings: &Settings, first: usize) -> Result<Pool, Error> {
+        let count = settings.endpoints.len();
+        if count == 0 {
             return Err(Error::Settings("etcdclient: no available endpoints".to_owned()));
         }
-        let (changed, changes) = watch::channel(());
-        let state = Arc::new(State {
-            settings: settings.clone(),
-            tls: settings.tls.clone(),
-            channels: Mutex::new(endpoints.iter().map(|_| None).collect()),
-            need_tls: endpoints.iter().map(|_| OnceCell::new()).collect(),
-            endpoints,
-            trouble: Mutex::default(),
-            connections: AtomicUsize::new(0),
-            changed,
-            wanted: Notify::new(),
-        });
-        (0..state.endpoints.len()).for_each(|at| state.connect(at, Duration::ZERO));
-        Ok(Pool { state, next: AtomicUsize::new(0), changes })
+        let slots = watch::Sender::new(vec![Slot::Dialling; count]);
+        let state = Arc::new(State { settings: settings.clone(), slots, wanted: Notify::new() });
+        let first = first % count;
+        let tasks = (first..first + count).map(|at| Arc::clone(&state).keep_connected(at % count)).collect();
+        Ok(Pool { state, next: AtomicUsize::new(first), _tasks: tasks })
     }
 
     /// The endpoints as in the settings.
@@ -76,98 +78,115 @@ impl Pool {
         &self.state.settings.endpoints
     }
 
-    /// The next open connection. Waits until there is one.
-    pub(crate) async fn pick(&self) -> Picked {
-        let mut changes = self.changes.clone();
+    /// The next open connection and the position of its endpoint. Waits until there is one. The endpoint `avoided` comes last.
+    ///
+    /// # Errors
+    /// The TLS settings fit none of the endpoints.
+    pub(crate) async fn pick(&self, avoided: Option<usize>) -> Result<(usize, Connection), Error> {
+        let first = avoided.map_or_else(|| self.next.fetch_add(1, Ordering::Relaxed), |at| at + 1);
+        if let Some(open) = self.next_open(first) {
+            return Ok(open);
+        }
+        let (began, mut changes) = (Instant::now(), self.state.slots.subscribe());
         loop {
-            changes.mark_unchanged();
-            if let Some(picked) = self.next_open() {
-                return picked;
+            if let Some(open) = self.next_open(first) {
+                return Ok(open);
+            }
+            if let Some(words) = self.mismatch_since(began) {
+                return Err(Error::Settings(words));
             }
             self.state.wanted.notify_waiters();
-            // A connecting task may miss the notification while it is busy.
+            // A task misses the notification while it dials.
             let _ = timeout(RETRY.0, changes.changed()).await;
         }
     }
 
-    fn next_open(&self) -> Option<Picked> {
-        let channels = self.state.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = self.next.fetch_add(1, Ordering::Relaxed);
-        let turn = (0..channels.len()).map(|step| (first + step) % channels.len());
-        let open = |at: usize| channels[at].clone().map(|(number, channel)| Picked { at, number, channel });
-        turn.filter_map(open).next()
+    fn next_open(&self, first: usize) -> Option<(usize, Connection)> {
+        let slots = self.state.slots.borrow();
+        // A call on a single connection that has ended fails at once.
+        let is_single = self.state.settings.single_connection;
+        (0..slots.len()).map(|step| first.wrapping_add(step) % slots.len()).find_map(|at| match &slots[at] {
+            Slot::Open(connection) if is_single || !connection.is_retired() => Some((at, connection.clone())),
+            _ => None,
+        })
     }
 
-    /// Replaces a broken connection.
-    pub(crate) fn lost(&self, picked: &Picked, cause: String) {
-        if self.state.settings.single_connection {
-            return;
+    /// The mistake, if all endpoints have one. An earlier diagnosis does not suffice, since a certificate may have been renewed.
+    fn mismatch_since(&self, time: Instant) -> Option<String> {
+        let mut recent = None;
+        for slot in self.state.slots.borrow().iter() {
+            let Slot::Mismatch { words, dialled } = slot else { return None };
+            recent = recent.or((*dialled >= time).then(|| words.clone()));
         }
-        *self.state.trouble.lock().unwrap_or_else(PoisonError::into_inner) = cause;
-        let mut channels = self.state.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        // Another request may have replaced it already.
-        let taken = channels[picked.at].take_if(|(number, _)| *number == picked.number);
-        if taken.is_some() {
-            self.state.connect(picked.at, RETRY.0);
-        }
-    }
-
-    /// Diagnoses a broken connection. Returns the mistake if the TLS settings fit none of the endpoints.
-    pub(crate) async fn lacks_tls(&self, broken: &Picked) -> Option<String> {
-        let State { endpoints, need_tls, settings, .. } = &*self.state;
-        let diagnose = || crate::explain::tls_mismatch(&endpoints[broken.at], settings);
-        let mistake = match need_tls[broken.at].get() {
-            // A certificate may have been renewed since.
-            Some(Some(_)) => diagnose().await,
-            _ => need_tls[broken.at].get_or_init(diagnose).await.clone(),
-        };
-        mistake.filter(|_| need_tls.iter().all(|known| matches!(known.get(), Some(Some(_)))))
+        recent
     }
 
     /// Why there is no connection, in the words of Go's client.
     pub(crate) fn trouble(&self) -> String {
-        let trouble = self.state.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-        if trouble.is_empty() {
-            return "received context error while waiting for new LB policy update: context deadline exceeded"
-                .to_owned();
+        let slots = self.state.slots.borrow();
+        let failures = slots.iter().filter_map(|slot| match slot {
+            Slot::Failed { words, at } | Slot::Mismatch { words, dialled: at } => Some((at, words)),
+            Slot::Dialling | Slot::Open(_) => None,
+        });
+        match failures.max() {
+            Some((_, words)) => format!("latest balancer error: connection error: desc = \"{words}\""),
+            None => {
+                "received context error while waiting for new LB policy update: context deadline exceeded"
+                    .to_owned()
+            }
         }
-        format!(
-            "latest balancer error: connection error: desc = \"transport: Error while dialing: {trouble}\""
-        )
     }
 }
 
 impl State {
-    fn connect(self: &Arc<State>, at: usize, after: Duration) {
-        let state = Arc::downgrade(self);
-        tokio::spawn(async move {
-            sleep(after).await;
-            let mut wait = RETRY.0;
-            while !connected(&state, at).await {
-                sleep(RETRY.0).await;
-                // Waits longer if there are no requests.
-                if let Some(state) = state.upgrade() {
-                    let _ = timeout(wait, state.wanted.notified()).await;
+    async fn keep_connected(self: Arc<State>, at: usize) {
+        let endpoint = Endpoint::parse(&self.settings.endpoints[at]);
+        let set = |slot: Slot| self.slots.send_modify(|slots| slots[at] = slot);
+        let mut pause = RETRY.0;
+        loop {
+            let dialled = Instant::now();
+            let slot = self.connect(&endpoint, dialled).await;
+            let wanted = self.wanted.notified();
+            set(slot.clone());
+            if let Slot::Open(connection) = slot {
+                if self.settings.single_connection {
+                    return;
                 }
-                wait = (wait * 2).min(RETRY.1);
+                connection.retired().await;
+                set(Slot::Dialling);
+                pause = RETRY.0;
             }
-        });
+            sleep_until(dialled + RETRY.0).await;
+            let _ = timeout_at(dialled + pause, wanted).await;
+            pause = (pause * 2).min(RETRY.1);
+        }
+    }
+
+    async fn connect(&self, endpoint: &Endpoint, dialled: Instant) -> Slot {
+        let failed = |words| Slot::Failed { words, at: Instant::now() };
+        match endpoint.connect(&self.settings).await {
+            Ok(connection) if connection.is_greeted() => Slot::Open(connection),
+            Ok(connection) => match tls_mismatch(endpoint, &self.settings).await {
+                Some(words) => Slot::Mismatch { words, dialled },
+                None if self.settings.single_connection => Slot::Open(connection),
+                None => failed(format!("error reading server preface: {endpoint} has closed the connection")),
+            },
+            Err(words) => failed(format!("transport: Error while dialing: {words}")),
+        }
     }
 }
 
-/// Connects to an endpoint, unless the pool was dropped. False if it is to be tried again.
-async fn connected(state: &Weak<State>, at: usize) -> bool {
-    let Some(state) = state.upgrade() else { return true };
-    match state.endpoints[at].connect(&state.tls, &state.settings).await {
-        Ok(channel) => {
-            let number = state.connections.fetch_add(1, Ordering::Relaxed);
-            state.channels.lock().unwrap_or_else(PoisonError::into_inner)[at] = Some((number, channel));
-            let _ = state.changed.send(());
-            true
-        }
-        Err(words) => {
-            *state.trouble.lock().unwrap_or_else(PoisonError::into_inner) = words;
-            false
-        }
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn any_endpoint_can_be_the_first() -> Result<(), Error> {
+        let settings = Settings { endpoints: vec!["unix:/nonexistent".to_owned(); 3], ..Settings::default() };
+        let firsts = (0..200).map(|_| Ok(Pool::start(&settings)?.next.into_inner()));
+        assert_eq!(firsts.collect::<Result<BTreeSet<_>, Error>>()?, BTreeSet::from([0, 1, 2]));
+        Ok(())
     }
 }

@@ -8,15 +8,16 @@ use api::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use api::mvccpb::Event;
-use futures_util::stream;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
-use tonic::{Code, Status};
+use tokio::time::Instant;
+use tonic::Status;
 
-use super::{Answers, Client, Error, is_known, rpc_words};
+use crate::attempts::{Attempts, Repeat};
+use crate::{Answers, Client, Error, is_known, rpc_words};
 
-/// The pause before a watch is opened again.
-const RETRY: Duration = Duration::from_millis(100);
+/// How long a watch that has lost its member waits for the others to elect a leader. A member waits three default election timeouts
+/// before it cancels an open watch.
+const ELECTION: Duration = Duration::from_secs(3);
 
 /// A message of a watch.
 #[derive(Clone, Debug, Default)]
@@ -45,9 +46,12 @@ impl Notice {
 /// A watch of some keys, which is opened again when its connection breaks.
 pub struct Watch {
     client: Client,
+    attempts: Attempts,
     create: WatchCreateRequest,
     needs_leader: bool,
     open: Option<Open>,
+    /// When the last stream broke, until the next one has responded.
+    broken: Option<Instant>,
     has_ended: bool,
 }
 
@@ -59,7 +63,16 @@ struct Open {
 impl Watch {
     /// A watch that is opened by the first call of [`Watch::next`].
     pub fn new(client: &Client, create: WatchCreateRequest, needs_leader: bool) -> Watch {
-        Watch { client: client.clone(), create, needs_leader, open: None, has_ended: false }
+        let attempts = Attempts::new(client, Method::Watch, Repeat::Always, None);
+        Watch {
+            client: client.clone(),
+            attempts,
+            create,
+            needs_leader,
+            open: None,
+            broken: None,
+            has_ended: false,
+        }
     }
 
     /// Requests progress. The answer is a message.
@@ -74,39 +87,55 @@ impl Watch {
     /// The next message; none after the last. Canceling this loses none.
     pub async fn next(&mut self) -> Option<Notice> {
         while !self.has_ended {
-            let answer = match &mut self.open {
-                Some(open) => open.answers.message().await,
-                None => match self.reopen().await {
-                    Ok(()) => continue,
-                    Err(Error::Refused(status)) => Err(status),
-                    Err(error) => return Some(self.end(error.to_string())),
-                },
-            };
-            match answer {
-                Ok(Some(answer)) => {
+            match self.receive().await {
+                Ok(answer) => {
                     if let Some(notice) = self.take(answer) {
                         return Some(notice);
                     }
                 }
-                Ok(None) => self.open = None,
-                Err(status) if is_passing(&status) => {
-                    self.open = None;
-                    sleep(RETRY).await;
-                }
-                Err(status) => return Some(self.end(Error::Refused(status).to_string())),
+                Err(error) => return Some(self.end(error.to_string())),
             }
         }
         None
     }
 
-    async fn reopen(&mut self) -> Result<(), Error> {
-        let (questions, asked) = mpsc::unbounded_channel();
-        let create = RequestUnion::CreateRequest(self.create.clone());
-        let _ = questions.send(WatchRequest { request_union: Some(create) });
-        let asked = stream::unfold(asked, |mut asked| async { asked.recv().await.map(|next| (next, asked)) });
-        let answers = self.client.open(Method::Watch, asked, self.needs_leader).await?;
-        self.open = Some(Open { questions, answers });
-        Ok(())
+    /// The next answer, from a new stream if necessary.
+    async fn receive(&mut self) -> Result<WatchResponse, Error> {
+        loop {
+            let (connection, status) = match &mut self.open {
+                Some(open) => match open.answers.expect().await {
+                    Ok(answer) => {
+                        self.broken = None;
+                        return Ok(answer);
+                    }
+                    Err(status) => (open.answers.connection.clone(), status),
+                },
+                None => {
+                    let connection = self.attempts.next().await?;
+                    let create = WatchRequest {
+                        request_union: Some(RequestUnion::CreateRequest(self.create.clone())),
+                    };
+                    match self
+                        .client
+                        .converse(connection.clone(), Method::Watch, create, self.needs_leader)
+                        .await
+                    {
+                        Ok((questions, answers)) => {
+                            self.open = Some(Open { questions, answers });
+                            continue;
+                        }
+                        Err(status) => (connection, status),
+                    }
+                }
+            };
+            self.open = None;
+            if status.message() != api::Error::NoLeader.message() {
+                self.broken = Some(Instant::now());
+            } else if self.needs_leader && self.broken.is_none_or(|broken| broken.elapsed() > ELECTION) {
+                return Err(Error::Refused(status));
+            }
+            self.attempts.failed(&connection, status)?;
+        }
     }
 
     fn end(&mut self, words: String) -> Notice {
@@ -152,16 +181,6 @@ impl Watch {
         }
         Some(notice)
     }
-}
-
-/// Whether opening the watch again may succeed.
-fn is_passing(status: &Status) -> bool {
-    let is_broken = std::error::Error::source(status).is_some();
-    let has_no_leader = status.message() == api::Error::NoLeader.message();
-    // A proxy such as HAProxy ends an idle stream without a status, or resets it.
-    let is_cut = status.code() == Code::Cancelled
-        || status.code() == Code::Unknown && status.message().contains("missing grpc-status");
-    is_broken || is_cut || (matches!(status.code(), Code::Unavailable | Code::Internal) && !has_no_leader)
 }
 
 #[cfg(test)]

@@ -1,8 +1,11 @@
 //! `lock` and `elect`: the owner of the oldest key below a name holds the lock or is the leader.
 
+use std::time::Duration;
+
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     WatchCreateRequest,
@@ -11,6 +14,7 @@ use api::key_range::prefix_end;
 use api::mvccpb::event::EventType;
 use bytes::Bytes;
 use tokio::process::Command;
+use tokio::time::sleep;
 
 use super::child::{exit_message, spawn_error};
 use crate::base::client::lease::Session;
@@ -24,6 +28,8 @@ use crate::connection::connected::Connected;
 
 /// The TTL of a candidate's lease, in seconds.
 const ELECTION_TTL: i64 = 60;
+/// How long the deletion of the key may still last after a signal, which can be the one that has ended the job.
+const AFTER_SIGNAL: Duration = Duration::from_secs(2);
 
 /// The key of this process below a name.
 struct Candidate {
@@ -34,19 +40,24 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Creates the key.
+    /// Creates the key, or finds the one that an attempt without a response has created.
     async fn enter(client: &Client, name: &str, value: &str, lease: i64) -> Result<Candidate, Error> {
         let prefix = Bytes::from(format!("{name}/"));
         let key = Bytes::from(format!("{name}/{lease:x}"));
         let put =
             PutRequest { key: key.clone(), value: value.to_owned().into(), lease, ..Default::default() };
+        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let request = TxnRequest {
             compare: vec![created_at(&key, 0)],
             success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
-            failure: Vec::new(),
+            failure: vec![RequestOp { request: Some(Request::RequestRange(get)) }],
         };
-        let answer = client.ask(request, None).await?;
-        let revision = answer.header.map_or(0, |header| header.revision);
+        let answer = client.ask_idempotent(request).await?;
+        let found = answer.responses.iter().find_map(|one| match &one.response {
+            Some(Response::ResponseRange(range)) => range.kvs.first().map(|kv| kv.create_revision),
+            _ => None,
+        });
+        let revision = found.unwrap_or(answer.header.map_or(0, |header| header.revision));
         Ok(Candidate { prefix, key, revision })
     }
 
@@ -109,15 +120,23 @@ impl Candidate {
         }
     }
 
-    /// Deletes the key, unless another process has created it anew.
-    async fn withdraw(&self, client: &Client) -> Result<(), Error> {
+    /// Deletes the key, unless another process has created it anew. Waits for a member, but only briefly after a further signal.
+    async fn withdraw(&self, client: &Client) -> Result<(), Failure> {
         let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
         let request = TxnRequest {
             compare: vec![created_at(&self.key, self.revision)],
             success: vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }],
             failure: Vec::new(),
         };
-        client.ask(request, None).await.map(drop)
+        let mut signals = Signals::catch()?;
+        let interrupted = async {
+            signals.come().await;
+            sleep(AFTER_SIGNAL).await;
+        };
+        tokio::select! {
+            deleted = client.ask_idempotent(request) => Ok(deleted.map(drop)?),
+            () = interrupted => Err(Failure::new(ERROR, "context canceled")),
+        }
     }
 
     /// Waits until this process is first. Deletes the key on an error or a signal.
@@ -171,7 +190,7 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
         let ended = command.status().await;
         let withdrawn = candidate.withdraw(client).await;
         return match ended {
-            Ok(status) if status.success() => Ok(withdrawn?),
+            Ok(status) if status.success() => withdrawn,
             Ok(status) => {
                 let code = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX);
                 Err(Failure::new(code, exit_message(status)))
@@ -181,7 +200,7 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
     }
     connected.show(&Printable::Get(&response))?;
     tokio::select! {
-        () = signals.come() => Ok(candidate.withdraw(client).await?),
+        () = signals.come() => candidate.withdraw(client).await,
         () = session.ended() => Err(Failure::new(ERROR, "session expired")),
     }
 }
@@ -206,7 +225,7 @@ async fn campaign(connected: &Connected, name: &str, proposal: &str) -> Result<(
     let won = candidate.wait_or_withdraw(client, &mut signals).await?;
     connected.show(&Printable::Get(&won))?;
     tokio::select! {
-        () = signals.come() => Ok(candidate.withdraw(client).await?),
+        () = signals.come() => candidate.withdraw(client).await,
         () = session.ended() => Err(Failure::new(ERROR, "elect: session expired")),
     }
 }

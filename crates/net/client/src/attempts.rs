@@ -1,0 +1,267 @@
+//! Decides which endpoint gets a call or a stream, and whether it is tried again.
+//!
+//! 1. Each attempt goes to the next open connection of the pool, and waits for one if necessary.
+//! 2. A connection on which an attempt broke, or stayed silent for too long, is retired.
+//! 3. A request that no server has processed is sent again.
+//! 4. A request with an unknown outcome is sent again only as far as its [`Repeat`] allows.
+
+use std::error::Error as _;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api::{Method, MethodKind};
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tonic::{Code, ConnectError, Status};
+
+use crate::connection::Connection;
+use crate::{Client, Error, FailedAttempt, rpc_words};
+
+/// The most attempts for a call.
+pub(crate) const ATTEMPTS: usize = 100;
+/// The pause after a quorum of the endpoints has failed, for a call.
+const BACKOFF: Duration = Duration::from_millis(25);
+/// The same for a stream that is reopened, which can cost a login.
+const STREAM_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How often a request with an unknown outcome is sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    /// It must not be executed twice.
+    Never,
+    /// Enough to get past a failed member, but not to wait long for a quorum.
+    OncePerEndpoint,
+    /// Up to [`ATTEMPTS`] times, as etcd's client repeats reads.
+    Often,
+    /// For a stream that continues where the last one ended.
+    Always,
+}
+
+impl Repeat {
+    /// What is safe for every request of a method.
+    pub(crate) fn of(method: Method) -> Repeat {
+        if method.is_repeatable() { Repeat::Often } else { Repeat::Never }
+    }
+}
+
+/// The attempts for one call or stream.
+pub(crate) struct Attempts {
+    client: Client,
+    method: Method,
+    repeat: Repeat,
+    until: Option<Instant>,
+    /// Whether another client waits for the result. It gets an error if there is no connection within `dial_timeout`.
+    is_forwarded: bool,
+    /// The endpoint of the last attempt.
+    last: Option<usize>,
+    failures: usize,
+    /// The failures with an unknown outcome.
+    unknown: usize,
+}
+
+impl Attempts {
+    pub(crate) fn new(client: &Client, method: Method, repeat: Repeat, until: Option<Instant>) -> Attempts {
+        let client = client.clone();
+        Attempts { client, method, repeat, until, is_forwarded: false, last: None, failures: 0, unknown: 0 }
+    }
+
+    /// For the call of another client.
+    pub(crate) fn forwarded(client: &Client, method: Method) -> Attempts {
+        Attempts { is_forwarded: true, ..Attempts::new(client, method, Repeat::of(method), None) }
+    }
+
+    /// Makes one attempt after the other, until one succeeds or none may follow.
+    pub(crate) async fn run<T, F: Future<Output = Result<T, Status>>>(
+        &mut self,
+        mut attempt: impl FnMut(Connection) -> F,
+    ) -> Result<T, Error> {
+        loop {
+            let connection = self.next().await?;
+            let result = before(self.until, attempt(connection.clone())).await;
+            match result.unwrap_or_else(|| Err(Status::deadline_exceeded("context deadline exceeded"))) {
+                Ok(result) => return Ok(result),
+                Err(status) => self.failed(&connection, status)?,
+            }
+        }
+    }
+
+    /// As [`Attempts::run`], for a request that may be executed any number of times. After `patience` without a result, the next
+    /// attempt begins. The earlier ones continue, because their members may only be slow. The first one uses `connection`.
+    pub(crate) async fn race<T, F: Future<Output = Result<T, Status>>>(
+        &mut self,
+        patience: Duration,
+        mut connection: Option<Connection>,
+        mut attempt: impl FnMut(Connection) -> F,
+    ) -> Result<T, Error> {
+        let mut running = FuturesUnordered::new();
+        // The attempt that is not silent yet: the time at which it will be, and its connection.
+        let mut newest = None;
+        loop {
+            if let Some(connection) = connection.take() {
+                let id = (Instant::now() + patience, connection.clone());
+                newest = Some(id.clone());
+                running.push(attempt(connection).map(move |result| (id, result)));
+            }
+            let silent_at = newest.as_ref().map(|(time, _)| *time);
+            tokio::select! {
+                biased;
+                Some(((time, used), result)) = running.next() => match result {
+                    Ok(result) => return Ok(result),
+                    Err(status) => {
+                        self.failed(&used, status)?;
+                        newest.take_if(|(newest, _)| *newest == time);
+                    }
+                },
+                next = self.next(), if silent_at.is_none() => connection = Some(next?),
+                () = sleep_until(silent_at.unwrap_or_else(Instant::now)), if silent_at.is_some() => {
+                    if let Some((_, silent)) = newest.take() {
+                        silent.retire();
+                    }
+                }
+            }
+        }
+    }
+
+    /// As [`Attempts::run`], to open a stream. A stream of several requests is opened again only while none has been read from it.
+    pub(crate) async fn open<T, F: Future<Output = Result<T, Status>>>(
+        &mut self,
+        mut requests: BoxStream<'static, Bytes>,
+        mut attempt: impl FnMut(Connection, BoxStream<'static, Bytes>) -> F,
+    ) -> Result<T, Error> {
+        if self.method.kind() != MethodKind::BidiStream {
+            let only = requests.next().await;
+            return self.run(move |connection| attempt(connection, stream::iter(only.clone()).boxed())).await;
+        }
+        loop {
+            let connection = self.next().await?;
+            let unread = Arc::new(Mutex::new(Some(requests)));
+            let take = move || unread.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let lent = stream::iter(std::iter::once_with(take.clone()).flatten()).flatten();
+            let status = match attempt(connection.clone(), Box::pin(lent)).await {
+                Ok(result) => return Ok(result),
+                Err(status) => status,
+            };
+            let error = Error::Refused(for_caller(&status));
+            self.failed(&connection, status)?;
+            requests = take().ok_or(error)?;
+        }
+    }
+
+    /// The connection for the next attempt.
+    ///
+    /// # Errors
+    /// There is none in time, or the TLS settings are wrong.
+    pub(crate) async fn next(&mut self) -> Result<Connection, Error> {
+        let pool = self.client.pool();
+        if self.failures > 0 && self.failures.is_multiple_of(pool.names().len() / 2 + 1) {
+            sleep(if self.repeat == Repeat::Always { STREAM_BACKOFF } else { BACKOFF }).await;
+        }
+        let dialled = || Instant::now() + self.client.inner.settings.dial_timeout;
+        let until = self.is_forwarded.then(dialled).or(self.until);
+        match before(until, pool.pick(self.last)).await {
+            Some(picked) => {
+                let (at, connection) = picked?;
+                self.last = Some(at);
+                Ok(connection)
+            }
+            None if self.is_forwarded => Err(Error::Refused(Status::unavailable(pool.trouble()))),
+            None => {
+                self.report(&Status::deadline_exceeded(pool.trouble()));
+                Err(Error::Late)
+            }
+        }
+    }
+
+    /// Records the failure of an attempt.
+    ///
+    /// # Errors
+    /// No attempt may follow.
+    pub(crate) fn failed(&mut self, connection: &Connection, status: Status) -> Result<(), Error> {
+        let is_broken = status.source().is_some();
+        if is_broken {
+            connection.retire();
+        }
+        let is_unsent = was_not_processed(&status);
+        let status = for_caller(&status);
+        self.report(&status);
+        self.failures += 1;
+        if self.until.is_some_and(|until| until <= Instant::now()) {
+            return Err(Error::Late);
+        }
+        let endpoints = self.client.pool().names().len();
+        let is_at_learner = endpoints > 1 && status.message() == api::Error::NotSupportedForLearner.message();
+        let is_unprocessed = is_unsent || is_at_learner;
+        self.unknown += usize::from(!is_unprocessed);
+        let is_unavailable = status.code() == Code::Unavailable;
+        let is_safe = match self.repeat {
+            Repeat::Never => false,
+            Repeat::OncePerEndpoint => is_unavailable && self.unknown <= endpoints,
+            Repeat::Often => is_unavailable,
+            Repeat::Always => is_unavailable || is_cut(&status),
+        };
+        let has_attempts = self.repeat == Repeat::Always || self.failures < ATTEMPTS;
+        let has_connection = !(is_broken && self.client.inner.settings.single_connection);
+        if (is_unprocessed || is_safe) && has_attempts && has_connection {
+            return Ok(());
+        }
+        Err(Error::Refused(status))
+    }
+
+    /// Reports a failed attempt, except those of the client's own streams, as in etcd's client.
+    fn report(&self, status: &Status) {
+        if self.is_forwarded || self.method.kind() == MethodKind::Unary {
+            let settings = &self.client.inner.settings;
+            (settings.report)(&FailedAttempt {
+                endpoint: settings.endpoints.first().map_or("", String::as_str),
+                method: self.method.path(),
+                attempt: self.failures,
+                error: &rpc_words(status),
+            });
+        }
+    }
+}
+
+/// The status for the caller, without the headers of the response. A broken connection is `Unavailable`, as in Go's gRPC.
+fn for_caller(status: &Status) -> Status {
+    match std::iter::successors(status.source(), |error| (*error).source()).last() {
+        Some(cause) => Status::unavailable(format!("error reading from server: {cause}")),
+        None => {
+            Status::with_details(status.code(), status.message(), Bytes::copy_from_slice(status.details()))
+        }
+    }
+}
+
+/// Whether a stream was ended on its way. A proxy such as HAProxy ends an idle one without a status, or resets it.
+fn is_cut(status: &Status) -> bool {
+    matches!(status.code(), Code::Cancelled | Code::Internal)
+        || status.code() == Code::Unknown && status.message().contains("missing grpc-status")
+}
+
+/// Whether a request was certainly not sent, or was refused by HTTP/2, so that it may be repeated whatever it is.
+fn was_not_processed(status: &Status) -> bool {
+    std::iter::successors(status.source(), |error| (*error).source()).any(|error| {
+        let is_canceled = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled);
+        // A server's GOAWAY is the error only of the streams after the last one that it serves.
+        let is_refused = error.downcast_ref::<h2::Error>().is_some_and(|error| {
+            error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
+        });
+        // The call that gets the last stream ID of a connection fails before its body is sent. h2 tells that only in words.
+        let is_last = error.is::<h2::Error>() && error.to_string().ends_with("stream ID overflowed");
+        is_canceled || is_refused || is_last || error.is::<ConnectError>()
+    })
+}
+
+/// The result of `work`; none if the deadline passes before.
+async fn before<T>(until: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
+    match until {
+        Some(until) => timeout_at(until, work).await.ok(),
+        None => Some(work.await),
+    }
+}
+
+#[cfg(test)]
+mod faults;
+#[cfg(test)]
+mod frames;
