@@ -8,3 +8,4 @@ mod client;
 mod compare;
 mod golden;
 mod surroundings;
+mod words;

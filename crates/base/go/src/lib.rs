@@ -84,7 +84,8 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
                     _ => (0, 0),
                 };
                 if digits > 0 {
-                    let code = u32::from_str_radix(rest.get(..digits)?, radix).ok()?;
+                    let code = rest.get(..digits).filter(|digits| !digits.starts_with('+'))?;
+                    let code = u32::from_str_radix(code, radix).ok()?;
                     rest = &rest[digits..];
                     if digits < 4 {
                         bytes.push(u8::try_from(code).ok()?);

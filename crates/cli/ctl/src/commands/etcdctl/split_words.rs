@@ -1,33 +1,67 @@
-//! Splits lines of interactive commands into words.
+//! Splits lines of interactive commands into words, exactly as etcdctl does: any other rule changes keys and values.
 
-use go::{quote, text, unquote};
+use go::{text, unquote};
 
-/// Splits a line into words. Words in double quotes are parsed as Go does, words in single quotes are taken
-/// literally.
+/// Splits a line at ASCII white space. A word that begins with a quote ends with the next such quote. In double quotes it is parsed as
+/// in Go, in single quotes it is taken literally. A quote without its partner is dropped.
 ///
 /// # Errors
-/// A quoted word is invalid.
+/// A word in double quotes has an invalid escape.
 pub(crate) fn split_words(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
-    let mut rest = line.trim_start();
-    while !rest.is_empty() {
-        let end = |rest: &str| rest.find(char::is_whitespace).unwrap_or(rest.len());
-        if let Some(quoted) = rest.strip_prefix('\'').and_then(|rest| rest.split_once('\'')) {
-            words.push(quoted.0.to_owned());
-            rest = quoted.1;
-        } else if rest.starts_with('"') {
-            let (word, after) =
-                unquote(rest).ok_or_else(|| format!("invalid quoted string {}", quote(rest.as_bytes())))?;
-            words.push(text::of(&word));
-            rest = after;
-        } else {
-            let (word, after) = rest.split_at(end(rest));
-            words.push(word.to_owned());
-            rest = after;
-        }
-        rest = rest.trim_start();
+    let mut rest = line;
+    while let Some(first) = rest.chars().next() {
+        let length = match first {
+            '"' => double_quoted_length(rest),
+            '\'' => rest[1..].find('\'').map(|inside| inside + 2),
+            _ if first.is_ascii_whitespace() => None,
+            _ => Some(rest.find(|letter: char| letter.is_ascii_whitespace()).unwrap_or(rest.len())),
+        };
+        let Some(length) = length else {
+            rest = &rest[1..];
+            continue;
+        };
+        let word;
+        (word, rest) = rest.split_at(length);
+        words.push(match first {
+            '"' => text::of(&scan_quoted(word).ok_or("invalid syntax")?.0),
+            '\'' => word[1..length - 1].to_owned(),
+            _ => word.to_owned(),
+        });
     }
     Ok(words)
+}
+
+/// Reads a string in double quotes or backquotes, as Go's `%q` does. Returns it and the rest of the line.
+pub(crate) fn scan_quoted(line: &str) -> Option<(Vec<u8>, &str)> {
+    if let Some(rest) = line.strip_prefix('`') {
+        let (word, rest) = rest.split_once('`')?;
+        return Some((as_utf8(word).into_bytes(), rest));
+    }
+    let (word, rest) = line.split_at(double_quoted_length(line)?);
+    Some((unquote(&text::of(as_utf8(word).as_bytes()))?.0, rest))
+}
+
+/// The length of the string in double quotes with which `line` begins, with both quotes.
+fn double_quoted_length(line: &str) -> Option<usize> {
+    let mut bytes = line.strip_prefix('"')?.bytes().enumerate();
+    loop {
+        match bytes.next()? {
+            (at, b'"') => return Some(at + 2),
+            (_, b'\\') => drop(bytes.next()),
+            _ => {}
+        }
+    }
+}
+
+/// Go scans characters, so that each byte that is not UTF-8 becomes U+FFFD.
+fn as_utf8(word: &str) -> String {
+    let mut valid = String::new();
+    for chunk in text::bytes(word).utf8_chunks() {
+        valid.push_str(chunk.valid());
+        valid.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
+    }
+    valid
 }
 
 #[cfg(test)]
@@ -40,6 +74,13 @@ mod tests {
     fn words_may_be_quoted_in_both_ways() {
         let line = r#"put k1  "a \x41 \"q\"" 'it "is"' --x=y"#;
         assert_eq!(split_words(line).unwrap(), ["put", "k1", "a A \"q\"", "it \"is\"", "--x=y"]);
-        assert!(split_words("put \"open").is_err());
+        assert_eq!(split_words(r#"'a'"b"c"d "open"#).unwrap(), ["a", "b", "c\"d", "open"]);
+        assert!(split_words(r#"put "\x+1""#).is_err());
+    }
+
+    #[test]
+    fn only_five_characters_separate_words() {
+        let separates = |letter: &char| split_words(&format!("a{letter}b")).unwrap().len() > 1;
+        assert_eq!(String::from_iter(('\0'..='\u{3000}').filter(separates)), "\t\n\x0c\r ");
     }
 }

@@ -1,15 +1,17 @@
 //! `txn`: a transaction with comparisons and requests from standard input.
 
-use std::io::{self, BufRead};
+use std::io::{self, BufRead as _, BufReader};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use go::flags::Flags;
-use go::{int, quote, text, unquote};
+use go::{int, quote, text};
+use tokio::task::spawn_blocking;
 
 use super::kv;
-use super::split_words::split_words;
+use super::split_words::{scan_quoted, split_words};
 use crate::base::command::{Call, Command};
 use crate::base::failure::{Failure, INVALID_INPUT};
 use crate::base::output::Printable;
@@ -20,35 +22,39 @@ pub(crate) async fn txn(mut call: Call) -> Result<(), Failure> {
     }
     let connected = call.connect_patiently().await?;
     let interactive = call.flags.is_set("interactive");
-    let mut lines = Lines(io::stdin().lock());
+    let lines = Lines(Arc::new(Mutex::new(BufReader::new(io::stdin()))));
     let prompt = |message: &str| if interactive { crate::base::output::line(message) } else { Ok(()) };
     let wrong = |message: String| Failure::new(INVALID_INPUT, message);
     let mut request = TxnRequest::default();
     prompt("compares:")?;
-    while let Some(line) = lines.next()? {
+    while let Some(line) = lines.next().await? {
         request.compare.push(compare(&line).map_err(wrong)?);
     }
     prompt("success requests (get, put, del):")?;
-    while let Some(line) = lines.next()? {
+    while let Some(line) = lines.next().await? {
         request.success.push(operation(&line, call.root).await?);
     }
     prompt("failure requests (get, put, del):")?;
-    while let Some(line) = lines.next()? {
+    while let Some(line) = lines.next().await? {
         request.failure.push(operation(&line, call.root).await?);
     }
-    drop(lines);
     // Typing the input and receiving the response can take any time.
     let answer = connected.client.ask(request, None).await?;
     connected.show(&Printable::Txn(&answer))
 }
 
-struct Lines<R>(R);
+/// Standard input. As in etcdctl, it has a buffer of its own, so a `put` without a value does not read the following lines.
+struct Lines(Arc<Mutex<BufReader<io::Stdin>>>);
 
-impl<R: BufRead> Lines<R> {
-    /// The next line of a list; None at its end.
-    fn next(&mut self) -> Result<Option<String>, Failure> {
-        let mut line = Vec::new();
-        self.0.read_until(b'\n', &mut line)?;
+impl Lines {
+    /// The next line of a list; None at its end. Another thread reads it, so that the client meanwhile notices a member that stops.
+    async fn next(&self) -> Result<Option<String>, Failure> {
+        let input = Arc::clone(&self.0);
+        let read = spawn_blocking(move || {
+            let mut line = Vec::new();
+            input.lock().unwrap_or_else(PoisonError::into_inner).read_until(b'\n', &mut line).map(|_| line)
+        });
+        let mut line = read.await.map_err(io::Error::other)??;
         if line.pop() != Some(b'\n') {
             return Err(Failure::new(INVALID_INPUT, "EOF"));
         }
@@ -57,22 +63,16 @@ impl<R: BufRead> Lines<R> {
     }
 }
 
-/// Parses a comparison such as `value("key") = "x"`.
+/// Parses a comparison such as `value("key") = "x"`, as Go scans `%q) %s %q`. Unlike in a request, all white space of Unicode separates.
 fn compare(line: &str) -> Result<Compare, String> {
     let malformed = || format!("malformed comparison: {line}");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
-    let got = |key: &[u8], sign| format!("{}; got {target}({}) {sign} \"\"", malformed(), quote(key));
-    let (key, rest) = unquote(rest.trim_start()).ok_or_else(|| got(b"", ""))?;
-    let rest = rest.strip_prefix(')').ok_or_else(|| got(&key, ""))?.trim_start();
-    let (sign, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-    let (value, _) = unquote(rest.trim_start()).ok_or_else(|| got(&key, sign))?;
-    let result = match sign {
-        "=" => CompareResult::Equal,
-        "!=" => CompareResult::NotEqual,
-        ">" => CompareResult::Greater,
-        "<" => CompareResult::Less,
-        _ => return Err(format!("{} (unknown operator {sign})", malformed())),
-    };
+    let got = |key: &[u8], sign: &str| format!("{}; got {target}({}) {sign} \"\"", malformed(), quote(key));
+    let (key, rest) = scan_quoted(rest.trim_start()).ok_or_else(|| got(b"", ""))?;
+    let rest = rest.strip_prefix(')').and_then(|rest| rest.strip_prefix(char::is_whitespace));
+    let rest = rest.ok_or_else(|| got(&key, ""))?.trim_start();
+    let (sign, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+    let (value, _) = scan_quoted(rest.trim_start()).ok_or_else(|| got(&key, sign))?;
     let text = String::from_utf8_lossy(&value);
     let number = |base| int(&text, base).map_err(|_| format!("invalid txn compare request: {line}"));
     let (target, union) = match target {
@@ -82,6 +82,13 @@ fn compare(line: &str) -> Result<Compare, String> {
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
         _ => return Err(format!("{} (unknown target {target})", malformed())),
+    };
+    let result = match sign {
+        "=" => CompareResult::Equal,
+        "!=" => CompareResult::NotEqual,
+        ">" => CompareResult::Greater,
+        "<" => CompareResult::Less,
+        _ => return Err(format!("{} (unknown operator {sign})", malformed())),
     };
     Ok(Compare {
         result: result.into(),
@@ -125,6 +132,7 @@ mod tests {
         assert_eq!((&read.key[..], read.result()), (&b"a b"[..], CompareResult::Greater));
         let read = compare(r#"val("\x00")  != "\"""#).unwrap();
         assert_eq!((&read.key[..], read.target_union), (&b"\0"[..], Some(TargetUnion::Value("\"".into()))));
+        assert_eq!(compare("mod(`a b`)\t>\u{3000}`5`"), compare(r#"mod("a b") > "5""#));
         for (line, message) in [
             ("foo", "malformed comparison: foo"),
             ("colour(\"a\") = \"1\"", "malformed comparison: colour(\"a\") = \"1\" (unknown target colour)"),

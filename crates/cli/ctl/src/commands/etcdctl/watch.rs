@@ -79,7 +79,8 @@ fn arguments(args: &[String], line: &[String], named: &Named) -> Result<(Vec<Str
 fn create(keys: &[String], flags: &Flags) -> Result<WatchCreateRequest, String> {
     let key = text::bytes(keys.first().map_or("", String::as_str));
     let is_prefix = flags.is_set("prefix");
-    let (key, range_end) = match keys.get(1) {
+    // etcdctl ignores the range end if further words follow it.
+    let (key, range_end) = match keys.get(1).filter(|_| keys.len() == 2) {
         Some(_) if is_prefix => return Err("`range_end` and `--prefix` are mutually exclusive".to_owned()),
         Some(end) => (key, text::bytes(end)),
         None if is_prefix && key.is_empty() => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
@@ -166,10 +167,12 @@ async fn interactive(mut call: Call, named: &Named) -> Result<(), Failure> {
     let (sender, mut lines) = mpsc::unbounded_channel();
     // A read cannot be cancelled, so it has a thread, which ends with the process.
     std::thread::spawn(move || {
-        for line in io::stdin().lock().lines() {
-            if line.is_err() || sender.send(line).is_err() {
-                break;
-            }
+        let mut line = Vec::new();
+        while io::stdin().lock().read_until(b'\n', &mut line).is_ok()
+            && line.pop() == Some(b'\n')
+            && sender.send(text::of(&line)).is_ok()
+        {
+            line.clear();
         }
     });
     loop {
@@ -177,7 +180,7 @@ async fn interactive(mut call: Call, named: &Named) -> Result<(), Failure> {
             line = lines.recv() => line,
             Some(failure) = failures.recv() => return Err(failure),
         };
-        let Some(Ok(line)) = line else {
+        let Some(line) = line else {
             return Err(Failure::new(INVALID_INPUT, "error reading watch request line: EOF"));
         };
         let words = split_words(&line).map_err(|message| Failure::new(INVALID_INPUT, message))?;
