@@ -34,6 +34,7 @@ pub(crate) struct Delivery {
     /// For packed events without previous pairs.
     plain_sums: OnceLock<Sums>,
     with_previous: OnceLock<WithPrevious>,
+    revisions: OnceLock<Box<[Arc<Delivery>]>>,
 }
 
 /// The variant for watchers with `prev_kv`.
@@ -73,6 +74,7 @@ impl Delivery {
             plain: OnceLock::new(),
             plain_sums: OnceLock::new(),
             with_previous: OnceLock::new(),
+            revisions: OnceLock::new(),
         })
     }
 
@@ -115,6 +117,12 @@ impl Delivery {
             deliveries.push(Delivery::new(whole, read_to, read_to.is_some()));
         }
         deliveries
+    }
+
+    /// A published delivery as one for each revision, for watchers that take turns with others. They share these too.
+    pub(crate) fn revisions(&self) -> &[Arc<Delivery>] {
+        self.revisions
+            .get_or_init(|| Delivery::cut(self.events.segments(0..self.events.len()), None, 0, 0).into())
     }
 
     /// The events from `revision` on, for a watcher that starts there.

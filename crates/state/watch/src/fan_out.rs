@@ -9,9 +9,11 @@ use crate::batch::Batch;
 use crate::delivery::Delivery;
 use crate::hub::{Counts, Hub, StreamId};
 use crate::options::Options;
+use crate::queued::QueuedDelivery;
 use crate::registry::Registry;
-use crate::stream::{Item, Stream};
+use crate::stream::Stream;
 use crate::subscriptions::Subscriptions;
+use crate::turns::Position;
 use crate::watcher::SyncState;
 
 impl Hub {
@@ -115,13 +117,25 @@ impl Subscriptions {
         if in_sync && !has_room(stream, delivery, &self.counts, &self.options) {
             return false;
         }
-        // Events are sent together with those that are queued already, unless a response without events
-        // was queued in between: sent after newer events, its revision would go backwards.
-        let barriers = stream.barriers;
-        if watcher.queue.back().is_none_or(|last| last.barriers != barriers) {
-            stream.queue.push_back(Item::Events(key));
+        let mut position = Position { barriers: stream.barriers, revision: stream.last_published + 1 };
+        if in_sync {
+            position.revision = delivery.first;
+            stream.last_published = stream.last_published.max(delivery.last);
         }
-        watcher.queue.push_back(stream.memory.add(delivery, barriers));
+        match watcher.queue.back() {
+            None => stream.turns.add(position, key),
+            // Planted: new events are sent with events that were queued before a progress response.
+            Some(last) if planted::is("events-join-ahead-of-progress") => {
+                position.barriers = last.position.barriers
+            }
+            Some(_) => {}
+        }
+        watcher.queue.push_back(QueuedDelivery::new(
+            delivery,
+            position,
+            stream.memory.add(delivery),
+            in_sync,
+        ));
         self.counts.pending_events += delivery.events.len();
         if !stream.is_woken {
             stream.is_woken = true;

@@ -46,6 +46,10 @@
 //! when the client reads again. If a batch is lost on its way to the thread, all watchers that may need it
 //! become unsynced ([`Hub::skip_to`]).
 //!
+//! # Several watchers of a stream
+//! Their published events are sent in the order of their revisions, as etcd does without promising it. Some clients resume all watchers
+//! from the last header. Events from history are sent behind those that were published before they were read.
+//!
 //! # Progress
 //! A stream sends its responses in order. A progress response is queued when all watchers that it covers are
 //! synced, and therefore behind all their events. Until then the request waits for the step that syncs the
@@ -81,6 +85,7 @@ mod mix;
 mod options;
 mod progress;
 mod queue_memory;
+mod queued;
 mod registry;
 mod request;
 mod respond;
@@ -88,6 +93,7 @@ mod send;
 mod store;
 mod stream;
 mod subscriptions;
+mod turns;
 mod unsynced;
 mod watcher;
 

@@ -10,7 +10,6 @@ use crate::delivery::Encoded;
 use crate::frame::{Body, element_len_of};
 use crate::history::{History, HistoryError, Previous};
 use crate::hub::{Hub, StreamId};
-use crate::stream::Item;
 
 /// The bytes that are read and encoded at a time, unless one event has more.
 const PIECE: usize = 32 << 10;
@@ -32,9 +31,13 @@ pub struct Measurement(LongEvents);
 impl Measurement {
     /// The measurement that the next response of a stream should wait for.
     pub fn due(hub: &Hub, stream: StreamId, history: &dyn History) -> Option<Measurement> {
-        let &Item::Events(watcher) = hub.subs.streams.get(stream.0)?.queue.front()? else { return None };
-        let watcher = hub.subs.watchers.get(watcher)?;
-        let (delivery, prev_kv) = (&watcher.queue.front()?.delivery, watcher.request.prev_kv);
+        let open = hub.subs.streams.get(stream.0)?;
+        let watcher = hub.subs.watchers.get(open.next_watcher()?)?;
+        let (queued, prev_kv) = (watcher.queue.front()?, watcher.request.prev_kv);
+        if queued.delivery.events.len() <= MANY_EVENTS {
+            return None;
+        }
+        let delivery = queued.parts(open.turns.first_limit()?).next()?;
         if delivery.events.len() <= MANY_EVENTS {
             return None;
         }

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::delivery::Delivery;
+use crate::queued::QueuedDelivery;
 
 /// Invariant: `bytes` is the total weight of the entries with references, `parcels` the number of references.
 #[derive(Debug, Default)]
@@ -28,15 +29,6 @@ struct Entry {
     deliveries: u32,
 }
 
-/// An element of a watcher's queue: a delivery, and its entry in [`QueueMemory`].
-#[derive(Debug)]
-pub(crate) struct QueuedDelivery {
-    pub(crate) delivery: Arc<Delivery>,
-    /// The value of the stream's [`barriers`](crate::stream::Stream::barriers) when it was queued.
-    pub(crate) barriers: u64,
-    entry: u64,
-}
-
 impl QueueMemory {
     /// Whether `delivery` was added last, so that another reference adds no weight.
     pub(crate) fn is_last(&self, delivery: &Arc<Delivery>) -> bool {
@@ -44,8 +36,8 @@ impl QueueMemory {
         self.entries.back().is_some_and(|last| last.address == address && last.deliveries > 0)
     }
 
-    /// Adds a reference to `delivery` from one more watcher's queue.
-    pub(crate) fn add(&mut self, delivery: &Arc<Delivery>, barriers: u64) -> QueuedDelivery {
+    /// Adds a reference to `delivery` from one more watcher's queue. Returns its entry.
+    pub(crate) fn add(&mut self, delivery: &Arc<Delivery>) -> u64 {
         self.deliveries += 1;
         if !self.is_last(delivery) {
             let (address, weight) = (Arc::as_ptr(delivery) as usize, delivery.weight);
@@ -55,8 +47,7 @@ impl QueueMemory {
         if let Some(last) = self.entries.back_mut() {
             last.deliveries += 1;
         }
-        let entry = self.removed + self.entries.len() as u64 - 1;
-        QueuedDelivery { delivery: delivery.clone(), barriers, entry }
+        self.removed + self.entries.len() as u64 - 1
     }
 
     /// Removes a reference. Returns the weight of the delivery if this was the last one in all streams.

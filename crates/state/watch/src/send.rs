@@ -9,6 +9,7 @@ use crate::hub::{Hub, NO_WATCHER, StreamId};
 use crate::respond::Responder;
 use crate::stream::Item;
 use crate::subscriptions::Subscriptions;
+use crate::turns::Position;
 
 /// An empty queue with a larger capacity is freed.
 const MAX_IDLE_CAPACITY: usize = 16;
@@ -36,7 +37,7 @@ impl Hub {
             return false;
         }
         let has_waited = open.since_step >= self.subs.options.frames_per_step;
-        open.queue.is_empty() || has_waited && open.memory.bytes < self.subs.options.stream_bytes
+        open.queued() == 0 || has_waited && open.memory.bytes < self.subs.options.stream_bytes
     }
 
     /// As [`Hub::next`], but leaves a step that is due for later.
@@ -68,14 +69,21 @@ impl Hub {
 }
 
 impl Subscriptions {
-    /// Takes items from the stream's queue until one gives a frame.
+    /// Takes the stream's turns and other responses in their order, until one gives a frame.
     fn pop(&mut self, stream: Key, history: &dyn History) -> Result<Option<Frame>, HistoryError> {
         loop {
             let open = &mut self.streams[stream];
-            let Some(item) = open.queue.pop_front() else { return Ok(None) };
+            if let Some(watcher) = open.next_watcher()
+                && let Some(limit) = open.turns.take()
+            {
+                match self.send_events(stream, watcher, limit, history)? {
+                    None => continue,
+                    frame => return Ok(frame),
+                }
+            }
+            let Some((barrier, item)) = open.queue.pop_front() else { return Ok(None) };
             open.controls -= usize::from(item.is_control());
             let frame = match item {
-                Item::Events(watcher) => self.send_events(stream, watcher, history)?,
                 Item::Created { id, revision } => Some(self.control(id, revision, Prefix::created)),
                 Item::Canceled { id, revision, reason } => {
                     let reason = reason.map_or(Body::Empty, |reason| Body::cancel_reason(&reason));
@@ -89,7 +97,7 @@ impl Subscriptions {
                 Item::Progress { revision, times } => {
                     if times > 1 {
                         open.controls += 1;
-                        open.queue.push_front(Item::Progress { revision, times: times - 1 });
+                        open.queue.push_front((barrier, Item::Progress { revision, times: times - 1 }));
                     }
                     Some(self.control(NO_WATCHER, revision, |prefix| prefix))
                 }
@@ -118,40 +126,36 @@ impl Subscriptions {
         Some(self.control(id, 0, |prefix| prefix.canceled().compacted(compact_revision)))
     }
 
-    /// One response with as many complete deliveries of a watcher's queue as fit.
+    /// One response with as many complete revisions of a watcher's queue as fit, up to `limit`.
     fn send_events(
         &mut self,
         stream: Key,
         key: Key,
+        limit: Position,
         history: &dyn History,
     ) -> Result<Option<Frame>, HistoryError> {
         let Some(watcher) = self.watchers.get_mut(key) else { return Ok(None) };
         let open = &mut self.streams[stream];
         let request = &watcher.request;
-        let barriers = watcher.queue.front().map(|queued| queued.barriers);
-        let queued = watcher.queue.iter().take_while(|queued| Some(queued.barriers) == barriers);
+        let due = watcher.queue.iter().take_while(|queued| queued.position <= limit);
         let responder =
             Responder { identity: self.identity, watch_id: watcher.id, request, options: &self.options };
-        let (frame, taken) =
-            match responder.respond(queued.map(|queued| &queued.delivery), history, &mut open.fragments) {
-                Ok(response) => response,
-                Err(failure) => {
-                    open.queue.push_front(Item::Events(key));
-                    return Err(failure);
-                }
-            };
-        let events: usize = watcher.queue.range(..taken).map(|queued| queued.delivery.events.len()).sum();
-        for queued in watcher.queue.drain(..taken) {
-            self.counts.pending_bytes -= open.memory.release(queued);
+        let response =
+            responder.respond(due.flat_map(|queued| queued.parts(limit)), history, &mut open.fragments);
+        for _ in 0..response.as_ref().map_or(0, |(_, taken)| *taken) {
+            let (events, is_sent) = watcher.queue[0].advance(limit);
+            if is_sent && let Some(queued) = watcher.queue.pop_front() {
+                self.counts.pending_bytes -= open.memory.release(queued);
+            }
+            watcher.idle = false;
+            self.counts.pending_events -= events;
+            self.counts.sent_events += events as u64;
         }
-        if watcher.queue.front().is_some_and(|queued| Some(queued.barriers) == barriers) {
-            open.queue.push_front(Item::Events(key));
-        } else if watcher.queue.is_empty() && watcher.queue.capacity() > MAX_IDLE_CAPACITY {
-            watcher.queue = VecDeque::new();
+        match watcher.queue.front() {
+            Some(next) => open.turns.add(next.position, key),
+            None if watcher.queue.capacity() > MAX_IDLE_CAPACITY => watcher.queue = VecDeque::new(),
+            None => {}
         }
-        watcher.idle = false;
-        self.counts.pending_events -= events;
-        self.counts.sent_events += events as u64;
-        Ok(Some(frame))
+        response.map(|(frame, _)| Some(frame))
     }
 }

@@ -7,13 +7,15 @@ use std::time::Duration;
 use crate::arena::Key;
 use crate::frame::Frame;
 use crate::queue_memory::QueueMemory;
+use crate::turns::Turns;
 use crate::unsynced::Unsynced;
 
 /// Invariants:
 /// * All watchers that a progress item in `queue` covers were synced at its revision, and it is behind all
 ///   their events up to then.
 /// * A response without events is sent after all events that were queued before it and before all later ones.
-///   Only events of different watchers may be reordered.
+///   Sent after newer events, its revision would go backwards.
+/// * Published events are sent in the order of their revisions.
 #[derive(Debug, Default)]
 pub(crate) struct Stream {
     /// The watchers by id. `None` for one that was canceled by a compaction: its id stays in use until the
@@ -25,7 +27,11 @@ pub(crate) struct Stream {
     pub(crate) watcher_bytes: usize,
     /// The first candidate for the next id that the hub chooses.
     pub(crate) next_id: i64,
-    pub(crate) queue: VecDeque<Item>,
+    /// The responses without events, each with the number of those before it.
+    pub(crate) queue: VecDeque<(u64, Item)>,
+    pub(crate) turns: Turns,
+    /// The highest revision of the published events that were ever queued.
+    pub(crate) last_published: i64,
     /// The number of responses without events that were ever queued. Events that were queued under different
     /// counts have such a response between them and are sent in separate responses.
     pub(crate) barriers: u64,
@@ -58,11 +64,9 @@ pub(crate) struct Stream {
     pub(crate) notified: usize,
 }
 
-/// An item in a stream's queue.
+/// A response without events.
 #[derive(Debug)]
 pub(crate) enum Item {
-    /// The events in this watcher's queue, up to the next barrier.
-    Events(Key),
     Created {
         id: i64,
         revision: i64,
@@ -173,9 +177,8 @@ impl Stream {
         {
             self.control_revision = self.control_revision.max(revision);
         }
-        self.queue.push_back(item);
-        // Planted: new events are sent with events that were queued before a progress response.
-        self.barriers += u64::from(!planted::is("events-join-ahead-of-progress"));
+        self.queue.push_back((self.barriers, item));
+        self.barriers += 1;
     }
 
     /// Turns the queued progress responses back into requests, because events that they cover were dropped.
@@ -183,7 +186,7 @@ impl Stream {
         if !std::mem::take(&mut self.may_have_progress) {
             return;
         }
-        self.queue.retain(|item| {
+        self.queue.retain(|(_, item)| {
             let &Item::Progress { revision, times } = item else { return true };
             self.controls -= 1;
             (0..times).for_each(|_| self.progress_requests.add(revision));
@@ -194,7 +197,7 @@ impl Stream {
     /// Whether progress notifications at `revision` may be queued: the client reads its responses, and none of them has
     /// a higher revision.
     pub(crate) fn takes_notifications(&self, revision: i64) -> bool {
-        self.queue.len() <= 2 * self.watchers.len() && self.control_revision <= revision
+        self.queued() <= 2 * self.watchers.len() && self.control_revision <= revision
     }
 
     /// Drops the frames of a canceled watcher, except those that complete a response that has begun.
@@ -205,8 +208,19 @@ impl Stream {
         }
     }
 
+    /// The watcher whose turn it is; none if a response without events comes first.
+    pub(crate) fn next_watcher(&self) -> Option<Key> {
+        let (position, watcher) = self.turns.first()?;
+        self.queue.front().is_none_or(|(barriers, _)| position.barriers <= *barriers).then_some(watcher)
+    }
+
+    /// The number of responses without events, and of watchers with events.
+    pub(crate) fn queued(&self) -> usize {
+        self.queue.len() + self.turns.len()
+    }
+
     /// Whether [`Hub::next`](crate::Hub::next) has more to do.
     pub(crate) fn has_more(&self) -> bool {
-        !self.queue.is_empty() || !self.fragments.is_empty() || !self.unsynced.is_empty()
+        self.queued() > 0 || !self.fragments.is_empty() || !self.unsynced.is_empty()
     }
 }

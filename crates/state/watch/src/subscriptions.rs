@@ -106,7 +106,7 @@ impl Subscriptions {
         stream.active -= 1;
         stream.watcher_bytes -= watcher.request.memory();
         for queued in watcher.queue {
-            self.counts.pending_events -= queued.delivery.events.len();
+            self.counts.pending_events -= queued.unsent_events();
             self.counts.pending_bytes -= stream.memory.release(queued);
         }
         stream.progress_requests.remove_floor(watcher.floor);

@@ -3,13 +3,12 @@
 use std::collections::VecDeque;
 
 use crate::arena::Key;
-use crate::queue_memory::QueuedDelivery;
+use crate::queued::QueuedDelivery;
 use crate::registry::Slot;
 use crate::request::WatchRequest;
 
 /// Invariants:
-/// * The stream's queue holds one `Events` item of this watcher for each count of barriers in `queue`, in the
-///   same order.
+/// * If `queue` is not empty, the watcher has one turn in its stream, at the position of the first element.
 /// * All events in `queue` are older than events that will be added.
 /// * The watcher is registered where `sync` says, and nowhere else.
 #[derive(Debug)]

@@ -5,6 +5,8 @@
 //! progress response or events is at or below their header (bookmarkable); the revision of a response without events is
 //! not below that of an earlier response; and a watcher that misses events is canceled (reliable). At the end
 //! all events must have arrived.
+//!
+//! Beyond these guarantees, no event of a watcher that keeps up is below the header of earlier events on its stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -45,6 +47,10 @@ struct ClientStream {
     torn: Option<i64>,
     /// The highest revision in a header so far.
     told: i64,
+    /// The highest revision in the header of a response with events so far.
+    delivered: i64,
+    /// Whether the hub has room for all events and loses none, so that a watcher without a past start revision keeps up.
+    keeps_up: bool,
 }
 
 enum Expected {
@@ -60,6 +66,7 @@ struct Run {
     peers: Vec<ClientStream>,
     now: Duration,
     options: Options,
+    keeps_up: bool,
     log: Vec<Bytes>,
     tally: BTreeMap<&'static str, u64>,
 }
@@ -82,7 +89,12 @@ impl Run {
             seed,
             ..Options::default()
         };
+        let keeps_up = seed.is_multiple_of(3);
+        let Options { stream_bytes, stream_entries, hub_bytes, .. } =
+            if keeps_up { Options::default() } else { options.clone() };
+        let options = Options { stream_bytes, stream_entries, hub_bytes, ..options };
         let mut life = Run {
+            keeps_up,
             rng,
             store: Memory::default(),
             hub: Hub::with_options(1, options.clone()),
@@ -109,6 +121,8 @@ impl Run {
             excused: false,
             torn: None,
             told: 0,
+            delivered: 0,
+            keeps_up: self.keeps_up,
         });
     }
 
@@ -119,6 +133,7 @@ impl Run {
         match self.rng.below(100) {
             0..35 => self.commit(),
             35..50 => self.publish(),
+            50..52 if self.keeps_up => self.publish(),
             50..52 => self.hub.skip_to(self.store.revision - self.rng.below(2) as i64),
             52..66 => self.create(peer),
             66..69 => self.cancel(peer),
@@ -333,6 +348,11 @@ impl ClientStream {
             return "torn";
         }
         let client = self.watchers.get_mut(&id).unwrap_or_else(|| panic!("not ours: {response:?}"));
+        if self.keeps_up && client.request.start_revision == 0 && client.parts.is_empty() {
+            let first = response.events[0].kv.as_ref().unwrap().mod_revision;
+            assert!(first >= self.delivered, "{id} gets {first} after a header of {}", self.delivered);
+        }
+        self.delivered = self.delivered.max(revision);
         client.events(response, revision, store, options)
     }
 
