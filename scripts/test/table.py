@@ -252,7 +252,9 @@ SUITES = {
     "crates": Suite(RUST, [Step(Tests("crates"), 2.3, LIGHT)],
                     paths="""crates/cairn/tests/ crates/disk/ crates/member/peer/ crates/member/server/ crates/member/web/tests/
         crates/base/spread/"""),
-    "ctl": Suite(RUST, [Step(Tests("ctl"), 1, ci=True)], paths="crates/cli/ctl/ crates/net/client/ crates/base/go/"),
+    "ctl": Suite(RUST, [Step(Tests("ctl"), 1, ci=True)],
+                 [Step(Tests("ctl", ["words::"]), 1, variables={"SEED": "$SOAK_SEED", "SEEDS": "3000"})],
+                 paths="crates/cli/ctl/ crates/net/client/ crates/base/go/"),
     "day": Suite(["etcd", "day"], [Step("scripts/test/day", 1.2)], [
         Step('scripts/test/day --pairs --seed "$SOAK_SEED"', 10),
         Step('scripts/test/day --proxies "$CACHE/proxies"', 0.7, 2, "proxies", tools=["proxies"]),
@@ -267,6 +269,7 @@ SUITES = {
         Step(f"{ETCD_SUITES} e2e", 12, 2, "e2e"),
         Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness", gate=f"{SERVER} tests/conformance/suites.txt"),
     ]),
+    "failover": Suite(["etcd"], long=[Step('scripts/test/failover --seed "$SOAK_SEED"', 6)], paths="crates/net/client/"),
     "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 11, gate=MEMBER)]),
     "guides": Suite(["etcd", "etcd-3.5.1", "docker", "prometheus"], [
         Step(f"scripts/test/guides {BINARY} --part docker", 1.2, LIGHT, "docker", ci=True),
