@@ -297,6 +297,9 @@ SUITES = {
         Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"],
              gate=f"{SERVER} crates/cli/ctl/"),
     ]),
+    "layouts": Suite(["etcd", "release"], long=[
+        Step('scripts/test/layouts --seed "$SOAK_SEED"', 2.5, 2, variables=IN_MEMORY, gate=SERVER),
+    ]),
     "log": Suite(RUST, [Step(Tests("log"), 0.6, 1, variables=IN_MEMORY, ci=True)], [
         Step(Tests("log"), 13, 1, variables={"CAIRN_TEST_HISTORIES": HISTORIES_OF_ETCD, "SEED": "$SOAK_SEED", "SEEDS": "5", **IN_MEMORY},
              tools=[f"etcd-{version}" for version in HISTORY_ETCDS], gate=SERVER),
