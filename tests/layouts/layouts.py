@@ -141,13 +141,20 @@ def starts(program: Path, count: int, case: Case) -> list[Outcome]:
     return outcomes
 
 
-def fault(released: Outcome, first: Outcome, second: Outcome) -> str:
+def fault(case: Case, released: Outcome, first: Outcome, second: Outcome) -> str:
     """The rule that these outcomes break, if any."""
     if "fails" in (released.verb, first.verb, second.verb):
         return "a start crashes, hangs or loses a write"
-    if released.verb == "serves" and first != released:
+    # 0.6.0 takes any `member` in an image for data. So it can fetch a second replica into an empty one, and refuses two.
+    subject = str(case.places()[0][0])
+    is_own_replica = (
+        case.is_replica and first.member == released.member and first.database.startswith((subject, "/disk/"))
+    )
+    is_fetched_again = is_own_replica and first.database != released.database and case.image != "no image"
+    has_refused_no_data = "there is data in both" in released.reason and not case.places_with_data
+    if released.verb == "serves" and first != released and not is_fetched_again:
         return "the member of the last release is not served"
-    if first.verb == EMPTY and released.verb != EMPTY:
+    if first.verb == EMPTY and released.verb != EMPTY and not (has_refused_no_data and case.from_snapshot == "no"):
         return "only this release serves an empty cluster"
     if second != first and (first.database or second.verb == EMPTY):
         return "the second start differs from the first"
@@ -291,7 +298,7 @@ def compare(work: Path, cases: Sequence[Case], jobs: int, is_current: bool) -> i
                     print(json.dumps([case, released]), file=results, flush=True)
                 outcomes = [released, *next(done)]
                 verbs[released.verb] += 1
-                if rule := fault(*outcomes):
+                if rule := fault(case, *outcomes):
                     failures += 1
                     report(f"FAILED: {rule}", case, outcomes)
                 elif kind := difference(case, *outcomes):
