@@ -142,10 +142,10 @@ impl State {
     async fn keep_connected(self: Arc<State>, at: usize) {
         let endpoint = Endpoint::parse(&self.settings.endpoints[at]);
         let set = |slot: Slot| self.slots.send_modify(|slots| slots[at] = slot);
-        let mut pause = RETRY.0;
+        let (mut pause, mut may_diagnose) = (RETRY.0, true);
         loop {
             let dialled = Instant::now();
-            let slot = self.connect(&endpoint, dialled).await;
+            let slot = self.connect(&endpoint, dialled, &mut may_diagnose).await;
             let wanted = self.wanted.notified();
             set(slot.clone());
             if let Slot::Open(connection) = slot {
@@ -162,17 +162,26 @@ impl State {
         }
     }
 
-    async fn connect(&self, endpoint: &Endpoint, dialled: Instant) -> Slot {
+    /// A diagnosis without a result is not repeated until a connection has opened. It needs a connection of its own, which would
+    /// take every second turn of a load balancer.
+    async fn connect(&self, endpoint: &Endpoint, dialled: Instant, may_diagnose: &mut bool) -> Slot {
         let failed = |words| Slot::Failed { words, at: Instant::now() };
-        match endpoint.connect(&self.settings).await {
-            Ok(connection) if connection.is_greeted() => Slot::Open(connection),
-            Ok(connection) => match tls_mismatch(endpoint, &self.settings).await {
-                Some(words) => Slot::Mismatch { words, dialled },
-                None if self.settings.single_connection => Slot::Open(connection),
-                None => failed(format!("error reading server preface: {endpoint} has closed the connection")),
-            },
-            Err(words) => failed(format!("transport: Error while dialing: {words}")),
+        let connection = match endpoint.connect(&self.settings).await {
+            Ok(connection) => connection,
+            Err(words) => return failed(format!("transport: Error while dialing: {words}")),
+        };
+        let is_greeted = connection.is_greeted();
+        if !is_greeted
+            && *may_diagnose
+            && let Some(words) = tls_mismatch(endpoint, &self.settings).await
+        {
+            return Slot::Mismatch { words, dialled };
         }
+        *may_diagnose = is_greeted;
+        if is_greeted || self.settings.single_connection {
+            return Slot::Open(connection);
+        }
+        failed(format!("error reading server preface: {endpoint} has closed the connection"))
     }
 }
 
@@ -181,6 +190,26 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_load_balancer_that_alternates_leads_to_its_live_member()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let settings = Settings::default().at(&listener.local_addr()?.to_string());
+        let pool = Pool::start(&settings).ok().ok_or("no pool")?;
+        let mut served = Vec::new();
+        for _ in 0..4 {
+            drop(listener.accept().await?);
+            // A diagnosis sends no HTTP/2.
+            if let Ok(mut connection) = h2::server::handshake(listener.accept().await?.0).await {
+                served.push(tokio::spawn(async move { while connection.accept().await.is_some() {} }));
+                break;
+            }
+        }
+        assert_eq!(served.len(), 1, "each turn of the live member went to a diagnosis");
+        assert!(pool.pick(None).await.is_ok_and(|(_, connection)| connection.is_greeted()));
+        Ok(())
+    }
 
     #[tokio::test]
     async fn any_endpoint_can_be_the_first() -> Result<(), Error> {
