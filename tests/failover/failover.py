@@ -131,7 +131,8 @@ def judge(title: str, fault: str, errors: dict[str, str]) -> bool:
     # etcd has no replicas, so a command at one is also compared with etcd's at the members.
     excused = {name for name in failed["etcd"] if name.replace("replica", "direct") in failed["etcd"]}
     worse = [name for name in failed["cairn"] if name not in excused | BY_CHANCE.get(fault, set())]
-    is_right = not worse and 2 * len(failed["etcd"]) < len(names)
+    # A comparison needs trials that etcd passes. Beside an isolated member, it fails about half.
+    is_right = not worse and 3 * len(failed["etcd"]) < 2 * len(names)
     lines = [f"{'ok' if is_right else 'FAILED'}: {title}, {len(names)} trials"]
     lines += [f"  fail with {system}: {', '.join(found)}" for system, found in failed.items() if found]
     lines += [f"  {name}: {errors[f'cairn-{name}']}" for name in worse]
