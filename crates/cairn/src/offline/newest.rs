@@ -1,11 +1,10 @@
 //! `--restore-if-empty`: restores the state that [`backup::Store::unattended`] chooses, within a starting process.
 
-use backup::{Store, described, time_text, unix_time};
+use backup::{Store, described};
 use ctl::Failure;
-use datadir::Data;
 use server::{Compression, Config, EmptyMachine};
 
-use super::{Error, Restore, RestoreScratch};
+use super::{Restore, RestoreScratch};
 
 /// Restores the newest state as a cluster of this one member. False if there are no backups.
 ///
@@ -33,7 +32,7 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
         ..Restore::default()
     };
     let scratch = RestoreScratch::new(&options)?;
-    set_aside_unused(member)?;
+    super::restore::set_aside_unused(&member.dir())?;
     super::check_free(&options)?;
     report(&format!("reading the backups of cluster {:x}", choice.archive.cluster));
     let found = options.rebuild(&choice.archive, choice.wanted, &scratch, &mut |_, _, _| {}).await?;
@@ -50,20 +49,4 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
         "restored the newest backup; any later writes are lost"
     );
     Ok(true)
-}
-
-/// Moves away what an interrupted first start has left. It is kept, since a database that cannot be opened looks the same.
-fn set_aside_unused(member: &Config) -> Result<(), Error> {
-    let dir = member.dir();
-    if !dir.member().exists() {
-        return Ok(());
-    }
-    let _lock = dir.lock()?;
-    if !matches!(dir.contents()?.data, Data::None | Data::Unused) {
-        // An operator has restored a member meanwhile.
-        return Err(Error::DataDir(member.data_dir.clone()));
-    }
-    let kept = dir.set_aside(time_text(unix_time()).replace(':', ""))?;
-    tracing::info!(path = %kept.display(), "setting aside the files of an unfinished first start");
-    Ok(())
 }

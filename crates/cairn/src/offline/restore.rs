@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use api::etcdserverpb::Metadata;
 use backend::{Backend, Storage};
-use backup::{Archive, Moment, Origin, Parent, Rebuilt, RestorePoint, Wanted};
+use backup::{Archive, Moment, Origin, Parent, Rebuilt, RestorePoint, Wanted, time_text, unix_time};
 use ctl::cleanup::{Unfinished, uninterrupted};
-use datadir::{DataDir, FileSystem as _, Local, Workspace};
+use datadir::{Data, DataDir, FileSystem as _, Local, Workspace};
 use migrate::{Phase, Progress, ProgressReader};
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta, Term};
@@ -212,8 +212,27 @@ fn restore_database(options: &Restore, progress: Progress<'_>) -> Result<Restore
     Ok(Restored { rescued_revision: Some(rescued.revision), ..restore(&options, progress)? })
 }
 
-/// Checks that nothing is where the member will be.
+/// Moves away what a failed first start has left. It is kept, since a database that cannot be opened looks the same.
+pub(super) fn set_aside_unused(dir: &DataDir) -> Result<(), Error> {
+    if !dir.member().exists() {
+        return Ok(());
+    }
+    let _lock = dir.lock()?;
+    if !matches!(dir.contents()?.data, Data::None | Data::Unused) {
+        // An operator has restored a member meanwhile.
+        return Err(Error::DataDir(dir.root().to_owned()));
+    }
+    let kept = dir.set_aside(time_text(unix_time()).replace(':', ""))?;
+    tracing::info!(path = %kept.display(), "setting aside the files of an unfinished first start");
+    Ok(())
+}
+
+/// Checks that nothing is where the member will be, apart from the database of a failed first start, which is set aside.
 pub(crate) fn check_free(options: &Restore) -> Result<(), Error> {
+    let place = options.place();
+    if place.has_database() && server::listing(&place).is_ok_and(|found| found.contents().is_vacant()) {
+        set_aside_unused(&place)?;
+    }
     let (data, log) = (resolve(&options.data_dir)?, options.wal_dir.as_deref().map(resolve).transpose()?);
     if !options.allows_other_files && !is_free(&options.data_dir, log.as_deref()) {
         return Err(Error::DataDir(options.data_dir.clone()));
