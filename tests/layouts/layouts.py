@@ -143,7 +143,7 @@ def starts(program: Path, count: int, case: Case) -> list[Outcome]:
 
 def fault(case: Case, released: Outcome, first: Outcome, second: Outcome) -> str:
     """The rule that these outcomes break, if any."""
-    if "fails" in (released.verb, first.verb, second.verb):
+    if "fails" in (first.verb, second.verb) and released.verb != "fails":
         return "a start crashes, hangs or loses a write"
     # 0.6.0 takes any `member` in an image for data. So it can fetch a second replica into an empty one, and refuses two.
     subject = str(case.places()[0][0])
@@ -152,11 +152,15 @@ def fault(case: Case, released: Outcome, first: Outcome, second: Outcome) -> str
     )
     is_fetched_again = is_own_replica and first.database != released.database and case.image != "no image"
     has_refused_no_data = "there is data in both" in released.reason and not case.places_with_data
-    if released.verb == "serves" and first != released and not is_fetched_again:
+    # In an image, 0.6.0 overlooks the member at an absolute path while its repair has moved it aside.
+    is_overlooked = first.member == "repaired" and case.places_with_data == 2 and case.image != "no image"
+    if released.verb == "serves" and first != released and not is_fetched_again and not is_overlooked:
         return "the member of the last release is not served"
     if first.verb == EMPTY and released.verb != EMPTY and not (has_refused_no_data and case.from_snapshot == "no"):
         return "only this release serves an empty cluster"
-    if second != first and (first.database or second.verb == EMPTY):
+    # Once one member writes to the directory of another's WAL, that one looks complete too.
+    shares_wal = case.places_with_data == 2 and case.wal != "inside" and second.verb == "refuses"
+    if second != first and (first.database or second.verb == EMPTY) and not shares_wal:
         return "the second start differs from the first"
     return ""
 

@@ -333,3 +333,24 @@ fn machines_of_an_existing_cluster_wait_until_one_has_its_data() {
     let _running = running.map(ready);
     assert_eq!(b.value(), "kept");
 }
+
+#[test]
+fn a_failed_start_elsewhere_does_not_own_the_separate_wal_of_a_member() {
+    let (machine, line) = (Machine::new("a"), "$0 --data-dir=./etcd --wal-dir=log $@");
+    machine.spawn(CAIRN, "$0 $@ --initial-cluster-state=existing").refusal().unwrap();
+    machine.create(line, "named");
+    assert_eq!(machine.serves(line), ("named".into(), false));
+}
+
+#[test]
+fn a_restore_sets_aside_the_remains_of_a_failed_start_but_no_member() {
+    let machine = Machine::new("a");
+    let running = machine.start("$0 $@ --data-dir=first");
+    machine.put("saved");
+    machine.cairn("ctl snapshot save saved.db");
+    drop(running);
+    machine.spawn(CAIRN, "$0 $@ --initial-cluster-state=existing").refusal().unwrap();
+    let restore = || machine.cairn("snapshot restore saved.db --data-dir a.etcd").contains("not empty");
+    assert_eq!([restore(), restore()], [false, true]);
+    assert_eq!(machine.serves("$0 $@").0, "saved");
+}

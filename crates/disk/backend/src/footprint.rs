@@ -1,10 +1,11 @@
 //! The size of a copy of a store. Estimates are for warnings and schedules; only a lower bound refuses a copy.
 
 use crate::error::{Error, io_failed};
-use crate::scrub::read_own;
-use crate::tables::{LIVE_BYTES, SAVED_BYTES};
+use crate::scrub::read_entry;
+use crate::tables::{LIVE_BYTES, OWN, SAVED_BYTES};
 use crate::{StoreFile, open};
 use platform::SpaceGuard;
+use redb::TableHandle as _;
 use std::fs::File;
 use std::path::Path;
 
@@ -57,7 +58,8 @@ impl Footprint {
     /// Reads it from a file that may be in use or damaged elsewhere. `None` if that fails, or the file is no store.
     pub fn read(path: &Path) -> Option<Footprint> {
         let file = path.is_file().then(|| File::open(path))?.ok()?;
-        let count = |name| open::number(name, read_own(&file, name).ok()?.as_deref()).ok();
+        let read = |name: &str| read_entry(&file, OWN.name(), name.as_bytes()).ok();
+        let count = |name| open::number(name, read(name)?.as_deref()).ok();
         Some(Footprint { live: count(LIVE_BYTES)?, saved: count(SAVED_BYTES)? })
     }
 

@@ -117,6 +117,7 @@ pub use export::Export;
 pub use hash::LongValues;
 pub use health::Closing;
 pub use install::{Incoming, Installed, Receiving, Target};
+pub use open::has_applied_entries;
 pub use pairs::PAIRS_MAGIC;
 pub use redb::StorageBackend;
 pub use removal::Repacking;

@@ -9,7 +9,7 @@ use crate::flush::{Commit, Live};
 use crate::medium::Medium;
 use crate::pace::Disk;
 use crate::page::{Damage, HEADER, Header, MAGIC, PAGE};
-use crate::scrub::read_own;
+use crate::scrub::read_entry;
 use crate::tables::{
     COMPRESSED_FORMAT, CONF_STATE, CONSISTENT_INDEX, Consistent, FORMAT, LIVE_BYTES, OWN, SAVED_BYTES,
     TAKEN_OVER, TERM, Table, WHOLE_ROWS_FORMAT,
@@ -17,7 +17,7 @@ use crate::tables::{
 use bytes::Bytes;
 use platform::SpaceGuard;
 use redb::backends::FileBackend;
-use redb::{Builder, Database, ReadTransaction, ReadableDatabase, StorageBackend};
+use redb::{Builder, Database, ReadTransaction, ReadableDatabase, StorageBackend, TableHandle as _};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;
@@ -215,6 +215,12 @@ fn initialize(database: &Database) -> Result<(), Error> {
     Ok(())
 }
 
+/// Whether the file is a store with a consistent index above zero. It stays unchanged, and another process may have it open.
+pub fn has_applied_entries(path: &Path) -> bool {
+    let index = |file| read_entry(&file, Table::Meta.name(), CONSISTENT_INDEX).ok().flatten();
+    File::open(path).ok().and_then(index).is_some_and(|index| index.iter().any(|&byte| byte != 0))
+}
+
 /// Returns an error if a file is not a store of Cairn, without changing the file.
 fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
     let place = path.display().to_string();
@@ -229,7 +235,7 @@ fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
     }
     // The file is not locked yet, so what looks like damage may be another process that writes. Opening it
     // finds out which it is.
-    read_own(file, FORMAT.0).map_or(Ok(()), |format| check_format(format, &place))
+    read_entry(file, OWN.name(), FORMAT.0.as_bytes()).map_or(Ok(()), |format| check_format(format, &place))
 }
 
 /// The error for a file of `size` bytes that does not begin as a redb file. One that consists of whole pages, and

@@ -12,7 +12,7 @@ use crate::dictionaries::{self, DICTIONARIES, NO_DICTIONARY, decompress};
 use crate::error::{Error, io_failed, read_failed};
 use crate::pace::Disk;
 use crate::page::{Damage, Header, Link, PAGE, Page};
-use crate::tables::{Field, OWN, ROWS, RowKey, Stored, decode_row, row_damaged};
+use crate::tables::{Field, ROWS, RowKey, Stored, decode_row, row_damaged};
 use crate::values::VALUES;
 use redb::TableHandle as _;
 use std::cell::Cell;
@@ -155,12 +155,12 @@ fn open_uncached(path: &Path) -> std::io::Result<File> {
     }
 }
 
-/// An entry of Cairn's own table, which a redb file of another program lacks. Does not change the file.
-pub(crate) fn read_own(file: &File, key: &str) -> Result<Option<Vec<u8>>, Error> {
+/// An entry of a table in the last commit. Neither locks nor changes the file.
+pub(crate) fn read_entry(file: &File, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
     let read_at = |bytes: &mut [u8], at| file.read_exact_at(bytes, at);
     let reader = Reader::new(&read_at);
     let catalog = reader.header()?.tables.ok_or(Damage::Header("its last commit has no tables"))?;
-    Lookup::new(&reader, root_of(&reader.tables(Some(catalog))?, OWN.name())).get(key.as_bytes())
+    Lookup::new(&reader, root_of(&reader.tables(Some(catalog))?, table)).get(key)
 }
 
 fn root_of(tables: &[(Vec<u8>, Link)], name: &str) -> Option<Link> {

@@ -19,7 +19,7 @@ pub struct Listing {
     pub wal: Vec<String>,
     /// A restore has a working directory in or beside the data directory.
     pub has_restore: bool,
-    /// The database has applied entries. Only the server looks, and only if the result is [`Data::Unused`] otherwise.
+    /// The database has applied entries. Only a start looks, and only if the names leave open whether a member has run.
     pub has_applied: bool,
 }
 
@@ -48,6 +48,8 @@ pub enum Data {
 pub struct Contents {
     /// The database and the WAL.
     pub data: Data,
+    /// A member has run here or was restored here. Without that, a separate WAL may be another directory's.
+    pub was_used: bool,
     /// A repair or a conversion has begun, and may have moved the member's files aside.
     pub is_being_replaced: bool,
     /// A restore is running or was interrupted.
@@ -63,8 +65,12 @@ pub struct Contents {
 pub enum Presence {
     /// Nothing there belongs to a member.
     None,
-    /// A restore, a repair or a conversion has yet to put the member there.
-    Pending,
+    /// A database without entries is there, and a separate WAL that may belong to another place.
+    Possible,
+    /// A restore has yet to put a member there.
+    Restoring,
+    /// A repair or a conversion has moved the member aside.
+    BeingReplaced,
     /// A member or a replica has run there, or was restored there.
     Member,
 }
@@ -79,6 +85,7 @@ impl Listing {
     pub fn contents(&self) -> Contents {
         let has_record = self.has(StateFile::DirectoryIds) || self.has(StateFile::Replica);
         let has_run = has_record || self.has_applied || has_segments(&self.default_wal);
+        let is_restored = self.has(StateFile::LogId) && !has_record;
         let data = match (contains(&self.member, crate::DATABASE), has_segments(&self.wal)) {
             (false, _) if contains(&self.snapshots, crate::ETCD_DATABASE) => Data::Etcd,
             (true, true) => Data::Complete,
@@ -90,11 +97,12 @@ impl Listing {
         };
         Contents {
             data,
+            was_used: has_run || is_restored,
             is_being_replaced: self.has(StateFile::RepairInProgress)
                 || self.root.iter().any(|name| Replacement::is_aside(name)),
             is_restoring: self.has_restore,
             is_marked: self.has(StateFile::NamedBySettings),
-            is_restored: data == Data::Complete && self.has(StateFile::LogId) && !has_record,
+            is_restored: data == Data::Complete && is_restored,
         }
     }
 }
@@ -103,15 +111,18 @@ impl Contents {
     /// How certainly this is the directory of a member.
     pub fn presence(self) -> Presence {
         match self.data {
-            Data::Complete | Data::LostWal | Data::LostDatabase | Data::Etcd => Presence::Member,
-            _ if self.is_being_replaced || self.is_restoring => Presence::Pending,
+            Data::Complete if self.was_used => Presence::Member,
+            Data::LostWal | Data::LostDatabase | Data::Etcd => Presence::Member,
+            _ if self.is_being_replaced => Presence::BeingReplaced,
+            _ if self.is_restoring => Presence::Restoring,
+            Data::Complete => Presence::Possible,
             Data::None | Data::Unused | Data::OnlyWal => Presence::None,
         }
     }
 
-    /// True if a member is here, or was moved aside by a replacement that its next start continues.
+    /// True if a member may be here, or was moved aside by a replacement that its next start continues.
     pub fn has_member(self) -> bool {
-        self.presence() == Presence::Member || self.is_being_replaced
+        self.presence() >= Presence::BeingReplaced || self.data == Data::Complete
     }
 
     /// True if there is no data, so that a start would create a new member.
@@ -184,7 +195,7 @@ mod tests {
 
     #[test]
     fn each_layout_has_its_contents() {
-        use Presence::{Member, Pending};
+        use Presence::{BeingReplaced, Member, Possible, Restoring};
         for (paths, data, presence, has_started) in [
             ("", Data::None, Presence::None, false),
             ("lost+found/ member/", Data::None, Presence::None, false),
@@ -192,7 +203,7 @@ mod tests {
             ("member/cairn.redb member/origin member/wal/", Data::Unused, Presence::None, false),
             ("../log/0.wal", Data::OnlyWal, Presence::None, false),
             ("member/cairn.redb member/wal/0.wal", Data::Complete, Member, true),
-            ("member/cairn.redb ../log/0.wal", Data::Complete, Member, true),
+            ("member/cairn.redb ../log/0.wal", Data::Complete, Possible, true),
             ("member/cairn.redb member/log-id ../log/0.wal", Data::Complete, Member, false),
             (
                 "member/cairn.redb member/log-id member/directory-ids ../log/0.wal",
@@ -208,11 +219,16 @@ mod tests {
             ("member/directory-ids ../log/0.wal", Data::LostDatabase, Member, true),
             ("member/snap/db", Data::Etcd, Member, false),
             ("member/snap/db member/wal/0.wal .cairn-taking-over/cairn.redb", Data::Etcd, Member, false),
-            (".cairn-taking-over.aside/snap/db .cairn-taking-over/cairn.redb", Data::None, Pending, true),
-            ("repair.json member/", Data::None, Pending, true),
-            (".restoring/", Data::None, Pending, false),
-            ("../data.downloading/", Data::None, Pending, false),
-            ("../data.restoring/member/cairn.redb ../log/0.wal", Data::OnlyWal, Pending, false),
+            (
+                ".cairn-taking-over.aside/snap/db .cairn-taking-over/cairn.redb",
+                Data::None,
+                BeingReplaced,
+                true,
+            ),
+            ("repair.json member/", Data::None, BeingReplaced, true),
+            (".restoring/", Data::None, Restoring, false),
+            ("../data.downloading/", Data::None, Restoring, false),
+            ("../data.restoring/member/cairn.redb ../log/0.wal", Data::OnlyWal, Restoring, false),
         ] {
             let found = contents(paths);
             assert_eq!(

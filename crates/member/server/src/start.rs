@@ -1,12 +1,10 @@
 //! Takes the steps of a start that [`duties::start`] decides, until the process can run.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::time::Duration;
 
 use api::cairnpb::Promotion;
-use backend::{Backend, Options, Storage};
-use datadir::{Contents, Data, DataDir, StateFile};
+use datadir::{Contents, Data, DataDir, Listing, StateFile};
 use duties::start::{self, Answer, Directory, Flags, Step};
 use replica::Learned;
 
@@ -230,15 +228,19 @@ fn read(config: &Config) -> Result<(Directory, Option<Record>), StartError> {
     Ok((directory, record))
 }
 
-/// What the directory holds. Only the database itself tells whether one without a WAL and without records was used.
-pub(crate) fn contents(dir: &DataDir) -> Result<Contents, StartError> {
+/// Lists a directory for a start. Only the database itself tells whether one without records was used.
+///
+/// # Errors
+/// A directory cannot be read.
+pub fn listing(dir: &DataDir) -> Result<Listing, datadir::Error> {
     let mut listing = dir.listing()?;
-    if listing.contents().data == Data::Unused && dir.has_database() {
-        let open = || Backend::open(Storage::File(dir.database()), Options::default());
-        // The start reports why a database cannot be opened.
-        listing.has_applied =
-            catch_unwind(AssertUnwindSafe(|| open().is_ok_and(|store| store.consistent().index > 0)))
-                .unwrap_or(false);
+    let Contents { data, was_used, is_being_replaced, .. } = listing.contents();
+    if data == Data::Unused && !is_being_replaced || data == Data::Complete && !was_used {
+        listing.has_applied = backend::has_applied_entries(&dir.database());
     }
-    Ok(listing.contents())
+    Ok(listing)
+}
+
+pub(crate) fn contents(dir: &DataDir) -> Result<Contents, StartError> {
+    Ok(listing(dir)?.contents())
 }

@@ -48,7 +48,7 @@ impl System<'_> {
     pub const FILES: System<'static> = System {
         read: &|path| std::fs::read(path),
         exists: &Path::exists,
-        listing: &DataDir::listing,
+        listing: &server::listing,
         ..System::EMPTY
     };
 

@@ -12,6 +12,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use datadir::Presence;
+
 use super::MARKER;
 use crate::config::directories::{Directories, occupied};
 use crate::config::load::System;
@@ -73,7 +75,7 @@ pub(crate) fn choose(
     let below = |base: &Path| dirs.map(|path| base.join(path));
     let is_absolute = dirs.data.is_absolute();
     let own = below(&if is_absolute { std::env::current_dir().unwrap_or_default() } else { home() });
-    if is_absolute && system.contents(&own).has_member() {
+    if is_absolute && system.contents(&own).presence() >= Presence::BeingReplaced {
         return Ok(own);
     }
     let mut places = Vec::from([ETCD, OLD_ETCD, BITNAMI].map(|base| below(base.as_ref())));
