@@ -82,3 +82,15 @@ fn a_snapshot_waits_for_a_starting_member_and_goes_into_a_pipe_without_standard_
         assert!(start(line).wait_with_output().unwrap().status.success(), "{line}");
     }
 }
+
+#[test]
+fn lock_ends_although_its_member_is_gone_when_the_job_ends() {
+    let machine = crate::starts::Machine::new("a");
+    let running = machine.start("$0 $@");
+    let mut lock =
+        cairn(&machine.path(""), &machine.member.client.url(), "lock door --command-timeout=3s --");
+    let mut lock = lock.args(["sh", "-c", &format!("kill -STOP {}", running.id())]).spawn().unwrap();
+    testkit::wait_until("the command ends", || lock.try_wait().unwrap().is_some());
+    let error = String::from_utf8(lock.wait_with_output().unwrap().stderr).unwrap();
+    assert!(error.ends_with("Error: context deadline exceeded\n"), "{error}");
+}

@@ -348,16 +348,9 @@ impl Client {
         method: Method,
         request: Request<BoxStream<'static, Bytes>>,
     ) -> BoxFuture<'_, Result<Streaming<Bytes>, Status>> {
-        Box::pin(self.stream_at_unboxed(connection, method, request))
-    }
-
-    async fn stream_at_unboxed(
-        &self,
-        connection: Connection,
-        method: Method,
-        request: Request<BoxStream<'static, Bytes>>,
-    ) -> Result<Streaming<Bytes>, Status> {
-        Ok(self.grpc(&connection).await?.streaming(request, path(method), Raw).await?.into_inner())
+        Box::pin(async move {
+            Ok(self.grpc(&connection).await?.streaming(request, path(method), Raw).await?.into_inner())
+        })
     }
 
     async fn grpc(&self, connection: &Connection) -> Result<Grpc<Channel>, Status> {

@@ -20,6 +20,8 @@ pub(crate) struct Connected {
     pub(crate) settings: Settings,
     /// The deadline from `--command-timeout`.
     pub(crate) until: Option<Instant>,
+    /// How long a command that lasts waits for a member when it ends. `etcdctl` has no limit.
+    pub(crate) patience: Option<Duration>,
 }
 
 impl Call {
@@ -48,7 +50,7 @@ impl Call {
         let (settings, output) = self.settings().await?;
         let until = Some(Instant::now() + self.timeout());
         let client = self.client(&settings).await?;
-        Ok(Connected { client, output, settings, until })
+        Ok(Connected { client, output, settings, until, patience: None })
     }
 
     /// As [`Call::connect`], for a command that has no timeout in etcdctl. Only `cairn` gives it a deadline.
@@ -56,8 +58,9 @@ impl Call {
         let (settings, output) = self.settings().await?;
         waiting::for_member(self, &settings).await?;
         let client = self.client(&settings).await?;
-        let until = waiting::limit(self).map(|limit| Instant::now() + limit);
-        Ok(Connected { client, output, settings, until })
+        let patience = waiting::limit(self);
+        let until = patience.map(|limit| Instant::now() + limit);
+        Ok(Connected { client, output, settings, until, patience })
     }
 
     /// As [`connect`]. `cairn` adds why a login got no response.
@@ -108,5 +111,5 @@ async fn connect_checked(call: &mut Call) -> Result<Connected, Failure> {
         _ => cluster.link().client,
     };
     let until = Some(Instant::now() + cluster.timeout);
-    Ok(Connected { client, output: cluster.output, settings: cluster.settings, until })
+    Ok(Connected { client, output: cluster.output, settings: cluster.settings, until, patience: None })
 }

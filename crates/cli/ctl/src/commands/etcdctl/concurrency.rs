@@ -121,7 +121,7 @@ impl Candidate {
     }
 
     /// Deletes the key, unless another process has created it anew. Waits for a member, but only briefly after a further signal.
-    async fn withdraw(&self, client: &Client) -> Result<(), Failure> {
+    async fn withdraw(&self, connected: &Connected) -> Result<(), Failure> {
         let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
         let request = TxnRequest {
             compare: vec![created_at(&self.key, self.revision)],
@@ -134,7 +134,8 @@ impl Candidate {
             sleep(AFTER_SIGNAL).await;
         };
         tokio::select! {
-            deleted = client.ask_idempotent(request) => Ok(deleted.map(drop)?),
+            deleted = connected.client.ask_idempotent(request) => Ok(deleted.map(drop)?),
+            () = sleep(connected.patience.unwrap_or(Duration::MAX)) => Err(Error::Late.into()),
             () = interrupted => Err(Failure::new(ERROR, "context canceled")),
         }
     }
@@ -142,16 +143,16 @@ impl Candidate {
     /// Waits until this process is first. Deletes the key on an error or a signal.
     async fn wait_or_withdraw(
         &self,
-        client: &Client,
+        connected: &Connected,
         signals: &mut Signals,
     ) -> Result<RangeResponse, Failure> {
         let waited = tokio::select! {
-            waited = self.wait(client) => waited,
+            waited = self.wait(&connected.client) => waited,
             () = signals.come() => Err(Failure::new(ERROR, "context canceled")),
         };
         if waited.is_err() {
             // If that fails, the key is deleted when the lease expires.
-            let _ = self.withdraw(client).await;
+            let _ = self.withdraw(connected).await;
         }
         waited
     }
@@ -178,7 +179,7 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
     let mut session = Session::start(client, if ttl > 0 { ttl } else { ELECTION_TTL }).await?;
     let mut signals = Signals::catch()?;
     let candidate = Candidate::enter_or_give_up(client, &name, "", &session, &mut signals).await?;
-    let response = candidate.wait_or_withdraw(client, &mut signals).await?;
+    let response = candidate.wait_or_withdraw(&connected, &mut signals).await?;
     if let Some((program, args)) = run.split_first() {
         let revision = response.header.map_or(0, |header| header.revision);
         let mut command = Command::new(program);
@@ -188,7 +189,7 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
             .env("ETCD_LOCK_KEY", String::from_utf8_lossy(&candidate.key).as_ref())
             .env("ETCD_LOCK_REV", revision.to_string());
         let ended = command.status().await;
-        let withdrawn = candidate.withdraw(client).await;
+        let withdrawn = candidate.withdraw(&connected).await;
         return match ended {
             Ok(status) if status.success() => withdrawn,
             Ok(status) => {
@@ -200,7 +201,7 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
     }
     connected.show(&Printable::Get(&response))?;
     tokio::select! {
-        () = signals.come() => candidate.withdraw(client).await,
+        () = signals.come() => candidate.withdraw(&connected).await,
         () = session.ended() => Err(Failure::new(ERROR, "session expired")),
     }
 }
@@ -222,10 +223,10 @@ async fn campaign(connected: &Connected, name: &str, proposal: &str) -> Result<(
     let mut session = Session::start(client, ELECTION_TTL).await?;
     let mut signals = Signals::catch()?;
     let candidate = Candidate::enter_or_give_up(client, name, proposal, &session, &mut signals).await?;
-    let won = candidate.wait_or_withdraw(client, &mut signals).await?;
+    let won = candidate.wait_or_withdraw(connected, &mut signals).await?;
     connected.show(&Printable::Get(&won))?;
     tokio::select! {
-        () = signals.come() => candidate.withdraw(client).await,
+        () = signals.come() => candidate.withdraw(connected).await,
         () = session.ended() => Err(Failure::new(ERROR, "elect: session expired")),
     }
 }

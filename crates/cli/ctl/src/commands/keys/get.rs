@@ -37,7 +37,13 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
         request.serializable = cluster.link().is_learner();
     }
     let (client, until) = (cluster.link().client, Some(Instant::now() + cluster.timeout));
-    let connected = Connected { client, output: cluster.output, settings: cluster.settings.clone(), until };
+    let connected = Connected {
+        client,
+        output: cluster.output,
+        settings: cluster.settings.clone(),
+        until,
+        patience: None,
+    };
     let mut response = kv::read(&call, &connected, request).await?;
     // A pipe gets the bytes as they are, unless it asks for YAML.
     let is_readable = io::stdout().is_terminal() || call.flags.is_set("yaml");
