@@ -32,6 +32,6 @@ pub use hash::hash_kv;
 pub use migrate::{Phase, Progress};
 pub use mvcc::HashKv;
 pub use restore::{Restore, Restored, restore};
-pub(crate) use restore::{RestoreScratch, check_free};
+pub(crate) use restore::{RestoreScratch, make_room};
 pub use status::{Status, status};
 pub use stopped::check_stopped;

@@ -353,4 +353,7 @@ fn a_restore_sets_aside_the_remains_of_a_failed_start_but_no_member() {
     let restore = || machine.cairn("snapshot restore saved.db --data-dir a.etcd").contains("not empty");
     assert_eq!([restore(), restore()], [false, true]);
     assert_eq!(machine.serves("$0 $@").0, "saved");
+    fs::create_dir_all(machine.path("empty/member")).unwrap();
+    machine.cairn("snapshot restore saved.db --data-dir empty");
+    assert_eq!(machine.serves("$0 $@ --data-dir empty").0, "saved");
 }

@@ -33,7 +33,7 @@ async fn attempt(member: &Config) -> Result<bool, Failure> {
     };
     let scratch = RestoreScratch::new(&options)?;
     super::restore::set_aside_unused(&member.dir())?;
-    super::check_free(&options)?;
+    super::make_room(&options)?;
     report(&format!("reading the backups of cluster {:x}", choice.archive.cluster));
     let found = options.rebuild(&choice.archive, choice.wanted, &scratch, &mut |_, _, _| {}).await?;
     store.confirm(&chosen, &machine).await?;

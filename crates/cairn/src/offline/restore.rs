@@ -19,7 +19,7 @@ use api::etcdserverpb::Metadata;
 use backend::{Backend, Storage};
 use backup::{Archive, Moment, Origin, Parent, Rebuilt, RestorePoint, Wanted, time_text, unix_time};
 use ctl::cleanup::{Unfinished, uninterrupted};
-use datadir::{Data, DataDir, FileSystem as _, Local, Workspace};
+use datadir::{Data, DataDir, FileSystem as _, Listing, Local, Workspace};
 use migrate::{Phase, Progress, ProgressReader};
 use prost::Message as _;
 use raft::{HardState, SnapshotMeta, Term};
@@ -144,7 +144,7 @@ pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Er
     let ids: Vec<u64> = founders.keys().copied().collect();
     let (member_id, cluster_id) = (own.id, server::cluster_id(&ids));
     let founders: Vec<apply::Member> = founders.into_values().collect();
-    check_free(options)?;
+    make_room(options)?;
     let file = File::open(&options.snapshot).map_err(Error::io("open", &options.snapshot))?;
     if options.rebuilt.is_none() {
         if kind::is_cairn_database(&file) {
@@ -223,14 +223,16 @@ pub(super) fn set_aside_unused(dir: &DataDir) -> Result<(), Error> {
         return Err(Error::DataDir(dir.root().to_owned()));
     }
     let kept = dir.set_aside(time_text(unix_time()).replace(':', ""))?;
-    tracing::info!(path = %kept.display(), "setting aside the files of an unfinished first start");
+    tracing::info!(path = %kept.display(), "setting aside the files of an unfinished first start, or a lone database that cannot be read");
     Ok(())
 }
 
-/// Checks that nothing is where the member will be, apart from the database of a failed first start, which is set aside.
-pub(crate) fn check_free(options: &Restore) -> Result<(), Error> {
+/// Sets aside what a failed first start has left, and checks that nothing else is where the member will be.
+pub(crate) fn make_room(options: &Restore) -> Result<(), Error> {
     let place = options.place();
-    if place.has_database() && server::listing(&place).is_ok_and(|found| found.contents().is_vacant()) {
+    let is_unused =
+        |found: Listing| found.contents().is_vacant() && (found.member.is_empty() || place.has_database());
+    if server::listing(&place).is_ok_and(is_unused) {
         set_aside_unused(&place)?;
     }
     let (data, log) = (resolve(&options.data_dir)?, options.wal_dir.as_deref().map(resolve).transpose()?);

@@ -162,7 +162,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
     let wanted = wanted_exactly(call)?;
     let is_dry_run = call.flags.is_set("dry-run");
     if !is_dry_run {
-        offline::check_free(&options)?;
+        offline::make_room(&options)?;
     }
     let store = store(call)?;
     if is_dry_run {
