@@ -5,6 +5,8 @@
 //! time and the question costs nothing. With it, the environment variable `PLANTED` names the bug.
 #![forbid(unsafe_code)]
 
+pub mod work;
+
 /// Whether the bug called `name` is planted in this process.
 #[cfg(not(feature = "armed"))]
 #[inline(always)]
