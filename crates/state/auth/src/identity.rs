@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::key_range::KeyRange;
 use bytes::Bytes;
 
-use crate::range::Ranges;
+use crate::range::{self, Ranges};
 
 /// Who opened a call that goes on. It outlives the token by which the user was known, and ends with the password.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,8 +41,8 @@ impl Identity {
 pub enum Readable {
     /// All keys: authentication is off, or the user has the role `root`.
     All,
-    /// Those that the user's roles permit.
-    Some(Arc<Ranges>),
+    /// Those that the user's roles permit together.
+    Some(Arc<[Arc<Ranges>]>),
     /// No keys: there is no such user any more, or the password has changed.
     None,
 }
@@ -52,7 +52,7 @@ impl Readable {
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         match self {
             Self::All => true,
-            Self::Some(ranges) => ranges.covers(key, range_end),
+            Self::Some(roles) => range::cover(roles.iter().map(Arc::as_ref), key, range_end),
             Self::None => false,
         }
     }
@@ -71,7 +71,9 @@ impl Readable {
     pub fn is_same(&self, before: &Readable) -> bool {
         match (self, before) {
             (Self::All, Self::All) | (Self::None, Self::None) => true,
-            (Self::Some(now), Self::Some(before)) => Arc::ptr_eq(now, before),
+            (Self::Some(now), Self::Some(before)) => {
+                now.iter().map(Arc::as_ptr).eq(before.iter().map(Arc::as_ptr))
+            }
             _ => false,
         }
     }

@@ -20,9 +20,9 @@
 //! | has the role `root` | yes | yes |
 //! | others | if their roles together cover the whole range | no |
 //!
-//! The permissions of a user's roles are kept as two unions of intervals, one for reads and one for writes
-//! ([`Ranges`]), which are rebuilt when the user or one of the roles changes. Permissions for `[a, c)` and
-//! `[c, e)` together permit reading `[b, d)`.
+//! The permissions of a role are kept as two unions of intervals, one for reads and one for writes ([`Ranges`]).
+//! A check follows those of all roles of its user: permissions for `[a, c)` and `[c, e)` together permit reading
+//! `[b, d)`, also if they belong to different roles.
 //!
 //! # Tokens
 //!

@@ -44,8 +44,16 @@ pub fn is_grantable(key: &[u8], range_end: &[u8]) -> bool {
 impl Ranges {
     /// The union of permissions, each a key and a range end.
     pub fn union<'a>(permissions: impl IntoIterator<Item = (&'a Bytes, &'a Bytes)>) -> Ranges {
-        let mut intervals: Vec<(Bytes, End)> =
-            permissions.into_iter().filter_map(|(key, end)| interval(key, end)).collect();
+        Ranges::merged(permissions.into_iter().filter_map(|(key, end)| interval(key, end)).collect())
+    }
+
+    /// The union of several sets.
+    pub(crate) fn of_all<'a>(sets: impl Iterator<Item = &'a Ranges>) -> Ranges {
+        Ranges::merged(sets.flat_map(|set| set.0.iter().cloned()).collect())
+    }
+
+    fn merged(mut intervals: Vec<(Bytes, End)>) -> Ranges {
+        planted::work::count(intervals.len());
         intervals.sort();
         let mut merged: Vec<(Bytes, End)> = Vec::with_capacity(intervals.len());
         for (start, end) in intervals {
@@ -57,22 +65,10 @@ impl Ranges {
         Ranges(merged)
     }
 
-    /// Whether the set contains all keys of a request's range. As in etcd, an empty range (its end is not
-    /// above its key) counts as its key.
-    pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let Some(end) = self.end_from(key) else { return false };
-        let End::Before(end) = end else { return true };
-        key < end.as_ref() && range_end != OPEN && (range_end.is_empty() || range_end <= end.as_ref())
-    }
-
-    /// The first key outside the set after `key`, which must be in it.
-    pub(crate) fn next_gap(&self, key: &[u8]) -> Option<&Bytes> {
-        if let End::Before(end) = self.end_from(key)? { Some(end) } else { None }
-    }
-
-    /// The end of the last interval that begins at or before `key`.
+    /// The end of the interval that contains `key`.
     fn end_from(&self, key: &[u8]) -> Option<&End> {
-        self.0[..self.0.partition_point(|(start, _)| start.as_ref() <= key)].last().map(|(_, end)| end)
+        let (_, end) = self.0[..self.0.partition_point(|(start, _)| start.as_ref() <= key)].last()?;
+        (!matches!(end, End::Before(end) if end.as_ref() <= key)).then_some(end)
     }
 
     /// The parts of a range that are in the set, in order.
@@ -93,6 +89,49 @@ impl Ranges {
     }
 }
 
+/// Whether the sets together contain all keys of a request's range. As in etcd, an empty range (its end is not above its key)
+/// counts as its key.
+pub(crate) fn cover<'a>(
+    sets: impl Iterator<Item = &'a Ranges> + Clone,
+    key: &[u8],
+    range_end: &[u8],
+) -> bool {
+    let is_enough = |end: &End| match end {
+        End::Before(end) => range_end != OPEN && range_end <= end.as_ref(),
+        End::Open => true,
+    };
+    reach(sets, key, is_enough).is_some_and(is_enough)
+}
+
+/// The first key after `key` that none of the sets contains. One of them must contain `key`.
+pub(crate) fn next_gap<'a>(sets: impl Iterator<Item = &'a Ranges> + Clone, key: &[u8]) -> Option<&'a Bytes> {
+    if let End::Before(end) = reach(sets, key, |_| false)? { Some(end) } else { None }
+}
+
+/// Follows the intervals of all sets from `key` on, until there is a gap or an end `is_enough`. None if no set contains `key`.
+fn reach<'a>(
+    sets: impl Iterator<Item = &'a Ranges> + Clone,
+    key: &[u8],
+    is_enough: impl Fn(&End) -> bool,
+) -> Option<&'a End> {
+    let (mut from, mut reached) = (key, None);
+    loop {
+        let mut has_advanced = false;
+        for set in sets.clone() {
+            let Some(end) = set.end_from(from) else { continue };
+            match end {
+                End::Before(next) if !is_enough(end) => {
+                    (from, reached, has_advanced) = (next, Some(end), true)
+                }
+                _ => return Some(end),
+            }
+        }
+        if !has_advanced {
+            return reached;
+        }
+    }
+}
+
 /// Whether an interval with this end overlaps or touches one with this start.
 fn reaches(end: &End, start: &[u8]) -> bool {
     match end {
@@ -104,6 +143,12 @@ fn reaches(end: &End, start: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Ranges {
+        fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+            cover([self].into_iter(), key, range_end)
+        }
+    }
 
     /// Every string of at most three letters, of which one is the byte zero.
     fn strings() -> Vec<Bytes> {
@@ -145,7 +190,9 @@ mod tests {
         for case in 0..4_000 {
             let mut pick = || random.pick(&borders);
             let permissions: Vec<(Bytes, Bytes)> = (0..case % 5).map(|_| (pick(), pick())).collect();
-            let ranges = Ranges::union(permissions.iter().map(|(key, end)| (key, end)));
+            let roles = permissions.chunks(1 + case % 3);
+            let ranges =
+                Vec::from_iter(roles.map(|role| Ranges::union(role.iter().map(|(key, end)| (key, end)))));
             let permitted =
                 |one: &Bytes| permissions.iter().any(|(key, end)| !key.is_empty() && holds(key, end, one));
             for _ in 0..20 {
@@ -164,7 +211,7 @@ mod tests {
                     world.iter().filter(|one| holds(&key, &end, one)).all(permitted)
                 };
                 assert_eq!(
-                    ranges.covers(&key, &end),
+                    cover(ranges.iter(), &key, &end),
                     expected,
                     "case {case}: [{key:?}, {end:?}) of {permissions:?}: {ranges:?}"
                 );

@@ -8,9 +8,9 @@
 //! - the rows are etcd's: users by name in `authUsers`, roles in `authRoles`, and in `auth` the revision in
 //!   eight bytes and whether authentication is on in one;
 //! - names are [escaped](api::raw_text) in memory, and have their original bytes in rows;
-//! - `permitted` is a function of users and roles, and `holders` one of users.
+//! - `permitted` is a function of roles, and `holders` one of users.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ use prost::Message;
 use crate::caller::{Access, Caller};
 use crate::error::Error;
 use crate::identity::{Identity, Readable};
-use crate::range::{Ranges, is_grantable};
+use crate::range::{self, Ranges, is_grantable};
 use crate::{ROOT_ROLE, ROOT_USER, user_row};
 
 const ENABLED: &[u8] = b"authEnabled";
@@ -48,12 +48,25 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_padding_mode(DecodePaddingMode::RequireCanonical),
 );
 
-/// The permissions of all roles of a user.
-#[derive(Clone, Debug, Default)]
+/// The permissions of a role. Its users have no copies of them.
+#[derive(Clone, Debug)]
 struct Permitted {
-    /// Replaced only if it changes, so that open watches of other users are not checked again.
+    /// Replaced only if it changes, so that open watches are not checked again.
     read: Arc<Ranges>,
     write: Ranges,
+}
+
+impl Permitted {
+    fn of(role: &Role) -> Permitted {
+        let of = |kind: Type| {
+            // As in etcd, an unknown kind permits nothing.
+            let granted = role.key_permission.iter().filter(|permission| {
+                permission.perm_type == kind as i32 || permission.perm_type == Type::Readwrite as i32
+            });
+            Ranges::union(granted.map(|permission| (&permission.key, &permission.range_end)))
+        };
+        Permitted { read: Arc::new(of(Type::Read)), write: of(Type::Write) }
+    }
 }
 
 /// Users and roles.
@@ -63,8 +76,9 @@ pub struct Store {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    permitted: BTreeMap<String, Permitted>,
-    /// The users of each role, so that its change costs nothing for others.
+    /// By role. A check looks up each role of its user.
+    permitted: HashMap<String, Permitted, foldhash::fast::FixedState>,
+    /// The users of each role, so that its deletion costs nothing for others.
     holders: BTreeMap<String, BTreeSet<String>>,
     /// Changes of rows since the last [`Store::take_ops`].
     ops: Vec<TableOp>,
@@ -173,7 +187,6 @@ impl Store {
         }
         let user = self.users.remove(name).ok_or(Error::UserNotFound)?;
         release_roles(&mut self.holders, name, &user);
-        self.permitted.remove(name);
         self.ops.push(TableOp::delete(Table::AuthUsers, user.name));
         self.changed();
         Ok(())
@@ -294,6 +307,7 @@ impl Store {
             return Err(Error::InvalidManagement);
         }
         let role = self.roles.remove(name).ok_or(Error::RoleNotFound)?;
+        self.permitted.remove(name);
         self.ops.push(TableOp::delete(Table::AuthRoles, role.name));
         let affected: Vec<User> =
             self.holders_of(name).filter_map(|(_, user)| without_role(user, name)).collect();
@@ -417,17 +431,18 @@ impl Store {
     /// # Errors
     /// Those of [`Self::check`].
     pub fn next_denied(&self, caller: &Caller, access: Access, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        Ok(self.covering(caller, access, key, &[])?.and_then(|ranges| ranges.next_gap(key).cloned()))
+        let user = self.covering(caller, access, key, &[])?;
+        Ok(user.and_then(|user| range::next_gap(self.ranges_of(user, access), key).cloned()))
     }
 
-    /// The caller's permissions, if they cover these keys. `None` if it needs none.
+    /// The caller's user, if its permissions cover these keys. `None` if it needs none.
     fn covering(
         &self,
         caller: &Caller,
         access: Access,
         key: &[u8],
         range_end: &[u8],
-    ) -> Result<Option<&Ranges>, Error> {
+    ) -> Result<Option<&User>, Error> {
         if !self.enabled {
             return Ok(None);
         }
@@ -441,11 +456,20 @@ impl Store {
         if has_root_role(user) {
             return Ok(None);
         }
-        let ranges = self.permitted.get(&caller.user).map(|permitted| match access {
+        let is_covered = range::cover(self.ranges_of(user, access), key, range_end);
+        if is_covered { Ok(Some(user)) } else { Err(Error::PermissionDenied) }
+    }
+
+    /// The permissions of each role of a user.
+    fn permitted_to<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a Permitted> + Clone {
+        user.roles.iter().filter_map(|role| self.permitted.get(role))
+    }
+
+    fn ranges_of<'a>(&'a self, user: &'a User, access: Access) -> impl Iterator<Item = &'a Ranges> + Clone {
+        self.permitted_to(user).map(move |permitted| match access {
             Access::Read => &*permitted.read,
             Access::Write => &permitted.write,
-        });
-        ranges.filter(|ranges| ranges.covers(key, range_end)).map(Some).ok_or(Error::PermissionDenied)
+        })
     }
 
     /// The parts of a range to which a caller has access, in order.
@@ -453,11 +477,8 @@ impl Store {
         if self.check_root(caller).is_ok() {
             return vec![range.clone()];
         }
-        match (self.permitted.get(&caller.user), access) {
-            (Some(permitted), Access::Read) => permitted.read.within(range),
-            (Some(permitted), Access::Write) => permitted.write.within(range),
-            (None, _) => Vec::new(),
-        }
+        let user = self.users.get(&caller.user).into_iter();
+        Ranges::of_all(user.flat_map(|user| self.ranges_of(user, access))).within(range)
     }
 
     /// Checks that a caller has the role `root`.
@@ -504,9 +525,8 @@ impl Store {
         }
         match (self.caller(identity), self.users.get(&identity.user)) {
             (Ok(_), Some(user)) if has_root_role(user) => Readable::All,
-            (Ok(_), Some(_)) => {
-                let permitted = self.permitted.get(&identity.user);
-                permitted.map_or(Readable::None, |permitted| Readable::Some(Arc::clone(&permitted.read)))
+            (Ok(_), Some(user)) => {
+                Readable::Some(self.permitted_to(user).map(|permitted| Arc::clone(&permitted.read)).collect())
             }
             _ => Readable::None,
         }
@@ -533,7 +553,7 @@ impl Store {
     fn put_user(&mut self, user: User) {
         let name = escape(&user.name).into_owned();
         self.ops.push(TableOp::put(Table::AuthUsers, user.name.clone(), user_row::encode(&user)));
-        self.permit(&name, permitted(&self.roles, &user));
+        planted::work::count(1);
         if let Some(before) = self.users.remove(&name) {
             release_roles(&mut self.holders, &name, &before);
         }
@@ -547,21 +567,14 @@ impl Store {
         names.filter_map(|name| self.users.get_key_value(name))
     }
 
-    fn permit(&mut self, user: &str, mut permitted: Permitted) {
-        if let Some(before) = self.permitted.get(user).filter(|before| before.read == permitted.read) {
-            permitted.read = Arc::clone(&before.read);
-        }
-        self.permitted.insert(user.to_owned(), permitted);
-    }
-
     fn put_role(&mut self, name: &str, role: Role) {
         self.ops.push(TableOp::put(Table::AuthRoles, role.name.clone(), role.encode_to_vec()));
-        self.roles.insert(name.to_owned(), role);
-        let affected = self.holders_of(name).map(|(name, user)| (name.clone(), permitted(&self.roles, user)));
-        let affected: Vec<(String, Permitted)> = affected.collect();
-        for (user, permitted) in affected {
-            self.permit(&user, permitted);
+        let mut permitted = Permitted::of(&role);
+        if let Some(before) = self.permitted.get(name).filter(|before| before.read == permitted.read) {
+            permitted.read = Arc::clone(&before.read);
         }
+        self.permitted.insert(name.to_owned(), permitted);
+        self.roles.insert(name.to_owned(), role);
     }
 }
 
@@ -586,19 +599,6 @@ fn release_roles(holders: &mut BTreeMap<String, BTreeSet<String>>, name: &str, u
 fn without_role(user: &User, role: &str) -> Option<User> {
     let roles: Vec<String> = user.roles.iter().filter(|known| *known != role).cloned().collect();
     (roles.len() < user.roles.len()).then(|| User { roles, ..user.clone() })
-}
-
-fn permitted(roles: &BTreeMap<String, Role>, user: &User) -> Permitted {
-    let of = |kind: Type| {
-        let granted =
-            user.roles.iter().filter_map(|role| roles.get(role)).flat_map(|role| &role.key_permission);
-        // As in etcd, an unknown kind permits nothing.
-        let granted = granted.filter(move |permission| {
-            permission.perm_type == kind as i32 || permission.perm_type == Type::Readwrite as i32
-        });
-        Ranges::union(granted.map(|permission| (&permission.key, &permission.range_end)))
-    };
-    Permitted { read: Arc::new(of(Type::Read)), write: of(Type::Write) }
 }
 
 /// Builds a store from the rows of its tables, in any order.
@@ -653,7 +653,7 @@ impl Loader {
     /// The store.
     pub fn finish(self) -> Store {
         let Loader { enabled, revision, users, roles } = self;
-        let permitted = users.iter().map(|(name, user)| (name.clone(), permitted(&roles, user))).collect();
+        let permitted = roles.iter().map(|(name, role)| (name.clone(), Permitted::of(role))).collect();
         let is_new = revision == 0;
         let mut holders = BTreeMap::new();
         users.iter().for_each(|(name, user)| hold_roles(&mut holders, name, user));
