@@ -11,6 +11,7 @@
 
 #[cfg(target_os = "linux")]
 mod linux;
+mod page_cache;
 #[cfg_attr(target_os = "linux", allow(dead_code, unreachable_pub))]
 mod portable;
 mod space;
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 #[cfg(target_os = "linux")]
 pub use linux::*;
+pub use page_cache::CachedFile;
 #[cfg(not(target_os = "linux"))]
 pub use portable::*;
 use rustix::io::Errno;

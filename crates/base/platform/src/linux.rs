@@ -58,6 +58,22 @@ pub fn is_cached(file: &File, part: Range<u64>) -> bool {
     is_hole || (0..16).all(|sample| has(part.start + (part.end - part.start) / 16 * sample))
 }
 
+/// Reads as much as is in the page cache. [`io::ErrorKind::Unsupported`] if the kernel or the file system cannot do that.
+pub(crate) fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> io::Result<usize> {
+    match preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) {
+        // A sandbox may forbid a call that it does not know.
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+        read => Ok(read?),
+    }
+}
+
+/// Keeps reads from changing the access time, if this process owns the file.
+pub(crate) fn keep_access_time(file: &File) {
+    let _ = fs::fcntl_getfl(file).and_then(|flags| fs::fcntl_setfl(file, flags | OFlags::NOATIME));
+}
+
 fn file_system(file: &File) -> u32 {
     fs::fstatfs(file).map_or(0, |found| found.f_type as u32)
 }

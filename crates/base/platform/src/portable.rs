@@ -28,6 +28,14 @@ pub fn is_cached(_: &File, _: Range<u64>) -> bool {
     false
 }
 
+/// Fails: the system cannot refuse a read that would wait.
+pub(crate) fn read_cached(_: &File, _: u64, _: &mut [u8]) -> io::Result<usize> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Does nothing: the mount decides about access times.
+pub(crate) fn keep_access_time(_: &File) {}
+
 /// Empty: the devices are not known.
 pub fn devices_of(_: &File) -> Vec<OsString> {
     Vec::new()

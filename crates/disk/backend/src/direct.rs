@@ -67,7 +67,9 @@ impl Blocks {
         // The few tables of a store fit into one page.
         let root_in =
             |page: &Page<'_>| Some(page.tables().find(|(name, _)| *name == VALUES.name().as_bytes())?.1);
-        let mut link = (*self.root.get_or_init(|| self.with_page(self.catalog?, root_in)))?;
+        // No other thread waits while this one reads the catalog.
+        let root = self.root.get().copied().unwrap_or_else(|| self.with_page(self.catalog?, root_in));
+        let mut link = (*self.root.get_or_init(|| root))?;
         let mut count = 1;
         while link.len() != BLOCK_PAGE {
             (link, count) = self.with_page(link, |page| {

@@ -25,6 +25,8 @@ pub enum Error {
     Sink(String),
     /// A snapshot's body is invalid or cannot be read. Nothing was installed, and the handle stays valid.
     Body(String),
+    /// The read would have waited for the disk, within [`without_waiting`](crate::without_waiting). The handle stays valid.
+    Uncached,
 }
 
 impl fmt::Display for Error {
@@ -38,6 +40,7 @@ impl fmt::Display for Error {
             Error::Busy => write!(f, "the store is being defragmented already"),
             Error::Sink(what) => write!(f, "the snapshot cannot be written: {what}"),
             Error::Body(what) => write!(f, "the snapshot cannot be installed: {what}"),
+            Error::Uncached => write!(f, "the read would wait for the disk"),
         }
     }
 }

@@ -90,6 +90,15 @@ impl Health {
         call().map_err(|error| self.fail(error))
     }
 
+    /// As [`Health::guard`], for a read that need not wait for the disk (`cached.rs`).
+    pub(crate) fn guard_read<T>(&self, read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+        self.guard(|| match crate::cached::catch(read) {
+            Err(Error::Uncached) => Ok(None),
+            result => result.map(Some),
+        })?
+        .ok_or(Error::Uncached)
+    }
+
     /// What shows that the store is damaged, if anything has.
     pub(crate) fn damage(&self) -> Option<String> {
         match self.damage.get().or(self.cold_damage.get()) {

@@ -50,6 +50,8 @@
 //! space at its end, so [`StoreFile::defragment`] returns space to the file system by copying the live data to a
 //! new file while reads and writes continue. The same copy converts a store of the previous format.
 //!
+//! A thread that must not wait for the disk reads within [`without_waiting`] (`cached.rs`).
+//!
 //! # Compression
 //!
 //! With [`Options::compresses`], long values are compressed on their way into redb (`compressor.rs`). A row keeps
@@ -79,6 +81,7 @@ mod advice;
 mod backend;
 mod body;
 mod buffer;
+mod cached;
 mod checksums;
 mod compressed_row;
 mod compressor;
@@ -111,6 +114,7 @@ mod written;
 
 pub use advice::RandomReads;
 pub use backend::Backend;
+pub use cached::{Caches, if_cached, without_waiting};
 pub use copy::StoreFile;
 pub use error::Error;
 pub use export::Export;

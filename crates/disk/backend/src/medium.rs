@@ -3,6 +3,7 @@
 //!
 //! Many answers contain the store's size, so the length is kept in an atomic and needs no system call.
 
+use crate::cached;
 use crate::checksums::Checksums;
 use crate::direct::Branches;
 use crate::error::{Error, read_failed};
@@ -12,7 +13,7 @@ use crate::page::Link;
 use crate::sync_step::{MAX_STEP, SyncStep};
 use crate::write_behind::WriteBehind;
 use parking_lot::{Mutex, RwLock};
-use platform::SpaceGuard;
+use platform::{CachedFile, SpaceGuard};
 use redb::{BackendError, StorageBackend};
 use std::io;
 use std::ops::{Bound, Deref};
@@ -37,6 +38,8 @@ impl Deref for Medium {
 #[derive(Debug)]
 pub(crate) struct State {
     inner: Arc<dyn StorageBackend>,
+    /// The same bytes, if they are a file.
+    cached: Option<CachedFile>,
     checksums: Checksums,
     pub(crate) branches: Branches,
     length: AtomicU64,
@@ -58,12 +61,18 @@ pub(crate) struct State {
 }
 
 impl Medium {
-    pub(crate) fn new(inner: Box<dyn StorageBackend>, disk: pace::Disk, cache: usize) -> io::Result<Medium> {
+    pub(crate) fn new(
+        inner: Box<dyn StorageBackend>,
+        cached: Option<CachedFile>,
+        disk: pace::Disk,
+        cache: usize,
+    ) -> io::Result<Medium> {
         let length = AtomicU64::new(inner.len()?);
         let (checksums, written, held, unsynced, is_draft, behind) = Default::default();
         Ok(Medium(Arc::new(State {
             branches: Branches::new(cache / 8),
             inner: inner.into(),
+            cached,
             checksums,
             length,
             written,
@@ -126,6 +135,9 @@ impl Medium {
 
     /// Reads any bytes that the file has.
     pub(crate) fn read_unverified(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if cached::read(self.cached.as_ref(), offset, out) {
+            return Ok(());
+        }
         self.disk.read(out.len(), || self.inner.read(offset, out))
     }
 }
@@ -261,7 +273,7 @@ mod tests {
     /// A draft of eight pages after the header, which holds back at most four.
     fn draft(failing: usize) -> Medium {
         let disk = Disk { bytes: InMemoryBackend::new(), calls: AtomicUsize::new(0), failing };
-        let medium = Medium::new(Box::new(disk), pace::Disk::default(), 4 * PAGE).unwrap();
+        let medium = Medium::new(Box::new(disk), None, pace::Disk::default(), 4 * PAGE).unwrap();
         medium.set_len(9 * PAGE as u64).unwrap();
         medium.is_draft.store(true, Ordering::Relaxed);
         medium

@@ -15,7 +15,7 @@ use crate::tables::{
     TAKEN_OVER, TERM, Table, WHOLE_ROWS_FORMAT,
 };
 use bytes::Bytes;
-use platform::SpaceGuard;
+use platform::{CachedFile, SpaceGuard};
 use redb::backends::FileBackend;
 use redb::{Builder, Database, ReadTransaction, ReadableDatabase, StorageBackend, TableHandle as _};
 use std::ffi::{OsStr, OsString};
@@ -83,7 +83,7 @@ pub(crate) fn open_custom(disk: Box<dyn StorageBackend>, cache: usize) -> Result
             disk.set_len(0).map_err(broken)?;
         }
     }
-    let opened = open_medium(disk, Disk::default(), cache)?;
+    let opened = open_medium(disk, None, Disk::default(), cache)?;
     let reads = opened.database.begin_read().map_err(failed)?;
     if reads.list_tables().map_err(failed)?.next().is_none() {
         initialize(&opened.database)?;
@@ -194,11 +194,18 @@ fn existing(path: &Path, cache: usize) -> Result<Opened, Error> {
 
 fn open_file_medium(file: File, cache: usize) -> Result<Opened, Error> {
     let disk = Disk::of(&file);
-    open_medium(Box::new(FileBackend::new(file).map_err(failed)?), disk, cache)
+    let cached = CachedFile::new(file.try_clone().map_err(|error| Error::Storage(error.to_string()))?);
+    open_medium(Box::new(FileBackend::new(file).map_err(failed)?), Some(cached), disk, cache)
 }
 
-fn open_medium(inner: Box<dyn StorageBackend>, disk: Disk, cache: usize) -> Result<Opened, Error> {
-    let medium = Medium::new(inner, disk, cache).map_err(|error| Error::Storage(error.to_string()))?;
+fn open_medium(
+    inner: Box<dyn StorageBackend>,
+    cached: Option<CachedFile>,
+    disk: Disk,
+    cache: usize,
+) -> Result<Opened, Error> {
+    let medium =
+        Medium::new(inner, cached, disk, cache).map_err(|error| Error::Storage(error.to_string()))?;
     // redb may panic on a damaged file. Nothing is shared with it yet, so the panic can be caught and
     // reported as damage.
     let open = || Builder::new().set_cache_size(cache).create_with_backend(medium.clone());

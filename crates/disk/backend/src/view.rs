@@ -102,6 +102,7 @@ impl RowReader<'_> {
             Stored::Whole { tombstone, record } => return Ok((tombstone, record)),
             Stored::Apart { rest, field, checksum, at } => (rest, field, checksum, at),
         };
+        planted::work::count(row.record_len() / 100);
         self.room.clear();
         self.room.reserve_exact(row.record_len());
         self.room.extend_from_slice(&rest[..at]);
@@ -182,6 +183,7 @@ impl Snapshot {
     }
 
     fn buffered(&self, key: &RowKey) -> Option<Row> {
+        planted::work::count(1);
         self.generations.iter().find_map(|generation| generation.get(key))
     }
 
@@ -227,6 +229,10 @@ impl Snapshot {
         if is_empty(&range) {
             return Ok(());
         }
+        let mut visit = |key: &RowKey, found: RowLocation<'_>| {
+            planted::work::count(1);
+            visit(key, found)
+        };
         let generations = self.generations.iter().filter(|generation| generation.overlaps(&range));
         let mut buffered = Buffered::new(generations.map(|generation| generation.range(range)));
         let stored = self.durable.rows.range::<&RowKey>((range.0.as_ref(), range.1.as_ref()));
@@ -338,7 +344,7 @@ impl View {
     /// # Errors
     /// When the disk fails. The store is closed then.
     pub fn get(&self, key: &RowKey) -> Result<Option<Bytes>, Error> {
-        self.health.guard(|| self.snapshot.get(key))
+        self.health.guard_read(|| self.snapshot.get(key))
     }
 
     /// Reads the record at a revision in place, without a copy: `(tombstone, record)`.
@@ -346,7 +352,7 @@ impl View {
     /// # Errors
     /// If the disk fails.
     pub fn read<T>(&self, key: &RowKey, read: impl FnOnce(bool, &[u8]) -> T) -> Result<Option<T>, Error> {
-        self.health.guard(|| self.snapshot.read(key, &mut self.snapshot.durable.reader(), read))
+        self.health.guard_read(|| self.snapshot.read(key, &mut self.snapshot.durable.reader(), read))
     }
 
     /// Visits the records at `keys` in place, each with its position, and returns how many precede the first missing one. They
@@ -361,7 +367,7 @@ impl View {
         mut visit: impl FnMut(usize, &[u8]),
     ) -> Result<usize, Error> {
         let (mut reader, mut at) = (self.snapshot.durable.reader(), 0);
-        self.health.guard(|| {
+        self.health.guard_read(|| {
             if let ([first, .., last], 1..) = (keys, others) {
                 self.snapshot.walk((Bound::Included(*first), Bound::Included(*last)), |key, found| {
                     reader.direct.upcoming = Some(keys.len() - at - 1);
@@ -395,7 +401,30 @@ impl View {
         visit: impl FnMut(&RowKey, bool, &[u8]) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let range = (Bound::Included(from), Bound::Excluded(to));
-        self.health.guard(|| self.snapshot.scan(range, visit))
+        self.health.guard_read(|| self.snapshot.scan(range, visit))
+    }
+
+    /// As [`View::for_each_row`], but reads a long value only if `is_wanted` accepts the record without it. Otherwise there is no record.
+    ///
+    /// # Errors
+    /// When the disk fails. Rows visited before are valid.
+    pub fn for_each_wanted_row(
+        &self,
+        from: RowKey,
+        to: RowKey,
+        mut is_wanted: impl FnMut(&[u8]) -> bool,
+        mut visit: impl FnMut(&RowKey, bool, Option<&[u8]>) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        let mut reader = self.snapshot.durable.reader();
+        let visit = |key: &RowKey, found: RowLocation<'_>| match found {
+            RowLocation::Buffered(row) => Ok(visit(key, row.tombstone, Some(&row.record))),
+            RowLocation::Stored(stored) => Ok(match decode_row(key, stored)? {
+                Stored::Whole { tombstone, record } => visit(key, tombstone, Some(record)),
+                Stored::Apart { rest, .. } if !is_wanted(rest) => visit(key, false, None),
+                Stored::Apart { .. } => visit(key, false, Some(reader.record(key, stored)?.1)),
+            }),
+        };
+        self.health.guard_read(|| self.snapshot.walk((Bound::Included(from), Bound::Excluded(to)), visit))
     }
 
     /// Visits the rows in `from..to` in order, each once, without long values: `(key, tombstone, head,
@@ -411,7 +440,7 @@ impl View {
         visit: impl FnMut(&RowKey, bool, &[u8], usize) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let range = (Bound::Included(from), Bound::Excluded(to));
-        self.health.guard(|| self.snapshot.scan_heads(range, visit))
+        self.health.guard_read(|| self.snapshot.scan_heads(range, visit))
     }
 
     /// etcd's CRC-32C over those rows in `from..to` that `is_included` accepts. It is called in their order.
@@ -436,7 +465,8 @@ impl View {
             }
             Ok(ControlFlow::Continue(()))
         };
-        self.health.guard(|| self.snapshot.walk((Bound::Included(from), Bound::Excluded(to)), append))?;
+        self.health
+            .guard_read(|| self.snapshot.walk((Bound::Included(from), Bound::Excluded(to)), append))?;
         Ok(hash)
     }
 
@@ -446,7 +476,7 @@ impl View {
     /// If the disk fails.
     pub fn approximate_rows(&self) -> Result<u64, Error> {
         let buffered: usize = self.snapshot.generations.iter().map(|g| g.count()).sum();
-        let durable = self.health.guard(|| self.snapshot.durable.rows.len().map_err(failed))?;
+        let durable = self.health.guard_read(|| self.snapshot.durable.rows.len().map_err(failed))?;
         Ok(durable + buffered as u64)
     }
 
@@ -458,14 +488,14 @@ impl View {
     /// # Errors
     /// If the disk fails.
     pub fn split(&self, parts: usize) -> Result<Vec<Range<RowKey>>, Error> {
-        let Some(ends) = self.health.guard(|| self.snapshot.ends())? else { return Ok(Vec::new()) };
+        let Some(ends) = self.health.guard_read(|| self.snapshot.ends())? else { return Ok(Vec::new()) };
         let (first, last) = (u128_of(ends.start()), u128_of(ends.end()) + 1);
         // After a restore, the last row is a billion revisions above all others, which would then be in one range.
         let previous = || {
             let row = self.snapshot.durable.rows.iter().map_err(failed)?.nth_back(1).transpose();
             Ok(row.map_err(failed)?.map(|(key, _)| u128_of(key.value()) + 1))
         };
-        let previous = if parts > 1 { self.health.guard(previous)? } else { None };
+        let previous = if parts > 1 { self.health.guard_read(previous)? } else { None };
         let span = previous.unwrap_or(last).clamp(first + 1, last) - first;
         let parts = (parts.max(1) as u128).min(span);
         let cut = |part: u128| key_of(first + span / parts * part);

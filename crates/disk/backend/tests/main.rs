@@ -1,6 +1,7 @@
 //! All integration tests of this crate in one binary, which links faster than several.
 #![allow(clippy::unwrap_used)]
 
+mod cached;
 mod common;
 mod compression;
 mod crash;
