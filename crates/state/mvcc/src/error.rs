@@ -17,8 +17,15 @@ pub enum ReadError {
         /// The newest revision that can be read.
         current_revision: i64,
     },
-    /// The backend failed. The member must stop.
+    /// The backend failed. The member must stop, unless the read [is uncached](ReadError::is_uncached).
     Storage(backend::Error),
+}
+
+impl ReadError {
+    /// Whether the read has failed only because it was not to [wait for the disk](crate::without_waiting).
+    pub fn is_uncached(&self) -> bool {
+        matches!(self, ReadError::Storage(backend::Error::Uncached))
+    }
 }
 
 impl fmt::Display for ReadError {

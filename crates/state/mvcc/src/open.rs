@@ -89,6 +89,7 @@ pub(crate) fn resume(
     let current = newest.max(bump.map_or(1, |bump| bump.main)).max(compact).max(1);
     Ok((
         State {
+            page_counts: Default::default(),
             index,
             current,
             is_committing: false,

@@ -11,6 +11,9 @@ use crate::revision::Revision;
 /// A scan passes about so many rows in the time of one lookup.
 const ROWS_PER_LOOKUP: u64 = 4;
 
+/// So many unchanged keys cost as much as one that has changed. They are visited if they share its leaf.
+const UNCHANGED_PER_KEY: usize = 16;
+
 /// The rows of some consecutive revisions that change certain keys.
 pub(crate) struct RareChanges {
     /// Ascending, and all of each revision.
@@ -21,7 +24,7 @@ pub(crate) struct RareChanges {
 
 impl RareChanges {
     /// The first `budget` to `2 * budget` changes of `ranges` in the revisions `from..=to`. `None` if a scan of all rows is
-    /// cheaper: the ranges have a large part of all versions, or more than `budget` keys would be visited.
+    /// cheaper: the ranges have a large part of all versions, or finding them costs more than visiting `budget` changed keys.
     pub(crate) fn find(
         index: &Index,
         ranges: &[&KeyRange],
@@ -33,14 +36,19 @@ impl RareChanges {
         for range in ranges {
             share = share.checked_sub(index.sizes(range).versions)?;
         }
-        let (mut changes, mut keys) = (RareChanges { rows: Vec::new(), next: to + 1 }, 0);
+        let (mut changes, mut cost) = (RareChanges { rows: Vec::new(), next: to + 1 }, 0);
+        let most = budget.saturating_mul(UNCHANGED_PER_KEY);
         for range in ranges {
             index.walk_changed(range, from - 1, |_, history| {
-                keys += 1;
-                changes.add(history.since(from), budget);
-                if keys > budget { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if history.latest().main < from {
+                    cost += 1;
+                } else {
+                    cost += UNCHANGED_PER_KEY;
+                    changes.add(history.since(from), budget);
+                }
+                if cost > most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            if keys > budget {
+            if cost > most {
                 return None;
             }
         }

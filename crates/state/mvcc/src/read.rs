@@ -10,6 +10,7 @@ use crate::history::KeyInfo;
 use crate::index::Index;
 use crate::list::{RecordList, Rows};
 use crate::overlay::Overlay;
+use crate::page_counts::PageCounts;
 use crate::query::{RangeQuery, RangeResult};
 use crate::select::{Pick, Selection, Source};
 use crate::store::{Shared, State, Store};
@@ -78,7 +79,7 @@ pub(crate) const MAX_KEYS_UNDER_LOCK: usize = 64;
 enum IndexMatches {
     Selection(Selection),
     /// The range was too long to walk under the lock.
-    Snapshot(Index),
+    Snapshot(Index, Arc<PageCounts>),
 }
 
 impl State {
@@ -138,16 +139,22 @@ impl Shared {
         let (current, at) = state.revisions(query.revision, overlay)?;
         let found = match Source::new(&state.index, current, at, overlay).select(query, MAX_KEYS_UNDER_LOCK) {
             Some(selection) => IndexMatches::Selection(selection),
-            None => IndexMatches::Snapshot(state.index.clone()),
+            None => IndexMatches::Snapshot(state.index.clone(), Arc::clone(&state.page_counts)),
         };
         let rows =
             Rows { shared: Arc::clone(self), retired: state.retired.clone(), hot: Arc::clone(&state.hot) };
         drop(state);
         let mut selection = match found {
             IndexMatches::Selection(selection) => selection,
-            IndexMatches::Snapshot(index) => {
+            IndexMatches::Snapshot(index, page_counts) => {
                 let source = Source::new(&index, current, at, overlay);
-                source.select(query, usize::MAX).expect("a selection without a budget has an answer")
+                let selection = if at < current && query.limit > 0 {
+                    let count = page_counts.count(&index, &query.range, at, query.most());
+                    source.select_counted(query, count as i64, usize::MAX)
+                } else {
+                    source.select(query, usize::MAX)
+                };
+                selection.expect("a selection without a budget has an answer")
             }
         };
         if selection.by_value

@@ -1,5 +1,6 @@
 //! Reads past events, for watchers that are behind.
 
+use std::cell::RefCell;
 use std::ops::ControlFlow;
 
 use api::key_range::KeyRange;
@@ -30,7 +31,7 @@ pub struct History {
 /// filter.
 const ROWS_PER_CALL: usize = 4_096;
 
-/// The same in bytes: rows that the filter refuses are read, too.
+/// The same in bytes: rows that the filter refuses are read too, except for their long values.
 const BYTES_PER_CALL: usize = 4 << 20;
 
 /// The memory of a listed event beside its record: the event, its copy in a delivery, and its encoding.
@@ -72,7 +73,7 @@ impl Store {
     }
 
     /// As [`Store::short_history`] for the keys of `ranges`, but finds their changes by the index and reads no other row.
-    /// `None` if that is slower than reading all rows, or would visit more than `budget` keys.
+    /// `None` if that is slower than reading all rows, or more than about `budget` keys have changed.
     ///
     /// # Errors
     /// As for [`Store::history`].
@@ -93,7 +94,7 @@ impl Store {
         drop(index);
         let mut piece = Piece { next: changes.next, ..Piece::short(max_memory) };
         for at in changes.rows {
-            let read = |tombstone, record: &[u8]| piece.row(at, tombstone, record, &mut |_| true);
+            let read = |tombstone, record: &[u8]| piece.row(at, tombstone, Some(record), &mut |_| true);
             if view.read(&at.to_row_key(), read)?.ok_or_else(|| missing_row(at))?.is_break() {
                 break;
             }
@@ -159,8 +160,12 @@ impl Store {
         }
         piece.next = to + 1;
         let bounds = (Revision::new(from, 0).to_row_key(), Revision::new(to + 1, 0).to_row_key());
-        view.for_each_row(bounds.0, bounds.1, |key, tombstone, record| {
-            piece.row(Revision::from_row_key(key), tombstone, record, filter)
+        let filter = RefCell::new(filter);
+        // A malformed row is reported when it is added.
+        let is_wanted =
+            |head: &[u8]| Header::parse(head).map_or(true, |header| filter.borrow_mut()(header.key));
+        view.for_each_wanted_row(bounds.0, bounds.1, is_wanted, |key, tombstone, record| {
+            piece.row(Revision::from_row_key(key), tombstone, record, *filter.borrow_mut())
         })?;
         piece.finish()
     }
@@ -203,11 +208,12 @@ impl Piece {
         Ok(History { events: self.whole, next: self.next })
     }
 
+    /// Takes a row, which has no record if the filter has refused it.
     fn row(
         &mut self,
         at: Revision,
         tombstone: bool,
-        record: &[u8],
+        record: Option<&[u8]>,
         filter: &mut dyn FnMut(&[u8]) -> bool,
     ) -> ControlFlow<()> {
         if at.main != self.last.main && self.rows > 0 {
@@ -218,9 +224,9 @@ impl Piece {
             }
         }
         self.rows += 1;
-        self.read += record.len();
+        self.read += record.map_or(0, <[u8]>::len);
         self.last = at;
-        self.malformed = self.add(at, tombstone, record, filter).is_err();
+        self.malformed = record.is_some_and(|record| self.add(at, tombstone, record, filter).is_err());
         if self.is_exceeded() {
             (self.events, self.deletions, self.next) = (Events::default(), Packer::default(), at.main);
             return ControlFlow::Break(());

@@ -182,7 +182,11 @@ impl<'a> Source<'a> {
         if let KeyRange::Key(key) = &query.range {
             return Some(self.select_one(query, key));
         }
-        let count = self.count(&query.range, budget)?;
+        self.select_counted(query, self.count(&query.range, budget)?, budget)
+    }
+
+    /// The same for a range that is known to have `count` keys.
+    pub(crate) fn select_counted(&self, query: &RangeQuery, count: i64, budget: usize) -> Option<Selection> {
         if query.count_only || count == 0 {
             return Some(Selection { count, more: false, by_value: false, pick: Pick::Records(Vec::new()) });
         }

@@ -14,6 +14,7 @@ use crate::hot::HotRecords;
 use crate::index::Index;
 use crate::list::Retired;
 use crate::open::{self, IndexedRows, Opened};
+use crate::page_counts::PageCounts;
 use crate::revision::Revision;
 use crate::sizes::Sizes;
 
@@ -57,6 +58,8 @@ pub(crate) struct State {
     pub(crate) retired: Retired,
     /// Records of this state's rows.
     pub(crate) hot: Arc<HotRecords>,
+    /// Counts at this state's earlier revisions.
+    pub(crate) page_counts: Arc<PageCounts>,
 }
 
 impl Store {

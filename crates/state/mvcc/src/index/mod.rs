@@ -30,6 +30,7 @@ use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 
 use api::key_range::KeyRange;
+use planted::work;
 
 pub(crate) use self::build::Builder;
 use self::keys::{Keys, Sorted};
@@ -73,6 +74,7 @@ impl Index {
     pub(crate) fn get(&self, key: &[u8]) -> Option<&History> {
         let mut node = &*self.root.node;
         loop {
+            work::count(1);
             match node {
                 Node::Leaf(leaf) => return leaf.keys.search(key).ok().map(|at| &leaf.histories[at]),
                 Node::Inner(inner) => node = &inner.children[inner.separators.upper_bound(key)].node,
@@ -185,6 +187,7 @@ impl Index {
         loop {
             match node {
                 Node::Leaf(leaf) => {
+                    work::count(leaf.histories.len());
                     leaf.histories.iter().for_each(visit);
                     return next.map(<[u8]>::to_vec);
                 }
@@ -232,6 +235,7 @@ fn walk(
         Node::Leaf(leaf) => {
             let mut room = Vec::new();
             for at in direction.order(span(&leaf.keys, start, end, Sorted::lower_bound)) {
+                work::count(1);
                 visit(leaf.keys.get(at, &mut room), &leaf.histories[at])?;
             }
         }
@@ -255,6 +259,7 @@ fn all_visible(
         _ if child.sizes.keys == 0 && child.newest <= at => true,
         Node::Leaf(leaf) => {
             let histories = &leaf.histories[span(&leaf.keys, start, end, Sorted::lower_bound)];
+            work::count(histories.len());
             histories.iter().filter_map(|history| history.visible(at)).all(holds)
         }
         Node::Inner(inner) => {
@@ -268,6 +273,7 @@ fn count(child: &Child, start: Option<&[u8]>, end: Bound<&[u8]>, at: i64, budget
         return Some(child.sizes.keys);
     }
     *budget = budget.checked_sub(1)?;
+    work::count(8);
     match &*child.node {
         Node::Leaf(leaf) => {
             let histories = &leaf.histories[span(&leaf.keys, start, end, Sorted::lower_bound)];
@@ -300,6 +306,7 @@ fn covered<'a>(
     end: Bound<&'a [u8]>,
 ) -> impl DoubleEndedIterator<Item = (&'a Child, Option<&'a [u8]>, Bound<&'a [u8]>)> {
     let span = span(&inner.separators, start, end, Sorted::upper_bound);
+    work::count(1);
     let covered = inner.children.iter().enumerate().take(span.end + 1).skip(span.start);
     covered.map(move |(at, child)| {
         let end = if at == span.end { end } else { Bound::Unbounded };

@@ -75,6 +75,7 @@ impl Child {
 
     /// Adds a version to a key below. Nodes that a snapshot shares are copied, others changed in place.
     pub(super) fn push(&mut self, key: &[u8], version: Version) -> Pushed {
+        planted::work::count(1);
         self.newest = self.newest.max(version.main);
         self.sizes += version.sizes();
         let pushed = match Arc::make_mut(&mut self.node) {

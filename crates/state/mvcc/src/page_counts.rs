@@ -1,0 +1,75 @@
+//! Remembers the counts of lists that are read in pages.
+//!
+//! Each page reports the number of keys from its first one to the end of the range, at the revision of the list. Counting them visits
+//! every node that has changed since, so beside writes a list would cost the square of its length. But a count in the past never
+//! changes, and that of a page differs from that of the last page only by the keys between their starts.
+
+use std::collections::VecDeque;
+
+use api::key_range::KeyRange;
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::index::Index;
+
+/// The lists that are remembered.
+const LISTS: usize = 64;
+
+/// The counts of ranges with a longer start or end are not remembered.
+const MAX_KEY_BYTES: usize = 8 << 10;
+
+/// The last page of each recent list, the newest first.
+#[derive(Default)]
+pub(crate) struct PageCounts(Mutex<VecDeque<Page>>);
+
+#[derive(Clone, PartialEq)]
+struct Page {
+    at: i64,
+    start: Bytes,
+    /// None for a range without an end.
+    end: Option<Bytes>,
+    count: u64,
+}
+
+impl PageCounts {
+    /// The number of keys in the range of a page of `limit` keys, at a revision that is complete and not compacted.
+    pub(crate) fn count(&self, index: &Index, range: &KeyRange, at: i64, limit: usize) -> u64 {
+        let count = |range: &KeyRange| index.count(range, at, usize::MAX).expect("there is no budget");
+        let (start, end) = match range {
+            KeyRange::Range { start, end } if end.len() <= MAX_KEY_BYTES => (start, Some(end)),
+            KeyRange::From(start) => (start, None),
+            _ => return count(range),
+        };
+        let known = self.nearest(at, start, end);
+        let (total, distance) = match &known {
+            Some(known) if known.start <= start => {
+                let passed = count(&KeyRange::range(known.start.clone(), start.clone()));
+                (known.count - passed, passed)
+            }
+            Some(known) => {
+                let before = count(&KeyRange::range(start.clone(), known.start.clone()));
+                (known.count + before, before)
+            }
+            None => (count(range), 0),
+        };
+        if start.len() <= MAX_KEY_BYTES {
+            // Slices would keep the whole request in memory.
+            let (start, end) = (Bytes::copy_from_slice(start), end.map(|end| Bytes::copy_from_slice(end)));
+            // A page that is further away belongs to another client.
+            let continued = known.filter(|_| distance <= limit as u64);
+            let mut pages = self.0.lock();
+            pages.retain(|page| Some(page) != continued.as_ref());
+            pages.truncate(LISTS - 1);
+            pages.push_front(Page { at, start, end, count: total });
+        }
+        total
+    }
+
+    /// The last page of the same list that does not start behind `start`, or else the first.
+    fn nearest(&self, at: i64, start: &Bytes, end: Option<&Bytes>) -> Option<Page> {
+        let pages = self.0.lock();
+        let same = pages.iter().filter(|page| page.at == at && page.end.as_ref() == end);
+        let before = same.clone().filter(|page| page.start <= start).max_by_key(|page| &page.start);
+        before.or_else(|| same.min_by_key(|page| &page.start)).cloned()
+    }
+}
