@@ -38,6 +38,10 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
         return;
     }
     let (now, stall) = (host.now(), engine.judge(engine.status.waits()));
+    // Planted: waits-count.
+    if stall.pauses_leases && !planted::is("waits-count") {
+        return;
+    }
     let limit = match engine.shared.cluster.get().lineage.fence {
         // It would refuse the revocations.
         Some(_) => 0,
@@ -50,8 +54,6 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     // Bound to this term: if another member leads by then, it knows of renewals that this one does not, and this one's
     // knowledge must not end a lease.
     let term = engine.primary_term();
-    // Planted: waits-count.
-    lessor.note_wait(now, if planted::is("waits-count") { 0 } else { stall.lease_delay });
     lessor.note_backlog(now, engine.status.committed(), engine.status.applied());
     let mut proposals: Vec<Proposal> = lessor
         .expired(now, limit)

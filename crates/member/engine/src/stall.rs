@@ -31,8 +31,8 @@ pub struct Waits {
 /// The consequences of [`Waits`].
 #[derive(Clone, Copy, Debug)]
 pub struct Stall {
-    /// The ticks by which leases expire later, since their renewals may be waiting.
-    pub lease_delay: u64,
+    /// The clock of leases stands still, as in a paused process, since their renewals may be waiting.
+    pub pauses_leases: bool,
     /// No checkpoints of leases are proposed, since they would pile up in the log.
     pub skips_checkpoints: bool,
     /// The WAL's disk is reported, and `/readyz` fails. A leader hands over to a member with a faster one.
@@ -57,8 +57,8 @@ impl Waits {
         let cannot_lead = database_hangs || lasts(self.unreachable, 1);
         let patience = if self.is_buffer_full { DISK_STALL } else { OTHER_STALL };
         Stall {
-            // One tick alone may be a coincidence.
-            lease_delay: blocked.saturating_sub(1),
+            // The shortest lease outlives half an election timeout, and the gap that the clock then counts.
+            pauses_leases: blocked > 1 && lasts(blocked.saturating_mul(2), 1),
             skips_checkpoints: self.apply > 1,
             wal_hangs,
             database_hangs,
@@ -82,10 +82,10 @@ mod tests {
             //                                                          leases     reported  unfit  declines as     refuses
             //                                                       late no chkpt  WAL  db       follower leader  any alone
             (|w, n| w.wal = n,                                       [NO,   NO,     10,  NO,  10,    NO,    NO,     50,  NO]),
-            (|w, n| w.apply = n,                                     [ 2,    2,     NO,  NO,  10,    10,    30,    300,  NO]),
-            (|w, n| w.shard = n,                                     [ 2,   NO,     NO,  NO,  10,    10,    30,    300,  NO]),
-            (|w, n| (w.apply, w.is_buffer_full) = (n, true),         [ 2,    2,     NO,  NO,  10,    10,    30,     50,  NO]),
-            (|w, n| (w.shard, w.is_buffer_full) = (n, true),         [ 2,   NO,     NO,  NO,  10,    10,    30,     50,  NO]),
+            (|w, n| w.apply = n,                                     [ 5,    2,     NO,  NO,  10,    10,    30,    300,  NO]),
+            (|w, n| w.shard = n,                                     [ 5,   NO,     NO,  NO,  10,    10,    30,    300,  NO]),
+            (|w, n| (w.apply, w.is_buffer_full) = (n, true),         [ 5,    2,     NO,  NO,  10,    10,    30,     50,  NO]),
+            (|w, n| (w.shard, w.is_buffer_full) = (n, true),         [ 5,   NO,     NO,  NO,  10,    10,    30,     50,  NO]),
             (|w, n| w.database = n,                                  [NO,   NO,     NO,  50,  50,    50,    50,     NO,  NO]),
             (|w, n| w.unreachable = n,                               [NO,   NO,     NO,  NO,  10,    10,    10,     NO,  NO]),
         ];
@@ -95,7 +95,7 @@ mod tests {
                 set(&mut waits, ticks);
                 let leader = waits.judge(10, true, false);
                 let found = [
-                    leader.lease_delay > 0,
+                    leader.pauses_leases,
                     leader.skips_checkpoints,
                     leader.wal_hangs,
                     leader.database_hangs,
@@ -106,7 +106,6 @@ mod tests {
                     waits.judge(10, true, true).refuses,
                 ];
                 assert_eq!(found, from.map(|from| ticks >= from), "row {row}, {ticks} ticks");
-                assert!(leader.lease_delay <= ticks);
             }
         }
     }

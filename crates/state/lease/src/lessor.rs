@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use crate::backlog::Backlog;
 use crate::clock::Clock;
-use crate::delays::Delays;
 use crate::key_lists::Changes;
 use crate::lease::{Error, Lease, LeaseId, Stored, TimeToLive};
 use crate::schedule::{Schedule, Slot};
@@ -30,6 +29,11 @@ const CHECKPOINTS_PER_TTL: u32 = 100;
 /// The part of its time to live after which a long lease gets its first checkpoint of a primary term. Eight doublings lead from
 /// there to its regular pace, as they lead from a second to five minutes.
 const FIRST_CHECKPOINT: u32 = CHECKPOINTS_PER_TTL << 8;
+
+/// In a new primary term, the checkpoints of so many leases begin together, and those of the next ones after this time. If leaders
+/// keep crashing, the first leases still end, and others take their place.
+const EARLY_LEASES: usize = 256;
+const EARLY_PACE: Duration = Duration::from_secs(10);
 
 /// Options of a [`Lessor`]. The minimum time to live must be the same on all members, since it affects
 /// grants; the rest only matters on the primary.
@@ -123,14 +127,13 @@ impl IntoIterator for Keys {
 struct Primary {
     clock: Clock,
     backlog: Backlog,
-    delays: Delays,
     expiries: Schedule,
     checkpoints: Schedule,
 }
 
 impl Primary {
     fn has_expired(&self, lease: &Lease, now: Duration) -> bool {
-        lease.deadline <= self.backlog.horizon(now) && self.delays.expiry(lease) <= now
+        lease.deadline <= self.backlog.horizon(now)
     }
 }
 
@@ -301,25 +304,19 @@ impl Lessor {
         let mut primary = Primary {
             clock: Clock::new(self.config.longest_gap, now),
             backlog: Backlog::default(),
-            delays: Delays::new(now),
             expiries: Schedule::default(),
             checkpoints: Schedule::default(),
         };
         let mut slots = Vec::with_capacity(self.leases.len());
-        for (&id, lease) in &mut self.leases {
+        for (rank, (&id, lease)) in self.leases.iter_mut().enumerate() {
             lease.deadline = now.saturating_add(spread.place(lease.span()));
             lease.checkpoint_queued = false;
             (lease.checkpoints_sent, lease.clearings_sent) = (0, 0);
             slots.push(Slot { at: lease.deadline, id, generation: lease.generation });
             // Soon, so that a lease expires even if leaders change often.
-            queue_checkpoint(
-                &self.config,
-                &mut primary,
-                id,
-                lease,
-                now,
-                lease.full_span() / FIRST_CHECKPOINT,
-            );
+            let turn = EARLY_PACE.saturating_mul(u32::try_from(rank / EARLY_LEASES).unwrap_or(u32::MAX));
+            let pace = (lease.full_span() / FIRST_CHECKPOINT).max(turn.min(lease.span() / 2));
+            queue_checkpoint(&self.config, &mut primary, id, lease, now, pace);
         }
         primary.expiries = Schedule::from_slots(slots);
         self.primary = Some(primary);
@@ -395,14 +392,6 @@ impl Lessor {
         }
     }
 
-    /// Records the ticks for which renewals may have been waiting for a blocked thread. Call it at every tick, before
-    /// [`Lessor::expired`] and with the same time.
-    pub fn note_wait(&mut self, now: Duration, ticks: u64) {
-        if let Some(primary) = &mut self.primary {
-            primary.delays.tick(primary.clock.tick(now), ticks);
-        }
-    }
-
     /// Up to `limit` expired leases, to be revoked through the log. Each is returned again after the retry
     /// interval, in case the proposal was lost.
     ///
@@ -417,9 +406,8 @@ impl Lessor {
             let Some(lease) = self.leases.get(&id).filter(|lease| lease.generation == generation) else {
                 continue; // The lease was revoked.
             };
-            let expiry = primary.delays.expiry(lease);
-            let at = if expiry > now {
-                expiry // The lease was renewed or delayed.
+            let at = if lease.deadline > now {
+                lease.deadline // The lease was renewed.
             } else {
                 expired.push(id);
                 now.saturating_add(self.config.revoke_retry)
@@ -439,6 +427,7 @@ impl Lessor {
         let now = primary.clock.read(now);
         while due.len() < limit {
             let Some(Slot { id, generation, .. }) = primary.checkpoints.pop_due(now) else { break };
+            planted::work::count(1);
             let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.generation == generation) else {
                 continue;
             };
@@ -447,7 +436,7 @@ impl Lessor {
                 continue; // The lease was renewed.
             }
             lease.checkpoint_queued = false;
-            let left = primary.delays.expiry(lease).saturating_sub(now);
+            let left = lease.deadline.saturating_sub(now);
             if left.is_zero() {
                 continue; // The lease has expired.
             }
@@ -473,7 +462,7 @@ impl Lessor {
         let now = primary.clock.read(now);
         let noted = self.leases.iter_mut().filter_map(|(&id, lease)| {
             // The revocation of an expired lease may be lost now, so it gets the minimum.
-            let left = primary.delays.expiry(lease).saturating_sub(now).max(MIN_CHECKPOINT_PACE);
+            let left = lease.deadline.saturating_sub(now).max(MIN_CHECKPOINT_PACE);
             checkpoint(lease, left).map(|remaining_ttl| (id, remaining_ttl))
         });
         noted.collect()
@@ -484,7 +473,6 @@ impl Lessor {
         let Some(primary) = &mut self.primary else { return Vec::new() };
         primary.clock.advance(by);
         let now = primary.clock.read(now);
-        primary.delays = Delays::new(now);
         self.leases.iter().filter(|(_, lease)| lease.deadline <= now).map(|(&id, _)| id).collect()
     }
 
@@ -527,7 +515,7 @@ impl Lessor {
     pub fn time_to_live(&self, id: LeaseId, now: Duration) -> Result<TimeToLive, Error> {
         let lease = self.leases.get(&id).ok_or(Error::NotFound)?;
         let primary = self.primary.as_ref().ok_or(Error::NotPrimary)?;
-        let remaining = primary.delays.expiry(lease).saturating_sub(primary.clock.read(now)).as_secs();
+        let remaining = lease.deadline.saturating_sub(primary.clock.read(now)).as_secs();
         Ok(TimeToLive { remaining: i64::try_from(remaining).unwrap_or(i64::MAX), granted: lease.ttl })
     }
 

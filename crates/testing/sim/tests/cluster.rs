@@ -122,7 +122,7 @@ fn a_client_that_gives_up_leaves_no_lock_and_no_work() {
 }
 
 #[test]
-fn blocked_shards_delay_a_lease_by_one_wait() {
+fn blocked_shards_stop_the_clock_of_leases() {
     run_scenario("blocked-shards", 1..7);
 }
 

@@ -20,7 +20,7 @@ use crate::Random;
 
 const RENEWED: i64 = 1;
 
-/// How late a lease may end under one leader: the longest wait, a tick, and two more to commit and apply the revocation.
+/// How late a lease may end under one leader whose waits do not stop its clock: a wait, a tick, and two more to commit and apply the revocation.
 pub(super) fn lateness(env: &Env) -> Time {
     env.shard_wait + 3 * env.plan.tick
 }
@@ -37,8 +37,8 @@ async fn renew(thread: &Thread<'_>) -> bool {
     matches!(serve(thread, ClientRequest::Renew(RENEWED)).await, Ok(ClientAnswer::Renewed(_)))
 }
 
-/// Each shard keeps waiting for its disk, never for so long that the leadership moves. Leases without renewals end in time, and one
-/// that is renewed whenever its shard runs stays, even if it is shorter than the waits.
+/// For a while each shard keeps waiting, never for so long that the leadership moves. Leases without renewals are late by that while at
+/// most, and one that is renewed whenever its shard runs stays, even if it is shorter than the waits.
 pub(crate) fn block_shards(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x5a4d);
     let members = [1, 3][seed as usize % 2];
@@ -56,7 +56,6 @@ pub(crate) fn block_shards(seed: u64) -> Checked {
     });
     world.run_for(SECOND)?;
     let wait = 300 * MILLISECOND + random.below(if members == 1 { 6 * SECOND } else { 2 * SECOND });
-    world.env.shard_wait = wait;
     for id in 2..5 {
         let (ttl, asked) = (2 + random.below(5), world.env.now());
         world.run_at_any_member(async move |thread| grant(thread, id, ttl as i64).await);
@@ -64,9 +63,12 @@ pub(crate) fn block_shards(seed: u64) -> Checked {
             ensure!(world.env.now() < asked + 30 * SECOND, "no lease is granted");
             world.run_for(10 * MILLISECOND)?;
         }
-        world.run_for(ttl * SECOND + lateness(&world.env))?;
+        world.env.shard_wait = wait;
+        world.run_for(3 * wait)?;
+        world.env.shard_wait = 0;
+        world.run_for(wait + ttl * SECOND + lateness(&world.env))?;
         let ended = &world.env.checks.ended;
-        ensure!(ended.contains_key(&id), "a lease of {ttl} s is late by more than one wait of {wait} us");
+        ensure!(ended.contains_key(&id), "a lease of {ttl} s is late by more than its waits of {wait} us");
         ensure!(!ended.contains_key(&RENEWED), "a lease has expired while its renewal waited for a shard");
     }
     Ok(())

@@ -161,7 +161,6 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("abandoned-write-proposed", "abandoned", "a write that is in no log is proposed after its caller has gone"),
     ("retry-keeps-the-key", "abandoned", "a failed retry protects the key of a failed request from its deletion"),
     ("late-write-ignored", "abandoned", "a key stays that a former leader has passed on after its request failed"),
-    ("waits-add-up", "blocked-shards", "leases do not age while any shard is blocked"),
     ("waits-count", "blocked-shards", "a lease expires while its renewal waits for a blocked shard"),
     ("former-leader-awaited", "forwarded-renewals", "only a timer sends a renewal to the next leader"),
     ("floor-falls", "tenants", "a compaction below its caller's floor lowers that floor"),
