@@ -165,12 +165,16 @@ async fn the_threads_of_the_core_touch_no_other_file() -> Result<()> {
             && is_database(call, path)),
         "{touched:#?}"
     );
+    // Otherwise shards read as usual, until a read is slow.
+    let can_refuse = !trace.contains("EOPNOTSUPP");
     let is_forbidden = |(thread, call, path): &(&str, &str, &str)| match *thread {
         // The kernel has these in memory.
         _ if path.starts_with("/proc/") || path.starts_with("/sys/") => false,
         "peers" | "clock" => true,
         "wal" => is_database(call, path),
-        thread => thread.starts_with("shard-") && !is_database(call, path),
+        thread => {
+            thread.starts_with("shard-") && (!is_database(call, path) || *call == "pread64" && can_refuse)
+        }
     };
     let forbidden: Vec<_> = touched.into_iter().filter(is_forbidden).collect();
     ensure!(forbidden.is_empty(), "{forbidden:?}");

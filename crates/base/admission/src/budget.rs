@@ -26,6 +26,9 @@ const WRITE_KEYS: usize = 200_000;
 const SNAPSHOTS: usize = 8;
 const HASHES: usize = 3;
 
+/// The threads that wait for the disk at a time. A cloud volume needs about so many reads in flight to reach its rate.
+const DISK_READS: usize = 32;
+
 /// For how many seconds a client may make no progress: while others need what it holds, and with an open list.
 const STALL_SECONDS: u32 = 10;
 const LIST_SECONDS: u32 = 300;
@@ -58,23 +61,27 @@ pub enum Resource {
     Hashes,
     Parts,
     PartReads,
+    DiskReads,
 }
 
 use Resource::{
-    Calls, Hashes, PartReads, Parts, Queue, Reads, Requests, Responses, Snapshots, Watchers, Writes,
+    Calls, DiskReads, Hashes, PartReads, Parts, Queue, Reads, Requests, Responses, Snapshots, Watchers,
+    Writes,
 };
 
 /// All resources, in the order of their declaration.
-pub(crate) const POOLS: [Resource; 11] =
-    [Requests, Responses, Queue, Reads, Writes, Watchers, Calls, Snapshots, Hashes, Parts, PartReads];
+pub(crate) const POOLS: [Resource; 12] = [
+    Requests, Responses, Queue, Reads, Writes, Watchers, Calls, Snapshots, Hashes, Parts, PartReads,
+    DiskReads,
+];
 
 /// The memory for which requests wait, in the order in which a call takes it.
 const AWAITED: [Resource; 3] = [Requests, Responses, Parts];
 
 impl Resource {
     /// The resources that operators see. Each includes those with the same name.
-    pub const ALL: [Resource; 9] =
-        [Requests, Responses, Queue, Reads, Writes, Watchers, Calls, Snapshots, Hashes];
+    pub const ALL: [Resource; 10] =
+        [Requests, Responses, Queue, Reads, Writes, Watchers, Calls, Snapshots, Hashes, DiskReads];
 
     /// The name in metrics.
     pub fn name(self) -> &'static str {
@@ -88,6 +95,7 @@ impl Resource {
             Calls => "call_bytes",
             Snapshots => "snapshots",
             Hashes => "hashes",
+            DiskReads => "disk_reads",
         }
     }
 
@@ -191,6 +199,17 @@ struct Shared {
     refusals: Refusals,
     stalled_readers: AtomicU64,
     arrivals: Arrivals,
+    /// Those that run, and those that wait for their turn.
+    disk_reads: AtomicUsize,
+}
+
+/// A read that needs the disk, until this is dropped.
+pub struct DiskRead(Budget);
+
+impl Drop for DiskRead {
+    fn drop(&mut self) {
+        self.0.0.disk_reads.fetch_sub(1, Relaxed);
+    }
 }
 
 impl Budget {
@@ -202,9 +221,10 @@ impl Budget {
             Writes => Pool::new(resource, WRITE_KEYS, None),
             Snapshots => Pool::new(resource, SNAPSHOTS, None),
             Hashes => Pool::new(resource, HASHES, None),
+            DiskReads => Pool::new(resource, DISK_READS, None),
             _ => Pool::new(resource, 0, Some(Arc::clone(&gauge))),
         });
-        let (unknown, refusals, stalled_readers, arrivals) = Default::default();
+        let (unknown, refusals, stalled_readers, arrivals, disk_reads) = Default::default();
         let budget = Budget(Arc::new(Shared {
             mode,
             limit: unknown,
@@ -213,6 +233,7 @@ impl Budget {
             refusals,
             stalled_readers,
             arrivals,
+            disk_reads,
         }));
         budget.measured(limit, None);
         budget
@@ -256,6 +277,17 @@ impl Budget {
     /// Whether any request waits for memory.
     pub fn is_contended(&self) -> bool {
         AWAITED.iter().any(|&resource| self.pool(resource).usage().waiting > 0)
+    }
+
+    /// Counts a read that needs the disk. Call it before waiting for [`Resource::DiskReads`].
+    pub fn count_disk_read(&self) -> DiskRead {
+        self.0.disk_reads.fetch_add(1, Relaxed);
+        DiskRead(self.clone())
+    }
+
+    /// Whether there are more such reads than threads for them.
+    pub fn is_disk_busy(&self) -> bool {
+        self.0.disk_reads.load(Relaxed) > DISK_READS
     }
 
     /// Waits until the process should be measured again.

@@ -15,6 +15,7 @@
 //! | `Parts` | bytes | an encoded part of a response, until it is written to the socket |
 //! | `Queue`, `Calls`, `Watchers` | bytes | a request that waits, a short call while many are in flight, a watcher or a stream |
 //! | `Reads`, `PartReads` | threads | a long walk through the index, and reading a part of a list that has begun |
+//! | `DiskReads` | threads | a read of rows that no cache has |
 //! | `Writes` | keys | a long write, for which all other entries have to wait |
 //! | `Snapshots`, `Hashes` | threads | a snapshot for a client, a hash of the whole store |
 //!
@@ -44,7 +45,9 @@ mod stream_buffer;
 #[cfg(test)]
 mod tests;
 
-pub use budget::{Budget, CALL_BYTES, Class, Client, Mode, Overloaded, Permit, Resource, WIDE_STREAM_WINDOW};
+pub use budget::{
+    Budget, CALL_BYTES, Class, Client, DiskRead, Mode, Overloaded, Permit, Resource, WIDE_STREAM_WINDOW,
+};
 pub use connection::{Arrivals, Connection, OpenList, SMALL, Windows};
 pub use limit::{MemoryLimit, Shares, parse_size, system_limit};
 pub use machine::Machine;

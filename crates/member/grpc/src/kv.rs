@@ -1,4 +1,4 @@
-//! Writes the responses of the KV service from stored records: short ones at once, long ones while they are sent.
+//! Writes the responses of the KV service from stored records: short ones at once if they are cached, and others as a [`LongResponse`].
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use mvcc::Selected;
 use prost::Message as _;
 use server::Member;
 use service::Call;
-use service::flow::{Flow, SHORT_RESPONSE};
+use service::flow::{self, Flow, SHORT_RESPONSE};
 use service::kv::{KvReply, with_header};
 use service::range::{self, Selection};
 use tonic::Status;
@@ -38,9 +38,7 @@ pub(crate) async fn range(
     let (_, bytes) = selection.extent();
     let length = delimited_length(header.encoded_len()) + bytes + tail.encoded_len();
     call.record(|details| details.bytes = length);
-    let output = if bytes > SHORT_RESPONSE {
-        Box::pin(long_range(member, call, record, &request, selection, header)).await
-    } else {
+    let write = || {
         let records = &selection.selected.records;
         RpcOutput::written(length, |buffer| {
             write_delimited(1, header.encoded_len(), buffer);
@@ -50,6 +48,11 @@ pub(crate) async fn range(
             tail.encode_raw(buffer);
             Ok(())
         })
+    };
+    let short = if bytes <= SHORT_RESPONSE { mvcc::if_cached(flow::caches(&**member), write) } else { None };
+    let output = match short {
+        Some(output) => output,
+        None => Box::pin(long_range(member, call, record, &request, selection, header)).await,
     };
     record.set_stats(|| Some(stats::of_range(&request, Some((count, length)))));
     output
@@ -74,7 +77,7 @@ async fn long_range(
             server::slow_range(&reader, &request, Ok(extent), took);
         }
     }));
-    Ok(RpcOutput::Body(response.into_body(record.caller.wants_padding)?))
+    Ok(RpcOutput::Body(response.into_body(record.caller.wants_padding)))
 }
 
 /// The response to a put, a deletion or a transaction.
@@ -98,5 +101,5 @@ pub(crate) async fn respond(
     // A write has taken effect, so its response is not refused.
     let flow = Flow::of(&**member, call, b"").started();
     let response = Box::pin(LongResponse::admit(segments, flow, permit)).await?;
-    Ok(RpcOutput::Body(response.into_body(record.caller.wants_padding)?))
+    Ok(RpcOutput::Body(response.into_body(record.caller.wants_padding)))
 }

@@ -22,8 +22,7 @@ const SMALL_PART: usize = SMALL / 2;
 const MANY_RECORDS: usize = 1_001;
 const MANY_BYTES: usize = 1 << 20;
 
-/// After a part that took less, the next one is read on the connection's thread, whose core then has it in its cache. Parts that
-/// wait for the disk take longer.
+/// After a part that took less, the next one is read on the connection's thread, whose core then has it in its cache.
 const QUICK_PART: Duration = Duration::from_millis(1);
 
 /// The longest response that is read in one go, if that is faster and the budget has room.
@@ -62,6 +61,8 @@ pub(crate) struct LongResponse {
     _lists: (Permit, OpenList),
     /// The memory of the next part, if that is the whole message.
     whole: Option<Permit>,
+    /// A message of one part, which is read before its call has started, with its memory.
+    short: Option<(Bytes, Permit)>,
     /// The bytes of the longest record, by which a part may exceed its size.
     record: usize,
     is_read_here: bool,
@@ -86,10 +87,10 @@ impl LongResponse {
             segments.encoded_bytes() + segments.lists().map(|list| LIST_BYTES + list.memory()).sum::<usize>();
         let records = segments.lists().map(RecordList::len).sum::<usize>();
         let is_read_here = length <= MANY_BYTES && records <= MANY_RECORDS;
-        let (mut lists, mut whole, mut record) = (Permit::default(), None, 0);
+        let (mut lists, mut short, mut whole, mut record) = (Permit::default(), None, None, 0);
         if is_read_here && length <= PART {
             drop(permit);
-            whole = Some(flow.reserve(Resource::Parts, length, held).await?);
+            short = Some(flow.reserve(Resource::Parts, length, held).await?);
         } else {
             lists = match permit {
                 Some(permit) => permit,
@@ -108,6 +109,15 @@ impl LongResponse {
         if is_read_here {
             flow.pace(records * KEYS_PER_RECORD + length / BYTES_PER_KEY).await;
         }
+        let short = match short {
+            Some(permit) => {
+                let read = flow.read_rows(length, segments, move |segments| segments.read(length));
+                let bytes;
+                (bytes, segments) = read.await.map_err(status::of)?;
+                Some((bytes.map_err(status::store)?, permit))
+            }
+            None => None,
+        };
         let _lists = (lists, flow.connection().open_list());
         let (flow, took, read) = (flow.started(), Duration::ZERO, Bytes::new());
         Ok(LongResponse {
@@ -115,6 +125,7 @@ impl LongResponse {
             flow,
             _lists,
             whole,
+            short,
             record,
             is_read_here,
             pads: false,
@@ -126,15 +137,12 @@ impl LongResponse {
     }
 
     /// The body of a call that has this one message. If it `pads`, a message that has begun is completed after a failed read.
-    pub(crate) fn into_body(mut self, pads: bool) -> Result<Body, Status> {
+    pub(crate) fn into_body(mut self, pads: bool) -> Body {
         // A preview meets the damage before the client gets a byte.
         self.pads = pads && !self.flow.wants_previews;
-        match self.whole.take_if(|_| self.is_read_here) {
-            Some(permit) => Ok(outgoing::whole(
-                self.segments.read(self.segments.length()).map_err(status::store)?,
-                permit,
-            )),
-            None => Ok(outgoing::body(self.into_pieces())),
+        match self.short.take() {
+            Some((bytes, permit)) => outgoing::whole(bytes, permit),
+            None => outgoing::body(self.into_pieces()),
         }
     }
 
@@ -144,6 +152,10 @@ impl LongResponse {
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        if let Some((bytes, permit)) = self.short.take() {
+            tokio::task::yield_now().await;
+            return Ok(Some(outgoing::charge(bytes, permit)));
+        }
         if self.read.is_empty() {
             let left = self.segments.length();
             if left == 0 {
@@ -173,21 +185,33 @@ impl LongResponse {
     }
 
     async fn read_part(&mut self, bytes: usize) -> Result<Bytes, Status> {
+        let mut segments = std::mem::take(&mut self.segments);
+        let read = move |segments: &mut Segments| {
+            let began = Instant::now();
+            (segments.read(bytes), began.elapsed())
+        };
+        let is_quick = self.last_part < QUICK_PART && bytes == PART;
         if self.is_read_here {
             tokio::task::yield_now().await;
-            return self.segments.read(bytes).map_err(status::store);
-        }
-        let mut segments = std::mem::take(&mut self.segments);
-        let read = move || {
-            let began = Instant::now();
-            let part = segments.read(bytes);
-            (segments, part, began.elapsed())
-        };
-        let (segments, part, took) = if self.last_part < QUICK_PART && bytes == PART {
+        } else if is_quick {
             self.flow.pace(self.last_part.as_micros() as usize * KEYS_PER_MICROSECOND).await;
-            read()
+        }
+        let caches = self.flow.caches();
+        let read_cached = move || (mvcc::if_cached(caches, || read(&mut segments)), segments);
+        let (cached, mut segments) = if self.is_read_here || is_quick {
+            read_cached()
         } else {
-            self.flow.read_on(Resource::PartReads, bytes / BYTES_PER_KEY, read).await.map_err(status::of)?
+            self.flow
+                .read_on(Resource::PartReads, bytes / BYTES_PER_KEY, read_cached)
+                .await
+                .map_err(status::of)?
+        };
+        let ((part, took), segments) = match cached {
+            Some(result) => (result, segments),
+            None => {
+                let read = self.flow.clone().read_disk(bytes, move || (read(&mut segments), segments));
+                Box::pin(read).await.map_err(status::of)?
+            }
         };
         self.last_part = took;
         self.segments = segments;

@@ -60,6 +60,8 @@ enum Segment {
 pub(crate) struct Segments {
     segments: VecDeque<Segment>,
     length: usize,
+    /// What a failed [`Segments::read`] had read before.
+    begun: BytesMut,
     /// Whether padding replaces all records from a failed read on. The call must then end with `failure`.
     pub(crate) pads: bool,
     pub(crate) failure: Option<Status>,
@@ -119,30 +121,31 @@ impl Segments {
         Segments::encoded(crate::PREVIEW.to_vec()).then(self.clone()).then(self)
     }
 
-    /// Reads and removes about the next `bytes` bytes; more if one record is longer.
+    /// Reads and removes about the next `bytes` bytes; more if one record is longer. After a failure, the next call continues it.
     pub(crate) fn read(&mut self, bytes: usize) -> Result<Bytes, ReadError> {
-        let mut out = BytesMut::with_capacity(self.length.min(bytes.saturating_add(bytes / 8)));
+        let out = &mut self.begun;
+        out.reserve(self.length.min(bytes.saturating_add(bytes / 8)).saturating_sub(out.len()));
         while out.len() < bytes
             && let Some(segment) = self.segments.front_mut()
         {
             match segment {
                 Segment::Encoded(encoded) => out.extend_from_slice(encoded),
                 Segment::Records { field, list, next } => {
-                    let part = list.part(*next, bytes - out.len());
-                    *next = part.end;
-                    let start = out.len();
-                    if self.failure.is_none() {
-                        match list
-                            .write(part.clone(), &mut out, |length, out| write_delimited(*field, length, out))
-                        {
-                            Err(error) if self.pads => self.failure = Some(crate::status::store(error)),
-                            written => written?,
-                        }
-                    }
-                    if self.failure.is_some() {
+                    let (part, start) = (list.part(*next, bytes - out.len()), out.len());
+                    let prefix = |length, out: &mut BytesMut| write_delimited(*field, length, out);
+                    if self.failure.is_none()
+                        && let Err(error) = list.write(part.clone(), out, prefix)
+                    {
                         out.truncate(start);
+                        if !self.pads || error.is_uncached() {
+                            return Err(error);
+                        }
+                        self.failure = Some(crate::status::store(error));
+                    }
+                    *next = part.end;
+                    if self.failure.is_some() {
                         for length in part.map(|at| list.length(at)) {
-                            write_delimited(PADDING, length, &mut out);
+                            write_delimited(PADDING, length, out);
                             out.resize(out.len() + length, 0);
                         }
                     }
@@ -154,7 +157,7 @@ impl Segments {
             self.segments.pop_front();
         }
         self.length -= out.len();
-        Ok(out.freeze())
+        Ok(std::mem::take(out).freeze())
     }
 
     fn encoded(bytes: Vec<u8>) -> Segments {

@@ -77,9 +77,10 @@ impl Progress {
             chunk.count += before;
         } else {
             (chunk.more, chunk.count) = (false, 0);
-            if let Some(last) =
-                chunk.records.read(keys.saturating_sub(1)..keys).map_err(status::store)?.last()
-            {
+            let read_last = move |chunk: &mut Selected| chunk.records.read(keys.saturating_sub(1)..keys);
+            let last;
+            (last, chunk) = flow.read_rows(0, chunk, read_last).await.map_err(status::of)?;
+            if let Some(last) = last.map_err(status::store)?.last() {
                 self.request.key = after(&last.key());
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use ::watch::{Frame, Hub, LongRevision, Measurement, StreamId};
+use ::watch::{DeferredStep, Frame, Hub, Measurement, StreamId};
 use api::error::Error as Etcd;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -98,8 +98,8 @@ pub(crate) enum Next {
     Frame(Frame),
     /// The next frame needs a step through history, which was not permitted.
     NeedsHistory,
-    /// The next frame needs a revision that is too long for a step.
-    NeedsRevision(LongRevision),
+    /// The next frame needs a step through history on another thread.
+    NeedsStep(DeferredStep),
     /// The next frame has so many events that another thread should find its length.
     NeedsMeasurement(Measurement),
     /// The other tasks of the thread should run first.
@@ -230,8 +230,8 @@ impl WatchFrames {
             return Poll::Ready(Ok(Next::NeedsMeasurement(measurement)));
         }
         if is_catch_up_due {
-            if let Some(long) = self.hub(Hub::take_long_revision) {
-                return Poll::Ready(Ok(Next::NeedsRevision(long)));
+            if let Some(step) = self.hub(Hub::take_deferred_step) {
+                return Poll::Ready(Ok(Next::NeedsStep(step)));
             }
             if !may_read_history {
                 return Poll::Ready(Ok(Next::NeedsHistory));

@@ -2,7 +2,8 @@
 //!
 //! Short frames are gathered into one piece, and a long one is split. New events are in memory already, so only each piece
 //! is reserved. A step through history reads more, so a stream reserves it first: a long step if the budget has memory to spare,
-//! and otherwise a short one. A revision that is too long for a step reserves its own size, and is read on another thread. A stream
+//! and otherwise a short one. A step that would wait for the disk is read on another thread. So is a revision that is too long for a
+//! step, which reserves its own size. A stream
 //! that waits for memory loses no event: its watchers fall behind, and read history later.
 
 use std::collections::VecDeque;
@@ -15,7 +16,7 @@ use server::Member;
 use service::flow::{Flow, LONG_READ_KEYS};
 use tonic::Status;
 use tonic::body::Body;
-use watch::{Frame, HistoryError, LongRevision, Measurement, Pieces};
+use watch::{DeferredStep, Frame, HistoryError, Measurement, Pieces};
 
 use crate::outgoing::{self, PIECE};
 use crate::watch::{Next, WatchFrames};
@@ -91,7 +92,7 @@ struct Step {
 enum Pause {
     Yield,
     ForStep,
-    ForRevision(LongRevision),
+    ForDeferredStep(DeferredStep),
     ForMeasurement(Measurement),
     /// The next piece of a long frame allocates so many bytes.
     ForPiece(usize),
@@ -111,8 +112,8 @@ impl Encoder {
                     tokio::task::yield_now().await;
                     self.flow.pace(KEYS_PER_TURN).await;
                 }
-                Some(Pause::ForStep) => Box::pin(self.reserve_step()).await?,
-                Some(Pause::ForRevision(long)) => Box::pin(self.read_revision(long)).await?,
+                Some(Pause::ForStep) => _ = Box::pin(self.reserve_step()).await?,
+                Some(Pause::ForDeferredStep(step)) => Box::pin(self.read_step(step)).await?,
                 Some(Pause::ForMeasurement(long)) => {
                     let flow = self.frames.flow();
                     Box::pin(flow.read(long.events(), move || long.run()))
@@ -162,14 +163,19 @@ impl Encoder {
 
     /// Waits for the memory of the next piece of a long frame, such as an event with a large previous value, and reads it.
     async fn read_piece(&mut self, bytes: usize) -> Result<(), Status> {
-        let permit = self.frames.flow().reserve(Resource::Parts, bytes, 0).await?;
-        if let Some(piece) = self.long.as_mut().and_then(Pieces::next) {
+        let flow = self.frames.flow();
+        let permit = flow.reserve(Resource::Parts, bytes, 0).await?;
+        let read = flow.read_rows(bytes, self.long.take(), |long| long.as_mut().and_then(Pieces::next));
+        let piece;
+        (piece, self.long) = read.await.map_err(crate::status::of)?;
+        if let Some(piece) = piece {
             self.ready = outgoing::charge(piece.map_err(unreadable)?, permit);
         }
         Ok(())
     }
 
-    async fn reserve_step(&mut self) -> Result<(), Status> {
+    /// Returns the memory that the events of the step may occupy.
+    async fn reserve_step(&mut self) -> Result<usize, Status> {
         self.step = None;
         let (mut permit, size) = match self.flow.try_spare(Resource::Responses, LONG_STEP) {
             Some(permit) => (permit, LONG_STEP),
@@ -178,11 +184,26 @@ impl Encoder {
         permit.settle(size);
         self.frames.hub(|hub, stream| hub.limit_steps(stream, size / STEP_SHARE));
         self.step = Some(Step { _permit: permit, left: size / 4 });
-        Ok(())
+        Ok(size / STEP_SHARE)
+    }
+
+    /// Reads a step on another thread.
+    async fn read_step(&mut self, mut step: DeferredStep) -> Result<(), Status> {
+        if !step.is_long() {
+            let (memory, store) = (self.reserve_step().await?, self.store.clone());
+            let read = self.frames.flow().read_disk(memory, move || (step.read_short(&store, memory), step));
+            let chunk;
+            (chunk, step) = read.await.map_err(crate::status::of)?;
+            if let Some(chunk) = chunk.map_err(unreadable)? {
+                self.frames.hub(|hub, stream| hub.supply(stream, &step, &chunk));
+                return Ok(());
+            }
+        }
+        self.read_revision(step).await
     }
 
     /// Measures a long revision, waits for its memory, and reads it.
-    async fn read_revision(&mut self, long: LongRevision) -> Result<(), Status> {
+    async fn read_revision(&mut self, long: DeferredStep) -> Result<(), Status> {
         self.step = None;
         let (flow, store) = (self.frames.flow(), self.store.clone());
         let (cost, long, store) = flow
@@ -242,7 +263,8 @@ impl Encoder {
             self.begin(*frame, piece, limit)?;
         } else {
             let may_read_history = self.step.as_ref().is_some_and(|step| step.left > 0);
-            match std::task::ready!(self.frames.poll_next(context, may_read_history))? {
+            let next = || self.frames.poll_next(context, may_read_history);
+            match std::task::ready!(mvcc::without_waiting(self.flow.caches(), next))? {
                 Next::Frame(frame) => {
                     if !piece.is_empty() && self.starts.len() < MAX_SEPARATE {
                         self.starts.push_back(piece.len());
@@ -254,7 +276,7 @@ impl Encoder {
                     self.begin(frame, piece, limit)?;
                 }
                 Next::NeedsHistory => self.pause = Some(Pause::ForStep),
-                Next::NeedsRevision(long) => self.pause = Some(Pause::ForRevision(long)),
+                Next::NeedsStep(step) => self.pause = Some(Pause::ForDeferredStep(step)),
                 Next::NeedsMeasurement(long) => self.pause = Some(Pause::ForMeasurement(long)),
                 Next::Yield => self.pause = Some(Pause::Yield),
             }
@@ -262,13 +284,13 @@ impl Encoder {
         Poll::Ready(Ok(()))
     }
 
-    /// Appends a short frame, or the length of a long one.
+    /// Appends a short frame that is in memory, or the length of another one.
     fn begin(&mut self, frame: Frame, piece: &mut Vec<u8>, limit: usize) -> Result<(), Status> {
         let length = frame.encoded_len();
         let prefix = crate::segments::prefix(length)?;
         piece.reserve(prefix.len() + length.min(limit));
         piece.put_slice(&prefix);
-        match length <= limit / 2 {
+        match length <= limit / 2 && !frame.reads_history() {
             true => frame.write_to(piece).map_err(unreadable)?,
             false => self.long = Some(frame.into_pieces()),
         }

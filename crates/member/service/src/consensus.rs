@@ -12,7 +12,7 @@ use prost::Message as _;
 use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
 use tokio::sync::oneshot;
 
-use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, beside_etcd, header};
+use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, beside_etcd, flow, header};
 
 /// The result of applying a command. It is the same on every member.
 pub type Outcome = Result<Reply, Rejection>;
@@ -103,7 +103,8 @@ pub(crate) async fn execute<C: Command>(
     let mut entry = Arc::default();
     let outcome =
         propose_entry(host, &caller, command, ProposalMode::Normal, call.link.as_ref(), &mut entry).await;
-    let reply = outcome.map_err(Error::from).and_then(|outcome| Ok(outcome?.read_short()?));
+    let read_short = |reply: Reply| mvcc::without_waiting(flow::caches(host), || reply.read_short());
+    let reply = outcome.map_err(Error::from).and_then(|outcome| Ok(read_short(outcome?)?));
     call.observe(&RequestEvent::Executed { op: C::OP, entry: &entry, began, reply: reply.as_ref() });
     reply.map(|reply| (header(host, reply.revision), reply.body))
 }

@@ -1,5 +1,7 @@
 //! Admits the parts of a call to the member's budget (crate `admission`). Short calls are only counted while few are in flight.
 
+mod disk_reads;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -11,6 +13,7 @@ use api::{Error as Etcd, Method};
 use mvcc::Cost;
 use parking_lot::Mutex;
 
+pub use self::disk_reads::caches;
 use crate::host::run_blocking;
 use crate::{BlockingJob, Call, Error, ServiceHost};
 

@@ -15,6 +15,7 @@ use crate::operations::{self, TxnOperations};
 use crate::tenants::{self, Write};
 use crate::{
     Call, EncodedTxn, Error, ReadSteps, RequestEvent, ServiceHost, beside_etcd, cost, floors, header, quota,
+    range,
 };
 
 /// A transaction with at most so many operations is decoded without a reservation.
@@ -35,9 +36,10 @@ pub struct KvReply {
 
 impl KvReply {
     /// The response with its header and all of its records. For short results.
-    pub fn into_whole(self) -> Result<Body, Error> {
+    pub async fn into_whole(self, host: &impl ServiceHost, call: &Call) -> Result<Body, Error> {
         let body = match self.body {
-            Body::Long(long) => long.read()?,
+            // A write has taken effect, so its response is not refused.
+            Body::Long(long) => range::read_whole(&Flow::of(host, call, b"").started(), *long).await?,
             body => body,
         };
         with_header(body, self.header)
@@ -307,7 +309,15 @@ async fn read_txn_locally(
         if cost.keys >= PACED_KEYS {
             Flow::of(host, call, cost::first_key(request)).pace(cost.keys).await;
         }
-        (apply::txn::read_only(store, request), None)
+        match mvcc::if_cached(flow::caches(host), || apply::txn::read_only(store, request)) {
+            Some(reply) => (reply, None),
+            None => {
+                let flow = Flow::of(host, call, cost::first_key(request));
+                let (store, request) = (store.clone(), request.clone());
+                let read = move || apply::txn::read_only(&store, &request);
+                (Box::pin(flow.read_disk(cost.bytes, read)).await?, None)
+            }
+        }
     } else {
         let flow = Flow::of(host, call, cost::first_key(request));
         let (store, request) = (store.clone(), request.clone());

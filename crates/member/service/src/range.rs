@@ -34,13 +34,18 @@ impl Selection {
     }
 
     /// Reads all records into a response.
-    pub(crate) fn read(self, host: &impl ServiceHost) -> Result<RangeResponse, Error> {
+    pub(crate) async fn read(self, host: &impl ServiceHost, flow: &Flow) -> Result<RangeResponse, Error> {
         let header = Some(header(host, self.selected.revision));
-        match long_body(self.selected, header).read()? {
+        match read_whole(flow, long_body(self.selected, header)).await? {
             Body::Range(response) => Ok(response),
             _ => Err(Error::UnexpectedReply),
         }
     }
+}
+
+/// Reads all records into a response.
+pub(crate) async fn read_whole(flow: &Flow, long: LongBody) -> Result<Body, Error> {
+    Ok(flow.read_rows(long.bytes(), long, |long| long.clone().read()).await?.0?)
 }
 
 /// The response to a range, with its records unread.
@@ -72,7 +77,7 @@ pub async fn range_whole(
     call: &Call,
     request: &RangeRequest,
 ) -> Result<RangeResponse, Error> {
-    range(host, call, request).await?.read(host)
+    range(host, call, request).await?.read(host, &Flow::of(host, call, &request.key)).await
 }
 
 async fn run_steps(
@@ -120,7 +125,7 @@ pub async fn begin_stream(
 pub async fn select(
     host: &impl ServiceHost,
     request: &RangeRequest,
-    flow: impl FnOnce() -> Flow,
+    flow: impl Fn() -> Flow,
     now: &mut Duration,
 ) -> Result<Selection, Error> {
     let (store, query) = (&host.shared().store, apply::read::query(request));
@@ -130,7 +135,14 @@ pub async fn select(
             let flow = Box::new(flow());
             flow.pace(cost.keys).await;
         }
-        (store.select(&query), None)
+        // Only sorting by value reads rows.
+        match mvcc::if_cached(flow::caches(host), || store.select(&query)) {
+            Some(result) => (result, None),
+            None => {
+                let store = store.clone();
+                (Box::pin(flow().read_disk(cost.bytes, move || store.select(&query))).await?, None)
+            }
+        }
     } else {
         let store = store.clone();
         Box::pin(flow().select(cost, move || store.select(&query))).await?

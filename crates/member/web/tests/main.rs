@@ -5,6 +5,7 @@ mod access;
 mod browse;
 mod common;
 mod console;
+mod disk_reads;
 mod encodings;
 mod fairness;
 mod inspect;

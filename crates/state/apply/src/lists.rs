@@ -78,15 +78,19 @@ impl Lists {
 }
 
 impl Reply {
-    /// Reads the records of the response if they are short.
+    /// Reads the records of the response if they are short, unless that [must not wait](mvcc::without_waiting) and would.
     ///
     /// # Errors
     /// When the backend fails.
     pub fn read_short(self) -> Result<Reply, ReadError> {
-        match self.body {
-            Body::Long(long) if long.bytes() <= SHORT_BYTES => Ok(Reply { body: long.read()?, ..self }),
-            _ => Ok(self),
-        }
+        let body = match self.body {
+            Body::Long(long) if long.bytes() <= SHORT_BYTES => match long.records() {
+                Err(error) if error.is_uncached() => Body::Long(long),
+                records => long.filled(records?),
+            },
+            body => body,
+        };
+        Ok(Reply { body, ..self })
     }
 }
 
@@ -123,41 +127,42 @@ impl LongBody {
     ///
     /// # Errors
     /// When the backend fails.
-    pub fn read(mut self) -> Result<Body, ReadError> {
-        fill(&mut self.outline, self.lists.iter().map(|(slot, list)| (*slot, &**list)))?;
-        Ok(self.outline)
+    pub fn read(self) -> Result<Body, ReadError> {
+        let records = self.records()?;
+        Ok(self.filled(records))
+    }
+
+    /// The records of each list.
+    fn records(&self) -> Result<Vec<Vec<KeyValue>>, ReadError> {
+        let read = |list: &RecordList| Ok(list.read(0..list.len())?.iter().map(Record::decode).collect());
+        self.lists.iter().map(|(_, list)| read(list)).collect()
+    }
+
+    /// The response with the records of each list in its slot.
+    fn filled(mut self, records: Vec<Vec<KeyValue>>) -> Body {
+        let (mut lists, mut slots) = (self.lists.iter().map(|(slot, _)| *slot).zip(records).peekable(), 0..);
+        let mut next = || {
+            let slot = slots.next();
+            lists.next_if(|(at, _)| Some(*at) == slot).map_or_else(Vec::new, |(_, records)| records)
+        };
+        match &mut self.outline {
+            Body::Range(range) => range.kvs = next(),
+            Body::Put(put) => put.prev_kv = next().pop(),
+            Body::DeleteRange(delete) => delete.prev_kvs = next(),
+            Body::Txn(txn) => fill_txn(txn, &mut next),
+            other => unreachable!("{other:?} has no records"),
+        }
+        self.outline
     }
 }
 
-/// Reads each list into its slot.
-fn fill<'a>(body: &mut Body, lists: impl Iterator<Item = (usize, &'a RecordList)>) -> Result<(), ReadError> {
-    let (mut lists, mut slots) = (lists.peekable(), 0..);
-    let mut next = || {
-        let slot = slots.next();
-        let Some((_, list)) = lists.next_if(|(at, _)| Some(*at) == slot) else { return Ok(Vec::new()) };
-        Ok(list.read(0..list.len())?.iter().map(Record::decode).collect())
-    };
-    match body {
-        Body::Range(range) => range.kvs = next()?,
-        Body::Put(put) => put.prev_kv = next()?.pop(),
-        Body::DeleteRange(delete) => delete.prev_kvs = next()?,
-        Body::Txn(txn) => fill_txn(txn, &mut next)?,
-        other => unreachable!("{other:?} has no records"),
-    }
-    Ok(())
-}
-
-fn fill_txn(
-    txn: &mut TxnResponse,
-    next: &mut dyn FnMut() -> Result<Vec<KeyValue>, ReadError>,
-) -> Result<(), ReadError> {
+fn fill_txn(txn: &mut TxnResponse, next: &mut dyn FnMut() -> Vec<KeyValue>) {
     for response in txn.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
         match response {
-            Response::ResponseRange(range) => range.kvs = next()?,
-            Response::ResponsePut(put) => put.prev_kv = next()?.pop(),
-            Response::ResponseDeleteRange(delete) => delete.prev_kvs = next()?,
-            Response::ResponseTxn(nested) => fill_txn(nested, next)?,
+            Response::ResponseRange(range) => range.kvs = next(),
+            Response::ResponsePut(put) => put.prev_kv = next().pop(),
+            Response::ResponseDeleteRange(delete) => delete.prev_kvs = next(),
+            Response::ResponseTxn(nested) => fill_txn(nested, next),
         }
     }
-    Ok(())
 }

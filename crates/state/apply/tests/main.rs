@@ -4,6 +4,7 @@
 mod against_model;
 mod authentication;
 mod golden;
+mod growth;
 mod limits;
 mod own_entries;
 mod repairs;

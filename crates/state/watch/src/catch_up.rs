@@ -1,6 +1,7 @@
 //! Reads history for the unsynced watchers of one stream, in bounded steps.
 
 use crate::arena::Key;
+use crate::deferred::Reason;
 use crate::history::{Chunk, History, HistoryError};
 use crate::hub::Hub;
 use crate::stream::Item;
@@ -34,8 +35,9 @@ impl Hub {
         match chunk {
             Ok(chunk) if chunk.next > from => self.subs.finish_step(stream, key, &chunk, self.revision),
             Ok(_) if self.subs.streams[stream].step_limit.is_some() => {
-                self.subs.streams[stream].stopped = Some(key);
+                self.subs.streams[stream].deferred = Some((key, Reason::Long));
             }
+            Err(HistoryError::Uncached) => self.subs.streams[stream].deferred = Some((key, Reason::Uncached)),
             Ok(_) => {
                 return Err(HistoryError::Failed(format!("no history was returned for revision {from}")));
             }

@@ -44,7 +44,7 @@ enum WithPrevious {
         pairs: Vec<Option<Bytes>>,
         body: Body,
     },
-    /// The pairs are too long for one response. Each watcher reads them while it sends them.
+    /// The pairs are too long for one response, or on the disk. Each watcher reads them while it sends them.
     Long(Arc<dyn Previous>, Sums),
 }
 
@@ -184,11 +184,12 @@ impl Delivery {
         let is_long = self.events.has_packed()
             || lengths.sum::<usize>() > max_bytes
             || self.is_private && pairs.sum::<usize>() > HISTORY_PREVIOUS;
-        let found = if is_long {
-            WithPrevious::Long(previous.into(), Sums::default())
-        } else {
-            let pairs = previous.read(0..self.events.len())?;
-            WithPrevious::Read { body: Body::of_events(self.events.listed(), Some(&pairs)), pairs }
+        let found = match (!is_long).then(|| previous.read(0..self.events.len())) {
+            None | Some(Err(HistoryError::Uncached)) => WithPrevious::Long(previous.into(), Sums::default()),
+            Some(Ok(pairs)) => {
+                WithPrevious::Read { body: Body::of_events(self.events.listed(), Some(&pairs)), pairs }
+            }
+            Some(Err(failure)) => return Err(failure),
         };
         Ok(self.with_previous.get_or_init(|| found))
     }

@@ -58,6 +58,11 @@ impl Frame {
         self.prefix.as_ref().len() + self.body.len() + self.long.as_ref().map_or(0, |long| long.1)
     }
 
+    /// Whether previous pairs are read while it is encoded, which may wait for the disk.
+    pub fn reads_history(&self) -> bool {
+        self.long.as_ref().is_some_and(|long| long.0.previous.is_some())
+    }
+
     /// Appends the encoded message to `out`.
     ///
     /// # Errors

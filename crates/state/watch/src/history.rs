@@ -41,7 +41,7 @@ pub trait History {
     }
 
     /// As [`History::short_events`] for the keys of `ranges`, without reading the events of other keys. `None` if that would be
-    /// slower, or visit more than `budget` keys; by default always.
+    /// slower, or more than about `budget` keys have changed; by default always.
     ///
     /// # Errors
     /// As for [`History::events`].
@@ -102,6 +102,8 @@ pub struct Chunk {
 pub enum HistoryError {
     /// The first requested revision is below this compact revision.
     Compacted(i64),
+    /// The read was not to [wait for the disk](mvcc::without_waiting), and would have.
+    Uncached,
     /// The storage failed, with this error.
     Failed(String),
 }
@@ -110,6 +112,7 @@ impl fmt::Display for HistoryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             HistoryError::Compacted(revision) => write!(f, "history below revision {revision} is compacted"),
+            HistoryError::Uncached => write!(f, "history is not in memory"),
             HistoryError::Failed(cause) => write!(f, "history cannot be read: {cause}"),
         }
     }

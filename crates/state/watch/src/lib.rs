@@ -28,7 +28,7 @@
 //! * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has nothing else to
 //!   send. Watchers of one stream at the same position read together. The number of rows per step is limited,
 //!   so that half a million revisions block the thread a thousand times briefly, not once for long. The events
-//!   of keys that seldom change are found by the index instead, without reading those of others. A revision that is too long for a step is read by the caller ([`LongRevision`]).
+//!   of keys that seldom change are found by the index instead, without reading those of others. A step that is too long, or would wait for the disk, is read by the caller ([`DeferredStep`]).
 //!
 //! ```text
 //!                    start ≤ published                       caught up
@@ -72,6 +72,7 @@ mod arena;
 mod batch;
 mod burst;
 mod catch_up;
+mod deferred;
 mod delivery;
 mod fan_out;
 mod frame;
@@ -80,7 +81,6 @@ mod hub;
 mod interest;
 mod intervals;
 mod long;
-mod long_revision;
 mod mix;
 mod options;
 mod progress;
@@ -98,12 +98,12 @@ mod unsynced;
 mod watcher;
 
 pub use batch::Batch;
+pub use deferred::DeferredStep;
 pub use frame::{Frame, Identity, Pieces};
 pub use history::{Chunk, History, HistoryError, Previous};
 pub use hub::{Counts, Hub, StreamId};
 pub use interest::Interest;
 pub use long::Measurement;
-pub use long_revision::LongRevision;
 pub use mvcc::{Event, Events};
 pub use options::Options;
 pub use request::{Filters, WatchRequest};

@@ -161,6 +161,10 @@ impl Iterator for LongEvents {
         }
         let events = self.take_events(PIECE).left;
         let pairs = self.previous.as_ref().map(|previous| previous.read(events.clone())).transpose();
+        if pairs.is_err() {
+            // The piece can be read again.
+            self.left.start = events.start;
+        }
         let events: Vec<Event> = events.map(|at| self.events.get(at).into_owned()).collect();
         Some(pairs.map(|pairs| Body::of_events(&events, pairs.as_deref()).pieces().concat().into()))
     }

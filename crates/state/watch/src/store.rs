@@ -66,6 +66,7 @@ impl From<ReadError> for HistoryError {
     fn from(error: ReadError) -> HistoryError {
         match error {
             ReadError::Compacted { compact_revision } => HistoryError::Compacted(compact_revision),
+            error if error.is_uncached() => HistoryError::Uncached,
             failure @ (ReadError::Future { .. } | ReadError::Storage(_)) => {
                 HistoryError::Failed(failure.to_string())
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::arena::Key;
+use crate::deferred::Reason;
 use crate::frame::Frame;
 use crate::queue_memory::QueueMemory;
 use crate::turns::Turns;
@@ -48,8 +49,8 @@ pub(crate) struct Stream {
     pub(crate) unsynced: Unsynced,
     /// The most memory for the events of a step, if there is a limit.
     pub(crate) step_limit: Option<usize>,
-    /// The group whose next revision has exceeded that limit.
-    pub(crate) stopped: Option<Key>,
+    /// The group whose next step is left to the caller.
+    pub(crate) deferred: Option<(Key, Reason)>,
     pub(crate) progress_requests: ProgressRequests,
     /// The number of control responses in `queue`.
     pub(crate) controls: usize,

@@ -426,7 +426,7 @@ fn limited_steps_leave_long_revisions_to_the_caller_and_give_the_same_events() {
         let (mut events, mut long_ones) = (BTreeMap::<i64, Vec<_>>::new(), Vec::new());
         while hub.has_more(stream) {
             let mut room = limit.unwrap_or(usize::MAX);
-            if let Some(long) = hub.is_catch_up_due(stream).then(|| hub.take_long_revision(stream)).flatten()
+            if let Some(long) = hub.is_catch_up_due(stream).then(|| hub.take_deferred_step(stream)).flatten()
             {
                 room = long.measure(&store).unwrap().memory;
                 long_ones.push(room);
@@ -471,7 +471,7 @@ fn a_long_revision_that_is_compacted_while_it_waits_cancels_its_watchers() {
     hub.create(stream, WatchRequest { start_revision: 2, ..WatchRequest::new(KeyRange::all()) }, current);
     assert!(hub.next(stream, &state.store).unwrap().unwrap().to_message().created);
     assert!(hub.next(stream, &state.store).unwrap().is_none());
-    let long = hub.take_long_revision(stream).unwrap();
+    let long = hub.take_deferred_step(stream).unwrap();
     state.compact(10);
     assert_eq!(long.measure(&state.store).unwrap().memory, 0);
     assert!(long.read(&state.store).unwrap().is_none());

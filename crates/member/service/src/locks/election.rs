@@ -112,7 +112,7 @@ async fn current_leader(
     // No call may wait for memory while it holds some.
     selection.permit = None;
     let permit = reserve(flow, selection.extent().1).await?;
-    let mut range = selection.read(&*session.host).map_err(nested)?;
+    let mut range = selection.read(&*session.host, flow).await.map_err(nested)?;
     Ok((LeaderResponse { header: range.header, kv: range.kvs.pop() }, permit))
 }
 

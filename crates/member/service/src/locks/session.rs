@@ -77,7 +77,7 @@ impl<H: LockHost> Session<H> {
         loop {
             match kv::decoded_txn(&*self.host, &self.call, request.clone()).await {
                 Err(error) if error.is_old_auth_revision() => {}
-                reply => return reply.and_then(|reply| self.finish_txn(&request, reply)).map_err(nested),
+                reply => return self.finish_txn(&request, reply.map_err(nested)?).await.map_err(nested),
             }
         }
     }
@@ -85,10 +85,9 @@ impl<H: LockHost> Session<H> {
     pub(super) async fn delete(&self, key: Bytes) -> Result<DeleteRangeResponse, Error> {
         let request = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
         loop {
-            match kv::delete_range(&*self.host, &self.call, request.clone())
-                .await
-                .and_then(KvReply::into_whole)
-            {
+            let deleted = kv::delete_range(&*self.host, &self.call, request.clone()).await;
+            // It returns no records.
+            match deleted.and_then(|reply| kv::with_header(reply.body, reply.header)) {
                 Ok(Body::DeleteRange(response)) => {
                     let deletion = KeyOperation { deleted: response.deleted, ..operations::delete(&request) };
                     self.record_writes(vec![deletion], txn::revision(response.header.as_ref()));
@@ -138,13 +137,15 @@ impl<H: LockHost> Session<H> {
         let reply =
             propose_entry(&*self.host, caller, request.clone(), mode, link, &mut Arc::default()).await??;
         let header = header(&*self.host, reply.revision);
-        self.finish_txn(request, KvReply { header, body: reply.body, permit: None })
+        self.finish_txn(request, KvReply { header, body: reply.body, permit: None }).await
     }
 
     /// The response of a transaction. Records what it has written.
-    fn finish_txn(&self, request: &TxnRequest, reply: KvReply) -> Result<TxnResponse, Error> {
+    async fn finish_txn(&self, request: &TxnRequest, reply: KvReply) -> Result<TxnResponse, Error> {
         let revision = reply.header.revision;
-        let Body::Txn(response) = reply.into_whole()? else { return Err(Error::UnexpectedReply) };
+        let Body::Txn(response) = reply.into_whole(&*self.host, &self.call).await? else {
+            return Err(Error::UnexpectedReply);
+        };
         let mut operations = Vec::new();
         TxnOperations::of(request).executed(Some(&response), &mut operations);
         self.record_writes(operations, revision);

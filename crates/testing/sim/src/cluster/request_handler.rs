@@ -67,14 +67,21 @@ pub(crate) async fn serve(
     let done = |header: Option<ResponseHeader>, body| {
         ClientAnswer::Done(Reply { revision: header.unwrap_or_default().revision, body })
     };
-    let whole = |reply: KvReply| Ok(done(Some(reply.header), reply.into_whole()?));
+    let whole = async |call: &service::Call, reply: KvReply| {
+        Ok(done(Some(reply.header), reply.into_whole(thread, call).await?))
+    };
     match request {
-        ClientRequest::Put(request) => whole(kv::put(thread, &admit(Method::Put).await?, request).await?),
+        ClientRequest::Put(request) => {
+            let call = admit(Method::Put).await?;
+            whole(&call, kv::put(thread, &call, request).await?).await
+        }
         ClientRequest::Delete(request) => {
-            whole(kv::delete_range(thread, &admit(Method::DeleteRange).await?, request).await?)
+            let call = admit(Method::DeleteRange).await?;
+            whole(&call, kv::delete_range(thread, &call, request).await?).await
         }
         ClientRequest::Txn(request) => {
-            whole(kv::decoded_txn(thread, &admit(Method::Txn).await?, request).await?)
+            let call = admit(Method::Txn).await?;
+            whole(&call, kv::decoded_txn(thread, &call, request).await?).await
         }
         ClientRequest::Compact(request) => {
             let response = kv::compact(thread, &admit(Method::Compact).await?, request).await?;

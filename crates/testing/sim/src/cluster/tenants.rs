@@ -174,8 +174,9 @@ impl Read {
         let success = requests.map(|request| RequestOp { request: Some(request) }).collect();
         let call = admit_user(thread, Method::Txn, self.user).await?;
         let reply = kv::decoded_txn(thread, &call, TxnRequest { success, ..TxnRequest::default() }).await;
-        let found = reply.and_then(|reply| {
-            let Body::Txn(mut txn) = reply.into_whole()? else { return Err(Error::UnexpectedReply) };
+        let body = async { reply?.into_whole(thread, &call).await };
+        let found = body.await.and_then(|body| {
+            let Body::Txn(mut txn) = body else { return Err(Error::UnexpectedReply) };
             match txn.responses.swap_remove(0).response {
                 Some(Response::ResponseRange(range)) => Ok(range.kvs),
                 _ => Err(Error::UnexpectedReply),
