@@ -6,6 +6,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -22,7 +23,10 @@ use http::uri::PathAndQuery;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::Grpc;
@@ -56,14 +60,29 @@ impl Connection {
     pub(crate) async fn with_window(address: SocketAddr, window: u32) -> Result<Connection> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
+        Connection::over(socket, format!("http://{address}"), window).await
+    }
+
+    /// As [`Connection::open`], with TLS.
+    pub(crate) async fn open_secure(address: SocketAddr, tls: &Arc<ClientConfig>) -> Result<Connection> {
+        let socket = TcpStream::connect(address).await?;
+        socket.set_nodelay(true)?;
+        let socket = TlsConnector::from(Arc::clone(tls)).connect(address.ip().into(), socket).await?;
+        Connection::over(socket, format!("https://{address}"), STREAM_WINDOW).await
+    }
+
+    async fn over(
+        socket: impl AsyncRead + AsyncWrite + Unpin + 'static,
+        origin: String,
+        window: u32,
+    ) -> Result<Connection> {
         let (send, frames) = http2::Builder::new(OnThisThread)
             .initial_stream_window_size(window)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .handshake(TokioIo::new(socket))
             .await?;
         tokio::task::spawn_local(frames);
-        let origin = format!("http://{address}").parse()?;
-        Ok(Connection { send, origin, token: None })
+        Ok(Connection { send, origin: origin.parse()?, token: None })
     }
 
     /// Sends this token with every call.

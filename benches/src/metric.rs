@@ -137,6 +137,24 @@ metrics! {
     LagP50: "lag_per_level_p50_seconds", "p50 lag per level", time;
     /// The same for the 99th percentile.
     LagP99: "lag_per_level_p99_seconds", "p99 lag per level", time;
+    /// The CPU time of work beside writes, divided by that without them.
+    BesideWrites: "cpu_beside_writes_over_quiet", "CPU beside writes / quiet", number;
+    /// The CPU time of an operation with a hundred times the users, divided by that before.
+    Hundredfold: "cpu_with_a_hundred_times_the_users", "CPU with a hundred times the users / before", number;
+    /// The highest median of a bystander's calls, divided by its limit: three times the usual median, or 10 ms.
+    Bystander: "bystander_median_over_limit", "bystander's slowest median / its limit", number;
+    /// The rate of many readers, divided by that of one.
+    Overlap: "rate_of_many_over_one", "rate of 32 readers / one", number;
+    /// The leader's CPU time per write in the thread for peers, in seconds.
+    PeersThread: "peers_thread_seconds_per_write", "thread `peers`, per write", micros;
+    /// The same in the two threads that share redb's writer.
+    WriterThreads: "writer_threads_seconds_per_write", "threads `flusher` and `compactor`, per write", micros;
+    /// The same in the thread that applies.
+    ApplyThread: "apply_thread_seconds_per_write", "thread `apply`, per write", micros;
+    /// The same in the thread that writes the WAL.
+    WalThread: "wal_thread_seconds_per_write", "thread `wal`, per write", micros;
+    /// The writes per second at which the first of these would be saturated.
+    Ceiling: "predicted_writes_per_second", "predicted limit, writes/s", thousands;
     /// The share of the machine's CPU time that its host used for others. The kernel counts it for the running
     /// process.
     Stolen: "cpu_share_stolen", "CPU taken by the host (should be near 0)", percent;
@@ -175,6 +193,10 @@ fn percent(value: f64) -> String {
 
 fn hundredths(value: f64) -> String {
     format!("{:.2} %", value * 100.0)
+}
+
+fn micros(seconds: f64) -> String {
+    format!("{:.0} µs", seconds * 1e6)
 }
 
 fn time(seconds: f64) -> String {

@@ -27,8 +27,15 @@ impl Probe {
 
     /// The CPU time of the threads that exist now, in nanoseconds. For intervals of few clock ticks.
     pub(crate) fn thread_nanos(&self) -> Option<u64> {
+        self.nanos_of_threads(|_| true)
+    }
+
+    /// The same for the threads with certain names.
+    pub(crate) fn nanos_of_threads(&self, is_counted: impl Fn(&str) -> bool) -> Option<u64> {
         let nanos = |thread: fs::DirEntry| {
-            fs::read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse::<u64>().ok()
+            let read = |name| fs::read_to_string(thread.path().join(name)).ok();
+            read("comm").filter(|name| is_counted(name.trim_end()))?;
+            read("schedstat")?.split(' ').next()?.parse::<u64>().ok()
         };
         let threads = |pid| fs::read_dir(format!("/proc/{pid}/task")).ok();
         self.pids.iter().map(|pid| Some(threads(pid)?.flatten().filter_map(nanos).sum::<u64>())).sum()

@@ -116,7 +116,7 @@ fn signed<T>(message: T, credentials: &MetadataMap) -> tonic::Request<T> {
 }
 
 /// Runs `work` for each number, with so many at a time.
-async fn for_each(
+pub(super) async fn for_each(
     address: SocketAddr,
     count: u64,
     at_once: u64,

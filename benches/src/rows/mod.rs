@@ -2,8 +2,11 @@
 
 mod backups;
 mod bulk;
+mod cold;
 mod crowds;
 mod floor;
+mod growth;
+mod kubernetes;
 pub(crate) mod kv;
 mod lease;
 mod members;
@@ -163,11 +166,22 @@ const LONG_KEYS: Row = Row { targets: &[per_cpu(0.67)], ..SHAPE };
 const HASH: Row =
     Row { targets: &[Target { metric: Metric::WorkTime, bound: Bound::TimesAtMost(2.0) }], ..SHAPE };
 
+const NO_MORE_CPU: Row =
+    Row { targets: &[Target { metric: Metric::Cpu, bound: Bound::TimesAtMost(1.0) }], ..SHAPE };
+
+/// etcd's pages count all later keys, so that it needs minutes for these lists.
+const PAGED: Row = Row {
+    cairn_only: true,
+    sized: true,
+    targets: &[Target { metric: Metric::BesideWrites, bound: Bound::AtMost(1.5) }],
+    ..SHAPE
+};
+
 /// Updates beside their bare messages and syncs.
 const FLOOR: Row = Row { starts_server: true, cairn_only: true, long: true, ..CLUSTER };
 
 /// All rows, in the order of the table.
-pub(crate) static ROWS: [Row; 90] = [
+pub(crate) static ROWS: [Row; 97] = [
     Row { name: "put-1", title: "put, 1 client", run: kv::put_one, ..PLAIN },
     Row {
         name: "put-1000",
@@ -744,6 +758,59 @@ pub(crate) static ROWS: [Row; 90] = [
         title: "200 MB in values of 400 bytes are hashed on busy cores",
         run: |subject, settings| shapes::hash(subject, settings, 400),
         ..HASH
+    },
+    Row {
+        name: "resumed-watches",
+        title: "200 streams have missed 50 changes, and 50 MB of other keys",
+        run: growth::resumed_watches,
+        ..NO_MORE_CPU
+    },
+    Row {
+        name: "paged-list-400k",
+        title: "400,000 keys are listed in pages, before and after 2% are updated (Cairn alone)",
+        run: |subject, settings| growth::paged_list(subject, settings, 400_000),
+        ..PAGED
+    },
+    Row {
+        name: "paged-list-4m",
+        title: "4,000,000 keys are listed in pages, before and after 2% are updated (Cairn alone)",
+        run: |subject, settings| growth::paged_list(subject, settings, 4_000_000),
+        ..PAGED
+    },
+    Row {
+        name: "idle-leases",
+        title: "200,000 leases of an hour after a start",
+        sized: true,
+        run: growth::idle_leases,
+        ..NO_MORE_CPU
+    },
+    Row {
+        name: "shared-role",
+        title: "a grant to a role with 20 users, and with 2,000 (Cairn alone)",
+        cairn_only: true,
+        targets: &[Target { metric: Metric::Hundredfold, bound: Bound::AtMost(1.25) }],
+        run: growth::shared_role,
+        ..SHAPE
+    },
+    Row {
+        name: "cold-readers",
+        title: "32 clients get keys from a disk that needs 5 ms, beside one that needs no disk (Cairn alone)",
+        cairn_only: true,
+        targets: &[
+            Target { metric: Metric::Bystander, bound: Bound::AtMost(1.0) },
+            Target { metric: Metric::Overlap, bound: Bound::AtLeast(8.0) },
+        ],
+        run: cold::readers,
+        ..SHAPE
+    },
+    Row {
+        name: "nodes-100000",
+        title: "the writes of Kubernetes with 100,000 nodes at a fortieth of their rate, mutual TLS, ten API servers",
+        starts_server: true,
+        long: true,
+        targets: &[per_cpu(1.0 / 0.30)],
+        run: kubernetes::large_cluster,
+        ..CLUSTER
     },
     Row {
         name: "catch-up",

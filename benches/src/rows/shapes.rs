@@ -156,7 +156,7 @@ pub(super) fn hash(subject: &mut Subject<'_>, settings: &Settings, length: usize
 
 /// A physical compaction makes both servers write what they have buffered. It keeps the tombstones of its own revision, so a put
 /// comes first.
-fn flush(subject: &Subject<'_>) -> Result<()> {
+pub(super) fn flush(subject: &Subject<'_>) -> Result<()> {
     compact(subject.address(), subject.fill("flush/", 0..1, 1)?)
 }
 

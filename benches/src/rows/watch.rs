@@ -230,9 +230,18 @@ pub(super) async fn open(
     credentials: tonic::metadata::MetadataMap,
     ranges: impl ExactSizeIterator<Item = (Bytes, Bytes)>,
 ) -> Result<Watching> {
-    let (watchers, (send, requests)) = (ranges.len(), mpsc::unbounded_channel());
-    for (key, range_end) in ranges {
-        let create = WatchCreateRequest { key, range_end, ..Default::default() };
+    let creates = ranges.map(|(key, range_end)| WatchCreateRequest { key, range_end, ..Default::default() });
+    open_with(connection, credentials, creates).await
+}
+
+/// The same for whole requests. No event may come before the last watcher is created.
+pub(super) async fn open_with(
+    connection: &Connection,
+    credentials: tonic::metadata::MetadataMap,
+    creates: impl ExactSizeIterator<Item = WatchCreateRequest>,
+) -> Result<Watching> {
+    let (watchers, (send, requests)) = (creates.len(), mpsc::unbounded_channel());
+    for create in creates {
         let _ = send.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
     }
     let mut client = connection.raw();
