@@ -30,10 +30,7 @@ const EXCEPTIONS: &[(&[Method], &str)] = &[
         &[Method::Range],
         "at an earlier revision, unless it continues a list: the nodes that have changed since",
     ),
-    (
-        &[Method::Watch],
-        "from history, if it has a quarter of all versions or 1,000 changed keys: the rows since, without values",
-    ),
+    (&[Method::Watch], "from history, with hundreds of changed keys: the rows since, without values"),
     (&[Method::Lock, Method::Campaign, Method::Leader, Method::Observe], "the waiters of that name"),
     (&[Method::RoleGrantPermission, Method::RoleRevokePermission], "the permissions of the role"),
     (&[Method::RoleDelete], "the users of the role"),
@@ -247,10 +244,23 @@ fn no_request_costs_more_than_its_answer_and_the_depth_of_a_tree() {
 #[test]
 fn a_watch_that_scans_history_reads_no_values_of_other_keys() {
     let [short, long] = [600, 20_000].map(|length| {
-        let state = State::new(2_000, length);
-        planted::work::of(|| assert_eq!(state.resume("/k/"), 40))
+        let mut state = State::new(2_000, length);
+        state.fill((0..2_000).map(key), 10);
+        planted::work::of(|| assert_eq!(state.resume("/k/"), 2_040))
     });
     assert_eq!(short, long);
+}
+
+#[test]
+fn a_watch_of_most_keys_finds_its_few_changes_without_a_scan() {
+    let mut state = State::new(2_000, 600);
+    state.listed = state.member.shared.store.current_revision();
+    let [few, many] = [200, 2_000].map(|others| {
+        state.fill((0..others).map(|at| format!("/busy/{at}").into()), 10);
+        state.fill([key(0), key(1_000)].into_iter(), 10);
+        planted::work::of(|| assert!(state.resume("/k/") > 0))
+    });
+    assert!(many < few + 100, "{few} and {many} units of work");
 }
 
 #[test]

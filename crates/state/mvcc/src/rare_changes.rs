@@ -24,7 +24,7 @@ pub(crate) struct RareChanges {
 
 impl RareChanges {
     /// The first `budget` to `2 * budget` changes of `ranges` in the revisions `from..=to`. `None` if a scan of all rows is
-    /// cheaper: the ranges have a large part of all versions, or finding them costs more than visiting `budget` changed keys.
+    /// cheaper, or finding them costs more than visiting `budget` changed keys.
     pub(crate) fn find(
         index: &Index,
         ranges: &[&KeyRange],
@@ -32,12 +32,16 @@ impl RareChanges {
         to: i64,
         budget: usize,
     ) -> Option<RareChanges> {
-        let mut share = index.versions() / ROWS_PER_LOOKUP;
-        for range in ranges {
-            share = share.checked_sub(index.sizes(range).versions)?;
-        }
+        let own: u64 = ranges.iter().map(|range| index.sizes(range).versions).sum();
+        // A scan wastes at most the versions of other keys. If these are few, so must the changes be.
+        let (keys, most_rows) = match index.versions().saturating_sub(own) {
+            others if own * ROWS_PER_LOOKUP <= own + others => (budget, usize::MAX),
+            others => (budget.min(others as usize / 2), budget / ROWS_PER_LOOKUP as usize),
+        };
         let (mut changes, mut cost) = (RareChanges { rows: Vec::new(), next: to + 1 }, 0);
-        let most = budget.saturating_mul(UNCHANGED_PER_KEY);
+        let is_too_much = |cost, changes: &RareChanges| {
+            cost > keys.saturating_mul(UNCHANGED_PER_KEY) || changes.rows.len() > most_rows
+        };
         for range in ranges {
             index.walk_changed(range, from - 1, |_, history| {
                 if history.latest().main < from {
@@ -46,9 +50,9 @@ impl RareChanges {
                     cost += UNCHANGED_PER_KEY;
                     changes.add(history.since(from), budget);
                 }
-                if cost > most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if is_too_much(cost, &changes) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            if cost > most {
+            if is_too_much(cost, &changes) {
                 return None;
             }
         }
