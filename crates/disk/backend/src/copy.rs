@@ -161,6 +161,21 @@ impl StoreFile<'_> {
         (self.needed_bytes() + self.saved_bytes()).min(self.0.size())
     }
 
+    /// Declares that a crash discards this store, so that its commits need no syncs until [`StoreFile::keep`].
+    pub fn make_scratch(&self) {
+        self.0.shared.durable().blocks.medium.is_scratch.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes all commits durable, and those that follow.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn keep(&self) -> Result<(), Error> {
+        let medium = self.0.shared.durable().blocks.medium.clone();
+        medium.is_scratch.store(false, Ordering::Relaxed);
+        self.0.shared.health.guard(|| redb::StorageBackend::sync_data(&medium).map_err(failed))
+    }
+
     /// The bytes that compression saves.
     pub fn saved_bytes(&self) -> u64 {
         self.0.shared.saved.load(Ordering::Relaxed)

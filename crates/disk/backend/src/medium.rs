@@ -55,6 +55,8 @@ pub(crate) struct State {
     /// While this is set, a commit is not durable: the file is synced in steps, and a later call may report a failure.
     /// That is only for a file that a crash discards.
     pub(crate) is_draft: AtomicBool,
+    /// While this is set, nothing is synced. That is for a store that a crash discards, and that overwrites most of its pages.
+    pub(crate) is_scratch: AtomicBool,
     behind: RwLock<WriteBehind>,
     /// Set while the file is a copy that can be given up.
     pub(crate) space: Mutex<Option<SpaceGuard>>,
@@ -82,6 +84,7 @@ impl Medium {
             step: Mutex::default(),
             unsynced,
             is_draft,
+            is_scratch: AtomicBool::new(false),
             behind,
             space: Mutex::default(),
         })))
@@ -113,6 +116,9 @@ impl Medium {
 
     fn sync(&self) -> io::Result<()> {
         self.behind.write().await_syncs()?;
+        if self.is_scratch.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let bytes = self.unsynced.swap(0, Ordering::Relaxed);
         self.disk.sync(bytes, &self.step, || platform::sync_data(|| self.inner.sync_data()))
     }

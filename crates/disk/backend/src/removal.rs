@@ -125,6 +125,8 @@ impl Backend {
 fn prefetch(durable: &Durable, keys: &[RowKey], room: usize) -> Result<(usize, usize), Error> {
     let mut count = 0;
     let mut bytes = 0;
+    // No client waits for the commits of a scratch store, and its cache is too small to keep the values.
+    let reads_values = !durable.blocks.medium.is_scratch.load(Ordering::Relaxed);
     for run in keys.chunk_by(is_close) {
         let mut rows = durable.rows.range::<&RowKey>(&run[0]..=&run[run.len() - 1]).map_err(failed)?;
         let mut next = rows.next().transpose().map_err(failed)?;
@@ -136,7 +138,7 @@ fn prefetch(durable: &Durable, keys: &[RowKey], room: usize) -> Result<(usize, u
             let mut length = 0;
             if let Some((_, value)) = next.as_ref().filter(|(stored, _)| stored.value() == key) {
                 let row = decode_row(key, value.value())?;
-                row.span().map_or(Ok(()), |span| span.prefetch(&durable.values))?;
+                row.span().filter(|_| reads_values).map_or(Ok(()), |span| span.prefetch(&durable.values))?;
                 length = row.record_len();
             }
             count += 1;

@@ -140,3 +140,23 @@ fn the_power_fails_again_during_recovery() {
         }
     }
 }
+
+#[test]
+fn a_scratch_store_is_durable_only_once_it_is_kept() {
+    let durable_index = |is_kept: bool, seed| {
+        let disk = MemoryDisk::default();
+        let store = Backend::open(Storage::Custom(disk.boxed()), Options::default()).unwrap();
+        store.file().make_scratch();
+        for index in 1..=5 {
+            store.seal(backend::Seal { index, term: 1, ..backend::Seal::default() });
+            store.flush_all().unwrap();
+        }
+        if is_kept {
+            store.file().keep().unwrap();
+        }
+        let left = disk.after_power_loss(&mut Random::new(seed));
+        Backend::open(Storage::Custom(left.boxed()), Options::default()).map(|store| store.consistent().index)
+    };
+    assert!((0..10).all(|seed| durable_index(true, seed) == Ok(5)));
+    assert!((0..10).any(|seed| durable_index(false, seed) != Ok(5)));
+}

@@ -96,6 +96,7 @@ mod timeline;
 mod times;
 mod unattended;
 mod verify;
+mod write_behind;
 mod writer;
 
 pub use archive::{Archive, Taken};

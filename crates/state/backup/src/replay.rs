@@ -1,6 +1,6 @@
 //! Rebuilds a state: opens a full backup, and applies the entries after it with the code that members use. The clock stands
-//! still meanwhile, so no lease expires. Compacted versions are removed at every flush, so the state is never much larger
-//! than the member's was.
+//! still meanwhile, so no lease expires. Compacted versions are removed after every flush, so the state is never much larger
+//! than the member's was. Outside of a member, another thread does both, and the store is synced only at the end.
 //!
 //! The full backup is written to the store while it arrives. Nothing reads that store before the checksum has matched.
 //!
@@ -33,9 +33,7 @@ use crate::manifest::{Full, Part};
 use crate::room::Room;
 use crate::search::{Reached, RestorePoint, Search, Wanted};
 use crate::timeline::{Route, Target};
-
-/// The compacted rows that are removed in one step.
-const COMPACTION_ROWS: usize = 4_096;
+use crate::write_behind::{COMPACTION_ROWS, WriteBehind};
 
 /// The name of the store in a scratch directory.
 const STORE: &str = "state.redb";
@@ -75,6 +73,7 @@ pub async fn rebuild(
         }
         let mut replay = base.open(Room::Unlimited)?;
         replay.complete(archive, route, progress).await?;
+        replay.backend.file().keep().map_err(Error::local)?;
         rows = Some(replay.rows());
         Ok(replay.reached())
     })
@@ -278,8 +277,11 @@ impl<'a> Base<'a> {
         let prepared = snapshot::load(incoming, meta);
         machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
         let space = path.map(File::open).transpose().map_err(Error::local)?.map(SpaceGuard::new);
-        let replay =
-            Replay { machine, shared, backend, room, space, changes: Changes::default(), passed: None };
+        if let Room::Unlimited = room {
+            backend.file().make_scratch();
+        }
+        let (changes, passed, writing) = Default::default();
+        let replay = Replay { writing, machine, shared, backend, room, space, changes, passed };
         replay.check_revision(&full.name, full.revision)?;
         Ok(replay)
     }
@@ -287,6 +289,7 @@ impl<'a> Base<'a> {
 
 /// A state machine that is moved forward through increments.
 pub(crate) struct Replay<'a> {
+    writing: Option<WriteBehind>,
     machine: Machine,
     pub(crate) shared: Shared,
     backend: Backend,
@@ -311,7 +314,7 @@ impl<'a> Replay<'a> {
         Base::download(archive, full, scratch, room.options(), room, progress).await?.open(room)
     }
 
-    /// Applies the increments of a route durably.
+    /// Applies the increments of a route, and writes the result to the store.
     async fn complete(
         &mut self,
         archive: &Archive,
@@ -380,6 +383,7 @@ impl<'a> Replay<'a> {
                 self.check_revision(&part.name, part.revision)?;
             }
         }
+        self.await_writing()?;
         match self.reached().state {
             state if target.matches(state) => Ok(()),
             state => Err(Error::Local(format!("the replay ended at {state:?} instead of {target:?}"))),
@@ -402,7 +406,27 @@ impl<'a> Replay<'a> {
         } else {
             self.apply(entry, part)?;
         }
-        if self.is_buffer_full() { self.seal().and_then(|()| self.flush()) } else { Ok(()) }
+        self.make_room()
+    }
+
+    /// Empties a full write buffer. While another thread does that, the buffer may grow to twice its size.
+    fn make_room(&mut self) -> Result<(), Error> {
+        let is_writing = self.writing.as_ref().is_some_and(|writing| !writing.is_finished());
+        if self.backend.buffered_bytes() < self.room.options().flush_bytes * (1 + usize::from(is_writing)) {
+            return Ok(());
+        }
+        if let Room::Shared(_) = self.room {
+            return self.seal().and_then(|()| self.flush());
+        }
+        self.machine.seal();
+        self.await_writing()?;
+        self.admit()?;
+        self.writing = Some(WriteBehind::start(self.backend.clone(), self.shared.store.clone())?);
+        Ok(())
+    }
+
+    fn await_writing(&mut self) -> Result<(), Error> {
+        self.writing.take().map_or(Ok(()), WriteBehind::wait)
     }
 
     fn apply(&mut self, entry: &Entry, part: &Part) -> Result<(), Error> {
@@ -421,6 +445,7 @@ impl<'a> Replay<'a> {
 
     /// Ends the batch, and removes the versions that were compacted.
     fn seal(&mut self) -> Result<(), Error> {
+        self.await_writing()?;
         self.machine.seal();
         while self.shared.store.compact_step(COMPACTION_ROWS).map_err(Error::local)?.state
             != ProgressState::Done
@@ -434,10 +459,14 @@ impl<'a> Replay<'a> {
 
     /// Writes what is sealed to the store.
     fn flush(&mut self) -> Result<(), Error> {
-        if let Some(space) = &mut self.space {
-            space.admit(self.backend.buffered_bytes()).map_err(Error::local)?;
-        }
+        self.admit()?;
         self.backend.flush_all().map(drop).map_err(Error::local)
+    }
+
+    /// Checks that the disk has room for the write buffer.
+    fn admit(&mut self) -> Result<(), Error> {
+        let bytes = self.backend.buffered_bytes();
+        self.space.as_mut().map_or(Ok(()), |space| space.admit(bytes)).map_err(Error::local)
     }
 
     fn check_revision(&self, name: &str, expected: i64) -> Result<(), Error> {

@@ -71,18 +71,22 @@ fn a_restore_has_no_compacted_versions() {
 #[test]
 fn a_replay_removes_compacted_versions_as_it_goes() {
     simulate(async || {
-        let (archive, route, _) = backed_up(12).await;
-        let dir = scratch();
-        let room = Room::Shared(&|_| Ok(()));
-        let progress = &mut |_: &str, _, _| {};
-        let replay = crate::replay::Replay::download(&archive, &route.full, dir.path(), room, progress);
-        let mut replay = replay.await.unwrap();
-        let store = replay.shared.store.clone();
-        let check = |entry| {
-            assert!(store.sizes(&KeyRange::all()).old_bytes() < 2 << 20);
-            entry
-        };
-        replay.follow(&archive, &route.log, route.target, check, progress).await.unwrap();
+        // Without a limit, the buffer is larger, and another thread removes the versions.
+        for (room, overwrites, most) in
+            [(Room::Shared(&|_| Ok(())), 12, 2 << 20), (Room::Unlimited, 90, 18 << 20)]
+        {
+            let ((archive, route, expected), dir) = (backed_up(overwrites).await, scratch());
+            let progress = &mut |_: &str, _, _| {};
+            let replay = crate::replay::Replay::download(&archive, &route.full, dir.path(), room, progress);
+            let mut replay = replay.await.unwrap();
+            let store = replay.shared.store.clone();
+            let check = |entry| {
+                assert!(store.sizes(&KeyRange::all()).old_bytes() < most);
+                entry
+            };
+            replay.follow(&archive, &route.log, route.target, check, progress).await.unwrap();
+            assert!(State::of(&replay.shared) == expected);
+        }
     });
 }
 
