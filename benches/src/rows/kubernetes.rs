@@ -34,7 +34,11 @@ use crate::saturate::require_tls;
 use crate::wire::fields;
 
 /// The share of the rate that etcd and the driver sustain on two cores.
-const SHARE: f64 = 1.0 / 40.0;
+const SHARE: f64 = 1.0 / 20.0;
+
+/// The requests that leave together. Members then batch them as they would at the whole rate, where few writes have a sync or a message
+/// of their own.
+const BURST: usize = 256;
 
 const API_SERVERS: usize = 10;
 
@@ -248,13 +252,18 @@ impl Cluster {
 
     /// Offers the requests for a while, and waits for their events.
     async fn run(self: &Rc<Self>, servers: &[Vec<Connection>], length: Duration) -> Result<Vec<Timed>> {
-        let calls = servers.iter().cloned().map(|connections| {
-            let cluster = Rc::clone(self);
-            async move || cluster.request(&connections).await
-        });
+        let (cluster, servers) = (Rc::clone(self), Rc::new(servers.to_vec()));
+        let burst = async move || {
+            let mut requests = tokio::task::JoinSet::new();
+            for number in 0..BURST {
+                let (cluster, servers) = (Rc::clone(&cluster), Rc::clone(&servers));
+                requests.spawn_local(async move { cluster.request(&servers[number % API_SERVERS]).await });
+            }
+            requests.join_all().await.into_iter().collect()
+        };
         let (start, rate) = (Instant::now(), RATES.iter().map(|(_, rate)| *rate as f64).sum::<f64>() * SHARE);
-        let timed =
-            offer(Window { start, end: Some(start + length) }, rate, Arc::default(), calls.collect()).await?;
+        let window = Window { start, end: Some(start + length) };
+        let timed = offer(window, rate / BURST as f64, Arc::default(), vec![burst]).await?;
         while self.owed.get() != 0 {
             ensure!(
                 start.elapsed() < 2 * length + Duration::from_secs(30),
@@ -307,7 +316,7 @@ fn secure(server: &mut Server) -> Result<Arc<ClientConfig>> {
     Ok(tls)
 }
 
-/// One period lasts twelve windows, after half a period of warm-up. Its operations are writes.
+/// One period lasts twelve windows, after half a period of warm-up. Its operations are writes, and its latencies those of whole bursts.
 pub(super) fn large_cluster(subject: &mut Subject<'_>, settings: &Settings) -> Result<Sample> {
     let (is_cairn, period, server) = (subject.is_cairn, 12 * settings.window, subject.own_server()?);
     let tls = secure(server)?;

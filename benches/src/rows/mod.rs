@@ -805,7 +805,7 @@ pub(crate) static ROWS: [Row; 97] = [
     },
     Row {
         name: "nodes-100000",
-        title: "the writes of Kubernetes with 100,000 nodes at a fortieth of their rate, mutual TLS, ten API servers",
+        title: "the writes of Kubernetes with 100,000 nodes at a twentieth of their rate, in bursts, mutual TLS, ten API servers",
         starts_server: true,
         long: true,
         targets: &[per_cpu(1.0 / 0.30)],
