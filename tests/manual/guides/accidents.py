@@ -35,7 +35,7 @@ def accidents(site: Site) -> None:
         operator.run(f"cairn init 10.0.0.4 --dir third --backup-url file://{path}")
         cluster.refuse(reason, "--dir third --create --package cairn_*.deb")
     operator.execute(RECOVER.block("All machines get", "cairn init"))
-    members[0].execute(RECOVER.block("All machines get", "cairn restore"))
+    members[0].execute(RECOVER.block("All machines get", " restore "))
     operator.execute(RECOVER.block("All machines get", "check cluster"))
     cluster.check(members)
     return_old_machines(operator, old[:2], members[0])
@@ -51,7 +51,7 @@ def return_old_machines(operator: Machine, old: list[Machine], member: Machine) 
     retire = RECOVER.block("The old", "retire")
     member.execute(dataclasses.replace(retire, text=re.sub(r"\b[0-9a-f]{16}\b", timeline, retire.text)))
     retire.is_executed = True
-    command = RECOVER.block("All machines get", "cairn restore").commands()[0]
+    command = RECOVER.block("All machines get", " restore ").commands()[0]
     assert "would restore" in member.run(f"{command} --dry-run")
 
 

@@ -10,7 +10,7 @@ from pages import BACKUP, OWN_MACHINE, RECOVER
 from witness import Witness, endpoints
 
 FORCE = RECOVER.block("Most", "FORCE_NEW_CLUSTER")
-RESTORE = RECOVER.block("All machines are lost", "cairn restore")
+RESTORE = RECOVER.block("All machines are lost", " restore ")
 
 
 def follow(case: str, operator: Machine, members: list[Machine]) -> None:
