@@ -2,19 +2,21 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `facts`, `refusals`, `plan` | decide, without any I/O |
+//! | `facts`, `refusals`, `fitness`, `plan` | decide, without any I/O |
 //! | `run` | takes one step at a time, on a `World` |
-//! | `site`, `observe`, `cluster`, `ssh`, `remote.sh` | are the real world |
+//! | `site`, `observe`, `sealed`, `cluster`, `ssh`, `remote/*.sh` | are the real world |
 //! | `model` | is another, which fails at every step |
 
 mod cluster;
 mod facts;
+mod fitness;
 #[cfg(test)]
 mod model;
 mod observe;
 mod plan;
 mod refusals;
 mod run;
+mod sealed;
 mod site;
 mod ssh;
 
@@ -28,12 +30,14 @@ use go::flags::{Kind, flag, switch, text};
 
 use crate::cert::record::Owner;
 use crate::files::{self, SHARED};
-use crate::folder::texts::STATE;
+use crate::folder::texts::{STATE, apply_command};
 use crate::folder::{DIR, Files, Folder, parse_hosts};
+use crate::quoted;
 use cluster::Cluster;
 use facts::{Goal, Hosts};
 use plan::Plan;
-use run::World as _;
+use run::{UNFINISHED, World as _};
+use sealed::Seal;
 use site::Site;
 use ssh::Session;
 
@@ -78,7 +82,7 @@ if a machine is left unlike the folder.",
 };
 
 fn apply(call: &Call) -> Result<String, Failure> {
-    let (dir, is_dry) = (Folder::named(call), call.flags.is_set("dry-run"));
+    let dir = Folder::named(call);
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!(
             "unexpected argument {word:?}: the folder lists the machines, and --package takes one file"
@@ -99,33 +103,47 @@ fn apply(call: &Call) -> Result<String, Failure> {
         goal.packages.push(observe::package(&path, &bytes).ok_or(Failure::args(why))?);
         packages.insert(path, bytes);
     }
-    let (cluster, sessions) = (Cluster::new(&dir.join("certs"))?, connect(call, &goal)?);
+    converge(call, &goal, &files, packages).map_err(|why| {
+        if !Folder::open(dir).is_ok_and(|folder| folder.history.is_creating) {
+            return why.into();
+        }
+        let user = Some(call.flags.text("ssh-user")).filter(|user| !user.is_empty());
+        let flags = user.map(|user| format!(" --ssh-user {}", quoted(user))).into_iter();
+        let flags = flags.chain(goal.packages.iter().map(|one| format!(" --package {}", quoted(&one.path))));
+        let why = why.trim_end_matches(UNFINISHED).trim_end();
+        let command = format!("{} --create{}", apply_command(dir), String::from_iter(flags));
+        format!("{why}\n{UNFINISHED}. To finish it, run:\n    {command}").trim_start().to_owned().into()
+    })
+}
+
+fn converge(
+    call: &Call,
+    goal: &Goal,
+    files: &BTreeMap<String, Files>,
+    packages: BTreeMap<String, Vec<u8>>,
+) -> Result<String, String> {
+    let (dir, is_dry) = (Folder::named(call), call.flags.is_set("dry-run"));
     let mut site = Site {
         dir,
-        goal: &goal,
-        files: &files,
-        sessions,
-        cluster,
+        goal,
+        files,
+        packages,
+        sessions: BTreeMap::new(),
+        reused: Hosts::new(),
+        silent: Hosts::new(),
+        seal: Seal::new(goal)?,
+        cluster: Cluster::new(&dir.join("certs"))?,
         has_snapshot: false,
         began: Instant::now(),
     };
-    let facts = site.observe()?;
-    let mut plan = plan::plan(&goal, &facts).map_err(|why| format!("{why}\nNo machine was changed."))?;
+    connect(call, &mut site)?;
+    let (goal, mut plan) = fitness::first_plan(goal, &site.inspect()?)
+        .map_err(|why| format!("{why}\nNo machine was changed."))?;
     print(&mut site, &plan);
 
     if !is_dry {
         confirm(call, &plan)?;
         let has_steps = !plan.steps.is_empty();
-        for (host, _, machine) in
-            goal.reached(&facts).filter(|(host, ..)| plan.steps.iter().any(|step| step.hosts.contains(*host)))
-        {
-            if let Some(package) = goal.new_package(machine) {
-                site.report(&format!("{host}: upload {}", package.path));
-                site.session(host)?
-                    .upload(&packages[&package.path])
-                    .map_err(|why| format!("{host}: the upload failed: {why}"))?;
-            }
-        }
         plan = run::run(&mut site, &goal, &plan, call.flags.duration("timeout")).map_err(|why| {
             format!("{why}\nThe run has stopped. Resolve that, and run the same command again.")
         })?;
@@ -133,11 +151,10 @@ fn apply(call: &Call) -> Result<String, Failure> {
             print(&mut site, &plan);
         }
     }
-    if !plan.left.is_empty() {
-        return Err(Vec::from_iter(plan.left.into_values()).join("\n").into());
-    } else if !is_dry && !goal.is_files_only {
-        let mut folder = Folder::open(dir)?;
-        goal.complete(&mut folder.history);
+    let mut folder = Folder::open(dir)?;
+    run::outcome(&plan, folder.history.is_creating)?;
+    if !is_dry && !goal.is_files_only {
+        goal.complete(&mut folder.history, &plan.absent);
         folder.save()?;
     }
     Ok(if plan.steps.is_empty() { "The machines match the folder.\n" } else { "Nothing was changed.\n" }
@@ -149,7 +166,7 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
     let mut folder = Folder::open(dir)?;
     let lists = folder.lists()?;
     let mut hosts = lists.concat();
-    folder.history.removed.retain(|host| !hosts.contains(host));
+    folder.history.forget(&hosts);
     let all = Hosts::from_iter(hosts.iter().chain(&folder.history.removed).cloned());
     hosts.retain(|host| !folder.is_revoked(host));
     let overwrite =
@@ -161,7 +178,7 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
     }
     folder.record.check_lists(&files::machines(&folder.certs))?;
     let (mut files, warnings) = folder.settings(&hosts)?;
-    eprint!("{warnings}");
+    eprint!("{warnings}{}", folder.warnings());
     folder.complete(&mut files)?;
     if !call.flags.is_set("dry-run") {
         folder.write(&files)?;
@@ -197,23 +214,43 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
         creates: call.flags.is_set("create"),
         is_files_only: call.flags.is_set("files-only"),
         overwrite,
+        unfit: BTreeMap::new(),
     };
     Ok((goal, files))
 }
 
-/// One machine after the other, since `ssh` may ask questions.
-fn connect(call: &Call, goal: &Goal) -> Result<BTreeMap<String, Result<Session, String>>, String> {
-    let (mut sessions, mut password) = (BTreeMap::new(), None);
+/// One machine after the other, since `ssh` may ask questions. The listed ones come first.
+fn connect(call: &Call, site: &mut Site) -> Result<(), String> {
+    let (goal, run, mut password) = (site.goal, files::random(2)?, None);
     for host in goal.contacted() {
-        let mut session = Session::open(host, call.flags.text("ssh-user"), &mut password)?;
-        match &mut session {
-            Ok(_) if call.flags.is_set("dry-run") => {}
-            Ok(session) => _ = session.lock().map_err(|why| format!("{host}: {why}"))?,
-            Err(why) => eprintln!("warning: {host} is unreachable: {why}"),
+        let is_absent = goal.history.absent.contains(host);
+        let opened = match Session::open(host, call.flags.text("ssh-user"), &mut password) {
+            // Its address may belong to somebody else by now.
+            Err(why) if is_absent => Err(why),
+            result => result?,
+        };
+        let session =
+            match opened.and_then(|mut session| Ok((session.call(&[vec!["enter", &run, host]])?, session))) {
+                Ok((twin, _)) if !twin.is_empty() && goal.configs.contains_key(host) => {
+                    return Err(format!("SSH reaches the same machine as {twin} and as {host}"));
+                }
+                Ok((twin, _)) if !twin.is_empty() => {
+                    site.reused.insert(host.clone());
+                    continue;
+                }
+                Ok((_, session)) if call.flags.is_set("dry-run") => Ok(session),
+                Ok((_, mut session)) => match session.lock() {
+                    Err(why) if !is_absent && !session.is_lost() => return Err(format!("{host}: {why}")),
+                    result => result.map(|_| session),
+                },
+                Err(why) => Err(why),
+            };
+        if let (Err(why), false) = (&session, is_absent) {
+            eprintln!("warning: {host} is unreachable: {why}");
         }
-        sessions.insert(host.clone(), session);
+        site.sessions.insert(host.clone(), session);
     }
-    Ok(sessions)
+    Ok(())
 }
 
 fn print(site: &mut Site, plan: &Plan) {

@@ -45,6 +45,16 @@ pub(crate) fn is_public(name: &str) -> bool {
     ISSUED.contains(&name) && !name.ends_with(".key")
 }
 
+pub(crate) fn is_list(name: &str) -> bool {
+    ISSUED[6..].contains(&name)
+}
+
+/// So many random words of 64 bits, in hexadecimal.
+pub(crate) fn random(words: usize) -> Result<String, String> {
+    let hex = (0..words).map(|_| getrandom::u64().map(|word| format!("{word:016x}")));
+    hex.collect::<Result<_, _>>().map_err(|error| format!("no random numbers: {error}"))
+}
+
 pub(crate) fn digest(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))
 }
@@ -70,7 +80,7 @@ pub(crate) fn read(file: &Path) -> Result<String, String> {
     }
 }
 
-/// Replaces a file atomically.
+/// Replaces a file atomically, unless it has these contents.
 pub(crate) fn write(
     dir: &Path,
     name: &str,
@@ -78,6 +88,9 @@ pub(crate) fn write(
     mode: u32,
 ) -> Result<(), String> {
     let path = dir.join(name);
+    if fs::read(&path).is_ok_and(|bytes| bytes == text.as_ref()) {
+        return Ok(());
+    }
     let replace = || -> io::Result<()> {
         fs::create_dir_all(dir)?;
         let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(dir)?;

@@ -1,12 +1,13 @@
 //! The folder of a cluster.
 //!
 //! Its state is `cluster.env`, the machines' own lines, the certificates with their record, and `machines.json`. Every run derives the
-//! other files from them, so it also completes an interrupted one.
+//! other files from them, so it also completes an interrupted one. It writes only the files that change.
 
 mod check;
 pub(crate) mod texts;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use ctl::Call;
@@ -25,11 +26,12 @@ pub(crate) const KUBERNETES: &str = "kubernetes";
 
 const ALERTS: &str = include_str!("../../../../docs/reference/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../docs/reference/dashboard.json");
+const CLIENT: &str = "client.env";
 const HISTORY: &str = "machines.json";
 /// What only the first run creates.
 const STATE: [&str; 5] = [SHARED, "certs/ca.crt", "certs/ca.key", "certs/peer-ca.crt", "certs/peer-ca.key"];
 /// What lies beside the machines' folders.
-const RESERVED: [&str; 6] = [SHARED, HISTORY, "certs", "client.env", "prometheus", "steps.txt"];
+const RESERVED: [&str; 6] = [SHARED, HISTORY, "certs", CLIENT, "prometheus", "steps.txt"];
 
 /// The contents of a machine's `/etc/cairn`, by file name.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
@@ -37,12 +39,27 @@ pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 /// The contents of [`HISTORY`].
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// The machines that `apply` has yet to remove.
+    /// The machines that `apply` has yet to remove, and to see disabled or revoked.
     pub removed: BTreeSet<String>,
+    /// Those of them that are out of the cluster, but were unreachable.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub absent: BTreeSet<String>,
     /// The digests of the files that the folder has had for each machine, since all machines last matched it.
     pub written: BTreeMap<String, BTreeSet<String>>,
     /// Whether they ever have. Until then, they can have earlier certificates and lists of machines, which 0.5.0 did not record.
     pub is_complete: bool,
+    /// `apply` has begun to create the cluster, and has not yet seen it with authentication.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_creating: bool,
+}
+
+impl History {
+    /// Machines that are listed again no longer count as removed.
+    pub(crate) fn forget(&mut self, listed: &[String]) {
+        [&mut self.removed, &mut self.absent]
+            .into_iter()
+            .for_each(|hosts| hosts.retain(|host| !listed.contains(host)));
+    }
 }
 
 pub(crate) struct Folder {
@@ -140,19 +157,18 @@ impl Folder {
             if name == SETTINGS {
                 let variables = env_file::variables(&String::from_utf8_lossy(bytes));
                 written.insert(settings_digest(&variables, self.history.is_complete));
-            } else {
+            } else if !files::is_list(name) {
                 written.insert(digest(bytes));
             }
         }
     }
 
     pub(crate) fn write(&mut self, machines: &BTreeMap<String, Files>) -> Result<(), String> {
-        self.record.write_lists(&[])?;
+        self.record.write_lists(&Vec::from_iter(machines.keys().map(|host| self.dir.join(host))))?;
         self.save()?;
         for (host, files) in machines {
             let folder = self.dir.join(host);
-            let earlier = files::all(&folder)?;
-            for (name, bytes) in files.iter().filter(|(name, bytes)| earlier.get(*name) != Some(bytes)) {
+            for (name, bytes) in files.iter().filter(|(name, _)| !files::is_list(name)) {
                 write(&folder, name, bytes, if files::is_public(name) { PUBLIC } else { PRIVATE })?;
             }
         }
@@ -160,11 +176,43 @@ impl Folder {
         [&mut members, &mut standbys]
             .iter_mut()
             .for_each(|list| list.retain(|host| machines.contains_key(host)));
-        write(&self.dir, "client.env", &texts::client(&members, &self.certs), PRIVATE)?;
+        // Its paths differ in each copy of the folder, and are no reason to rewrite it.
+        if self.client_setting("ETCDCTL_ENDPOINTS") != texts::endpoints(&members) {
+            self.write_client(&members)?;
+        }
         let prometheus = self.dir.join("prometheus");
         write(&prometheus, "prometheus.yml", &texts::prometheus(&members, &standbys), PUBLIC)?;
         write(&prometheus, "cairn-alerts.yml", ALERTS, PUBLIC)?;
         write(&prometheus, "dashboard.json", DASHBOARD, PUBLIC)
+    }
+
+    /// Writes [`CLIENT`] with the members among `hosts`.
+    pub(crate) fn write_client(&self, hosts: &[String]) -> Result<(), String> {
+        let [mut members, _] = self.lists()?;
+        members.retain(|host| hosts.contains(host));
+        write(&self.dir, CLIENT, &texts::client(&members, &self.certs), PRIVATE)
+    }
+
+    fn client_setting(&self, name: &str) -> String {
+        let all = env_file::assignments(&read(&self.dir.join(CLIENT)).unwrap_or_default());
+        all.into_iter().rfind(|one| one.name == name).map(|one| one.value).unwrap_or_default()
+    }
+
+    /// What a move or a checkout has done to the folder.
+    pub(crate) fn warnings(&self) -> String {
+        let (mut text, dir) = (String::new(), crate::quoted(&self.dir.to_string_lossy()));
+        let is_open = |path: &Path| path.metadata().is_ok_and(|file| file.permissions().mode() & 0o005 != 0);
+        if [&self.dir, &self.certs, &self.certs.join("ca.key")].iter().all(|path| is_open(path)) {
+            text +=
+                &format!("warning: the keys of the CAs are world-readable. Run `chmod -R go-rwx {dir}`\n");
+        }
+        let ca = self.client_setting("ETCDCTL_CACERT");
+        if !ca.is_empty() && !Path::new(&ca).exists() {
+            text += &format!(
+                "warning: {dir}/{CLIENT} names the missing {ca}. Delete {CLIENT}, and apply again\n"
+            );
+        }
+        text
     }
 
     /// Writes `cluster.env` and the history.
@@ -179,9 +227,13 @@ impl Folder {
 
 /// Identifies settings, whatever their spelling, and whether or not they may create a cluster.
 pub(crate) fn settings_digest(variables: &Variables, counts_lists: bool) -> String {
-    let counts = |name: &str| name != texts::STATE && (counts_lists || !texts::FOR_JOINING.contains(&name));
-    let pairs = variables.iter().filter(|(name, _)| counts(name));
+    let pairs = variables.iter().filter(|(name, _)| !uncounted(counts_lists).contains(&name.as_str()));
     digest(String::from_iter(pairs.map(|(name, value)| format!("{name}={value}\0"))).as_bytes())
+}
+
+/// The variables that [`settings_digest`] leaves out.
+pub(crate) fn uncounted(counts_lists: bool) -> &'static [&'static str] {
+    if counts_lists { &[texts::STATE] } else { &texts::FOR_JOINING }
 }
 
 /// The files that the settings name, each with its variable.

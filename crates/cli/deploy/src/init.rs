@@ -113,6 +113,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     folder.complete(&mut machines)?;
     let is_new = !dir.join(files::SHARED).exists();
     folder.write(&machines)?;
+    folder.write_client(&hosts)?;
 
     let steps = Steps { folder: &folder, lists: &lists, has_kubernetes: users.contains(KUBERNETES) };
     write(dir, "steps.txt", &steps.create(), PRIVATE)?;
@@ -173,7 +174,7 @@ For another cluster, choose another --dir.",
     folder.shared.set(JOIN, &members.join(","));
     folder.shared.set(STANDBYS, &standbys.join(","));
     folder.history.removed.extend(removed);
-    folder.history.removed.retain(|host| !members.contains(host) && !standbys.contains(host));
+    folder.history.forget(&[members, standbys].concat());
     Ok(())
 }
 

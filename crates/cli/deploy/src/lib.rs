@@ -3,7 +3,7 @@
 //! **Problem.** The right steps for a change depend on the state of the machines, and a wrong one can cost the quorum.
 //!
 //! **Idea.** One folder describes the cluster. `init` and `cert` change only that folder. `apply` observes the machines, and takes the
-//! next step that a pure function derives from the folder and these facts. It stores no progress, so running it again resumes it.
+//! next step that a pure function derives from the folder and these facts. It records no steps, so running it again resumes it.
 //!
 //! | module | what it does |
 //! |---|---|

@@ -89,8 +89,8 @@ impl Cluster {
         let mut members = Vec::new();
         if is_ready && !overview.is_replica {
             members = ask(&client, MemberListRequest { linearizable: false }).await?.members;
-            server.lacks_authentication =
-                ask(&client, AuthStatusRequest {}).await.is_ok_and(|status| !status.enabled);
+            server.has_authentication =
+                ask(&client, AuthStatusRequest {}).await.ok().map(|status| status.enabled);
         }
         Ok((overview, members, server))
     }

@@ -1,6 +1,7 @@
 //! The inputs of a plan: what the folder wants, and what was observed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use settings::flags::{self, Value};
 
@@ -10,6 +11,8 @@ use crate::folder::texts::{FOR_JOINING, JOIN};
 use crate::folder::{History, named_files, settings_digest};
 
 pub(super) type Hosts = BTreeSet<String>;
+
+pub(super) const SECRET: &str = "ETCD_CLUSTER_SECRET";
 
 /// The folder and the command line.
 #[derive(Clone, Default)]
@@ -28,9 +31,11 @@ pub(super) struct Goal {
     pub creates: bool,
     pub is_files_only: bool,
     pub overwrite: Hosts,
+    /// Why a new machine stays out of this run. `fitness` decides that once, before the first change.
+    pub unfit: BTreeMap<String, String>,
 }
 
-/// The contents of `/etc/cairn`.
+/// The contents of `/etc/cairn`. On a machine, the values and digests that the folder does not know have stand-ins: see `sealed`.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Config {
     pub variables: Variables,
@@ -75,6 +80,8 @@ pub(super) struct Facts {
 #[derive(Clone, Default)]
 pub(super) struct Machine {
     pub config: Config,
+    /// The [`settings_digest`] of its `cairn.env`.
+    pub settings: String,
     /// What the unit sets before and after `cairn.env`.
     pub around: [Variables; 2],
     /// The unit passes flags, which this command does not read.
@@ -100,6 +107,17 @@ pub(super) struct Machine {
     /// Identifies the restore from which its data come.
     pub origin: String,
     pub share: Share,
+    pub survey: Survey,
+}
+
+/// What could keep a new machine from working. It is examined only before the first change.
+#[derive(Clone, Default)]
+pub(super) struct Survey {
+    pub listeners: Vec<SocketAddr>,
+    /// The listed names that do not resolve there.
+    pub unresolved: Hosts,
+    /// Why the service could not use one of its directories.
+    pub obstacles: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Default)]
@@ -109,6 +127,8 @@ pub(super) struct Process {
     /// It has not served yet.
     pub is_starting: bool,
     pub has_old_binary: bool,
+    /// A step has installed files for a restart, and has failed before that.
+    pub has_old_files: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -145,7 +165,8 @@ pub(super) struct Server {
     /// Their names.
     pub problems: BTreeSet<String>,
     pub is_fenced: bool,
-    pub lacks_authentication: bool,
+    /// None if it is unknown.
+    pub has_authentication: Option<bool>,
     pub bytes_in_use: u64,
     pub quota: u64,
     pub version: String,
@@ -249,9 +270,29 @@ impl Config {
         self.new_files(installed).filter(|name| ISSUED.contains(name) && !drops(name)).collect()
     }
 
+    /// The entries of one revocation list that `installed` lacks.
+    pub(super) fn new_revocations<'a>(
+        &'a self,
+        installed: &'a Config,
+        at: usize,
+    ) -> impl Iterator<Item = &'a String> {
+        let is_new =
+            move |serial: &&String| !installed.tls[at].revoked.iter().any(|list| list.contains(*serial));
+        self.tls[at].revoked.iter().flatten().filter(is_new)
+    }
+
+    pub(super) fn has_revocations(&self) -> bool {
+        self.tls.iter().flat_map(|tls| &tls.revoked).any(|list| !list.is_empty())
+    }
+
     pub(super) fn has_new_lists(&self, installed: &Config) -> bool {
         self.tls.iter().zip(&installed.tls).any(|(new, old)| new.revoked != old.revoked)
     }
+}
+
+/// The secrets in a value of [`SECRET`].
+pub(super) fn secrets(list: &str) -> impl Iterator<Item = &str> {
+    list.split([',', '\n']).map(str::trim).filter(|secret| !secret.is_empty())
 }
 
 /// The names of the variables that differ.
@@ -273,12 +314,14 @@ impl Goal {
     }
 
     /// Records that all machines match. Any earlier file that appears on one is then somebody else's change.
-    pub(super) fn complete(&self, history: &mut History) {
+    /// Of the removed machines, the folder keeps those that are `absent`.
+    pub(super) fn complete(&self, history: &mut History, absent: &Hosts) {
         let digests = |config: &Config| {
             config.digests.values().cloned().chain([settings_digest(&config.variables, true)]).collect()
         };
         history.written.extend(self.configs.iter().map(|(host, config)| (host.clone(), digests(config))));
-        history.removed = &history.removed - &self.history.removed;
+        history.removed = &history.removed - &(&self.history.removed - absent);
+        history.absent = absent & &history.removed;
         history.is_complete = true;
     }
 
@@ -328,22 +371,28 @@ impl Goal {
         let is_read =
             |name: &&str| !reloaded.contains(name) && named_files(&wanted).any(|(_, file)| file == *name);
         let files = config.new_files(&machine.config).filter(is_read).map(|name| format!("a new {name}"));
-        let binary = machine
+        let unread = machine
             .process
             .iter()
-            .filter(|one| one.has_old_binary)
-            .map(|_| "the installed binary".to_owned());
-        names.into_iter().map(shown).chain(files).chain(binary).collect()
+            .flat_map(|one| [(one.has_old_binary, "binary"), (one.has_old_files, "files")]);
+        let unread = unread.filter(|(is_old, _)| *is_old).map(|(_, what)| format!("the installed {what}"));
+        names.into_iter().map(shown).chain(files).chain(unread).collect()
+    }
+
+    /// The machines that SSH reaches, and that accept a revoked certificate of a user.
+    pub(super) fn admitting_users(&self, facts: &Facts) -> Hosts {
+        let admits = |config: &Config, machine: &Machine| {
+            config.new_revocations(&machine.config, 0).any(|serial| !self.holders.contains_key(serial))
+        };
+        let all =
+            self.reached(facts).filter(|(_, config, machine)| machine.is_in_use() && admits(config, machine));
+        all.map(|(host, ..)| host.clone()).collect()
     }
 
     /// The machines with a certificate that the new lists would reject, and that cannot get another.
     pub(super) fn cut_off(&self, facts: &Facts) -> Hosts {
         let in_use = self.reached(facts).filter(|(.., machine)| machine.is_in_use());
-        let serials = in_use.flat_map(|(_, config, machine)| {
-            let is_new =
-                |serial: &&String| !machine.config.tls[1].revoked.iter().any(|list| list.contains(*serial));
-            config.tls[1].revoked.iter().flatten().filter(is_new)
-        });
+        let serials = in_use.flat_map(|(_, config, machine)| config.new_revocations(&machine.config, 1));
         let hosts = serials.filter_map(|serial| self.holders.get(serial));
         hosts
             .filter(|host| !self.configs.contains_key(*host) || facts.machine(host).is_none())

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod examples;
+mod promises;
 mod world;
 
 use std::collections::BTreeSet;
@@ -12,8 +13,9 @@ use std::time::Duration;
 use testkit::{Random, seeds};
 
 use super::facts::{Config, Data, Goal, Hosts, Package, Tls};
-use super::plan::{Action, Plan, plan};
-use super::run::{World as _, run};
+use super::fitness::first_plan;
+use super::plan::{Action, Plan};
+use super::run::{World as _, outcome, run};
 use crate::env_file::{Variables, value};
 use crate::folder::settings_digest;
 use crate::folder::texts::{JOIN, STANDBYS, STATE};
@@ -25,6 +27,8 @@ struct Operator {
     goal: Goal,
     shared: Variables,
     tls: Tls,
+    /// The revoked certificates of users.
+    users: BTreeSet<String>,
     /// All [`contents`] that it has had.
     known: BTreeSet<String>,
 }
@@ -71,7 +75,12 @@ impl Operator {
                 .extend([(list.to_owned(), members.clone()), (STANDBYS.to_owned(), standbys.clone())]);
             config.digests.insert("peer-ca.crt".to_owned(), format!("{:?}", self.tls.cas));
             config.tls = [
-                Tls { cas: [String::new()].into(), issuer: Some(String::new()), ..Tls::default() },
+                Tls {
+                    cas: [String::new()].into(),
+                    issuer: Some(String::new()),
+                    revoked: Some(self.users.clone()),
+                    ..Tls::default()
+                },
                 self.tls.clone(),
             ];
             let settings = settings_digest(&config.variables, self.goal.history.is_complete);
@@ -99,6 +108,7 @@ impl Model {
         };
         operator.set(STATE, "existing");
         operator.set("ETCD_CLUSTER_SECRET", "s3cret");
+        operator.set("ETCD_LISTEN_CLIENT_URLS", "https://0.0.0.0:2379");
         operator.set("ETCD_PEER_TRUSTED_CA_FILE", "/etc/cairn/peer-ca.crt");
         (operator.goal.creates, operator.goal.packages) = (true, vec![Package::default()]);
         (0..members + standbys).for_each(|number| model.add(number >= members));
@@ -120,7 +130,7 @@ impl Model {
             operator.goal.members().count(),
         );
         let (is_standby, mut is_sound) = (operator.goal.standbys.contains(&host), true);
-        match random.below(17) {
+        match random.below(18) {
             0 => operator.renew(number),
             1 => operator.goal.packages[0].binary = number.to_string(),
             2 => self.add(random.one_in(2)),
@@ -200,22 +210,28 @@ impl Model {
                     }
                 }
             }
+            16 => _ = operator.users.insert(number.to_string()),
             _ => operator.set("ETCD_LOG_LEVEL", &number.to_string()),
         }
         is_sound
     }
 
     fn dry_run(&mut self) -> Result<Plan, String> {
+        self.first_plan().map(|(_, plan)| plan)
+    }
+
+    fn first_plan(&mut self) -> Result<(Goal, Plan), String> {
         self.operator.derive();
         self.sessions =
             self.operator.goal.contacted().filter(|host| self.accepts_ssh(host)).cloned().collect();
         (self.events, self.performed) = (0, BTreeSet::new());
+        (self.has_lost_lock, self.has_failed, self.failure) = (false, false, None);
         let facts = self.observe()?;
-        plan(&self.operator.goal, &facts)
+        first_plan(&self.operator.goal, &facts)
     }
 
     fn apply(&mut self) -> Result<(), String> {
-        let (approved, goal) = (self.dry_run()?, self.operator.goal.clone());
+        let (goal, approved) = self.first_plan()?;
         let result = run(self, &goal, &approved, Duration::from_secs(40));
         let hosts = |hosts: &Hosts| if hosts.is_empty() { [String::new()].into() } else { hosts.clone() };
         let planned = BTreeSet::from_iter(
@@ -227,11 +243,11 @@ impl Model {
         for (action, host) in self.performed.difference(&planned) {
             let was_to_start =
                 [Action::Start, Action::Join].iter().any(|start| planned.contains(&(*start, host.clone())));
-            assert!(*action == Action::Snapshot || *action != Action::Remove && was_to_start);
+            let is_part = *action == Action::ClientList && planned.contains(&(Action::Lists, host.clone()));
+            assert!(*action == Action::Snapshot || is_part || *action != Action::Remove && was_to_start);
         }
-        if let Some(why) = result?.left.into_values().next() {
-            return Err(why);
-        }
+        let plan = result?;
+        outcome(&plan, self.operator.goal.history.is_creating)?;
         assert_eq!(self.voters, goal.members().cloned().collect());
         for (host, config) in &goal.configs {
             let machine = &self.nodes[host].machine;
@@ -241,6 +257,7 @@ impl Model {
                     && machine.binary.as_ref() == Some(&goal.packages[0].binary),
                 "{host}"
             );
+            assert_eq!(self.nodes[host].trusted, config.tls[1].cas, "{host} has not restarted");
             let process = machine.process.as_ref().filter(|process| !process.is_starting).unwrap();
             assert!(
                 ["ETCD_LOG_LEVEL", "ETCD_CLUSTER_SECRET"]
@@ -249,7 +266,11 @@ impl Model {
             );
         }
         assert!(self.has_authentication);
-        goal.complete(&mut self.operator.goal.history);
+        goal.complete(&mut self.operator.goal.history, &plan.absent);
+        for host in goal.history.removed.difference(&goal.revoked) {
+            let is_remembered = self.operator.goal.history.removed.contains(host);
+            assert!(is_remembered || !self.nodes[host].machine.is_enabled, "{host} is forgotten");
+        }
         (self.operator.goal.overwrite, self.operator.goal.creates) = (Hosts::new(), false);
         Ok(())
     }
@@ -258,7 +279,7 @@ impl Model {
     fn heal(&mut self, host: &str, earlier: &Node) {
         let node = self.node(host);
         let boots = node.is_off && !earlier.is_off && node.machine.is_enabled;
-        (node.is_off, node.lacks_ssh) = (earlier.is_off, earlier.lacks_ssh);
+        (node.is_off, node.lacks_ssh, node.is_full) = (earlier.is_off, earlier.lacks_ssh, false);
         if boots {
             self.start(host);
         }
@@ -298,7 +319,14 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
         let mut undisturbed = model.clone();
         let finishes = undisturbed.apply().is_ok() && is_sound && model.cut.is_empty();
         for event in 1..=undisturbed.events {
-            for fault in [Fault::Interruption, random.pick(&faults)] {
+            let of_the_run = [
+                Fault::Interruption,
+                Fault::LostLock,
+                Fault::FullDisk,
+                Fault::EarlyFailure,
+                Fault::LateFailure,
+            ];
+            for fault in [random.pick(&of_the_run), random.pick(&faults)] {
                 let (mut world, host) = (model.clone(), random.pick(&hosts));
                 world.fault = Some((event, fault, host.clone()));
                 let _ = world.apply();

@@ -1,8 +1,8 @@
-//! Turns files and the output of `remote.sh` into facts.
+//! Turns files and the output of `remote/facts.sh` into facts.
 
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -10,10 +10,11 @@ use datadir::{Listing, StateFile};
 use serde_json::Value;
 use tls::{Issued, Serial};
 
-use super::facts::{Config, Data, Machine, Package, Process, Share, Tls};
+use super::facts::{Config, Data, Machine, Package, Process, Share, Survey, Tls};
+use super::sealed::Seal;
 use super::ssh::Session;
 use crate::env_file::{self, Variables, value};
-use crate::files::{self, ISSUED};
+use crate::files;
 use crate::folder::texts::BACKUP_URL;
 use crate::folder::{Files, SETTINGS};
 
@@ -36,21 +37,26 @@ pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Re
             revoked: revoked.map(|serials| serials.iter().map(Serial::to_string).collect()),
         }
     });
-    digests.retain(|name, _| name != SETTINGS && !ISSUED[6..].contains(&name.as_str()));
+    digests.retain(|name, _| name != SETTINGS && !files::is_list(name));
     Ok(Config { variables: env_file::variables(&text(files, SETTINGS)), digests, tls })
 }
 
 /// `wanted` is None for a machine that leaves.
-pub(super) fn machine(session: &mut Session, host: &str, wanted: Option<&Config>) -> Result<Machine, String> {
-    let found = ask(session, vec!["service_facts", host])?;
+pub(super) fn machine(
+    session: &mut Session,
+    host: &str,
+    wanted: Option<&Config>,
+    seal: &Seal,
+) -> Result<Machine, String> {
+    let found = ask(session, [vec!["service_facts", host, &seal.key], seal.uncounted.clone()].concat())?;
     let get = |name| text(&found, name).trim().to_owned();
-    let (unit, digests) = (pairs(&get("unit"), '\n'), get("digests"));
-    let digests = digests.split('\0').filter_map(|line| line.split_once("  /etc/cairn/"));
+    let (unit, report) = (pairs(&get("unit"), '\n'), seal.open(&found));
     let process = value(&unit, "MainPID").parse().ok().filter(|id| *id != 0).map(|id| Process {
         id,
-        variables: pairs(&get("environment"), '\0'),
+        variables: report.process,
         is_starting: value(&unit, "ActiveState") != "active",
         has_old_binary: get("running") != get("installed"),
+        has_old_files: get("outdated") == "1",
     });
     let status =
         if process.is_some() { value(&unit, "StatusText").to_owned() } else { last_error(&get("log")) };
@@ -58,11 +64,11 @@ pub(super) fn machine(session: &mut Session, host: &str, wanted: Option<&Config>
     let is_unfinished = is_debian && !get("package").ends_with(" installed") && !get("package").is_empty();
     let [resolved, own] = ["resolved", "addresses"]
         .map(|name| Vec::from_iter(get(name).split_whitespace().flat_map(str::parse::<IpAddr>)));
-    let command = value(&unit, "ExecStart").split(" ; ").find_map(|part| part.strip_prefix("argv[]="));
     let mut machine = Machine {
-        config: config(&found, digests.map(|(digest, name)| (name.to_owned(), digest.to_owned())).collect())?,
-        around: [unit_variables(value(&unit, "Environment")), env_file::variables(&get("others"))],
-        has_flags: command.is_some_and(|command| command.contains(' ')),
+        config: Config { variables: report.file, ..config(&found, report.digests)? },
+        settings: report.settings,
+        around: report.around,
+        has_flags: get("flags") != "0",
         is_enabled: value(&unit, "UnitFileState") == "enabled",
         process,
         status: if status.is_empty() {
@@ -72,7 +78,7 @@ pub(super) fn machine(session: &mut Session, host: &str, wanted: Option<&Config>
         },
         binary: (!is_missing && !is_unfinished).then(|| get("binary")),
         accepts: [
-            is_missing || get("installed") == "/usr/local/bin/cairn",
+            is_missing || get("installed") == get("local") + "/cairn",
             !get("apt").is_empty() && (is_missing || is_debian),
         ],
         architecture: get("architecture"),
@@ -82,9 +88,13 @@ pub(super) fn machine(session: &mut Session, host: &str, wanted: Option<&Config>
             .is_ok_and(|clock: i64| clock < chrono::Utc::now().timestamp() - 3600),
         ..Machine::default()
     };
-    let current = machine.current();
+    let (current, is_leaving) = (machine.current(), wanted.is_none());
     let wanted = wanted.map_or(current.clone(), |config| machine.environment(config));
-    (machine.data, machine.origin) = data(session, &wanted)?;
+    (machine.data, machine.origin) = match data(session, &wanted) {
+        // A failed disk must not keep its service enabled.
+        Err(_) if is_leaving && !session.is_lost() => return Ok(Machine { data: Data::Member, ..machine }),
+        result => result?,
+    };
     let is_moving = directories(&current).map(Path::new) != directories(&wanted).map(Path::new);
     machine.has_data_elsewhere = is_moving && data(session, &current)?.0 != Data::None;
     if !machine.is_in_use() {
@@ -100,6 +110,39 @@ pub(super) fn machine(session: &mut Session, host: &str, wanted: Option<&Config>
             };
     }
     Ok(machine)
+}
+
+/// `variables` are the environment of a machine that is yet to get its data.
+pub(super) fn survey(
+    session: &mut Session,
+    hosts: &[&str],
+    variables: Option<&Variables>,
+) -> Result<Survey, String> {
+    let names = hosts.iter().copied().filter(|host| host.parse::<IpAddr>().is_err());
+    let found = ask(session, ["network_facts"].into_iter().chain(names).collect())?;
+    let mut survey = Survey {
+        listeners: text(&found, "listeners").lines().filter_map(socket).collect(),
+        unresolved: text(&found, "unresolved").lines().map(str::to_owned).collect(),
+        ..Survey::default()
+    };
+    let [data, wal] = variables.map(directories).unwrap_or_default();
+    let outer = [data].into_iter().chain((!Path::new(wal).starts_with(data)).then_some(wal));
+    for dir in outer.filter(|dir| dir.starts_with('/')) {
+        let why = session.call(&[vec!["obstacle", dir]])?;
+        survey.obstacles.extend((!why.is_empty()).then(|| (dir.to_owned(), why)));
+    }
+    Ok(survey)
+}
+
+/// An address in `/proc/net/tcp` or `tcp6`, whose words are little-endian on both architectures.
+fn socket(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
+    let word = |at| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_le_bytes);
+    let bytes = (0..address.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let ip = <[u8; 4]>::try_from(&bytes[..])
+        .map(IpAddr::from)
+        .or(<[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from));
+    Some(SocketAddr::new(ip.ok()?.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }
 
 /// The data directory, and the WAL directory if it is set.
@@ -148,29 +191,20 @@ fn last_error(log: &str) -> String {
 }
 
 fn ask(session: &mut Session, call: Vec<&str>) -> Result<Files, String> {
-    let output = session.call(&[call])?;
+    // The facts before an error are no part of its message.
+    let message =
+        |output: String| Vec::from_iter(output.lines().filter(|line| decoded(line).is_empty())).join("\n");
+    session.call(&[call]).map(|output| decoded(&output)).map_err(message)
+}
+
+/// Each fact is a line with its name, and its value in Base64.
+pub(super) fn decoded(output: &str) -> Files {
     let lines = output.lines().filter_map(|line| line.split_once(' '));
-    Ok(lines
-        .filter_map(|(name, value)| Some((name.to_owned(), BASE64_STANDARD.decode(value).ok()?)))
-        .collect())
+    lines.filter_map(|(name, value)| Some((name.to_owned(), BASE64_STANDARD.decode(value).ok()?))).collect()
 }
 
-fn text(files: &Files, name: &str) -> String {
+pub(super) fn text(files: &Files, name: &str) -> String {
     files.get(name).map(|bytes| String::from_utf8_lossy(bytes).into_owned()).unwrap_or_default()
-}
-
-/// `systemctl show` separates them by spaces, and quotes those that have special characters.
-fn unit_variables(shown: &str) -> Variables {
-    let (mut text, mut chars, mut is_quoted) = (String::new(), shown.chars(), false);
-    while let Some(c) = chars.next() {
-        match c {
-            '"' => is_quoted = !is_quoted,
-            '\\' => text.extend(chars.next()),
-            ' ' if !is_quoted => text.push('\0'),
-            _ => text.push(c),
-        }
-    }
-    pairs(&text, '\0')
 }
 
 fn pairs(text: &str, separator: char) -> Variables {
@@ -208,4 +242,20 @@ pub(super) fn package(path: &str, bytes: &[u8]) -> Option<Package> {
         architecture: architecture.to_owned(),
         binary: files::digest(&binary),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn sockets_are_read_as_linux_prints_them() {
+        for (text, expected) in [
+            ("0100007F:094B", "127.0.0.1:2379"),
+            ("00000000000000000000000000000000:094C", "[::]:2380"),
+            ("00000000000000000000000001000000:094D", "[::1]:2381"),
+            ("0000000000000000FFFF00000100000A:094B", "10.0.0.1:2379"),
+            ("0100007:094B", ""),
+        ] {
+            assert_eq!(super::socket(text), expected.parse().ok(), "{text}");
+        }
+    }
 }

@@ -6,12 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::facts::{Data, Facts, Goal, Hosts, Machine, Share, listed};
-use super::refusals;
+use super::{fitness, refusals};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Action {
     Certificates,
     Lists,
+    /// Only the list for clients, which cannot cost the quorum.
+    ClientList,
     /// Installs any package and all files, and starts nothing.
     Prepare,
     /// Like `Start`, with settings that allow a new cluster.
@@ -43,9 +45,11 @@ pub(super) struct Step {
 #[derive(Default)]
 pub(super) struct Plan {
     pub steps: Vec<Step>,
-    /// Why the steps leave a machine unlike the folder.
+    /// Why the steps leave a machine unlike the folder. A reason that concerns the cluster has no host.
     pub left: BTreeMap<String, String>,
     pub notes: Vec<String>,
+    /// The removed machines that are neither disabled nor revoked, and do not respond.
+    pub absent: Hosts,
 }
 
 const MOVE_ASIDE: &str = "To let it copy the cluster's data, stop its service, move `member` out of its data directory, empty any \
@@ -53,12 +57,12 @@ const MOVE_ASIDE: &str = "To let it copy the cluster's data, stop its service, m
 
 pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     refusals::check(goal, facts)?;
-    let mut planner = Planner::new(goal, facts);
-    for host in goal.configs.keys() {
-        if let Some(Err(why)) = facts.machines.get(host) {
-            planner.leave(host, format!("is skipped: {why}"));
-        }
+    if let Err(why) = refusals::reach(goal, facts) {
+        let Some(step) = client_list(goal, facts).filter(|_| !goal.is_files_only) else { return Err(why) };
+        return Ok(Plan { steps: vec![step], left: [(String::new(), why)].into(), ..Plan::default() });
     }
+    let mut planner = Planner::new(goal, facts);
+    planner.skip();
     if goal.is_files_only {
         planner.prepare();
         return Ok(planner.plan);
@@ -92,6 +96,13 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     Ok(planner.plan)
 }
 
+/// The step that revokes users, whatever else is impossible.
+pub(super) fn client_list(goal: &Goal, facts: &Facts) -> Option<Step> {
+    let hosts = goal.admitting_users(facts);
+    let text = format!("{}: install the revocation list for clients", listed(&hosts));
+    (!hosts.is_empty()).then_some(Step { action: Action::ClientList, hosts, text })
+}
+
 /// Whether a machine can restart now.
 pub(super) fn may_restart(goal: &Goal, facts: &Facts, host: &str) -> bool {
     let planner = Planner::new(goal, facts);
@@ -120,6 +131,32 @@ impl<'a> Planner<'a> {
             .map_or_else(|| goal.members().filter(may_vote).cloned().collect(), |one| one.voters.clone());
         let ready = facts.servers.keys().filter(|host| facts.is_ready(host)).cloned().collect();
         Planner { goal, facts, plan: Plan::default(), voters, ready }
+    }
+
+    /// Names the machines that this run cannot change.
+    fn skip(&mut self) {
+        let Planner { goal, facts, .. } = *self;
+        for (host, config) in &goal.configs {
+            if let Some(Err(why)) = facts.machines.get(host) {
+                let risk = if config.has_revocations() {
+                    ". Revoked keys still work there if it lacks the newest lists"
+                } else {
+                    ""
+                };
+                self.leave(host, format!("is skipped: {}{risk}", why.trim_end_matches('.')));
+            } else if let Some(why) = goal.unfit.get(host) {
+                self.leave(host, why.clone());
+            }
+        }
+        for host in goal.history.removed.difference(&goal.revoked) {
+            if facts.machine(host).is_none() && facts.server(host).is_none() {
+                self.plan.absent.insert(host.clone());
+                self.plan.notes.push(format!(
+                    "{host} keeps its service and its keys, so it could join again. Unless it returns to be disabled, run \
+                     `cairn cert revoke {host}`"
+                ));
+            }
+        }
     }
 
     fn prepare(&mut self) {
@@ -226,10 +263,10 @@ impl<'a> Planner<'a> {
     }
 
     fn authenticate(&mut self) {
-        let is_open = self.facts.quorum().map(|quorum| quorum.lacks_authentication);
-        if self.goal.creates && is_open != Some(false) {
+        let is_on = self.facts.quorum().and_then(|quorum| quorum.has_authentication);
+        if self.goal.creates && is_on != Some(true) {
             self.add(Action::Authenticate, [], "add the user root, and enable authentication");
-        } else if is_open == Some(true) {
+        } else if is_on == Some(false) {
             self.plan.notes.push("Authentication is off. With --create, this command enables it".to_owned());
         }
     }
@@ -242,6 +279,7 @@ impl<'a> Planner<'a> {
         let mut new = Vec::new();
         for (host, machine) in self.members() {
             match (machine.data, machine.process.is_some(), self.voters.contains(host)) {
+                _ if goal.unfit.contains_key(host) => {}
                 _ if self.has(host, &[Action::Create, Action::Start]) => _ = self.voters.insert(host.clone()),
                 (Data::Member, _, true) => {}
                 (Data::None, false, true) if !goal.overwrite.contains(host) => {
@@ -296,13 +334,10 @@ impl<'a> Planner<'a> {
                 Some(machine) if goal.owns(machine) && (machine.is_enabled || machine.process.is_some()) => {
                     self.add(Action::Disable, [host], "stop and disable the service, and keep the data");
                 }
-                Some(_) => {}
                 None if facts.server(host).is_some() => {
                     self.leave(host, "still serves: stop its service by hand".to_owned())
                 }
-                None => self.plan.notes.push(format!(
-                    "{host} keeps its service and its keys. If it may return, run `cairn cert revoke {host}`"
-                )),
+                _ => {}
             }
         }
     }
@@ -323,7 +358,9 @@ impl<'a> Planner<'a> {
         {
             if matches!(machine.data, Data::Member | Data::Outdated) {
                 self.leave(host, format!("has the data of a former member, perhaps with writes that the cluster lacks. {MOVE_ASIDE}"));
-            } else if machine.process.as_ref().is_none_or(|one| one.is_starting) {
+            } else if machine.process.as_ref().is_none_or(|one| one.is_starting)
+                && !goal.unfit.contains_key(host)
+            {
                 self.add(Action::Start, [host], "install the files, and start as a standby");
             }
         }
@@ -391,9 +428,9 @@ impl<'a> Planner<'a> {
             } else if !is_written && !machine.is_enabled {
                 self.add(Action::Files, [host], "enable the service");
             }
-            self.plan
-                .notes
-                .extend((machine.share == Share::Unmounted).then(|| refusals::unmounted(host, config)));
+            self.plan.notes.extend(
+                (machine.share == Share::Unmounted).then(|| format!("{host} {}", fitness::unmounted(config))),
+            );
         }
         for host in self.goal.revoked.difference(&self.goal.history.removed) {
             self.plan.notes.push(format!(
@@ -460,6 +497,16 @@ impl Action {
     pub(super) fn restarts(self, goal: &Goal, host: &str, machine: &Machine) -> bool {
         self.starts()
             && (self == Action::Create || machine.process.is_none() || goal.needs_restart(host, machine))
+    }
+
+    /// Whether it only replaces files that a running server reloads.
+    pub(super) fn is_reloaded(self) -> bool {
+        matches!(self, Action::Certificates | Action::Lists | Action::ClientList)
+    }
+
+    /// Whether it takes access away, or prepares that. Such a step needs no package, and follows the failure of another machine.
+    pub(super) fn withdraws(self) -> bool {
+        self.is_reloaded() || matches!(self, Action::Remove | Action::Disable)
     }
 
     /// Whether its machines must be ready afterwards.

@@ -1,12 +1,14 @@
-//! The facts with which `apply` takes no step at all.
+//! The facts with which `apply` takes no step, or only the one that revokes a user.
 
 use std::collections::BTreeSet;
 
-use super::facts::{Config, Data, Facts, Goal, Hosts, Machine, Share, differing, is_majority, listed};
+use super::facts::{
+    Config, Data, Facts, Goal, Hosts, Machine, SECRET, Share, differing, is_majority, listed, secrets,
+};
 use crate::env_file::{Variables, value};
 use crate::files::ISSUED;
+use crate::folder::named_files;
 use crate::folder::texts::{BACKUP_KEY, BACKUP_URL, STATE};
-use crate::folder::{named_files, settings_digest};
 
 /// Returns an error with this message if the condition holds.
 macro_rules! refuse_if {
@@ -17,18 +19,20 @@ macro_rules! refuse_if {
     };
 }
 
+const ABANDONED: &str = ". The creation of that cluster has not finished. To give it up, run there: \
+                         sudo systemctl disable --now cairn && sudo mv -T --backup=numbered /etc/cairn /etc/cairn-old";
+
 /// An error has a line for each machine, or one for the cluster.
 pub(super) fn check(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let lines = Vec::from_iter(goal.reached(facts).filter_map(|(host, config, machine)| {
         let result = ownership(goal, host, config, machine)
-            .and_then(|()| settings(facts, config, machine))
-            .and_then(|()| installation(goal, facts, host, machine))
-            .and_then(|()| trust(goal, facts, config, machine));
+            .and_then(|()| settings(facts, host, config, machine))
+            .and_then(|()| if goal.unfit.contains_key(host) { Ok(()) } else { installation(goal, machine) })
+            .and_then(|()| trust(config, machine));
         result.err().map(|why| format!("{host} {why}"))
     }));
     refuse_if!(!lines.is_empty(), "{}", lines.join("\n"));
-    cluster(goal, facts)?;
-    if is_empty(goal, facts) && !goal.is_files_only { creation(goal, facts) } else { Ok(()) }
+    cluster(goal, facts)
 }
 
 /// Whether no machine shows a sign of the cluster.
@@ -40,15 +44,18 @@ pub(super) fn is_empty(goal: &Goal, facts: &Facts) -> bool {
 /// Only what this folder has written is overwritten.
 fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     let installed = &machine.config;
+    let is_abandoned = value(&installed.variables, STATE) == "new"
+        && machine.data == Data::None
+        && !machine.has_data_elsewhere;
     refuse_if!(
         !installed.token().is_empty() && installed.token() != config.token(),
-        "belongs to another cluster: its ETCD_INITIAL_CLUSTER_TOKEN is not that of this folder"
+        "belongs to another cluster: its ETCD_INITIAL_CLUSTER_TOKEN is not that of this folder{}",
+        if is_abandoned { ABANDONED } else { "" }
     );
     refuse_if!(
         machine.is_in_use() && !goal.owns(machine),
         "runs a server or has data, without this cluster's settings. If you need neither, stop the service, and move `member` out of its data directory"
     );
-    refuse_if!(machine.lacks_address, "is not an address of the machine that SSH reaches by that name");
     for (at, (new, old)) in config.tls.iter().zip(&installed.tls).enumerate() {
         refuse_if!(
             new.revoked.as_ref().zip(old.revoked.as_ref()).is_some_and(|(new, old)| !old.is_subset(new)),
@@ -77,9 +84,7 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
         );
         foreign.extend((!is_written(digest) && !is_adopted(name)).then_some(name));
     }
-    if !installed.variables.is_empty()
-        && !is_written(&settings_digest(&installed.variables, goal.history.is_complete))
-    {
+    if !installed.variables.is_empty() && !is_written(&machine.settings) {
         foreign.extend(
             differing(&installed.variables, &config.variables).into_iter().filter(|name| *name != STATE),
         );
@@ -93,8 +98,12 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
     Ok(())
 }
 
-/// The new settings neither force a cluster, nor lose sight of the data, nor stop the writes.
-fn settings(facts: &Facts, config: &Config, machine: &Machine) -> Result<(), String> {
+/// The service is what runs, and its new settings neither force a cluster, nor lose sight of the data, nor stop the writes.
+fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
+    refuse_if!(
+        machine.process.is_none() && facts.server(host).is_some(),
+        "runs a server outside of cairn.service"
+    );
     let (wanted, current) = (machine.environment(config), machine.current());
     refuse_if!(
         machine.has_flags || [&wanted, &current].iter().any(|one| !value(one, "ETCD_CONFIG_FILE").is_empty()),
@@ -133,11 +142,8 @@ fn settings(facts: &Facts, config: &Config, machine: &Machine) -> Result<(), Str
     Ok(())
 }
 
-fn installation(goal: &Goal, facts: &Facts, host: &str, machine: &Machine) -> Result<(), String> {
-    refuse_if!(
-        machine.process.is_none() && facts.server(host).is_some(),
-        "runs a server outside of cairn.service"
-    );
+pub(super) fn installation(goal: &Goal, machine: &Machine) -> Result<(), String> {
+    refuse_if!(machine.lacks_address, "is not an address of the machine that SSH reaches by that name");
     refuse_if!(
         (machine.binary.is_none() || !goal.packages.is_empty()) && goal.package_for(machine).is_none(),
         "needs Cairn's {} for {} in --package",
@@ -148,7 +154,7 @@ fn installation(goal: &Goal, facts: &Facts, host: &str, machine: &Machine) -> Re
 }
 
 /// Any two machines accept each other at every step.
-fn trust(goal: &Goal, facts: &Facts, config: &Config, machine: &Machine) -> Result<(), String> {
+fn trust(config: &Config, machine: &Machine) -> Result<(), String> {
     refuse_if!(
         config.tls.iter().any(|tls| tls.issuer.is_none() || tls.has_expired),
         "has no valid certificates in the folder: run `cairn init`"
@@ -160,15 +166,11 @@ fn trust(goal: &Goal, facts: &Facts, config: &Config, machine: &Machine) -> Resu
     if machine.process.is_none() {
         return Ok(());
     }
-    let [old, new] = [machine.current(), machine.environment(config)].map(|variables| {
-        let all = value(&variables, "ETCD_CLUSTER_SECRET").split([',', '\n']).map(str::trim);
-        BTreeSet::from_iter(all.filter(|secret| !secret.is_empty()).map(str::to_owned))
-    });
+    let [old, new] = old_and_new_secrets(config, machine);
     refuse_if!(
         !old.is_empty() && !new.is_empty() && old.is_disjoint(&new),
         "would share no ETCD_CLUSTER_SECRET with the others. Apply NEW,OLD first, and then NEW"
     );
-    let mut is_rotating = old != new;
     for (new, old) in config.tls.iter().zip(&machine.config.tls).filter(|(_, old)| old.issuer.is_some()) {
         refuse_if!(
             [(new, old), (old, new)]
@@ -176,17 +178,23 @@ fn trust(goal: &Goal, facts: &Facts, config: &Config, machine: &Machine) -> Resu
                 .any(|(one, other)| one.issuer.iter().any(|ca| !other.cas.contains(ca))),
             "and the other machines would not trust each other. Replace the CAs in three rounds: see docs/revoke.md"
         );
-        is_rotating |= new.cas != old.cas || new.issuer != old.issuer;
     }
-    let unknown = listed(goal.configs.keys().filter(|host| facts.machine(host).is_none()));
-    refuse_if!(
-        is_rotating && !unknown.is_empty(),
-        "gets other CAs or secrets only once SSH reaches {unknown}"
-    );
     Ok(())
 }
 
-/// There is one cluster, the folder describes it, and this run has locked its majority.
+fn old_and_new_secrets(config: &Config, machine: &Machine) -> [BTreeSet<String>; 2] {
+    [machine.current(), machine.environment(config)]
+        .map(|all| secrets(value(&all, SECRET)).map(str::to_owned).collect())
+}
+
+fn is_rotating(config: &Config, machine: &Machine) -> bool {
+    let [old, new] = old_and_new_secrets(config, machine);
+    let mut pairs = config.tls.iter().zip(&machine.config.tls).filter(|(_, old)| old.issuer.is_some());
+    machine.process.is_some()
+        && (old != new || pairs.any(|(new, old)| new.cas != old.cas || new.issuer != old.issuer))
+}
+
+/// There is one cluster, and the folder describes it.
 fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
     for (host, server) in facts.serving() {
         for (other, second) in facts.serving() {
@@ -216,7 +224,29 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
             "{host} is a member, and the folder lists it as a standby. After a promotion, run `cairn init --promoted` once"
         );
     }
+    Ok(())
+}
 
+/// This run has locked a majority, and can do without the machines that it cannot change. An error gives the reason of each.
+pub(super) fn reach(goal: &Goal, facts: &Facts) -> Result<(), String> {
+    let creates =
+        || if is_empty(goal, facts) && !goal.is_files_only { creation(goal, facts) } else { Ok(()) };
+    quorum(goal, facts).and_then(|()| creates()).map_err(|mut text| {
+        for (host, why) in
+            facts.machines.iter().filter_map(|(host, machine)| Some((host, machine.as_ref().err()?)))
+        {
+            text += &format!("\n{host}: {why}");
+        }
+        text
+    })
+}
+
+fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
+    let unknown = listed(goal.configs.keys().filter(|host| facts.machine(host).is_none()));
+    refuse_if!(
+        !unknown.is_empty() && goal.reached(facts).any(|(_, config, machine)| is_rotating(config, machine)),
+        "the machines get other CAs or secrets only once SSH reaches {unknown}"
+    );
     let guessed =
         || Hosts::from_iter(goal.members().chain(goal.revoked.difference(&goal.history.removed)).cloned());
     let voters = facts.quorum().map_or_else(|| &guessed() - &goal.standbys, |quorum| quorum.voters.clone());
@@ -224,7 +254,7 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let waiting = listed(cut_off.iter().filter(|host| goal.configs.contains_key(*host)));
     refuse_if!(
         !waiting.is_empty(),
-        "{waiting} must get new certificates before the old ones are revoked, but SSH fails there"
+        "{waiting} must get new certificates before the old ones are revoked, but that fails there"
     );
     let runs = |host: &String| {
         facts.server(host).is_some() || facts.quorum().is_none() && facts.machine(host).is_some()
@@ -248,7 +278,7 @@ fn creation(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let unknown = listed(
         goal.configs
             .keys()
-            .chain(&goal.history.removed)
+            .chain(goal.history.removed.difference(&goal.history.absent))
             .chain(&goal.revoked)
             .filter(|host| facts.machine(host).is_none()),
     );
@@ -272,14 +302,6 @@ fn creation(goal: &Goal, facts: &Facts) -> Result<(), String> {
             machine.share == Share::HasBackups,
             "{url} has backups. Restore them, or choose another --backup-url"
         );
-        refuse_if!(machine.share == Share::Unmounted, "{}", unmounted(host, config));
     }
     Ok(())
-}
-
-pub(super) fn unmounted(host: &str, config: &Config) -> String {
-    let url = value(&config.variables, BACKUP_URL);
-    format!(
-        "{host} has no working mount at {url}. Mount the share, or give a local folder to the user cairn, whose ID is 379 by default"
-    )
 }

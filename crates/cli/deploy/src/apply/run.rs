@@ -1,8 +1,10 @@
 //! Carries out an approved plan. It observes before each step, and checks the result after it.
 
+mod failures;
+
 use std::time::Duration;
 
-use super::facts::{Facts, Goal, listed};
+use super::facts::{Facts, Goal, Hosts, listed};
 use super::plan::{Action, Plan, Step, may_restart, plan};
 use super::refusals::is_empty;
 
@@ -11,16 +13,29 @@ const PROBATION: Duration = Duration::from_secs(10);
 /// How long the facts may contradict the plan, as they do during an election.
 const SETTLING: Duration = Duration::from_secs(30);
 
+pub(super) const UNFINISHED: &str = "The creation of the cluster has not finished";
+
+/// What the folder records about the creation of its cluster.
+#[derive(Clone, Copy)]
+pub(super) enum Milestone {
+    Begun,
+    /// A machine has data.
+    Exists,
+    /// Authentication is on.
+    Finished,
+}
+
 /// The machines, the cluster and the folder, or the model's.
 pub(super) trait World {
     /// Fails if a machine's session is lost, and with it the lock.
     fn observe(&mut self) -> Result<Facts, String>;
-    /// `host` is empty for an action on the cluster.
+    /// Copies their packages to these machines.
+    fn upload(&mut self, hosts: &Hosts, facts: &Facts) -> Result<(), String>;
+    /// `host` is empty for an action on the cluster. Changes nothing if any lock is lost.
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String>;
     /// Puts back the files that [`Action::Restart`] has replaced.
     fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String>;
-    /// Records in the folder that the cluster exists.
-    fn record(&mut self) -> Result<(), String>;
+    fn record(&mut self, milestone: Milestone) -> Result<(), String>;
     fn report(&mut self, line: &str);
     fn pause(&mut self);
     fn now(&self) -> Duration;
@@ -33,7 +48,8 @@ pub(super) fn run(
     approved: &Plan,
     timeout: Duration,
 ) -> Result<Plan, String> {
-    let (mut taken, mut is_recorded, mut since) = (Vec::new(), goal.exists, world.now());
+    let (mut taken, mut since, mut has_uploaded) = (Vec::new(), world.now(), false);
+    let (mut is_recorded, mut is_creating) = (goal.exists, goal.history.is_creating);
     loop {
         let facts = world.observe()?;
         let mut plan = match plan(goal, &facts).and_then(|plan| within(plan, &taken, approved)) {
@@ -45,21 +61,50 @@ pub(super) fn run(
             }
         };
         if !is_recorded && !is_empty(goal, &facts) {
-            world.record()?;
+            world.record(Milestone::Exists)?;
             is_recorded = true;
+        }
+        if is_creating && facts.quorum().is_some_and(|quorum| quorum.has_authentication == Some(true)) {
+            world.record(Milestone::Finished)?;
+            is_creating = false;
         }
         if plan.steps.is_empty() {
             return Ok(plan);
         }
         let step = plan.steps.remove(0);
+        if !step.action.withdraws() && !std::mem::replace(&mut has_uploaded, true) {
+            let planned = |host: &&String| approved.steps.iter().any(|step| step.hosts.contains(*host));
+            let outdated = goal.reached(&facts).filter(|(.., machine)| goal.new_package(machine).is_some());
+            let hosts = Hosts::from_iter(outdated.map(|(host, ..)| host).filter(planned).cloned());
+            if !hosts.is_empty() {
+                world.upload(&hosts, &facts)?;
+                since = world.now();
+                continue;
+            }
+        }
+        if step.action == Action::Create {
+            world.record(Milestone::Begun)?;
+            is_creating = true;
+        }
         let planned =
             approved.steps.iter().find(|one| (one.action, &one.hosts) == (step.action, &step.hosts));
         let number = taken.len() + 1;
         world.report(&format!("[{number}/{}] {}", number + plan.steps.len(), planned.unwrap_or(&step).text));
-        take(world, goal, &step, &facts, timeout)?;
-        taken.push(step);
+        taken.push(step.clone());
+        if step.action.withdraws() {
+            failures::withdraw(world, goal, &step, &facts, approved, &taken, timeout)?;
+        } else {
+            take(world, goal, &step, &facts, timeout)?;
+        }
         since = world.now();
     }
+}
+
+/// Whether the command succeeds, from its last plan and what the folder then records.
+pub(super) fn outcome(plan: &Plan, is_creating: bool) -> Result<(), String> {
+    let lines =
+        Vec::from_iter(plan.left.values().map(String::as_str).chain(is_creating.then_some(UNFINISHED)));
+    if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
 }
 
 fn covers(approved: &Step, step: &Step) -> bool {
@@ -68,7 +113,8 @@ fn covers(approved: &Step, step: &Step) -> bool {
         && matches!(
             step.action,
             Action::Join | Action::Snapshot | Action::Upgrade | Action::Restart | Action::Files
-        );
+        )
+        || (approved.action, step.action) == (Action::Lists, Action::ClientList);
     (approved.action == step.action || is_part) && approved.hosts.is_superset(&step.hosts)
 }
 
@@ -77,17 +123,20 @@ fn within(plan: Plan, taken: &[Step], approved: &Plan) -> Result<Plan, String> {
     let new = Vec::from_iter(
         plan.left.iter().filter(|(host, _)| !approved.left.contains_key(*host)).map(|(_, why)| why.as_str()),
     );
-    match plan.steps.first() {
-        _ if !new.is_empty() => Err(new.join("\n")),
-        Some(step)
-            if taken.iter().any(|one| one.action == step.action && one.hosts.is_superset(&step.hosts)) =>
-        {
-            Err(format!("a step has not lasted. {}", step.text))
-        }
-        Some(step) if !approved.steps.iter().any(|one| covers(one, step)) => {
-            Err(format!("the machines now need a step that was not planned. {}", step.text))
-        }
-        _ => Ok(plan),
+    if !new.is_empty() {
+        return Err(new.join("\n"));
+    }
+    plan.steps.first().and_then(|step| departure(step, taken, approved)).map_or(Ok(plan), Err)
+}
+
+/// Why a step is not one of the approved ones that remain.
+fn departure(step: &Step, taken: &[Step], approved: &Plan) -> Option<String> {
+    if taken.iter().any(|one| one.action == step.action && one.hosts.is_superset(&step.hosts)) {
+        Some(format!("a step has not lasted. {}", step.text))
+    } else if !approved.steps.iter().any(|one| covers(one, step)) {
+        Some(format!("the machines now need a step that was not planned. {}", step.text))
+    } else {
+        None
     }
 }
 
@@ -107,8 +156,9 @@ fn take(
     let Err(why) = verify(world, step, before, timeout) else { return Ok(()) };
     match step.hosts.first() {
         Some(host) if step.action == Action::Restart => {
-            // Without facts, another restart could cost the quorum.
-            let restarts = world.observe().is_ok_and(|facts| may_restart(goal, &facts, host));
+            // A run that has lost a lock changes nothing more.
+            let Ok(facts) = world.observe() else { return Err(why) };
+            let restarts = may_restart(goal, &facts, host);
             world.report(&format!("      {why}\n      {host} gets its earlier settings back"));
             let outcome = match world.put_back(host, restarts) {
                 Err(error) => format!("Its earlier settings could not be put back: {error}"),
@@ -127,7 +177,7 @@ fn take(
 /// Waits until started machines have served for a while, and until those with new certificates accept a connection.
 fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration) -> Result<(), String> {
     let starts = step.action.starts();
-    if !starts && !matches!(step.action, Action::Certificates | Action::Lists) {
+    if !starts && !step.action.is_reloaded() {
         return Ok(());
     }
     let is_well = |facts: &Facts, host: &str| match starts {

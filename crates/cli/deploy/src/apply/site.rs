@@ -1,4 +1,4 @@
-//! The real machines: each action as calls of `remote.sh` or requests to the cluster.
+//! The real machines: each action as calls of `remote/changes.sh` or requests to the cluster.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 use super::cluster::Cluster;
-use super::facts::{Facts, Goal};
+use super::facts::{Data, Facts, Goal, Hosts, Machine};
 use super::observe::{self, directories, share};
 use super::plan::Action;
-use super::run::World;
+use super::run::{Milestone, World};
+use super::sealed::Seal;
 use super::ssh::Session;
 use crate::env_file::{Variables, value};
-use crate::files::ISSUED;
+use crate::files::{ISSUED, is_list};
 use crate::folder::texts::{BACKUP_URL, STATE};
 use crate::folder::{Files, Folder, SETTINGS};
 
@@ -22,27 +23,65 @@ pub(super) struct Site<'a> {
     pub dir: &'a Path,
     pub goal: &'a Goal,
     pub files: &'a BTreeMap<String, Files>,
+    /// By their path.
+    pub packages: BTreeMap<String, Vec<u8>>,
     pub sessions: BTreeMap<String, Result<Session, String>>,
+    /// The removed hosts whose name or address now leads to a listed machine. They count as empty.
+    pub reused: Hosts,
+    /// The absent machines that have not responded in this run. Asking again would delay every observation.
+    pub silent: Hosts,
+    pub seal: Seal,
     pub cluster: Cluster,
     pub has_snapshot: bool,
     pub began: Instant,
 }
 
 impl Site<'_> {
-    pub(super) fn session(&mut self, host: &str) -> Result<&mut Session, String> {
+    /// The first observation, which also surveys the machines if one is yet to get its data.
+    pub(super) fn inspect(&mut self) -> Result<Facts, String> {
+        let (goal, mut facts) = (self.goal, self.observe()?);
+        let is_silent = |host: &&String| facts.machine(host).is_none() && facts.server(host).is_none();
+        self.silent = goal.history.absent.iter().filter(is_silent).cloned().collect();
+        if goal.is_files_only || goal.reached(&facts).all(|(.., machine)| machine.data != Data::None) {
+            return Ok(facts);
+        }
+        let hosts = Vec::from_iter(goal.configs.keys().map(String::as_str));
+        for (host, config) in &goal.configs {
+            if let Some(Ok(machine)) = facts.machines.get_mut(host) {
+                let variables = (machine.data == Data::None).then(|| machine.environment(config));
+                // A survey that fails proves nothing.
+                machine.survey =
+                    observe::survey(self.session(host)?, &hosts, variables.as_ref()).unwrap_or_default();
+            }
+        }
+        Ok(facts)
+    }
+
+    /// A shell that responds still has its lock.
+    fn check_locks(&mut self) -> Result<(), String> {
+        for (host, session) in &mut self.sessions {
+            if let Ok(session) = session {
+                session.call(&[vec!["true"]]).map_err(|why| format!("the lock on {host} is lost: {why}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn session(&mut self, host: &str) -> Result<&mut Session, String> {
         self.sessions.get_mut(host).and_then(|session| session.as_mut().ok()).ok_or("SSH fails".to_owned())
     }
 
     /// All that an action does on a machine is one call, so an interrupted run cannot leave new settings without their restart.
     fn change(&mut self, action: Action, host: &str, facts: &Facts) -> Result<String, String> {
-        use Action::{Certificates, Create, Files, Lists, Prepare, Restart, Upgrade};
+        use Action::{Certificates, ClientList, Create, Files, Lists, Prepare, Restart, Upgrade};
         let (goal, machine) = (self.goal, facts.machine(host).ok_or("SSH fails")?);
         let (config, mut files) = (&goal.configs[host], self.files[host].clone());
         match action {
             Certificates => {
                 files.retain(|name, _| config.new_certificates(&machine.config).contains(&name.as_str()))
             }
-            Lists => files.retain(|name, _| ISSUED[6..].contains(&name.as_str())),
+            Lists => files.retain(|name, _| is_list(name)),
+            ClientList => files.retain(|name, _| name == ISSUED[6]),
             Create => {
                 files.entry(SETTINGS.to_owned()).or_default().extend(format!("\n{STATE}=new\n").bytes())
             }
@@ -55,16 +94,11 @@ impl Site<'_> {
             .max_by_key(|(.., other)| (other.is_in_use(), other.uid))
             .and_then(|(.., other)| other.uid);
         let (uid, variables) = (uid.unwrap_or(379).to_string(), machine.environment(config));
-        let (writable, installs) = (writable(&variables), !matches!(action, Certificates | Lists | Files));
+        let (writable, installs) = (writable(&variables), !action.is_reloaded() && action != Files);
         let package = goal.new_package(machine).filter(|_| installs && action != Restart);
 
-        let mut calls = Vec::new();
-        if action != Upgrade {
-            calls.extend([
-                vec!["add_user", &uid],
-                ["put"].into_iter().chain(files.iter().map(String::as_str)).collect(),
-            ]);
-        }
+        // New settings come after the places that they name, since the next run repeats those only for new settings.
+        let (mut calls, restarts) = (vec![vec!["add_user", &uid]], action.restarts(goal, host, machine));
         if installs {
             let is_stopped = machine.process.is_none();
             let places = directories(&variables).into_iter().filter(|dir| is_stopped && dir.starts_with('/'));
@@ -76,6 +110,12 @@ impl Site<'_> {
                 || is_stopped && writable.contains("ReadWritePaths")
                 || share(&variables) != share(&machine.current());
             calls.extend((has_new_places && !writable.is_empty()).then(|| vec!["allow", &writable]));
+        }
+        if action != Upgrade {
+            calls.extend(restarts.then(|| vec!["require_restart"]));
+            calls.push(["put"].into_iter().chain(files.iter().map(String::as_str)).collect());
+        }
+        if installs {
             calls.push(vec!["mark"]);
             calls.extend(
                 package.map(|one| vec![if one.is_debian { "install_debian" } else { "install_archive" }]),
@@ -84,12 +124,10 @@ impl Site<'_> {
         if action == Create && !value(&variables, BACKUP_URL).is_empty() {
             calls.push(vec!["require_no_backups"]);
         }
-        if !machine.is_enabled && !matches!(action, Certificates | Lists | Prepare | Upgrade) {
+        if !machine.is_enabled && !action.is_reloaded() && !matches!(action, Prepare | Upgrade) {
             calls.push(vec!["systemctl", "enable", "--quiet", "cairn"]);
         }
-        if action.restarts(goal, host, machine) {
-            calls.push(vec!["restart"]);
-        }
+        calls.extend(restarts.then(|| vec!["restart"]));
         self.session(host)?.call(&calls)
     }
 }
@@ -110,12 +148,12 @@ fn writable(variables: &Variables) -> String {
 
 impl World for Site<'_> {
     fn observe(&mut self) -> Result<Facts, String> {
-        let goal = self.goal;
-        let machines = std::thread::scope(|scope| {
+        let (goal, seal) = (self.goal, &self.seal);
+        let mut machines: BTreeMap<_, _> = std::thread::scope(|scope| {
             let visits = Vec::from_iter(self.sessions.iter_mut().map(|(host, session)| {
                 scope.spawn(move || {
                     let machine = match session {
-                        Ok(session) => match observe::machine(session, host, goal.configs.get(host)) {
+                        Ok(session) => match observe::machine(session, host, goal.configs.get(host), seal) {
                             Err(why) if session.is_lost() => return Err(format!("{host}: {why}")),
                             // A failed disk must not block its replacement.
                             result => result,
@@ -130,14 +168,32 @@ impl World for Site<'_> {
                 .map(|visit| visit.join().expect("an observation does not panic"))
                 .collect::<Result<_, String>>()
         })?;
+        machines.extend(self.reused.iter().map(|host| (host.clone(), Ok(Machine::default()))));
+        let asked = self.sessions.keys().filter(|host| !self.silent.contains(*host));
         Ok(Facts {
             machines,
-            servers: self.cluster.observe(&Vec::from_iter(self.sessions.keys())),
+            servers: self.cluster.observe(&Vec::from_iter(asked)),
             has_snapshot: self.has_snapshot,
         })
     }
 
+    fn upload(&mut self, hosts: &Hosts, facts: &Facts) -> Result<(), String> {
+        for host in hosts {
+            let Some(package) = facts.machine(host).and_then(|machine| self.goal.new_package(machine)) else {
+                continue;
+            };
+            self.report(&format!("{host}: upload {}", package.path));
+            if let Some(Ok(session)) = self.sessions.get_mut(host) {
+                session
+                    .upload(&self.packages[&package.path])
+                    .map_err(|why| format!("{host}: the upload failed: {why}"))?;
+            }
+        }
+        Ok(())
+    }
+
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String> {
+        self.check_locks()?;
         let other = facts.serving().find(|(other, _)| *other != host).ok_or("no other member serves");
         match action {
             Action::Authenticate => self.cluster.authenticate(other?.0),
@@ -164,13 +220,18 @@ impl World for Site<'_> {
     }
 
     fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String> {
+        self.check_locks()?;
         let calls = [vec!["put_back"], vec!["mark"], vec!["restart"]];
         self.session(host)?.call(if restarts { &calls } else { &calls[..1] }).map(drop)
     }
 
-    fn record(&mut self) -> Result<(), String> {
+    fn record(&mut self, milestone: Milestone) -> Result<(), String> {
         let mut folder = Folder::open(self.dir)?;
-        folder.shared.set(STATE, "existing");
+        match milestone {
+            Milestone::Begun => folder.history.is_creating = true,
+            Milestone::Exists => folder.shared.set(STATE, "existing"),
+            Milestone::Finished => folder.history.is_creating = false,
+        }
         folder.save()?;
         let (mut machines, _) = folder.settings(&Vec::from_iter(self.files.keys().cloned()))?;
         folder.complete(&mut machines)?;

@@ -2,10 +2,13 @@
 //!
 //! The command line of `ssh` is constant. Passwords, files and arguments travel on its standard input, each once the other side has asked
 //! for it, so none appears in a process list or in sudo's log.
+//!
+//! The shell holds the machine's lock, and ends when it hears nothing for a while. A thread keeps it alive between the calls.
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::quoted;
@@ -15,9 +18,23 @@ const LOGIN: &str = r#"exec sh -c '[ "$(id -u)" = 0 ] || set -- sudo -S -p @"pas
 const MARKS: [&str; 3] = ["@ok@", "@failed@", "@password@"];
 /// The longest silence of a command. `ssh` notices a dead machine sooner.
 const PATIENCE: Duration = Duration::from_secs(300);
+/// A ninth of the silence after which the shell ends.
+const HEARTBEAT: Duration = Duration::from_secs(5);
+const SCRIPT: &str = concat!(
+    include_str!("remote/session.sh"),
+    include_str!("remote/sealed.sh"),
+    include_str!("remote/facts.sh"),
+    include_str!("remote/changes.sh"),
+);
 
 pub(super) struct Session {
     ssh: Child,
+    /// It is locked for a whole exchange, so that no heartbeat gets into an upload.
+    pipes: Arc<Mutex<Pipes>>,
+}
+
+struct Pipes {
+    /// None once the session is lost.
     input: Option<ChildStdin>,
     output: Receiver<Vec<u8>>,
 }
@@ -29,13 +46,14 @@ impl Session {
         user: &str,
         password: &mut Option<String>,
     ) -> Result<Result<Session, String>, String> {
-        let mut session = Session::spawn(host, user).map_err(|error| format!("cannot run ssh: {error}"))?;
+        let session = Session::spawn(host, user).map_err(|error| format!("cannot run ssh: {error}"))?;
         let mut is_rejected = false;
         loop {
-            match session.receive() {
+            let mark = session.pipes().receive();
+            match mark {
                 Ok(("@password@", _)) if is_rejected && !io::stdin().is_terminal() => break,
                 Ok(("@password@", _)) => {}
-                Ok(_) => return Ok(session.send(include_bytes!("remote.sh")).map(|()| session)),
+                Ok(_) => return Ok(session.begin()),
                 Err(_) if is_rejected => break,
                 Err(why) => return Ok(Err(why)),
             }
@@ -47,7 +65,7 @@ impl Session {
             let typed = password
                 .as_ref()
                 .ok_or(format!("sudo on {host} needs a password: type it, or pass it on standard input"))?;
-            session.send(format!("{typed}\n").as_bytes())?;
+            session.pipes().send(format!("{typed}\n").as_bytes())?;
             is_rejected = true;
         }
         Err(format!("sudo on {host} has refused the password or the user"))
@@ -77,30 +95,53 @@ impl Session {
                 && sender.send(buffer[..length].to_vec()).is_ok()
             {}
         });
-        Ok(Session { input: ssh.stdin.take(), ssh, output })
+        Ok(Session { pipes: Arc::new(Mutex::new(Pipes { input: ssh.stdin.take(), output })), ssh })
     }
 
-    /// Calls functions of `remote.sh` until one fails, and returns their output. The shell reads all calls before it begins, and finishes
+    fn begin(self) -> Result<Session, String> {
+        self.pipes().send(SCRIPT.as_bytes())?;
+        let pipes = Arc::downgrade(&self.pipes);
+        std::thread::spawn(move || {
+            while pipes.upgrade().is_some_and(|pipes| locked(&pipes).send(b"beat\n").is_ok()) {
+                std::thread::sleep(HEARTBEAT);
+            }
+        });
+        Ok(self)
+    }
+
+    fn pipes(&self) -> MutexGuard<'_, Pipes> {
+        locked(&self.pipes)
+    }
+
+    /// Calls functions of the scripts in `remote` until one fails, and returns their output. The shell reads all calls before it begins, and finishes
     /// them even if the connection breaks.
     pub(super) fn call(&mut self, calls: &[Vec<&str>]) -> Result<String, String> {
         let lines = calls.iter().map(|words| Vec::from_iter(words.iter().map(|word| quoted(word))).join(" "));
-        self.exchange(format!("call {}\n", quoted(&Vec::from_iter(lines).join("\n"))).as_bytes())
+        self.pipes().exchange(format!("call {}\n", quoted(&Vec::from_iter(lines).join("\n"))).as_bytes())
     }
 
     /// Holds the machine's lock until the session ends.
     pub(super) fn lock(&mut self) -> Result<String, String> {
-        self.exchange(b"lock\n")
+        self.pipes().exchange(b"lock\n")
     }
 
     pub(super) fn upload(&mut self, package: &[u8]) -> Result<String, String> {
-        self.exchange(format!("upload {} {}\n", package.len(), crate::files::digest(package)).as_bytes())?;
-        self.exchange(package)
+        let line = format!("upload {} {}\n", package.len(), crate::files::digest(package));
+        let mut pipes = self.pipes();
+        pipes.exchange(line.as_bytes())?;
+        pipes.exchange(package)
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        self.input.is_none()
+        self.pipes().input.is_none()
     }
+}
 
+fn locked(pipes: &Mutex<Pipes>) -> MutexGuard<'_, Pipes> {
+    pipes.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Pipes {
     fn exchange(&mut self, bytes: &[u8]) -> Result<String, String> {
         match self.send(bytes).and_then(|()| self.receive()) {
             Ok(("@ok@", output)) => Ok(output),
@@ -140,8 +181,9 @@ impl Session {
 impl Drop for Session {
     /// Lets the shell release the lock before the next run asks for it.
     fn drop(&mut self) {
-        self.input = None;
-        let _ = self.output.recv_timeout(Duration::from_secs(2));
+        let mut pipes = locked(&self.pipes);
+        pipes.input = None;
+        let _ = pipes.output.recv_timeout(Duration::from_secs(2));
         let _ = self.ssh.kill();
         let _ = self.ssh.wait();
     }

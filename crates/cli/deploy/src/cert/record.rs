@@ -180,12 +180,23 @@ impl Record {
         self.stored.lists.extend(CAS.map(|holder| holder.authority().0.to_owned()));
         self.save()?;
         for (name, list) in self.lists()? {
-            machines
-                .iter()
-                .chain([&self.certs])
-                .try_for_each(|folder| write(folder, &name, &list, PUBLIC))?;
+            for folder in machines.iter().chain([&self.certs]) {
+                if !self.is_current(&folder.join(&name), &list) {
+                    write(folder, &name, &list, PUBLIC)?;
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Whether a file differs from a new list only in its date and its signature, which are never the same twice.
+    fn is_current(&self, file: &Path, list: &[u8]) -> bool {
+        let ca = file.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
+        let revoked =
+            BTreeSet::from_iter(self.stored.revoked.get(ca).into_iter().flat_map(BTreeMap::keys).cloned());
+        Serial::revoked_by(file)
+            .is_ok_and(|serials| revoked == serials.iter().map(Serial::to_string).collect())
+            && std::fs::read(file).is_ok_and(|old| signer(&old).is_some_and(|key| Some(key) == signer(list)))
     }
 
     /// Each CA's list, by the name of its file.
@@ -260,6 +271,17 @@ moved away are unknown, and stay valid. Only a new CA excludes them: see docs/re
             Issued::in_file(&self.certs.join(format!("{name}.crt"))).into_iter().map(move |ca| (name, ca))
         })
     }
+}
+
+/// The identifier of the key that has signed a revocation list, if that list never expires.
+fn signer(list: &[u8]) -> Option<&[u8]> {
+    // In DER: the latest time, and the start of the extension with an authority key identifier of 20 bytes.
+    const NEVER: &[u8] = b"\x18\x0f99991231";
+    const KEY: &[u8] = b"\x06\x03\x55\x1d\x23\x04\x18\x30\x16\x80\x14";
+    let after = |mark: &[u8]| {
+        list.windows(mark.len()).position(|part| part == mark).map(|at| &list[at + mark.len()..])
+    };
+    after(NEVER).and(after(KEY))?.get(..20)
 }
 
 /// The owners of a certificate that was not recorded. `cairn cert` has added the names of the machine on which it ran.

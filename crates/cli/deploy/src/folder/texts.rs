@@ -6,6 +6,7 @@ use std::path::Path;
 use ctl::Failure;
 
 use crate::env_file::{self, assignments};
+use crate::files::random;
 use crate::quoted;
 
 pub(crate) const JOIN: &str = "ETCD_JOIN";
@@ -47,10 +48,6 @@ pub(crate) struct Shared(pub String);
 
 impl Shared {
     pub(crate) fn new() -> Result<Shared, String> {
-        let random = |words: usize| {
-            let hex = (0..words).map(|_| getrandom::u64().map(|word| format!("{word:016x}")));
-            hex.collect::<Result<String, _>>().map_err(|error| format!("no random numbers: {error}"))
-        };
         let mut shared = Shared(DEFAULTS.to_owned());
         shared.set("ETCD_CLUSTER_SECRET", &random(4)?);
         // Clusters with the same addresses would otherwise have the same ID.

@@ -28,7 +28,9 @@ impl Case {
     }
 
     fn edit(&mut self, name: &str, value: &str) -> &mut Case {
-        self.machine("m1").config.variables.insert(format!("ETCD_{name}"), value.to_owned());
+        let machine = self.machine("m1");
+        machine.config.variables.insert(format!("ETCD_{name}"), value.to_owned());
+        machine.settings = settings_digest(&machine.config.variables, true);
         self
     }
 
@@ -51,6 +53,15 @@ impl Case {
             .configs
             .values_mut()
             .for_each(|config| config.tls[1].revoked = Some(["m2-0".to_owned()].into()));
+    }
+
+    fn listen(&mut self, address: &str) -> &mut Case {
+        self.machine("m1").survey.listeners.push(address.parse().unwrap());
+        self
+    }
+
+    fn forget(&mut self, resolver: &str, name: &str) {
+        self.machine(resolver).survey.unresolved.insert(name.to_owned());
     }
 
     fn lose_ssh(&mut self, hosts: &str) {
@@ -84,7 +95,7 @@ fn check(mut model: Model, examples: &[Example]) {
                 plan.steps.into_iter().map(|step| step.text).chain(plan.left.into_values()).chain(plan.notes),
             )
         };
-        let text = plan(&case.goal, &case.facts).map_or_else(|why| why, lines);
+        let text = first_plan(&case.goal, &case.facts).map_or_else(|why| why, |(_, plan)| lines(plan));
         assert!(text.starts_with(expected), "{expected}: {text}");
     }
 }
@@ -122,6 +133,8 @@ fn a_running_cluster() {
         ("a promotion has fenced", |c| _ = c.servers(|s| s.is_fenced = true)),
         ("m2 is a member that this folder does not list", |c| _ = c.goal.configs.remove("m2")),
         ("m1 is a member without data", |c| c.stop("m1").machine("m1").data = Data::None),
+        ("m1 has another program", |c| { c.stop("m1").listen("[::]:2379").machine("m1").data = Data::None; c.overwrite() }),
+        ("m1 runs a server outside", |c| { let m1 = c.machine("m1"); (m1.process, m1.data) = (None, Data::None); c.overwrite() }),
         ("m1 has data that is not of a present member", |c| c.stop("m1").machine("m1").data = Data::Outdated),
         ("m3 is a member, and", |c| c.stop("m0 m1 m2 m3").machine("m3").data = Data::Member),
         ("m0 stays stopped, since m3", |c| c.stop("m0 m1 m2 m3").lose_ssh("m3")),
@@ -131,7 +144,8 @@ fn a_running_cluster() {
         ("The alarm NOSPACE", |c| _ = c.servers(|s| s.alarms = ["NOSPACE".into()].into())),
         ("m0, m1, m3: install the revocation lists", |c| c.revoke()),
         ("revoking m2 would cost", |c| c.servers(|s| s.disconnected = ["m0".into(), "m1".into()].into()).revoke()),
-        ("SSH reaches no majority", |c| c.lose_ssh("m1 m2")),
+        ("SSH reaches no majority of m0, m1, m2. If most are lost for good, see docs/recover.md\nm1: \nm2: ", |c| c.lose_ssh("m1 m2")),
+        ("m1: restart with the installed files", |c| c.machine("m1").process.as_mut().unwrap().has_old_files = true),
         ("m1 runs, and --files-only", |c| { c.goal.is_files_only = true; c.set("CORS", "x") }),
     ]);
 }
@@ -148,6 +162,18 @@ fn empty_machines() {
         ("this cluster has run", |c| c.goal.exists = true),
         ("m0: install the files, and start nothing", |c| (c.goal.exists, c.goal.is_files_only) = (true, true)),
         ("m1 is not an address", |c| c.machine("m1").lacks_address = true),
+        ("m1 has another program that listens on [::]:2379", |c| _ = c.listen("[::]:2379")),
+        ("m1 has another program", |c| _ = c.listen("127.0.0.1:2379")),
+        ("m1 has another program", |c| c.listen("0.0.0.0:2379").set("LISTEN_CLIENT_URLS", "https://10.0.0.1:2379")),
+        ("m0, m1, m2: install", |c| _ = c.listen("0.0.0.0:22")),
+        ("m0, m1, m2: install", |c| c.listen("127.0.0.1:2379").set("LISTEN_CLIENT_URLS", "https://10.0.0.1:2379")),
+        ("m1 cannot resolve m1.", |c| c.forget("m1", "m1")),
+        ("m3 cannot resolve m0.", |c| c.forget("m3", "m0")),
+        ("m0, m1, m2: install", |c| c.forget("m0", "m3")),
+        ("m1 cannot keep its data in /home: x", |c| _ = c.machine("m1").survey.obstacles.insert("/home".into(), "x".into())),
+        ("m1 belongs to another cluster: its ETCD_INITIAL_CLUSTER_TOKEN is not that of this folder. The creation", |c| {
+            c.edit("INITIAL_CLUSTER_TOKEN", "x").edit("INITIAL_CLUSTER_STATE", "new");
+        }),
         ("m1 has a clock", |c| c.machine("m1").has_late_clock = true),
     ]);
 }

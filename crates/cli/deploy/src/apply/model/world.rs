@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Operator;
-use crate::apply::facts::{Config, Data, Facts, Hosts, Machine, Process, Server, is_majority};
+use crate::apply::facts::{
+    Config, Data, Facts, Hosts, Machine, Process, SECRET, Server, is_majority, secrets,
+};
 use crate::apply::plan::Action;
-use crate::apply::run::World;
-use crate::env_file::value;
+use crate::apply::run::{Milestone, World};
+use crate::env_file::{Variables, value};
+use crate::folder::settings_digest;
 use crate::folder::texts::{JOIN, STATE};
 
 #[derive(Clone, Default)]
@@ -15,6 +18,11 @@ pub(super) struct Node {
     pub machine: Machine,
     pub is_off: bool,
     pub lacks_ssh: bool,
+    pub is_full: bool,
+    /// Its ports are taken, its name is unknown, or its directory is hidden.
+    pub is_unfit: bool,
+    /// The CAs that the process has had, whose connections may still be open.
+    pub trusted: BTreeSet<String>,
     earlier: Config,
     serves_at: u64,
 }
@@ -25,6 +33,13 @@ pub(super) enum Fault {
     PowerCut,
     Crash,
     NoSsh,
+    /// One session ends, and with it the lock.
+    LostLock,
+    FullDisk,
+    /// The next step fails at its first command.
+    EarlyFailure,
+    /// The next step fails once it has installed its files.
+    LateFailure,
 }
 
 #[derive(Clone, Default)]
@@ -39,6 +54,10 @@ pub(super) struct Model {
     /// It happens at this number of `events`.
     pub fault: Option<(usize, Fault, String)>,
     pub events: usize,
+    pub has_lost_lock: bool,
+    pub failure: Option<Fault>,
+    /// A step of this run has failed.
+    pub has_failed: bool,
     pub performed: BTreeSet<(Action, String)>,
     /// No run can know of a fault after its last observation.
     is_observed: bool,
@@ -60,8 +79,9 @@ impl Model {
             id,
             variables: config.variables.clone(),
             is_starting: true,
-            has_old_binary: false,
+            ..Process::default()
         });
+        node.trusted = config.tls[1].cas.clone();
         node.serves_at = id + 1 + id % 3 * 8;
     }
 
@@ -143,9 +163,12 @@ impl Model {
 
     pub(super) fn suffer(&mut self, fault: Fault, host: &str) {
         self.is_observed = false;
+        self.has_lost_lock |= matches!(fault, Fault::LostLock) && self.sessions.contains(host);
         let node = self.node(host);
         match fault {
-            Fault::Interruption => {}
+            Fault::Interruption | Fault::LostLock => {}
+            Fault::FullDisk => node.is_full = true,
+            Fault::EarlyFailure | Fault::LateFailure => self.failure = Some(fault),
             Fault::PowerCut => (node.is_off, node.machine.process) = (true, None),
             Fault::Crash => node.machine.process = None,
             Fault::NoSsh => node.lacks_ssh = true,
@@ -163,17 +186,20 @@ impl Model {
             Some((at, fault, host)) if at == self.events => self.suffer(fault, &host),
             _ => {}
         }
-        self.sessions
-            .iter()
-            .find(|host| !self.accepts_ssh(host))
-            .map_or(Ok(()), |host| Err(format!("{host} is lost")))
+        self.has_lost_lock |= self.sessions.iter().any(|host| !self.accepts_ssh(host));
+        if self.has_lost_lock { Err("a lock is lost".to_owned()) } else { Ok(()) }
     }
 
     /// Asserts what holds for every change.
-    fn guarded(&mut self, host: &str, change: impl FnOnce(&mut Model)) -> Result<(), String> {
+    fn guarded(&mut self, host: &str, change: impl FnOnce(&mut Model, bool)) -> Result<(), String> {
         self.event()?;
+        let failure = self.failure.take();
+        self.has_failed |= failure.is_some();
+        if matches!(failure, Some(Fault::EarlyFailure)) {
+            return Err("a command has failed".to_owned());
+        }
         let (served, voters) = (self.served(), self.voters.clone());
-        change(self);
+        change(self, failure.is_none());
         let is_restarted = self.voters.contains(host) && served.contains(host) && !self.runs(host);
         assert!(
             !is_restarted || voters.len() >= 3 || self.operator.goal.members().count() < 3,
@@ -186,11 +212,34 @@ impl Model {
                 "{host} is the second voter that does not serve"
             );
         }
-        Ok(())
+        failure.map_or(Ok(()), |_| Err("a command has failed".to_owned()))
     }
 
-    fn change(&mut self, action: Action, host: &str, seen: &Machine) {
+    /// The variables as a machine reports them: what the folder does not have is only a digest.
+    fn seal(&self, variables: &mut Variables) {
+        let configs = || self.operator.goal.configs.values();
+        let stand_in = |text: &str| {
+            format!("#{}", String::from_iter(text.bytes().rev().map(|byte| format!("{byte:x}"))))
+        };
+        for (name, text) in variables.iter_mut().filter(|(name, text)| *name != STATE && !text.is_empty()) {
+            if configs().any(|config| value(&config.variables, name) == text) {
+                continue;
+            }
+            let is_known = |item: &str| {
+                name == SECRET
+                    && configs()
+                        .any(|config| secrets(value(&config.variables, SECRET)).any(|own| own == item))
+            };
+            *text = Vec::from_iter(
+                secrets(text).map(|item| if is_known(item) { item.to_owned() } else { stand_in(item) }),
+            )
+            .join(",");
+        }
+    }
+
+    fn change(&mut self, action: Action, host: &str, seen: &Machine, finishes: bool) {
         assert!(self.sessions.contains(host), "{host} is not locked");
+        assert!(!self.nodes[host].is_unfit, "{host} cannot work");
         let (goal, old) = (&self.operator.goal, self.nodes[host].machine.config.clone());
         let (wanted, mut new) = (&goal.configs[host], old.clone());
         match action {
@@ -203,7 +252,8 @@ impl Model {
                     }
                 }
             }
-            Action::Lists => new.tls[1].revoked = wanted.tls[1].revoked.clone(),
+            Action::Lists => (0..2).for_each(|at| new.tls[at].revoked = wanted.tls[at].revoked.clone()),
+            Action::ClientList => new.tls[0].revoked = wanted.tls[0].revoked.clone(),
             Action::Upgrade => {}
             _ => new = wanted.clone(),
         }
@@ -226,13 +276,17 @@ impl Model {
         }
         let installs = action.starts() && action != Action::Restart;
         let (binary, restarts) = (
-            goal.new_package(seen).filter(|_| installs).map(|one| one.binary.clone()),
+            goal.new_package(seen).filter(|_| installs && finishes).map(|one| one.binary.clone()),
             action.restarts(goal, host, seen),
         );
         let node = self.node(host);
         (node.earlier, node.machine.config, node.machine.binary) = (old, new, binary.or(seen.binary.clone()));
-        node.machine.is_enabled |= !matches!(action, Action::Certificates | Action::Lists | Action::Upgrade);
-        if restarts {
+        node.machine.is_enabled |= finishes && !action.is_reloaded() && action != Action::Upgrade;
+        node.trusted.extend(node.machine.config.tls[1].cas.clone());
+        if let Some(process) = &mut node.machine.process {
+            process.has_old_files |= restarts && action != Action::Upgrade;
+        }
+        if restarts && finishes {
             self.start(host);
         }
     }
@@ -248,7 +302,11 @@ impl World for Model {
             ..Facts::default()
         };
         for host in self.operator.goal.contacted() {
-            let machine = Machine { accepts: [true; 2], ..self.nodes[host].machine.clone() };
+            let mut machine = Machine { accepts: [true; 2], ..self.nodes[host].machine.clone() };
+            machine.settings =
+                settings_digest(&machine.config.variables, self.operator.goal.history.is_complete);
+            self.seal(&mut machine.config.variables);
+            machine.process.iter_mut().for_each(|process| self.seal(&mut process.variables));
             let server = machine.process.as_ref().filter(|process| !process.is_starting).map(|_| Server {
                 is_replica: machine.data == Data::Replica,
                 is_leader: served.first() == Some(host),
@@ -261,7 +319,7 @@ impl World for Model {
                     .filter(|other| !self.are_linked(host, other))
                     .cloned()
                     .collect(),
-                lacks_authentication: !self.has_authentication,
+                has_authentication: Some(self.has_authentication),
                 ..Server::default()
             });
             facts.servers.insert(host.clone(), server.ok_or("no response".to_owned()));
@@ -273,12 +331,28 @@ impl World for Model {
         Ok(facts)
     }
 
+    fn upload(&mut self, hosts: &Hosts, _: &Facts) -> Result<(), String> {
+        self.event()?;
+        hosts
+            .iter()
+            .find(|host| self.nodes[*host].is_full)
+            .map_or(Ok(()), |host| Err(format!("{host}: no space")))
+    }
+
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String> {
-        self.guarded(host, |model| {
+        assert!(!self.has_failed || action.withdraws(), "{action:?} follows a failure");
+        if action != Action::Remove && self.nodes.get(host).is_some_and(|node| node.is_full) {
+            self.has_failed = true;
+            return Err("no space".to_owned());
+        }
+        self.guarded(host, |model, finishes| {
             assert!(model.performed.insert((action, host.to_owned())), "{action:?} is repeated");
             let goal = &model.operator.goal;
             match action {
-                Action::Authenticate => model.has_authentication = true,
+                Action::Authenticate => {
+                    assert!(goal.creates, "only --create enables authentication");
+                    model.has_authentication |= finishes;
+                }
                 Action::Snapshot => {}
                 Action::Remove => {
                     let is_emptied =
@@ -299,23 +373,30 @@ impl World for Model {
                         !action.starts() || seen.data != Data::None || facts.quorum().is_some() || is_founder,
                         "{host} starts empty"
                     );
-                    model.change(action, host, seen);
+                    model.change(action, host, seen, finishes);
                 }
             }
         })
     }
 
     fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String> {
-        self.guarded(host, |model| {
+        self.guarded(host, |model, finishes| {
             model.node(host).machine.config = model.nodes[host].earlier.clone();
-            if restarts {
+            if restarts && finishes {
                 model.start(host);
             }
         })
     }
 
-    fn record(&mut self) -> Result<(), String> {
-        self.event().map(|()| self.operator.goal.exists = true)
+    fn record(&mut self, milestone: Milestone) -> Result<(), String> {
+        self.event()?;
+        let goal = &mut self.operator.goal;
+        match milestone {
+            Milestone::Begun => goal.history.is_creating = true,
+            Milestone::Exists => goal.exists = true,
+            Milestone::Finished => goal.history.is_creating = false,
+        }
+        Ok(())
     }
 
     fn report(&mut self, line: &str) {

@@ -1,0 +1,53 @@
+//! What `cairn apply` does to the folder. `scripts/test/guides` and the model in `deploy` cover the machines.
+
+#![allow(clippy::unwrap_used)]
+
+use crate::init::Operator;
+
+/// Derives all files, and stops before it contacts anything, since there is no `ssh`.
+const APPLY: &str = "PATH=/nonexistent; ! cairn apply --yes 2>&1";
+/// A file that is replaced gets another inode.
+const FILES: &str =
+    "find cairn-cluster -type f -exec ls -i {} + -exec cksum {} + | grep -v 'prometheus\\|client.env' | sort";
+
+#[test]
+fn a_run_without_changes_rewrites_no_file() {
+    let all = "find cairn-cluster -type f -exec ls -i {} + -exec cksum {} + | sort";
+    let operator = Operator::after("mkdir first; cd first; cairn init a; cairn cert revoke root");
+    operator.run("cp -R first/cairn-cluster .").unwrap();
+    let before = operator.run(all).unwrap();
+    assert!(operator.run(APPLY).unwrap().contains("cannot run ssh"));
+    assert_eq!(operator.run(all).unwrap(), before);
+
+    operator.run("rm -r first; chmod -R go+rX cairn-cluster").unwrap();
+    let output = operator.run(APPLY).unwrap();
+    assert!(output.contains("world-readable") && output.contains("Delete client.env"), "{output}");
+    operator.run("rm cairn-cluster/client.env; chmod -R go-rwx cairn-cluster").unwrap();
+    operator.run(APPLY).unwrap();
+    let output = operator.run(APPLY).unwrap();
+    assert!(!output.contains("world-readable") && !output.contains("client.env"), "{output}");
+}
+
+#[test]
+fn a_folder_of_0_6_0_opens_and_stays_as_it_is() {
+    let operator = Operator::after(concat!(
+        "cp -R '",
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/data/init-0.6.0' cairn-cluster"
+    ));
+    let before = operator.run(FILES).unwrap();
+    assert!(operator.run(APPLY).unwrap().contains("cannot run ssh"));
+    assert!(operator.read("machines.json").contains("\"removed\": [\n    \"b\""));
+    assert_eq!(operator.run(FILES).unwrap(), before);
+}
+
+#[test]
+fn the_lists_are_signed_again_by_a_new_ca() {
+    let operator = Operator::after("cairn init a; cairn init b --dir new");
+    let lists = "cd cairn-cluster; cksum certs/ca.crl a/ca.crl";
+    let before = operator.run(lists).unwrap();
+    operator.run("cairn init; cat new/certs/ca.crt >> cairn-cluster/certs/ca.crt; cairn init").unwrap();
+    assert_eq!(operator.run(lists).unwrap(), before);
+    operator.run("cp new/certs/ca.key cairn-cluster/certs; cairn init").unwrap();
+    assert!(operator.run(lists).unwrap().lines().all(|line| !before.contains(line)));
+}

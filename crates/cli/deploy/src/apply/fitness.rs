@@ -1,0 +1,127 @@
+//! Whether the machines that a run creates or adds can work. That is decided once, before the first change.
+//!
+//! An unfit machine refuses the run, unless that also revokes, renews, removes or recovers. Then only the new machines stay out.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+use settings::config::url::Url;
+
+use super::facts::{Config, Data, Facts, Goal, Machine, Share, listed};
+use super::plan::{Action, Plan, Step, plan};
+use super::refusals::{installation, is_empty};
+use crate::env_file::value;
+use crate::folder::texts::BACKUP_URL;
+
+const LISTENERS: [&str; 4] = [
+    "ETCD_LISTEN_CLIENT_URLS",
+    "ETCD_LISTEN_CLIENT_HTTP_URLS",
+    "ETCD_LISTEN_PEER_URLS",
+    "ETCD_LISTEN_METRICS_URLS",
+];
+
+/// The plan to approve, and the goal by which the run plans again.
+pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), String> {
+    let new = Vec::from_iter(
+        goal.reached(facts).filter(|(.., machine)| machine.data == Data::None && !goal.is_files_only),
+    );
+    let mut unfit = BTreeMap::new();
+    for (host, config, machine) in &new {
+        let reasons = reasons(goal, facts, host, config, machine);
+        unfit.extend((!reasons.is_empty()).then(|| ((*host).clone(), reasons.join(&format!("\n{host} ")))));
+    }
+    let refusal = Vec::from_iter(unfit.iter().map(|(host, why)| format!("{host} {why}"))).join("\n");
+    if !unfit.is_empty() {
+        let why = format!("is added only together with {}", listed(unfit.keys()));
+        for (host, ..) in new.iter().filter(|(host, _, machine)| !is_recovery(goal, facts, host, machine)) {
+            unfit.entry((*host).clone()).or_insert(why.clone());
+        }
+    }
+    let goal = Goal { unfit, ..goal.clone() };
+    let plan = plan(&goal, facts)?;
+    // A member may restart for new CAs or secrets. A standby also restarts for a new list of members.
+    let is_pressing = |step: &Step| match step.action {
+        Action::Restart => step.hosts.is_disjoint(&goal.standbys),
+        action => !matches!(action, Action::Files | Action::Snapshot | Action::Upgrade),
+    };
+    if !refusal.is_empty() && (is_empty(&goal, facts) || !plan.steps.iter().any(is_pressing)) {
+        let others = plan.left.iter().filter(|(host, _)| !goal.unfit.contains_key(*host)).map(|(_, why)| why);
+        return Err(others.fold(refusal, |text, why| text + "\n" + why));
+    }
+    Ok((goal, plan))
+}
+
+fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Vec<String> {
+    let mut reasons = Vec::from_iter(installation(goal, machine).err());
+    let variables = machine.environment(config);
+    let urls = LISTENERS.iter().flat_map(|name| value(&variables, name).split(',')).flat_map(Url::parse);
+    let urls = Vec::from_iter(urls);
+    let taken = machine.survey.listeners.iter().filter(|other| {
+        // A service that waits for its cluster has its own ports.
+        machine.process.is_none()
+            && urls.iter().any(|url| url.port == other.port() && overlap(&url.host, other.ip()))
+    });
+    if let taken @ [_, ..] = &Vec::from_iter(taken)[..] {
+        reasons.push(format!(
+            "has another program that listens on {}. Stop it, or for etcd see docs/migrate-from-etcd.md",
+            listed(taken)
+        ));
+    }
+
+    let is_member = |name: &str| !goal.standbys.contains(name) && facts.machine(name).is_some();
+    let names = listed(machine.survey.unresolved.iter().filter(|name| *name == host || is_member(name)));
+    let others = goal.reached(facts).filter(|(other, _, machine)| {
+        is_member(host)
+            && is_member(other)
+            && machine.data != Data::None
+            && machine.survey.unresolved.contains(host)
+    });
+    let (others, advice) = (
+        listed(others.map(|(other, ..)| other)),
+        "List addresses, or names that all machines know; an alias of ssh is not enough",
+    );
+    if !names.is_empty() {
+        reasons.push(format!("cannot resolve {names}. {advice}"));
+    } else if !others.is_empty() {
+        reasons.push(format!("does not resolve on {others}. {advice}"));
+    }
+
+    reasons.extend(
+        machine.survey.obstacles.iter().map(|(dir, why)| format!("cannot keep its data in {dir}: {why}")),
+    );
+    // A member also serves without its backups, which matters more in a recovery.
+    if machine.share == Share::Unmounted && is_member(host) && !is_recovery(goal, facts, host, machine) {
+        reasons.push(unmounted(config));
+    }
+    reasons
+}
+
+/// Whether a listener at `other` keeps a server from binding the same port at `host`. A wildcard covers IPv4 and IPv6.
+fn overlap(host: &str, other: IpAddr) -> bool {
+    match if host == "localhost" { Ok(Ipv4Addr::LOCALHOST.into()) } else { host.parse::<IpAddr>() } {
+        Ok(own) => {
+            own == other
+                || own.is_unspecified()
+                || other.is_unspecified() && (own.is_ipv4() || other.is_ipv6())
+        }
+        Err(_) => other.is_unspecified(),
+    }
+}
+
+/// Whether an empty machine makes up for a loss.
+fn is_recovery(goal: &Goal, facts: &Facts, host: &str, machine: &Machine) -> bool {
+    let is_short = facts.quorum().is_none_or(|quorum| {
+        quorum.problems.contains("MachinesMissing")
+            || quorum.voters.iter().any(|voter| !facts.is_ready(voter))
+    });
+    let has_lost = goal.history.removed.difference(&goal.history.absent).any(|other| !facts.is_ready(other));
+    !is_empty(goal, facts) && (is_short || has_lost || goal.owns(machine) || goal.overwrite.contains(host))
+}
+
+pub(super) fn unmounted(config: &Config) -> String {
+    let url = value(&config.variables, BACKUP_URL);
+    format!(
+        "has no working mount at {url}. Mount the share. For local backups, give the folder to the user cairn, whose ID is 379 by \
+         default, and take it out of /etc/fstab"
+    )
+}

@@ -1,0 +1,108 @@
+//! Steps that take access away go on past a machine that fails. No other step follows a failure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{World, departure, verify};
+use crate::apply::facts::{Facts, Goal, listed};
+use crate::apply::plan::{Action, Plan, Step, client_list, plan};
+
+/// Takes such a step. After a failure, or if only the list for clients was possible, it takes all that remain, and fails.
+pub(super) fn withdraw(
+    world: &mut dyn World,
+    goal: &Goal,
+    step: &Step,
+    before: &Facts,
+    approved: &Plan,
+    taken: &[Step],
+    timeout: Duration,
+) -> Result<(), String> {
+    let mut failures = Failures::default();
+    failures.take(world, step, before, timeout);
+    if failures.hosts.is_empty() && failures.doubt.is_none() && step.action != Action::ClientList {
+        return Ok(());
+    }
+    Err(failures.go_on(world, goal, approved, taken.to_vec(), timeout))
+}
+
+/// What has gone wrong in steps that take access away.
+#[derive(Default)]
+struct Failures {
+    /// These count as unreachable from then on.
+    hosts: BTreeMap<String, String>,
+    /// A machine has got its files, and no longer responds. The same kind of files could stop the others.
+    doubt: Option<String>,
+}
+
+impl Failures {
+    fn take(&mut self, world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration) {
+        let mut done = step.clone();
+        done.hosts.retain(|host| {
+            let result = world.perform(step.action, host, before);
+            result.map_err(|why| self.hosts.insert(host.clone(), why)).is_ok()
+        });
+        if let Err(why) = verify(world, &done, before, timeout) {
+            self.doubt.get_or_insert(why);
+        }
+    }
+
+    /// Takes the other approved steps of that kind, as far as the plan still allows. Returns the error of the run.
+    fn go_on(
+        mut self,
+        world: &mut dyn World,
+        goal: &Goal,
+        approved: &Plan,
+        mut taken: Vec<Step>,
+        timeout: Duration,
+    ) -> String {
+        let ending = loop {
+            let mut facts = match world.observe() {
+                Ok(facts) => facts,
+                Err(why) => break vec![why],
+            };
+            let exposed = exposed(goal, &facts);
+            facts.machines.extend(self.hosts.iter().map(|(host, why)| (host.clone(), Err(why.clone()))));
+            let (next, left) = match plan(goal, &facts) {
+                Ok(plan) => (plan.steps.into_iter().next(), plan.left),
+                Err(why) => (None, [(String::new(), why)].into()),
+            };
+            let mut steps =
+                next.into_iter().filter(|_| self.doubt.is_none()).chain(client_list(goal, &facts));
+            let Some(step) =
+                steps.find(|step| step.action.withdraws() && departure(step, &taken, approved).is_none())
+            else {
+                let others = left.into_iter().filter(|(host, _)| !self.hosts.contains_key(host));
+                break others.map(|(_, why)| why).chain(exposed).collect();
+            };
+            world.report(&format!("[{0}/{0}] {1}", taken.len() + 1, step.text));
+            self.take(world, &step, &facts, timeout);
+            taken.push(step);
+        };
+        let ending = ending.join("\n");
+        let failures = self.hosts.iter().map(|(host, why)| format!("{host}: {why}")).chain(self.doubt);
+        let lines = failures.filter(|line| !ending.contains(line)).chain([ending.clone()]);
+        Vec::from_iter(lines).join("\n").trim_end().to_owned()
+    }
+}
+
+/// Says where revoked certificates are still accepted.
+fn exposed(goal: &Goal, facts: &Facts) -> Vec<String> {
+    let in_use = goal.reached(facts).filter(|(.., machine)| machine.is_in_use());
+    let for_peers =
+        in_use.filter(|(_, config, machine)| config.new_revocations(&machine.config, 1).next().is_some());
+    let places = [
+        ("users", listed(goal.admitting_users(facts))),
+        ("machines", listed(for_peers.map(|(host, ..)| host))),
+    ];
+    let places = places.into_iter().filter(|(_, hosts)| !hosts.is_empty());
+    let unknown = goal
+        .configs
+        .iter()
+        .filter(|(host, config)| facts.machine(host).is_none() && config.has_revocations());
+    let unknown = listed(unknown.map(|(host, _)| host));
+    let unknown = (!unknown.is_empty()).then(|| format!("Revoked keys may still work at {unknown}."));
+    places
+        .map(|(whose, hosts)| format!("The revoked keys of {whose} still work at {hosts}."))
+        .chain(unknown)
+        .collect()
+}

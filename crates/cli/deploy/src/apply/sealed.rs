@@ -1,0 +1,174 @@
+//! Compares the settings and files of a machine with those of the folder, although the machine prints no secret.
+//!
+//! `remote/sealed.sh` prints a digest of each, with a key that is new for each run and travels only to the machine. It also prints the
+//! few values that are known to be harmless. A digest is replaced here by the value that has it, or else stands in for that value.
+
+use std::collections::BTreeMap;
+
+use super::facts::{Goal, SECRET, secrets};
+use super::observe::text;
+use crate::env_file::{Variables, value};
+use crate::files::{digest, random};
+use crate::folder::{Files, uncounted};
+
+pub(super) struct Seal {
+    pub key: String,
+    /// The variables that the digest of the settings leaves out.
+    pub uncounted: Vec<&'static str>,
+    /// The values and plain digests of the folder, by their keyed digest.
+    known: BTreeMap<String, String>,
+}
+
+/// The parts of a machine's facts that could be secret.
+#[derive(Default)]
+pub(super) struct Report {
+    /// From `cairn.env`.
+    pub file: Variables,
+    pub around: [Variables; 2],
+    pub process: Variables,
+    pub digests: BTreeMap<String, String>,
+    pub settings: String,
+}
+
+impl Seal {
+    pub(super) fn new(goal: &Goal) -> Result<Seal, String> {
+        let uncounted = uncounted(goal.history.is_complete).to_vec();
+        let (seal, mut known) =
+            (Seal { key: random(4)?, uncounted, known: BTreeMap::new() }, BTreeMap::new());
+        for config in goal.configs.values() {
+            let pairs = config.variables.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+            let secrets = secrets(value(&config.variables, SECRET)).map(|secret| (SECRET, secret));
+            known.extend(pairs.chain(secrets).map(|(name, value)| seal.variable(name, value)));
+        }
+        let files = goal.configs.values().flat_map(|config| config.digests.values());
+        known.extend(
+            files.chain(goal.history.written.values().flatten()).map(|plain| (seal.of(plain), plain.clone())),
+        );
+        Ok(Seal { known, ..seal })
+    }
+
+    fn of(&self, text: &str) -> String {
+        digest(format!("{}{text}", self.key).as_bytes())
+    }
+
+    fn variable(&self, name: &str, value: &str) -> (String, String) {
+        (self.of(&format!("{name}={value}\0")), value.to_owned())
+    }
+
+    pub(super) fn open(&self, found: &Files) -> Report {
+        let [digests, names, harmless] = ["digests", "names", "harmless"].map(|name| text(found, name));
+        let digests = BTreeMap::from_iter(
+            digests.lines().filter_map(|line| line.split_once("  ")).map(|(digest, label)| (label, digest)),
+        );
+        let harmless = harmless.split('\0').filter_map(|pair| pair.split_once('='));
+        let harmless = BTreeMap::from_iter(harmless.map(|(name, value)| self.variable(name, value)));
+        let known = |name: &str, digest: &str| match self.known.get(digest).or(harmless.get(digest)) {
+            None => (self.variable(name, "").0 == digest).then(String::new),
+            value => value.cloned(),
+        };
+        let opened = |name: &str, digest: &str| known(name, digest).unwrap_or(digest.to_owned());
+        let below = |prefix: String| {
+            Vec::from_iter(
+                digests.iter().filter_map(|(label, digest)| Some((label.strip_prefix(&prefix)?, *digest))),
+            )
+        };
+        let variables = |source: &str| {
+            let all = below(format!("{source}.")).into_iter().filter(|(name, _)| !name.contains('.'));
+            Variables::from_iter(all.map(|(name, digest)| {
+                let value =
+                    known(name, digest).unwrap_or_else(|| match &below(format!("{source}.{name}."))[..] {
+                        [] => digest.to_owned(),
+                        items => {
+                            Vec::from_iter(items.iter().map(|(_, digest)| opened(name, digest))).join(",")
+                        }
+                    });
+                (name.to_owned(), value)
+            }))
+        };
+        let plain = |label: &str| digests.get(label).map(|digest| opened("", digest));
+        let files = names.split_terminator('\0').enumerate();
+        Report {
+            file: variables("file"),
+            around: ["before", "after"].map(variables),
+            process: variables("process"),
+            digests: files
+                .filter_map(|(at, name)| Some((name.to_owned(), plain(&format!("content.{at}"))?)))
+                .collect(),
+            settings: plain("settings").unwrap_or_default(),
+        }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::process::Command;
+
+    use super::*;
+    use crate::apply::facts::Config;
+    use crate::apply::observe::decoded;
+    use crate::env_file::variables;
+    use crate::folder::settings_digest;
+
+    /// Runs the real script on a `cairn.env`, and on a process with its variables. Also returns all that it has printed.
+    fn report(shell: &str, text: &str, folder: Variables) -> (Report, String) {
+        let (work, mut goal) = (tempfile::tempdir().unwrap(), Goal::default());
+        goal.history.written.insert("m".into(), [settings_digest(&folder, false)].into());
+        goal.configs.insert("m".into(), Config { variables: folder, ..Config::default() });
+        let seal = Seal::new(&goal).unwrap();
+        let environment =
+            String::from_iter(variables(text).iter().map(|(name, value)| format!("{name}={value}\0")));
+        for (name, text) in [("cairn.env", text), ("environ", &environment), ("a 'key", "sesame")] {
+            std::fs::write(work.path().join(name), text).unwrap();
+        }
+        let calls = r#"set -e; work=$PWD; begin_report "$0"; seal_files ./a* ./missing; seal_settings file cairn.env
+            seal_process environ; seal_unit 'ETCD_DATA_DIR=/a "ETCD_WAL_DIR=/b \"c" KEY=sesame'; end_report "$@""#;
+        let script = format!("{}{calls}", include_str!("remote/sealed.sh"));
+        let mut command = Command::new(shell);
+        command.args(["-c", &script, &seal.key]).args(&seal.uncounted).env("LC_ALL", "C").current_dir(&work);
+        let output = command.output().unwrap();
+        assert!(output.status.success() && output.stderr.is_empty(), "{text:?}: {output:?}");
+        let found = decoded(&String::from_utf8(output.stdout).unwrap());
+        (seal.open(&found), String::from_iter(found.keys().map(|name| super::text(&found, name))))
+    }
+
+    #[test]
+    fn a_machine_reads_settings_as_the_folder_does_and_prints_no_secret() {
+        let starts = ["A", " B_1\t", "export C", "#D", "ETCD_JOIN", "ETCD_BACKUP_URL", SECRET];
+        let pieces = [
+            "-sesame", "'", "\"", "\\", "\n", "\r", " ", "\t", "#", "$", "`", "Ё", "=", ",", "*", "[", ":",
+            "%s",
+        ];
+        testkit::seeds::each(0..400, |seed| {
+            let random = &mut testkit::Random::new(seed);
+            let text = String::from_iter((0..12).map(|_| {
+                let value = String::from_iter((0..random.below(7)).map(|_| random.pick(&pieces)));
+                format!("{}{}={value}\n", random.pick(&starts), random.pick(&["", "", "2", "3"]))
+            }));
+            let (shell, expected) = (random.pick(&["sh", "bash"]), variables(&text));
+            let (report, printed) = report(shell, &text, expected.clone());
+            assert_eq!((&report.file, &report.process), (&expected, &expected), "{shell}: {text:?}");
+            assert_eq!(report.settings, settings_digest(&expected, false), "{shell}: {text:?}");
+            assert!(!printed.contains("sesame") && !printed.contains(&report.settings), "{printed}");
+        });
+    }
+
+    #[test]
+    fn what_the_folder_lacks_has_a_stand_in_that_is_new_for_each_run() {
+        let text = "ETCD_CLUSTER_SECRET='sesame1, sesame2'\nKEY=sesame\nEMPTY=\nETCD_BACKUP_URL=s3://a:sesame@b\nFILE=/etc/cairn/c";
+        let [(one, printed), (other, _)] =
+            [(); 2].map(|()| report("sh", text, variables("ETCD_CLUSTER_SECRET=sesame3,sesame2")));
+        assert!(!printed.contains("sesame") && !printed.contains(&digest(b"sesame")), "{printed}");
+        assert!(one.file == one.process && one.file["KEY"] == one.around[0]["KEY"]);
+        assert!(one.file["KEY"] != other.file["KEY"] && one.digests["a 'key"] != other.digests["a 'key"]);
+        assert_eq!(
+            Vec::from_iter(secrets(&one.file[SECRET]).map(|secret| secret == "sesame2")),
+            [false, true]
+        );
+        assert_eq!(
+            [&one.file["EMPTY"], &one.file["FILE"], &one.around[0]["ETCD_WAL_DIR"]],
+            ["", "/etc/cairn/c", "/b \"c"]
+        );
+    }
+}
