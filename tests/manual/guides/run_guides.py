@@ -34,6 +34,7 @@ import recovering
 import revoking
 import swapping
 import trial
+import unprepared
 from machines import Site
 from shells import FAILURES
 from suite import finish
@@ -50,6 +51,9 @@ SCENARIOS = {
         changing.standbys,
         revoking.adopt,
         accidents.accidents,
+        unprepared.unprepared,
+        unprepared.lost_connection,
+        unprepared.returning,
         changing.archives,
         migrating.migrate_a_cluster,
         recovering.lost_disks,
@@ -173,7 +177,7 @@ def main() -> None:
         print(f"not executed: {place}: {reason}", flush=True)
     if options.list:
         return
-    modules = {"in_docker": "docker", "accidents": "apply", "changing": "apply", "revoking": "apply"}
+    modules = {"in_docker": "docker"} | dict.fromkeys(("accidents", "changing", "revoking", "unprepared"), "apply")
     parts = {name: modules.get(SCENARIOS[name].__module__, "rest") for name in options.only or SCENARIOS}
     names = [name for name, part in parts.items() if options.part in (None, part)]
     in_containers = [SCENARIOS[name].__module__ in ("in_docker", "swapping") for name in names]
