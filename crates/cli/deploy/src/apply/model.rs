@@ -341,7 +341,8 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
                     let _ = world.apply();
                 }
                 world.heal(&host, &model.nodes[&host]);
-                if world.dry_run().is_err_and(|why| why.contains("First start"))
+                let advice = world.dry_run().map_or_else(|why| why, |plan| plan.notes.concat());
+                if (advice.contains("First start") || advice.contains(&format!("{host} votes until")))
                     && model.nodes[&host].machine.process.is_some()
                 {
                     world.start(&host);

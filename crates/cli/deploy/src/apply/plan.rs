@@ -248,6 +248,13 @@ impl<'a> Planner<'a> {
         if facts.quorum().is_some() {
             return true;
         }
+        for host in &self.goal.history.removed {
+            let is_stopped =
+                |one: &Machine| one.is_enabled && one.data == Data::Member && one.process.is_none();
+            self.plan.notes.extend(facts.machine(host).is_some_and(is_stopped).then(|| {
+                format!("{host} votes until its removal. If the quorum needs it, run `sudo systemctl start cairn` there")
+            }));
+        }
         if !self.plan.steps.is_empty() && !self.ready.is_disjoint(&self.voters) {
             self.ready.extend(self.goal.configs.keys().filter(|host| facts.process(host).is_some()).cloned());
             return true;
