@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, RangeResponse, WatchCreateRequest,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, RangeResponse,
+    WatchCreateRequest, WatchResponse,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -96,6 +97,8 @@ struct Cluster {
     writes: Cell<u64>,
     /// The events that the watchers have yet to receive.
     owed: Cell<i64>,
+    /// Why a watcher has ended, if one has.
+    failure: RefCell<Option<String>>,
 }
 
 impl Cluster {
@@ -239,10 +242,21 @@ impl Cluster {
                 tokio::task::spawn_local(async move {
                     // The whole stream moves here, since it must stay open.
                     let stream = &mut stream;
-                    while let Ok(Some(answer)) = stream.answers.message().await {
+                    let failure = loop {
+                        let answer = match stream.answers.message().await {
+                            Ok(Some(answer)) => answer,
+                            end => break format!("{end:?}"),
+                        };
                         let events = fields(&answer).filter(|(number, _)| *number == 11).count();
                         cluster.owed.update(|owed| owed - events as i64);
-                    }
+                        if events == 0
+                            && let Ok(response @ WatchResponse { canceled: true, .. }) =
+                                WatchResponse::decode(answer)
+                        {
+                            break format!("{response:?}");
+                        }
+                    };
+                    cluster.failure.replace(Some(failure));
                 });
             }
             connections.push(connection);
@@ -265,6 +279,7 @@ impl Cluster {
         let window = Window { start, end: Some(start + length) };
         let timed = offer(window, rate / BURST as f64, Arc::default(), vec![burst]).await?;
         while self.owed.get() != 0 {
+            ensure!(self.failure.borrow().is_none(), "a watcher has ended: {:?}", self.failure.borrow());
             ensure!(
                 start.elapsed() < 2 * length + Duration::from_secs(30),
                 "{} events are missing",
@@ -336,6 +351,7 @@ pub(super) fn large_cluster(subject: &mut Subject<'_>, settings: &Settings) -> R
         revision: 0.into(),
         writes: 0.into(),
         owed: 0.into(),
+        failure: RefCell::default(),
     });
     let (before, timed) = run_calls(async {
         let restarting = Connection::open_secure(addresses[0], &tls).await?;

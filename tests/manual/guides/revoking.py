@@ -170,7 +170,8 @@ def adopt(site: Site) -> None:
     steps = printed(
         operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups")
     )
-    if released:
+    # A folder of 0.6.0 or later is reduced to what 0.5.0 wrote.
+    if not (operator.home / "cairn-cluster/machines.json").exists():
         operator.execute(steps)
         # The machines keep certificates that the folder has lost.
         operator.run(f"{released} init")
