@@ -67,8 +67,8 @@ data_facts() {
   fact origin cat -- "$1/member/origin"
 }
 
-# FOLDER. All that fstab lists at or above it must be mounted. On a disk of the system, the operator must have given it away.
-# A share can hang.
+# FOLDER. All that fstab lists at or above it must be mounted. On a disk of the system, the operator must have given it away,
+# or have given the nearest folder that exists to the user or the group cairn. A share can hang.
 is_mounted() {
   # shellcheck disable=SC2016
   timeout -s KILL 5 sh -c 'folder=$(realpath -m "$0") at=$folder
@@ -80,7 +80,7 @@ is_mounted() {
     until [ -e "$at" ]; do at=$(dirname "$at"); done
     set -- $(findmnt -rno TARGET,FSTYPE -T "$at" | tail -n 1)
     [ "$1" != / ] && { [ "$1" = "$folder" ] || ! echo "$1 $2" | grep -qxE "(/srv|/var|/sysroot) (ext.|xfs|btrfs|zfs|tmpfs)"; } ||
-      [ "$(stat -c %u "$folder")" -gt 0 ]' "$1" > /dev/null 2>&1 9>&-
+      [ "$(stat -c %u "$folder")" -gt 0 ] || stat -c %U:%u:%G "$at" | grep -qE "^cairn:|:379:|:cairn\$"' "$1" > /dev/null 2>&1 9>&-
 }
 
 share() {
