@@ -29,6 +29,9 @@ const HASHES: usize = 3;
 /// The threads that wait for the disk at a time. A cloud volume needs about so many reads in flight to reach its rate.
 const DISK_READS: usize = 32;
 
+/// Under a small limit there is one of them for so many bytes, since the allocator keeps memory for each thread.
+const LIMIT_PER_DISK_READ: usize = 16 << 20;
+
 /// For how many seconds a client may make no progress: while others need what it holds, and with an open list.
 const STALL_SECONDS: u32 = 10;
 const LIST_SECONDS: u32 = 300;
@@ -243,6 +246,7 @@ impl Budget {
     pub fn measured(&self, limit: Option<usize>, used: Option<usize>) {
         let (limit, gauge) = (limit.unwrap_or(usize::MAX).min(usize::MAX / 4), &self.0.gauge);
         self.0.limit.store(limit, Relaxed);
+        self.pool(DiskReads).update(|usage| usage.capacity = self.disk_threads());
         let memory =
             POOLS.into_iter().filter(|resource| resource.is_memory()).map(|resource| self.pool(resource));
         // The bytes of waiting requests may not have arrived yet, and only half of the margin is for them.
@@ -287,7 +291,11 @@ impl Budget {
 
     /// Whether there are more such reads than threads for them.
     pub fn is_disk_busy(&self) -> bool {
-        self.0.disk_reads.load(Relaxed) > DISK_READS
+        self.0.disk_reads.load(Relaxed) > self.disk_threads()
+    }
+
+    fn disk_threads(&self) -> usize {
+        (self.0.limit.load(Relaxed) / LIMIT_PER_DISK_READ).clamp(4, DISK_READS)
     }
 
     /// Waits until the process should be measured again.

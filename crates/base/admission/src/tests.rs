@@ -280,3 +280,17 @@ fn waiting_requests_that_arrive_late_leave_half_of_the_margin() {
     budget.measured(Some(limit), Some(budget.mark().midpoint(limit) - 500 * window));
     assert!(budget.is_short());
 }
+
+#[test]
+fn a_small_limit_has_fewer_threads_for_the_disk() {
+    for (limit, threads) in [(Some(16 << 20), 4), (Some(128 << 20), 8), (Some(512 << 20), 32), (None, 32)] {
+        let budget = Budget::new(Mode::Enforce, limit, 2);
+        assert_eq!(budget.usage(Resource::DiskReads).capacity, threads);
+        let reads = Vec::from_iter((0..threads).map(|_| budget.count_disk_read()));
+        assert!(!budget.is_disk_busy());
+        let waiting = budget.count_disk_read();
+        assert!(budget.is_disk_busy());
+        drop((reads, waiting));
+        assert!(!budget.is_disk_busy());
+    }
+}

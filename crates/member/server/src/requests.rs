@@ -42,6 +42,9 @@ pub(crate) fn new_service(config: &Config, engine: &Engine, memory: &Memory) -> 
         priority_prefix: config.priority_prefix.clone(),
         budget: memory.budget().clone(),
         spawn_blocking: |job| drop(tokio::task::spawn_blocking(job)),
+        spawn_disk_read: crate::spawn::disk_reads(
+            memory.budget().usage(admission::Resource::DiskReads).capacity,
+        ),
     })
 }
 

@@ -3,8 +3,10 @@
 
 use std::any::Any;
 use std::io;
+use std::sync::OnceLock;
 use std::thread::{Builder, JoinHandle};
 
+use tokio::runtime::{self, Runtime};
 use tokio::task::JoinError;
 
 type Work<T> = Box<dyn FnOnce() -> T + Send>;
@@ -29,4 +31,36 @@ pub(crate) fn blocking<T: Send + 'static>(
     let work: Work<Box<dyn Any + Send>> = Box::new(|| Box::new(work()));
     let task = tokio::task::spawn_blocking(work);
     async { Ok(*task.await?.downcast().expect("the work returns a `T`")) }
+}
+
+/// Returns the function that runs a read which waits for the disk. The first call decides how many threads the process has for that.
+///
+/// The allocator keeps about 2 MB for each of them. So all shards share them: the pool of a shard's runtime would start a further
+/// thread whenever a job arrives before the last one's thread is idle.
+pub(crate) fn disk_reads(threads: usize) -> fn(service::BlockingJob) {
+    static THREADS: OnceLock<Runtime> = OnceLock::new();
+    THREADS.get_or_init(|| {
+        let built =
+            runtime::Builder::new_current_thread().max_blocking_threads(threads).thread_name("disk").build();
+        built.expect("a runtime without sockets needs nothing from the system")
+    });
+    |read| drop(THREADS.wait().spawn_blocking(read))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+    use std::sync::mpsc::channel;
+
+    #[test]
+    fn a_burst_of_reads_starts_no_further_threads() {
+        let (spawn, (done, threads)) = (super::disk_reads(32), channel());
+        for done in std::iter::repeat_n(done, 2_000) {
+            spawn(Box::new(move || {
+                std::thread::yield_now();
+                let _ = done.send(std::thread::current().id());
+            }));
+        }
+        assert!((1..=32).contains(&HashSet::<_>::from_iter(threads).len()));
+    }
 }

@@ -66,6 +66,7 @@ pub struct RequestMemory(pub Arc<Mutex<Permit>>);
 pub struct Flow {
     budget: Budget,
     spawn_blocking: fn(BlockingJob),
+    spawn_disk_read: fn(BlockingJob),
     client: Client,
     /// False once the call has had an effect or has sent something: then it waits as long as it takes.
     may_be_refused: bool,
@@ -82,17 +83,32 @@ impl Flow {
     /// The flow of a call that reads or writes `key` first.
     pub fn of(host: &impl ServiceHost, call: &Call, key: &[u8]) -> Flow {
         let settings = &host.service().settings;
-        let (budget, spawn_blocking) = (settings.budget.clone(), settings.spawn_blocking);
+        let (budget, spawn_blocking, spawn_disk_read) =
+            (settings.budget.clone(), settings.spawn_blocking, settings.spawn_disk_read);
         let Some(observer) = call.direct_observer() else {
             let client = Client { connection: LOCAL.clone(), user: String::new(), class: Class::Priority };
-            return Flow { budget, spawn_blocking, client, may_be_refused: false, wants_previews: false };
+            return Flow {
+                budget,
+                spawn_blocking,
+                spawn_disk_read,
+                client,
+                may_be_refused: false,
+                wants_previews: false,
+            };
         };
         let prefix = settings.priority_prefix.as_bytes();
         let class =
             if !prefix.is_empty() && key.starts_with(prefix) { Class::Priority } else { Class::Normal };
         let (connection, user) = observer.client();
         let client = Client { connection, user, class };
-        Flow { budget, spawn_blocking, client, may_be_refused: true, wants_previews: call.wants_previews }
+        Flow {
+            budget,
+            spawn_blocking,
+            spawn_disk_read,
+            client,
+            may_be_refused: true,
+            wants_previews: call.wants_previews,
+        }
     }
 
     /// The flow of a call that has started, and is no longer refused.
@@ -211,7 +227,8 @@ impl Flow {
             let _turn = turn;
             work()
         };
-        run_blocking(self.spawn_blocking, work).await
+        let spawn = if threads == Resource::DiskReads { self.spawn_disk_read } else { self.spawn_blocking };
+        run_blocking(spawn, work).await
     }
 }
 

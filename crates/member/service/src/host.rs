@@ -162,6 +162,8 @@ pub struct ServiceSettings {
     pub budget: Budget,
     /// Runs a job on a thread that serves no clients.
     pub spawn_blocking: fn(BlockingJob),
+    /// The same for a job that waits for the disk.
+    pub spawn_disk_read: fn(BlockingJob),
 }
 
 /// The state that the requests of one process share.

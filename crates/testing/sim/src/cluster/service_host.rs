@@ -30,6 +30,7 @@ pub(crate) fn new_service(member_id: u64, plan: &Plan) -> Service {
         priority_prefix: String::new(),
         budget: Budget::new(Mode::default(), Some(256 << 20), 2),
         spawn_blocking: |job| job(),
+        spawn_disk_read: |job| job(),
     })
 }
 
