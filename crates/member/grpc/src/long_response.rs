@@ -18,6 +18,9 @@ use crate::status;
 /// The bytes that are read at a time if the budget has none to spare. With a short record they fit into the allowance.
 const SMALL_PART: usize = SMALL / 2;
 
+/// The same from the disk. Many such reads are in flight at once, and the allocator would keep their buffers if they were larger.
+const DISK_PART: usize = 48 << 10;
+
 /// A response with more records or more bytes begins on another thread.
 const MANY_RECORDS: usize = 1_001;
 const MANY_BYTES: usize = 1 << 20;
@@ -186,7 +189,7 @@ impl LongResponse {
 
     async fn read_part(&mut self, bytes: usize) -> Result<Bytes, Status> {
         let mut segments = std::mem::take(&mut self.segments);
-        let read = move |segments: &mut Segments| {
+        let read = |segments: &mut Segments, bytes| {
             let began = Instant::now();
             (segments.read(bytes), began.elapsed())
         };
@@ -197,7 +200,7 @@ impl LongResponse {
             self.flow.pace(self.last_part.as_micros() as usize * KEYS_PER_MICROSECOND).await;
         }
         let caches = self.flow.caches();
-        let read_cached = move || (mvcc::if_cached(caches, || read(&mut segments)), segments);
+        let read_cached = move || (mvcc::if_cached(caches, || read(&mut segments, bytes)), segments);
         let (cached, mut segments) = if self.is_read_here || is_quick {
             read_cached()
         } else {
@@ -209,7 +212,9 @@ impl LongResponse {
         let ((part, took), segments) = match cached {
             Some(result) => (result, segments),
             None => {
-                let read = self.flow.clone().read_disk(bytes, move || (read(&mut segments), segments));
+                let bytes = if bytes == PART { DISK_PART } else { bytes };
+                segments.shrink();
+                let read = self.flow.clone().read_disk(bytes, move || (read(&mut segments, bytes), segments));
                 Box::pin(read).await.map_err(status::of)?
             }
         };

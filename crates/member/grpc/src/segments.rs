@@ -160,6 +160,11 @@ impl Segments {
         Ok(std::mem::take(out).freeze())
     }
 
+    /// Frees the memory that a failed [`Segments::read`] has not filled.
+    pub(crate) fn shrink(&mut self) {
+        self.begun = BytesMut::from(&self.begun[..]);
+    }
+
     fn encoded(bytes: Vec<u8>) -> Segments {
         Segments {
             length: bytes.len(),
