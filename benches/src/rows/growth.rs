@@ -94,6 +94,8 @@ pub(super) fn idle_leases(subject: &mut Subject<'_>, settings: &Settings) -> Res
     run_calls(for_each(subject.address(), settings.sized(200_000), 1_000, async |connection, _| {
         Ok(connection.lease().lease_grant(LeaseGrantRequest { id: 0, ttl: 3_600 }).await.map(drop)?)
     }))?;
+    // Otherwise the start would write the last grants again.
+    flush(subject)?;
     let server = subject.own_server()?;
     server.start_again(First::Put)?;
     subject.probe = server.probe();
