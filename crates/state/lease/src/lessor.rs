@@ -30,8 +30,8 @@ const CHECKPOINTS_PER_TTL: u32 = 100;
 /// there to its regular pace, as they lead from a second to five minutes.
 const FIRST_CHECKPOINT: u32 = CHECKPOINTS_PER_TTL << 8;
 
-/// In a new primary term, the checkpoints of so many leases begin together, and those of the next ones after this time. If leaders
-/// keep crashing, the first leases still end, and others take their place.
+/// In a new primary term, the checkpoints of so many leases begin together, and those of the next ones after this time. Each term
+/// begins with other leases, so all of them age even if leaders keep crashing.
 const EARLY_LEASES: usize = 256;
 const EARLY_PACE: Duration = Duration::from_secs(10);
 
@@ -308,7 +308,10 @@ impl Lessor {
             checkpoints: Schedule::default(),
         };
         let mut slots = Vec::with_capacity(self.leases.len());
-        for (rank, (&id, lease)) in self.leases.iter_mut().enumerate() {
+        // The nanoseconds differ from term to term, also across restarts.
+        let count = self.leases.len();
+        let ranks = (0..count).map(|at| (at + now.subsec_nanos() as usize) % count);
+        for (rank, (&id, lease)) in ranks.zip(&mut self.leases) {
             lease.deadline = now.saturating_add(spread.place(lease.span()));
             lease.checkpoint_queued = false;
             (lease.checkpoints_sent, lease.clearings_sent) = (0, 0);

@@ -148,10 +148,10 @@ fn a_long_lease_gets_few_checkpoints_and_a_leader_change_adds_at_most_a_hundredt
 }
 
 /// Runs a term of so many seconds, applies its checkpoints and revocations, and returns the number of checkpoints.
-fn lead(lessor: &mut Lessor, length: u64) -> usize {
-    lessor.promote(Duration::ZERO);
+fn lead(lessor: &mut Lessor, began: Duration, length: u64) -> usize {
+    lessor.promote(began);
     let mut written = 0;
-    for now in (1..=length).map(seconds) {
+    for now in (1..=length).map(|second| began + seconds(second)) {
         lessor.expired(now, usize::MAX).into_iter().for_each(|id| _ = lessor.revoke(id));
         for (id, left) in lessor.checkpoints_due(now, usize::MAX) {
             lessor.checkpoint(id, left);
@@ -169,7 +169,7 @@ fn with_leases(count: i64, ttl: i64) -> Lessor {
 
 #[test]
 fn the_first_minute_of_a_term_costs_the_same_for_any_number_of_leases() {
-    let [few, many] = [2_000, 20_000].map(|count| lead(&mut with_leases(count, 3_600), 60));
+    let [few, many] = [2_000, 20_000].map(|count| lead(&mut with_leases(count, 3_600), Duration::ZERO, 60));
     assert!(few == many && few > 0, "{few} and {many} checkpoints");
 }
 
@@ -177,14 +177,15 @@ fn the_first_minute_of_a_term_costs_the_same_for_any_number_of_leases() {
 fn each_of_many_leases_has_a_checkpoint_after_half_its_time_or_five_minutes() {
     for (ttl, length) in [(60, 30), (3_600, 300)] {
         let mut lessor = with_leases(9_000, ttl);
-        lead(&mut lessor, length);
+        lead(&mut lessor, Duration::ZERO, length);
         assert!(lessor.stored().iter().all(|lease| (1..ttl).contains(&lease.remaining_ttl)), "{ttl}");
     }
 }
 
 #[test]
 fn many_leases_end_although_each_leader_crashes_after_seconds() {
-    let mut lessor = with_leases(1_000, 20);
-    (0..40).for_each(|_| _ = lead(&mut lessor, 5));
-    assert_eq!(lessor.len(), 0);
+    let (mut lessor, mut random) = (with_leases(300, 36_000), testkit::Random::new(1));
+    (301..1_000).for_each(|id| _ = lessor.grant(LeaseId(id), 20, Duration::ZERO));
+    (0..80).for_each(|_| _ = lead(&mut lessor, Duration::from_nanos(random.below(1_000_000)), 5));
+    assert_eq!(lessor.len(), 300);
 }
