@@ -584,7 +584,10 @@ async fn a_member_that_runs_while_the_majority_is_restored_is_repaired() -> Resu
     let mut cluster = cluster(3).await?;
     restore_a_majority(&mut cluster)?;
     repaired(&cluster, 2).await?;
-    ensure!(!cluster.log(2).contains("the member cannot go on"), "a planned repair logs an urgent line");
+    ensure!(
+        !cluster.log(2).contains("the member is exiting because of an error"),
+        "a planned repair logs an urgent line"
+    );
     Ok(())
 }
 

@@ -425,7 +425,7 @@ async fn bad_settings_are_refused_and_change_nothing() -> Result<()> {
     cluster.set_sources(replica, &[]);
     refuses_to_start(&mut cluster, replica, "the data directory of a replica").await?;
     cluster.set_sources(replica, &[replica]);
-    refuses_to_start(&mut cluster, replica, "no source other than this process").await?;
+    refuses_to_start(&mut cluster, replica, "no peer URL other than this replica's own").await?;
     cluster.kill(1)?;
     cluster.set_sources(1, &[0]);
     refuses_to_start(&mut cluster, 1, "the data directory of a member").await

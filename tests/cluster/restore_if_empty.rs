@@ -294,7 +294,7 @@ async fn an_empty_cluster_needs_a_writable_store_in_which_no_machine_sees_backup
 #[tokio::test]
 async fn a_single_member_of_an_existing_cluster_restores_or_waits() -> Result<()> {
     let (site, flags) = (Site::new(&["a"])?, [FLAG, "--initial-cluster-state=existing"]);
-    logs(&site.launch(0, &flags).spawn()?, "forbids an empty one").await?;
+    logs(&site.launch(0, &flags).spawn()?, "forbids creating an empty cluster").await?;
     site.run_and_lose(0, &[FLAG], "1").await?;
     assert_eq!(site.run_and_lose(0, &flags, "2").await?.0, "1");
     Ok(())

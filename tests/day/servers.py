@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from suite import HUNG, Process, free_port, member_flags
 
 # The lines of a server log that explain no failure.
-NOISE = re.compile('"level":"info"|took too long|request stats|invalid auth token|can read the secret')
+NOISE = re.compile('"level":"info"|took too long|request stats|invalid auth token|secret file is world-readable')
 # The arguments and the configuration of each reverse proxy. Their buffers and windows have the default sizes.
 REVERSE_PROXIES = {
     "caddy": (

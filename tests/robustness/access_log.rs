@@ -199,7 +199,7 @@ async fn a_full_disk_costs_lines_and_no_request() -> Result<()> {
     };
     wait_for("the lost lines are counted", lost).await?;
     let told = wait_for("the loss is logged", async || {
-        let told = server.log().iter().filter(|line| line.contains("the access log loses lines")).count();
+        let told = server.log().iter().filter(|line| line.contains("dropping access log lines")).count();
         (told > 0).then_some(told)
     })
     .await?;

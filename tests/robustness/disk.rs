@@ -287,7 +287,7 @@ async fn stops_and_comes_back(
     let (stopped, status, log) = server.fails().await?;
     assert_eq!(status.code(), Some(1), "{status}");
     let last = log.last().context("a log")?;
-    assert!(last.contains("the member cannot go on") && last.contains(words), "{last}");
+    assert!(last.contains("the member is exiting because of an error") && last.contains(words), "{last}");
     heal()?;
     let server = stopped.start()?;
     all_there(&server, acknowledged, bytes).await?;
@@ -399,7 +399,10 @@ async fn a_disk_that_becomes_read_only_stops_the_member_and_loses_nothing() -> R
     let (stopped, status, log) = server.fails().await?;
     assert_eq!(status.code(), Some(1), "{status}");
     let last = log.last().context("a log")?;
-    assert!(last.contains("the member cannot go on") && last.contains("Read-only file system"), "{last}");
+    assert!(
+        last.contains("the member is exiting because of an error") && last.contains("Read-only file system"),
+        "{last}"
+    );
     // The file system must be repaired first.
     let (status, log) = stopped.refusal()?;
     assert_eq!(status.code(), Some(1), "{log}");

@@ -156,7 +156,7 @@ fn a_member_restarts_with_its_address_when_the_name_in_join_is_gone() -> Result<
     let script = r#"
         ip link set lo up && ip address add 10.9.0.1/32 dev lo || exit
         flags='--name=one --cluster-size=1 --listen-client-urls=http://0.0.0.0:2379'
-        timeout 30 "$0" $flags --join=gone.invalid 2>&1 | grep -o 'no address yet'
+        timeout 30 "$0" $flags --join=gone.invalid 2>&1 | grep -o 'no IP address with a route'
         for join in 10.9.0.1 gone.invalid; do
             "$0" $flags --join=$join 2> $join.log &
             for _ in $(seq 600); do grep -q 'published local member' $join.log || ! kill -0 $! && break; sleep 0.1; done
@@ -167,7 +167,8 @@ fn a_member_restarts_with_its_address_when_the_name_in_join_is_gone() -> Result<
     let mut command = Command::new("unshare");
     command.args(["--net", "--pid", "--fork", "--mount-proc", "bash", "-c", script]).arg(tests::binary());
     let output = command.current_dir(&directory).output()?;
-    let expected = format!("no address yet\n{}", "http://10.9.0.1:2380, http://10.9.0.1:2379\n".repeat(2));
+    let expected =
+        format!("no IP address with a route\n{}", "http://10.9.0.1:2380, http://10.9.0.1:2379\n".repeat(2));
     assert_eq!(String::from_utf8(output.stdout)?, expected, "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

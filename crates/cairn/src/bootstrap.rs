@@ -94,7 +94,7 @@ pub(crate) fn applicant(
 ) -> Result<(JoinConfig, Vec<Listener>), String> {
     let shared: io::Result<Vec<Listener>> =
         ports.iter().filter_map(|port| port.share().transpose()).collect();
-    let shared = shared.map_err(|error| format!("cannot answer other members: {error}"))?;
+    let shared = shared.map_err(|error| format!("cannot accept peer connections: {error}"))?;
     let join_config = JoinConfig {
         name: name.to_owned(),
         addresses: url::strings(&config.join.addresses),
@@ -208,7 +208,7 @@ fn from_service(config: &Config) -> Result<Bootstrap, String> {
     // Two members with one name would be parsed as one member with the URLs of both.
     if found.get(&config.member.duties.name) != members.get(&config.member.duties.name) {
         return Err(format!(
-            "discovery cluster {} has another member of the name {:?}; names have to be different",
+            "discovery cluster {} has another member named {:?}; give each member a unique --name",
             cluster::show(&found),
             config.member.duties.name
         ));

@@ -17,6 +17,7 @@ pub(crate) fn leave_marker(snapshots: &Path) {
     let path = snapshots.join("db");
     let created = OpenOptions::new().create(true).append(true).open(&path);
     if let Err(error) = created.and_then(|_| File::open(snapshots)?.sync_all()) {
-        tracing::warn!(path = %path.display(), %error, "cannot create the file by which k0s recognizes a member");
+        tracing::warn!(path = %path.display(), %error, "cannot create the file by which k0s recognizes a \
+            member; until it exists, k0s tries to join the cluster again at each start");
     }
 }

@@ -61,7 +61,8 @@ impl server::Launcher for Launcher<'_> {
             Found::Moved(urls) => {
                 tracing::warn!(
                     to = urls.join(","),
-                    "the cluster has moved; this machine becomes a replica of it"
+                    "the cluster has moved to other machines; this machine starts as a replica of the \
+                     cluster"
                 );
                 Answer::Moved(urls)
             }
@@ -89,7 +90,8 @@ impl server::Launcher for Launcher<'_> {
                     return Ok(Some(Answer::NoBackups));
                 }
                 Err(reason) => {
-                    let hint = "remove the cause, or run `cairn restore` on this machine with the flags that select a state";
+                    let hint = "fix the reported problem, or run `cairn restore` on this machine and choose \
+                        the backup with --cluster, --timeline or --at";
                     tracing::warn!(reason, hint, "waiting to restore the newest backup");
                     self.pause().await;
                 }
@@ -100,8 +102,9 @@ impl server::Launcher for Launcher<'_> {
     }
 
     fn await_cluster(&mut self, member: &server::Config) -> Result<(), StartError> {
-        let reason = "no machine has its data, and --initial-cluster-state=existing forbids an empty one. Mount the \
-                      disks or restore a backup; to create a cluster, remove that flag";
+        let reason = "no machine has the cluster's data, and --initial-cluster-state=existing forbids \
+            creating an empty cluster. Mount the data disks or restore a backup; to create a new cluster, \
+            remove that flag";
         tracing::warn!(reason, "waiting for the cluster");
         let pause = async {
             self.answer_probes(member)?;

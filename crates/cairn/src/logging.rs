@@ -133,7 +133,8 @@ pub(crate) fn start(options: &Options) -> Result<(), String> {
 
 /// The line about lines that were dropped.
 fn dropped(lines: u64) -> String {
-    let message = "log lines were dropped: the reader of the log is too slow";
+    let message = "log lines were dropped: the output of the server log is too slow; check its disk, or the \
+        program that reads it";
     noted(&Note::new(Level::Warn, message).with("dropped", lines), Format::Json, SystemTime::now())
 }
 

@@ -46,7 +46,9 @@ pub(crate) fn lock() -> Result<(), String> {
     };
     let why = match error {
         // Linux before 4.4 does not support MLOCK_ONFAULT.
-        Errno::INVAL => "this kernel cannot lock pages as they come into use".to_owned(),
+        Errno::INVAL => {
+            "the kernel does not support MCL_ONFAULT; use Linux 4.4 or later, or remove the flag".to_owned()
+        }
         error => go::system_words(&error.into()),
     };
     Err(format!("cannot lock memory (--memory-mlock): {why}"))
@@ -69,7 +71,8 @@ pub(crate) fn monitor(member: &Arc<Member>) -> Result<(), String> {
             if (is_short || refused > refused_before)
                 && let Err(error) = return_freed_memory()
             {
-                tracing::error!(%error, "cannot lock memory again (--memory-mlock)");
+                tracing::error!(%error, "cannot lock memory again after releasing free memory \
+                    (--memory-mlock); the member may be swapped out");
             }
             refused_before = refused;
         }
@@ -115,8 +118,9 @@ fn is_in_user_namespace() -> bool {
 fn allow(is_privileged: bool, limit: Option<u64>) -> Result<(), String> {
     match limit {
         Some(bytes) if !is_privileged => Err(format!(
-            "cannot lock memory (--memory-mlock): RLIMIT_MEMLOCK is {bytes} bytes, and memory beyond it could not be \
-             had at all; make it unlimited (LimitMEMLOCK=infinity, ulimit -l unlimited), or give CAP_IPC_LOCK"
+            "cannot lock memory (--memory-mlock): RLIMIT_MEMLOCK is {bytes} bytes, and allocations beyond \
+             that would fail; make the limit unlimited (LimitMEMLOCK=infinity, ulimit -l unlimited), or \
+             grant CAP_IPC_LOCK"
         )),
         _ => Ok(()),
     }

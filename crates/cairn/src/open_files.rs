@@ -47,8 +47,8 @@ pub(crate) fn for_clients(machine: Machine) -> Result<usize, String> {
     let (files, reserved) = (machine.files.unwrap_or(usize::MAX), machine.reserved_files());
     match files.saturating_sub(reserved) {
         0 => Err(format!(
-            "file descriptor limit of etcd process is too low; please set higher: it is {files}, and {reserved} are \
-             reserved for the WAL, the database and other members (LimitNOFILE=, ulimit -n)"
+            "file descriptor limit of etcd process is too low; please set higher: the limit is {files}, and \
+             {reserved} are reserved for the WAL, the database and other members (LimitNOFILE=, ulimit -n)"
         )),
         most => Ok(most),
     }

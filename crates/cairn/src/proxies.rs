@@ -18,7 +18,11 @@ pub(crate) fn run(line: &Line, words: &[String]) -> Result<String, Failure> {
         Verdict::Serve(proxy, unused) => match serve(proxy, &line.words, &unused) {
             Ok(()) => Ok(String::new()),
             Err(message) => {
-                tracing::error!(target: logging::FATAL, error = message, "the proxy cannot go on");
+                tracing::error!(
+                    target: logging::FATAL,
+                    error = message,
+                    "the proxy is exiting because of an error"
+                );
                 Err(Failure::reported(1))
             }
         },
@@ -36,7 +40,7 @@ fn serve(proxy: Proxy, args: &[String], unused: &[String]) -> Result<(), String>
         .inspect_err(|error| eprintln!("{error}"))?;
     tracing::info!(?args, "Running: ");
     if !unused.is_empty() {
-        tracing::warn!(?unused, "arguments that are no flags have no effect");
+        tracing::warn!(?unused, "ignoring arguments that are not flags");
     }
     let unheard = |error| format!("cannot start a runtime: {error}");
     let machine = open_files::machine(admission::MemoryLimit::Auto);

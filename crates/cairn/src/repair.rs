@@ -58,7 +58,8 @@ pub(crate) fn start_anew() -> ExitCode {
         Ok(mut command) => command.exec(),
         Err(error) => error,
     };
-    tracing::error!(%error, "cannot restart the process; the next start continues the repair or the promotion");
+    tracing::error!(%error, "cannot restart the process; start Cairn again to continue the repair or the \
+        replica promotion");
     ExitCode::FAILURE
 }
 

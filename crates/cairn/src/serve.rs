@@ -221,7 +221,8 @@ async fn await_revocation_lists(member: &server::Member) {
         if error != logged {
             tracing::error!(
                 error,
-                "not ready: all certificates are rejected until the revocation list is repaired"
+                "not ready: all certificates are rejected until the certificate revocation list (CRL) file \
+                 is fixed"
             );
             logged = error;
         }
@@ -251,7 +252,9 @@ fn wait(config: &Config, started: Started) -> ExitCode {
     let failure = runtime.block_on(async {
         let name = tokio::select! {
             failure = handle.failed() => return Some(failure.to_string()),
-            () = removed => return member.awaits_repair().then(|| "it was removed".to_owned()),
+            () = removed => {
+                return member.awaits_repair().then(|| "the member was removed from the cluster".to_owned());
+            }
             () = member.replication.needs_restart() => {
                 restarts = true;
                 return None;
@@ -267,8 +270,8 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         // An orderly stop would acknowledge writes that may not be durable.
         let repairs = server::begin_repair_of(member);
         match repairs {
-            true => tracing::warn!(error, "the member restarts for its repair"),
-            false => tracing::error!(error, "the member cannot go on"),
+            true => tracing::warn!(error, "restarting the member for an automatic repair of its data"),
+            false => tracing::error!(error, "the member is exiting because of an error"),
         }
         handle.detach();
         return if repairs { repair::start_anew() } else { ExitCode::FAILURE };
@@ -281,7 +284,7 @@ fn wait(config: &Config, started: Started) -> ExitCode {
     let (done, ended) = std::sync::mpsc::channel();
     let stopping = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
         if let Err(error) = handle.stop_before_exit() {
-            tracing::warn!(%error, "the member failed while it stopped");
+            tracing::warn!(%error, "the member failed during shutdown");
         }
         let _ = done.send(());
     });
@@ -290,7 +293,10 @@ fn wait(config: &Config, started: Started) -> ExitCode {
         Ok(_) if ended.recv_timeout(STOP_TIMEOUT + for_backups).is_ok() => {
             tracing::info!("data-dir" = data_dir, "closed etcd server")
         }
-        _ => tracing::warn!("data-dir" = data_dir, "the member did not stop in time; ending all the same"),
+        _ => tracing::warn!(
+            "data-dir" = data_dir,
+            "the member did not stop in time; skipping the rest of the graceful shutdown"
+        ),
     }
     // After a signal, the next start finishes the change of role.
     let is_signalled = async {

@@ -82,7 +82,10 @@ fn send(socket: &OsStr, state: &str, limit: Duration) -> io::Result<()> {
         [b'@', name @ ..] => platform::abstract_address(name)?,
         [b'/', ..] => SocketAddr::from_pathname(socket)?,
         _ => {
-            let message = format!("NOTIFY_SOCKET={} is neither a path nor abstract", socket.display());
+            let message = format!(
+                "NOTIFY_SOCKET={} is neither an absolute path nor an abstract socket name (@name)",
+                socket.display()
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
     };

@@ -53,7 +53,7 @@ pub(crate) fn explain_refusal(line: &Line, as_server: impl FnOnce()) {
     let meant = meant(if is_etcd { &OWN } else { &CAIRN }, word);
     let is_command = meant.is_some() || word == line[0] && word.starts_with(char::is_alphabetic);
     if is_command && !is_etcd {
-        Failure::from(format!("unknown command {word:?}; `cairn --help` lists them")).print();
+        Failure::from(format!("unknown command {word:?}; `cairn --help` lists the commands")).print();
     } else {
         as_server();
     }

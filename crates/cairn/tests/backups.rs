@@ -184,7 +184,7 @@ fn an_index_selects_a_state_only_within_its_revision() {
     for command in
         [&["restore", "--dry-run"][..], &["restore", "--data-dir=data"], &["backup", "save", "file"]]
     {
-        assert!(backups.refusal(&[command, &["--index=6"]].concat()).contains("--index needs the revision"));
+        assert!(backups.refusal(&[command, &["--index=6"]].concat()).contains("--index requires a revision"));
         let error = backups.refusal(&[command, &["--at=2", "--index=8"]].concat());
         assert!(error.contains("entry 8 has revision 4, not 2"), "{error}");
         backups.printed(&[command, &["--at=2", "--index=5"]].concat());

@@ -507,5 +507,5 @@ fn bash_completes_command_lines() {
 fn a_shell_without_completion_is_refused() {
     let output = cairn(&["completion", "tcsh"]);
     assert_eq!((output.status.code(), text(&output.stdout).as_str()), (Some(1), ""));
-    assert!(text(&output.stderr).contains("there is bash, zsh, fish, powershell"));
+    assert!(text(&output.stderr).contains("supported shells: bash, zsh, fish, powershell"));
 }

@@ -164,7 +164,7 @@ fn a_template_without_its_secret_stops_only_a_first_start() {
         member(directory.path(), &[&variable])
     };
     for _ in 0..2 {
-        assert!(refusal(&mut start("")).contains("the cluster secret is a comment"));
+        assert!(refusal(&mut start("")).contains("the cluster secret is easy to guess"));
     }
     drop(serving(&mut start("0123456789abcdef")));
     drop(serving(&mut start("")));

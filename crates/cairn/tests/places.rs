@@ -127,7 +127,7 @@ fn a_late_address_is_the_one_that_a_member_advertises() {
         advertises localhost localhost
         advertises 127.0.0.1 127.0.0.1
         ip address add 10.0.0.1/32 dev lo; advertises 10.0.0.1 10.0.0.1; ip address del 10.0.0.1/32 dev lo
-        fails "no address yet" cairn $flags --join=10.0.0.1 --data-dir=new
+        fails "no IP address with a route" cairn $flags --join=10.0.0.1 --data-dir=new
         # A member keeps the address that it has published.
         advertises 10.0.0.1 10.0.0.1
         # Another network is up first.

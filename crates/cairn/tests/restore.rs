@@ -422,7 +422,10 @@ fn the_error_about_a_wal_has_the_command_that_rescues_the_database() {
         let log = refusal(&mut member(backup.dir.path(), &[]));
         let advice = log.split('`').find(|part| part.starts_with("cairn snapshot")).expect(&log);
         let output = command(backup.dir.path(), &[]).args(advice.split(' ').skip(1)).output().unwrap();
-        assert!(output.stdout.starts_with(b"The database reaches revision 5."), "{output:?}");
+        assert!(
+            output.stdout.starts_with(b"The restored database has all writes up to revision 5."),
+            "{output:?}"
+        );
         assert_eq!(keys(&open(&backup.path("NEW")).1, 0).unwrap(), [named("a", 2), named("b", 4)]);
     }
 }

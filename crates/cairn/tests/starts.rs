@@ -171,12 +171,13 @@ fn two_members_are_refused_but_not_a_link_or_the_remains_of_a_failed_start() {
     machine.create_unmarked("other");
     let (_, log) = machine.spawn(CAIRN, line).refusal().unwrap();
     assert!(
-        log.contains("/etcd/member or /") && log.contains("/a.etcd/member, and both have a member"),
+        log.contains("/etcd/member or /") && log.contains("/a.etcd/member, and both have member data"),
         "{log}"
     );
     assert_eq!(machine.serves("$0 --data-dir ./etcd $@"), ("named".into(), false));
 
-    let warns = || machine.start("$0 $@ --data-dir=new").log().concat().contains("/a.etcd has one");
+    let warns =
+        || machine.start("$0 $@ --data-dir=new").log().concat().contains("/a.etcd has; to use that data");
     assert_eq!([warns(), warns()], [true, false]);
 
     machine.cairn("migrate export --in-place --data-dir a.etcd");
@@ -328,7 +329,9 @@ fn machines_of_an_existing_cluster_wait_until_one_has_its_data() {
         b.member.advertised()
     );
     let running = [&a, &b].map(|machine| machine.spawn(CAIRN, &line));
-    wait_until("both wait", || running.iter().all(|one| one.log().concat().contains("forbids an empty one")));
+    wait_until("both wait", || {
+        running.iter().all(|one| one.log().concat().contains("forbids creating an empty cluster"))
+    });
     fs::rename(a.path("unmounted"), a.path("a.etcd")).unwrap();
     let _running = running.map(ready);
     assert_eq!(b.value(), "kept");

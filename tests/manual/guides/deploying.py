@@ -79,7 +79,7 @@ def own_ca(site: Site) -> None:
     first = machines[0]
     first.append(SETTINGS, SETTINGS_BLOCK)
     first.attempt(START.text)
-    assert "holds no secret" in first.journal(), "the placeholder is accepted as a secret"
+    assert "does not contain a valid cluster secret" in first.journal(), "the placeholder is accepted as a secret"
     # systemd would restart it with half of the new settings.
     first.run("systemctl stop cairn")
 

@@ -23,7 +23,7 @@ def expect_place(host: Shell, path: str, is_on_volume: bool = True) -> None:
     log = host.run("docker logs cairn")
     assert f'"data-dir":"{path}"' in log, log
     for text in (log, host.run("docker exec cairn cairn status")):
-        assert ("is on no volume" not in " ".join(text.split())) == is_on_volume, text
+        assert ("is not on a volume" not in " ".join(text.split())) == is_on_volume, text
 
 
 def docker_run(site: Site) -> None:

@@ -208,7 +208,11 @@ impl Loss {
         let now = self.began.elapsed().as_secs();
         if now >= self.told.load(Ordering::Relaxed) {
             self.told.store(now + TELL.as_secs(), Ordering::Relaxed);
-            tracing::warn!(lost, error = why, "the access log loses lines; requests go on");
+            tracing::warn!(
+                lost,
+                error = why,
+                "dropping access log lines that cannot be written; requests are still served"
+            );
         }
     }
 }

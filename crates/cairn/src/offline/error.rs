@@ -88,7 +88,8 @@ impl fmt::Display for Error {
             Error::Digest(stored, found) => {
                 write!(f, "expected sha256 {}, got {}", bytes(stored), bytes(found))?;
                 f.write_str(
-                    "; the file has changed since it was saved. `etcdutl hashkv` changes it: if it was that, restore with \
+                    "; the file has changed since it was saved, and may be corrupt. Use another copy. If \
+                     you ran etcd's `etcdutl hashkv` on the file, which modifies it, restore with \
                      --skip-hash-check",
                 )
             }
@@ -111,8 +112,8 @@ impl fmt::Display for Error {
             Error::Refused(error) => write!(f, "{error}"),
             Error::Foreign(path) => write!(
                 f,
-                "{} belongs to etcd, and Cairn does not change it; use etcdutl, or restore from it with \
-                 --skip-hash-check",
+                "{} belongs to etcd, and this command works only on Cairn's data; use etcd's own etcdutl, \
+                 or restore the file with `cairn snapshot restore --skip-hash-check`",
                 path.display()
             ),
         }

@@ -25,14 +25,14 @@ const KINDS: [(&[u8], &str, &str); 18] = [
     (b"\x89LZO\0", "is compressed with lzop", "unpack it with `lzop -d` first"),
     (b"\x1f\x9d", "is compressed with compress", "unpack it with `uncompress` first"),
     (b"\xff\x06\0\0sNaPpY", "is compressed with snappy", "unpack it first"),
-    (b"PK\x03\x04", "is a zip archive", "take the backup out of it with `unzip` first"),
-    (b"7z\xbc\xaf\x27\x1c", "is a 7z archive", "take the backup out of it with `7z x` first"),
-    (b"Rar!\x1a\x07", "is a rar archive", "take the backup out of it with `unrar x` first"),
+    (b"PK\x03\x04", "is a zip archive", "extract the snapshot file with `unzip` first"),
+    (b"7z\xbc\xaf\x27\x1c", "is a 7z archive", "extract the snapshot file with `7z x` first"),
+    (b"Rar!\x1a\x07", "is a rar archive", "extract the snapshot file with `unrar x` first"),
     (b"Salted__", "is encrypted with openssl", "decrypt it with `openssl enc -d` first"),
     (b"age-encryption.org/", "is encrypted with age", "decrypt it with `age -d` first"),
     (b"-----BEGIN AGE", "is encrypted with age", "decrypt it with `age -d` first"),
     (b"-----BEGIN PGP", "is encrypted with gpg", "decrypt it with `gpg -d` first"),
-    (b"SQLite format 3\0", "is a SQLite database", "give the file that `etcdctl snapshot save` has written"),
+    (b"SQLite format 3\0", "is a SQLite database", "pass a snapshot file written by `etcdctl snapshot save`"),
 ];
 
 /// True for the database of a Cairn member.
@@ -59,13 +59,13 @@ fn foreign(start: &[u8]) -> Option<(&'static str, &'static str)> {
         return None;
     }
     if start.is_empty() {
-        return Some(("is empty", "give the file that `etcdctl snapshot save` has written"));
+        return Some(("is empty", "pass a snapshot file written by `etcdctl snapshot save`"));
     }
     if let Some((_, what, hint)) = KINDS.iter().find(|(magic, ..)| start.starts_with(magic)) {
         return Some((what, hint));
     }
     if start.get(257..262) == Some(b"ustar") {
-        return Some(("is a tar archive", "take the backup out of it with `tar -x` first"));
+        return Some(("is a tar archive", "extract the snapshot file with `tar -x` first"));
     }
     text(start)
 }
@@ -79,12 +79,13 @@ fn text(start: &[u8]) -> Option<(&'static str, &'static str)> {
         return None;
     }
     let text = valid.trim_start_matches('\u{feff}').trim_start().to_lowercase();
-    let download = "look at it: a download was answered by something else than the file";
+    let download =
+        "a download probably returned an error response instead of the snapshot; check the file's contents";
     Some(match text.as_bytes() {
         _ if text.starts_with("<!doctype html") || text.starts_with("<html") => ("is a web page", download),
         [b'<', ..] => ("is an XML document", download),
         [b'{' | b'[', ..] => ("is a JSON document", download),
-        _ => ("is text", "give the file that `etcdctl snapshot save` has written"),
+        _ => ("is text", "pass a snapshot file written by `etcdctl snapshot save`"),
     })
 }
 

@@ -223,7 +223,8 @@ pub(super) fn set_aside_unused(dir: &DataDir) -> Result<(), Error> {
         return Err(Error::DataDir(dir.root().to_owned()));
     }
     let kept = dir.set_aside(time_text(unix_time()).replace(':', ""))?;
-    tracing::info!(path = %kept.display(), "setting aside the files of an unfinished first start, or a lone database that cannot be read");
+    tracing::info!(path = %kept.display(), "moved old files aside before the restore; they are left from an \
+        unfinished first start, or are an unreadable database without a WAL");
     Ok(())
 }
 

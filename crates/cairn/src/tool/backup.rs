@@ -36,7 +36,7 @@ const KEY_FILE: Flag =
     text("key-file", "files with the encryption keys, separated by commas (default: $ETCD_BACKUP_KEY_FILE)");
 const CLUSTER: Flag = text("cluster", "cluster ID, if the URL has backups of several clusters");
 const TIMELINE: Flag =
-    text("timeline", "timeline ID, if several contain the moment; see `cairn backup list`");
+    text("timeline", "timeline ID, if several timelines contain the point in time; see `cairn backup list`");
 const AT: Flag = text(
     "at",
     "a revision, or a time such as 10m, 14:05 or \"2026-12-20 14:05 UTC\" (default: the newest state)",
@@ -46,7 +46,8 @@ const INDEX: Flag = flag(
     "index",
     Kind::Uint,
     "0",
-    "selects one of the states of the revision in --at; a restore prints the choices (default: the last one)",
+    "Raft index, to select one of several states with the revision in --at; a restore prints the choices \
+     (default: the last one)",
 );
 
 const RELEASED_URL: Flag = text("url", "same as --backup-url").hidden();
@@ -95,7 +96,7 @@ pub(super) static COMMANDS: [Command; 8] = [
     },
     Command {
         usage: "prune [<url>]",
-        short: "Deletes the backups that a retention does not keep",
+        short: "Deletes the backups that a retention policy does not keep",
         flags: &[
             text(
                 "keep",
@@ -109,14 +110,18 @@ pub(super) static COMMANDS: [Command; 8] = [
     },
     Command {
         usage: "delete <name> [<url>]",
-        short: "Deletes a full backup with its increments",
-        flags: &[switch("force", "delete it even if damage makes other moments depend on it"), DRY_RUN, YES],
+        short: "Deletes a full backup with its incremental backups",
+        flags: &[
+            switch("force", "delete the backup even if restores need it because another backup is damaged"),
+            DRY_RUN,
+            YES,
+        ],
         run: Some(Run::Files(delete)),
         ..Command::NONE
     },
     Command::leaf(
         "retire <timeline> [<url>]",
-        "Marks the timeline of a stopped cluster as ended, so that restores prefer the other one",
+        "Marks the timeline of a stopped cluster as retired, so that restores prefer the other timeline",
         Run::Files(retire),
     ),
 ];
@@ -144,7 +149,7 @@ pub(super) static RESTORE: [Flag; 19] = [
         "bump-revision",
         Kind::Uint,
         "1000000000",
-        "amount to add to the revision, so that none is reused; raised as needed unless it is given",
+        "amount to add to the revision, so that no revision is reused; the default is raised as needed",
     ),
     switch("dry-run", "only print what would be restored"),
 ];
@@ -202,7 +207,10 @@ fn bump(call: &Call, found: &RestorePoint) -> u64 {
     }
     let bump = call.flags.uint("bump-revision");
     if revision.saturating_add_unsigned(bump) < highest {
-        eprintln!("with --bump-revision {bump}, revisions up to {highest} are used a second time");
+        eprintln!(
+            "warning: with --bump-revision {bump}, revisions up to {highest} are used a second time, and \
+             clients may have seen them with other data; omit the flag to avoid that"
+        );
     }
     bump
 }
@@ -215,7 +223,9 @@ fn save(call: &Call) -> Result<String, Failure> {
             let file = scratch.path().join("snapshot.db");
             (scratch, file)
         }
-        to if Path::new(to).exists() => return Err(Failure::from(format!("{to} exists"))),
+        to if Path::new(to).exists() => {
+            return Err(Failure::from(format!("{to} already exists; choose another file name")));
+        }
         to => {
             let dir =
                 Path::new(to).parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -281,7 +291,7 @@ fn prune(call: &Call) -> Result<String, Failure> {
         let archive = archive(&store, call).await?;
         let surplus = Surplus::of(&archive, timeline, retention).await?;
         for damage in &surplus.damage {
-            eprintln!("{damage}; it does not count as a kept backup");
+            eprintln!("{damage}; the damaged backup does not count towards the retention policy");
         }
         remove(call, &archive, surplus).await
     })
@@ -295,8 +305,9 @@ fn delete(call: &Call) -> Result<String, Failure> {
         let (lost, damage) = (lost(&surplus), surplus.damage.join("; "));
         if !lost.is_empty() && !damage.is_empty() && !call.flags.is_set("force") {
             return Err(Failure::from(format!(
-                "nothing was deleted: {damage}, and without {name} nothing could be restored {lost}. `cairn backup prune` deletes it \
-                 once no kept moment needs it; --force deletes it now"
+                "nothing was deleted: {damage}, and without {name} nothing could be restored {lost}. `cairn \
+                 backup prune` deletes that backup once the retention policy no longer needs it; --force \
+                 deletes it now"
             )));
         }
         remove(call, &archive, surplus).await
@@ -318,7 +329,7 @@ async fn remove(call: &Call, archive: &Archive, surplus: Surplus) -> Result<Stri
     if !names.is_empty() {
         crate::output::print(&each("removed", &names));
     }
-    Err(Failure::from(format!("the bucket keeps objects that are no longer needed: {error}")))
+    Err(Failure::from(format!("the bucket refused to delete objects that are no longer needed: {error}")))
 }
 
 /// The moments that a deletion takes away; empty if there are none.
@@ -340,8 +351,8 @@ fn objects(route: &Route) -> String {
     let (name, bytes) = (&route.full.name, human_size(route.log.iter().map(|part| part.size).sum()));
     match route.log.len() {
         0 => name.clone(),
-        1 => format!("{name} and an increment ({bytes})"),
-        count => format!("{name} and {count} increments ({bytes})"),
+        1 => format!("{name} and 1 incremental backup ({bytes})"),
+        count => format!("{name} and {count} incremental backups ({bytes})"),
     }
 }
 
@@ -352,7 +363,7 @@ fn between(gap: (Option<Moment>, Option<Moment>)) -> String {
         (Some(end), Some(begin)) => format!("between {end} and {begin}"),
         (Some(end), None) => format!("after {end}"),
         (None, Some(begin)) => format!("before {begin}"),
-        (None, None) => "of this timeline".to_owned(),
+        (None, None) => "from this timeline".to_owned(),
     }
 }
 
@@ -460,7 +471,9 @@ fn wanted_exactly(call: &Call) -> Result<Wanted, Failure> {
         (index, Until::Revision(revision)) => {
             Ok(Wanted { until: Until::Within { revision, index }, ..wanted })
         }
-        _ => Err(Failure::args("--index needs the revision in --at that was printed with it")),
+        _ => Err(Failure::args(
+            "--index requires a revision in --at; pass the revision that was printed with the index",
+        )),
     }
 }
 

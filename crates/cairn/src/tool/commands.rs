@@ -221,7 +221,7 @@ static MIGRATE: [Command; 4] = [
     },
     Command {
         usage: "clean",
-        short: "Deletes the previous server's files that a migration has kept",
+        short: "Deletes the old files that were kept when a data directory was converted from or to etcd",
         flags: &[DATA_DIR, WAL_DIR, DRY_RUN, YES],
         run: Some(Run::Files(migration::clean)),
         ..Command::NONE
@@ -229,7 +229,8 @@ static MIGRATE: [Command; 4] = [
     ctl::MIGRATE_FINISH,
 ];
 
-pub(super) const COMPRESSION: Flag = text("compression", "none or zstd (default: $ETCD_COMPRESSION)");
+pub(super) const COMPRESSION: Flag =
+    text("compression", "compression of the database: none or zstd (default: $ETCD_COMPRESSION)");
 
 /// Where a member that is made from a backup is to be, and which members its cluster has.
 pub(super) const NEW_MEMBER: [Flag; 6] = [
@@ -244,14 +245,14 @@ pub(super) const NEW_MEMBER: [Flag; 6] = [
 static RESTORE: [Flag; 12] = [
     NEW_MEMBER[0],
     NEW_MEMBER[1],
-    text("etcd-wal-dir", "if the file is a stopped etcd's database: that etcd's --wal-dir"),
+    text("etcd-wal-dir", "WAL directory of the stopped etcd member whose database file is being restored"),
     NEW_MEMBER[2],
     NEW_MEMBER[3],
     NEW_MEMBER[4],
     NEW_MEMBER[5],
     COMPRESSION,
     switch("skip-hash-check", "accept a file without a SHA-256, such as a copy from a data directory"),
-    flag("bump-revision", Kind::Uint, "0", "amount to add to the revision, so that none is reused"),
+    flag("bump-revision", Kind::Uint, "0", "amount to add to the revision, so that no revision is reused"),
     switch("mark-compacted", "mark earlier revisions as compacted; required with --bump-revision"),
     flag("initial-memory-map-size", Kind::Uint, "0", "has no effect: Cairn does not use mmap"),
 ];

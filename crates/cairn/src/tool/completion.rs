@@ -16,14 +16,15 @@ const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
 /// `completion`: the script for a shell.
 pub(super) fn print(call: &Call) -> Result<String, Failure> {
     let [shell] = &call.args[..] else {
-        return Err(Failure::from("completion takes the name of a shell".to_owned()));
+        return Err(Failure::from("completion requires the name of a shell, such as bash".to_owned()));
     };
     let (program, command) = match call.program() {
         "etcdutl" => ("etcdutl", described(&ETCDUTL)),
         _ => ("cairn", command()),
     };
-    script(shell, program, command)
-        .ok_or_else(|| Failure::from(format!("no completion for {shell:?}; there is {}", SHELLS.join(", "))))
+    script(shell, program, command).ok_or_else(|| {
+        Failure::from(format!("no completion for {shell:?}; supported shells: {}", SHELLS.join(", ")))
+    })
 }
 
 /// The completion script of a program; None for an unsupported shell.

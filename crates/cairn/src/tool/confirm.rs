@@ -6,7 +6,7 @@ use ctl::{Call, Failure};
 use go::flags::{Flag, switch};
 
 pub(super) const DRY_RUN: Flag = switch("dry-run", "only print what would be deleted");
-pub(super) const YES: Flag = switch("yes", "do not ask on a terminal");
+pub(super) const YES: Flag = switch("yes", "do not ask for confirmation");
 
 /// Prints the names to standard error. A script is not asked, since its arguments have named what it deletes.
 ///

@@ -90,7 +90,7 @@ pub(super) fn page() -> String {
     page += ".SH COMMANDS\n";
     paths(settings::line::Program::Cairn).iter().for_each(|path| command(&mut page, path));
     page += ".SS \"flags of all commands that connect to a cluster\"\n";
-    page += "Those that come from etcdctl take no cluster ID.\n";
+    page += "The commands that come from etcdctl do not accept a cluster ID.\n";
     arguments(&mut page, &ctl::CONNECTION);
     page += ".SS \"flags of all commands that work on files\"\n";
     arguments(&mut page, CAIRN.shared);

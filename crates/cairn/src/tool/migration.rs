@@ -79,13 +79,14 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
 
 /// The result of an export, and what to do next.
 fn summary(exported: &Exported, at: &Path) -> String {
-    let Exported { member_id, cluster_id, at: (index, term), behind, version, kept } = exported;
+    let Exported { member_id, cluster_id, version, kept, .. } = exported;
     let version = version.as_deref().and_then(|version| version.rsplit_once('.')).map(|(minor, _)| minor);
     let version = version.unwrap_or("3.5");
     format!(
-        "Member {member_id:x} of cluster {cluster_id:x}, at entry {index} of term {term} with {behind} behind it, is in \
-         {} for etcd.\nThe cluster speaks {version}: start etcd {version} or later there, with the flags that it had.\n\
-         Cairn's own files are in {}. Of the two members only one may run from now on.\n",
+        "Converted member {member_id:x} of cluster {cluster_id:x} to an etcd data directory: {}\n\
+         Start etcd {version} or later on that directory, with the member's previous etcd flags.\n\
+         Cairn's own files are in {}. Both copies are the same member: once you start one, never start the \
+         other.\n",
         at.display(),
         kept.display()
     )

@@ -43,7 +43,10 @@ pub(super) fn make(options: &Restore) -> Result<String, Failure> {
             .with("current-rev", restored.revision),
     );
     Ok(restored.rescued_revision.map_or_else(String::new, |revision| {
-        format!("The database reaches revision {revision}. Any later writes were only in the WAL, and are not restored.\n")
+        format!(
+            "The restored database has all writes up to revision {revision}. Any later writes were only in \
+             the WAL, and are not restored.\n"
+        )
     }))
 }
 
@@ -107,9 +110,12 @@ const SHARED_FLAGS: [&str; 7] =
 /// What to do on the other machines after the restore `call`. `state` has the flags that select exactly the restored state.
 pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String {
     if options.members.len() == 1 {
-        return "if other machines share --join with this one, restore nothing there: start them with empty data directories\n\
-                if --initial-cluster names several members, restore again with this member's --name, --initial-cluster and \
-                --initial-advertise-peer-urls: that prints the commands for the others\n"
+        return "the restored cluster has a single member. For a cluster of several members:\n\
+            - with --join: restore nothing on the other machines, and start them with empty data \
+            directories\n\
+            - with --initial-cluster: restore again into an empty directory, with this member's --name, \
+            --initial-cluster and --initial-advertise-peer-urls; that prints the commands for the other \
+            members\n"
             .to_owned();
     }
     let is_given =
@@ -118,7 +124,7 @@ pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String 
     if ["index", "bump-revision"].iter().all(is_given) {
         return String::new();
     }
-    let mut steps = "restore the other members with these commands, and then start all:\n".to_owned();
+    let mut steps = "restore the other members with these commands, and then start all members:\n".to_owned();
     for (name, urls) in options.members.iter().filter(|(name, _)| **name != options.name) {
         let shared =
             SHARED_FLAGS.into_iter().filter(is_given).map(|flag| (flag, call.flags.text(flag).to_owned()));

@@ -29,7 +29,9 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
         Ok((choice.archive.cluster, choice.note(found).moment, pairs))
     })?;
     eprintln!("{}", described(state));
-    let Some(first) = pairs.first() else { return Err(Failure::from(format!("there was no key {key:?}"))) };
+    let Some(first) = pairs.first() else {
+        return Err(Failure::from(format!("there was no key {key:?} at that point in time")));
+    };
     let mut stdout = BufWriter::new(io::stdout().lock());
     let written = if is_json {
         let kvs: Vec<Value> = pairs.iter().map(|pair| as_json(pair, is_set("keys-only"))).collect();

@@ -57,8 +57,10 @@ impl Listing {
                 log.truncate(log.iter().take_while(|part| !defects.contains_key(&part.name)).count());
             }
             if let Some(revision) = catalog.successor(&timeline).filter(|_| timeline.is_latest) {
-                problems
-                    .push(format!("a later timeline began at revision {revision}, and has no backup yet"));
+                problems.push(format!(
+                    "a later timeline began at revision {revision}, for example with a restore, and has no \
+                     backup yet"
+                ));
             }
             timelines.push(Restorable { ranges: timeline.ranges(&defects), backups, timeline });
             problems.extend(defects.into_values());
@@ -105,12 +107,14 @@ impl Listing {
                 let (begin, end, first, last) =
                     (time_text(from.time), time_text(to.time), from.revision, to.revision);
                 text += &format!(
-                    "cluster {cluster}: every moment from {begin} to {end}, revisions {first} to {last}\n"
+                    "cluster {cluster}: can be restored to any time from {begin} to {end}, revisions \
+                     {first} to {last}\n"
                 );
                 for (from, until) in timeline.unknown_times((*from, *to)) {
                     let (from, until) = (time_text(from), time_text(until));
                     text += &format!(
-                        "  only by revision from {from} to {until}: a member was down, or a clock was wrong\n"
+                        "  from {from} to {until}, restore by revision, not by time: a member was down, or \
+                         a clock was wrong\n"
                     );
                 }
             }

@@ -25,7 +25,10 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
         return match others.into_iter().find(|name| given.has(name)) {
             Some(other) => Err(Invalid::new(
                 [other],
-                format!("--{other} is for backups, and --backup-url says where they go"),
+                format!(
+                    "--{other} requires --backup-url; set --backup-url to enable backups, or remove \
+                     --{other}"
+                ),
             )),
             None => Ok(None),
         };
@@ -44,7 +47,7 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
             other => {
                 return Err(Invalid::new(
                     ["backup-compression"],
-                    format!("--backup-compression is none or zstd, not {other:?}"),
+                    format!("--backup-compression must be none or zstd, not {other:?}"),
                 ));
             }
         },
@@ -77,8 +80,8 @@ pub(super) fn check_restore(
     } else if member.cluster_state == ClusterState::New && (names_others || discovers) {
         Err(Invalid::new(
             ["restore-if-empty"],
-            "--restore-if-empty needs a single member or --join: the members of --initial-cluster or of a discovery could each \
-             restore another state",
+            "--restore-if-empty needs a single member or --join: with --initial-cluster or discovery, each \
+             member could restore a different state. Use --join instead, or remove --restore-if-empty",
         ))
     } else {
         Ok(())

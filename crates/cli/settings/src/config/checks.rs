@@ -23,7 +23,8 @@ pub(super) fn no_keys(given: &Given) -> Result<(), Invalid> {
         Some(flag) => Err(Invalid::new(
             [flag.name],
             format!(
-                "--{} holds a certificate or a key itself; it takes the path of a file that holds it",
+                "--{} must be a file path, but contains a PEM certificate or key; save the PEM text in a \
+                 file, and pass its path",
                 flag.name
             ),
         )),
@@ -122,7 +123,9 @@ pub(super) fn directories(given: &Given) -> Result<(), Invalid> {
     match [member.join("snap"), member].iter().any(|taken| taken == Path::new(&wal_dir)) {
         true => Err(Invalid::new(
             ["wal-dir"],
-            format!("--wal-dir={wal_dir} holds other files of the member; name a directory of its own"),
+            format!(
+                "--wal-dir={wal_dir} holds other files of the member; use a separate directory for the WAL"
+            ),
         )),
         false => Ok(()),
     }

@@ -23,7 +23,8 @@ pub(super) fn environment(
             notes.push(
                 Note::new(
                     Level::Warn,
-                    "a byte-order mark stands before the name of a variable, which counts",
+                    "ignoring a byte-order mark before the name of an environment variable; save its file \
+                     without the mark",
                 )
                 .text("variable-name", plain),
             );
@@ -69,18 +70,15 @@ fn cleaned(value: &str, trims_blanks: bool, system: &System, mut warn: impl FnMu
         return value.to_owned();
     }
     if whole != line {
-        warn(Note::new(Level::Warn, "the blanks around a setting are ignored; remove them from its file"));
+        warn(Note::new(Level::Warn, "ignoring spaces around the value of a setting; remove them"));
     }
     if line != value {
-        let message = "the carriage return at the end of a setting does not count; save its file with the line ends of \
-                       Unix";
+        let message =
+            "ignoring a carriage return at the end of a setting; save its file with Unix line endings";
         warn(Note::new(Level::Warn, message));
     }
     if unquoted.is_some() {
-        warn(Note::new(
-            Level::Warn,
-            "the quotes around a setting do not count, though no shell has removed them",
-        ));
+        warn(Note::new(Level::Warn, "ignoring literal quotes around the value of a setting; remove them"));
     }
     clean.to_owned()
 }

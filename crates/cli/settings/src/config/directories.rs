@@ -59,8 +59,9 @@ impl Directories {
     /// The advice for a member that is here for the reason `why`, although its settings name another place.
     pub(super) fn advice(&self, why: &str) -> String {
         format!(
-            "This member has its data in {} and its WAL in {}, because {why}. Stop it, and either move the files to where its \
-             settings say, or name these paths there. Any other change of these settings can make it start empty.",
+            "This member has its data in {} and its WAL in {}, because {why}. Stop the member, and either \
+             move the files to the configured directories, or set --data-dir and --wal-dir to these paths. \
+             Any other change of these two settings can make the member start empty.",
             shown(&self.data),
             shown(self.files().wal())
         )
@@ -74,7 +75,10 @@ impl Directories {
         let found = near.iter().find(|dirs| system.contents(dirs).presence() == Presence::Member)?;
         let (own, found) = (shown(&self.data), shown(&found.data));
         (system.contents(self).presence() == Presence::None).then(|| {
-            format!("{own} has no member, but {found} has one; if you mean that, name it in --data-dir")
+            format!(
+                "{own} has no member data, but {found} has; to use that data, set --data-dir to that \
+                 directory"
+            )
         })
     }
 
@@ -119,8 +123,9 @@ pub(super) fn resolve(
         }
     }
     let chosen = meanings.swap_remove(found.unwrap_or(0));
-    let advice =
-        (found > Some(0)).then(|| chosen.advice("etcd or an earlier release has read its settings that way"));
+    let advice = (found > Some(0)).then(|| {
+        chosen.advice("etcd or an earlier Cairn release interpreted the configured paths differently")
+    });
     Ok((chosen, advice))
 }
 
@@ -136,12 +141,13 @@ pub(super) fn find_member(places: &[Directories], system: &System) -> Result<Opt
     let both = |what: &str, one: &Path, other: &Path| {
         let (one, other) = (shown(one), shown(other));
         format!(
-            "these settings can mean {one} or {other}, and both have {what}; move away the one that you do not want"
+            "the configured path can refer to {one} or {other}, and both have {what}; move away the \
+             directory that you do not want to use"
         )
     };
     for (_, other) in &found {
         if identity(first.member()) != identity(other.member()) {
-            return Err(both("a member", first.member(), other.member()));
+            return Err(both("member data", first.member(), other.member()));
         }
         if other.has_wal() && identity(first.wal()) != identity(other.wal()) {
             return Err(both("a WAL", first.wal(), other.wal()));

@@ -22,16 +22,15 @@ pub(super) fn reason(name: &str, given: &Given) -> Option<&'static str> {
         ),
         "auth-token-ttl" => (
             given.text("auth-token") != "simple",
-            "it is for simple tokens; the ttl of jwt is in --auth-token",
+            "it applies only to simple tokens; for JWT, set the ttl option in --auth-token",
         ),
         "compact-hash-check-time" => (
             !gates::is_on(&given.text("feature-gates"), "CompactHashCheck"),
             "the feature gate CompactHashCheck is off",
         ),
-        "self-signed-cert-validity" => (
-            is_off("auto-tls") && is_off("peer-auto-tls"),
-            "neither --auto-tls nor --peer-auto-tls makes a certificate",
-        ),
+        "self-signed-cert-validity" => {
+            (is_off("auto-tls") && is_off("peer-auto-tls"), "neither --auto-tls nor --peer-auto-tls is given")
+        }
         "discovery-user" | "discovery-password" | "discovery-cert" | "discovery-key" | "discovery-cacert" => {
             (given.words("discovery-endpoints").is_empty(), "--discovery-endpoints is not given")
         }

@@ -75,17 +75,19 @@ impl<'a> Container<'a> {
             && (has_keys || (self.system.exists)(Path::new(BITNAMI_FILE)))
         {
             return Err(format!(
-                "Bitnami's image would read {BITNAMI_FILE} and the variables ETCD_CFG_*; put all settings into a file, and \
-                 pass it with --config-file"
+                "Cairn does not read {BITNAMI_FILE} or the ETCD_CFG_* variables of Bitnami's image; put all \
+                 settings into a file, and pass it with --config-file"
             ));
         }
         notes.push(
             Note::new(Level::Info, "using the data directory").text("data-dir", &data_dir.to_string_lossy()),
         );
         if found.is_vacant() && self.is_yes("ETCD_START_FROM_SNAPSHOT") {
-            return Err("ETCD_START_FROM_SNAPSHOT is set, and there is no data; first run `cairn snapshot restore FILE \
-                        --data-dir DIR`"
-                .to_owned());
+            return Err(
+                "ETCD_START_FROM_SNAPSHOT is set and the data directory is empty, but Cairn does not \
+                 restore a snapshot at startup; first run `cairn snapshot restore FILE --data-dir DIR`"
+                    .to_owned(),
+            );
         }
         let setup = PasswordSetup {
             has_port: source == Source::File || given.has("listen-client-urls"),
@@ -101,7 +103,8 @@ impl<'a> Container<'a> {
         if self.ignores_password() {
             notes.push(Note::new(
                 Level::Warn,
-                "ETCD_ROOT_PASSWORD has no effect with the command etcd, as in Bitnami's image",
+                "ETCD_ROOT_PASSWORD has no effect when the container's command is etcd, as in Bitnami's \
+                 image",
             ));
         }
         let supplies_urls =
@@ -137,8 +140,9 @@ impl<'a> Container<'a> {
         let mut dirs = std::iter::once(&member.data_dir).chain(&member.wal_dir);
         let dir = dirs.find(|dir| mounts.is_on_volume(dir) == Some(false))?.display();
         Some(format!(
-            "The directory {dir} is on no volume, so its data is lost with the container. Pause the container, save the \
-             directory with `docker cp`, and mount the copy at that path in a new container."
+            "The directory {dir} is not on a volume, so its data will be lost when the container is \
+             removed. Pause the container, save the directory with `docker cp`, and mount the copy at that \
+             path in a new container."
         ))
     }
 
@@ -293,7 +297,7 @@ mod tests {
             let (config, log) = in_image(words);
             let warning = config.member.volume_warning.unwrap_or_default();
             assert_eq!(warning.split(' ').nth(2), expected, "{words}");
-            assert!(log.contains(&warning) && !start(words).1.contains("no volume"), "{words}");
+            assert!(log.contains(&warning) && !start(words).1.contains("not on a volume"), "{words}");
         }
     }
 

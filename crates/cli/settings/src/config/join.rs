@@ -25,7 +25,10 @@ impl Join {
         let mut words = given.words("join");
         words.retain(|word| !word.trim().is_empty());
         if words.is_empty() && given.has("join") && !given.words("join").is_empty() {
-            return Err(Invalid::new(["join"], "--join names no machine"));
+            return Err(Invalid::new(
+                ["join"],
+                "--join is empty; list the host names or peer URLs of the members",
+            ));
         }
         let size = usize::try_from(given.unsigned("cluster-size")).unwrap_or(usize::MAX);
         if words.is_empty() {
@@ -33,7 +36,7 @@ impl Join {
                 0 => Ok(Join::default()),
                 _ => Err(Invalid::new(
                     ["cluster-size"],
-                    "--cluster-size counts addresses of --join, which is not given",
+                    "--cluster-size requires --join; set --join, or remove --cluster-size",
                 )),
             };
         }
@@ -43,7 +46,7 @@ impl Join {
         if let Some(other) = others.into_iter().find(is_set) {
             return Err(Invalid::new(
                 [other, "join"],
-                format!("--join finds the members, and so does --{other}; leave out one of them"),
+                format!("--join cannot be combined with --{other}; remove one of them"),
             ));
         }
         let scheme = scheme(given);
@@ -53,7 +56,7 @@ impl Join {
                 .map_err(|message| Invalid::new(["join"], format!("--join: {message}")))?;
             for url in url {
                 if addresses.contains(&url) {
-                    return Err(Invalid::new(["join"], format!("--join names {url} twice")));
+                    return Err(Invalid::new(["join"], format!("--join lists {url} twice")));
                 }
                 addresses.push(url);
             }
@@ -62,16 +65,16 @@ impl Join {
             0 if addresses.len() == 1 => Err(Invalid::new(
                 ["join"],
                 format!(
-                    "--join names one machine; name all that found the cluster, or, if {} is to found it alone, say \
-                 --cluster-size=1",
+                    "--join lists only {}; list all initial members, or add --cluster-size=1 if that \
+                     machine creates the cluster alone",
                     addresses[0]
                 ),
             )),
             size if size > addresses.len() => Err(Invalid::new(
                 ["cluster-size", "join"],
                 format!(
-                    "--cluster-size={size}, but --join names {}: each machine that founds the cluster needs an address \
-                 of its own there",
+                    "--cluster-size={size} exceeds the number of addresses in --join ({}); list all initial \
+                     members in --join, or lower --cluster-size",
                     addresses.len()
                 ),
             )),

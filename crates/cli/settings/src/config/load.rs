@@ -148,8 +148,8 @@ fn configure(
     secret::review(&config, found.is_vacant(), notes)?;
     notes.extend(secret::warnings(&config));
     if gates::is_on(&given.text("feature-gates"), "SetMemberLocalAddr") {
-        let message = "the feature gate SetMemberLocalAddr has no effect; the system chooses the address that other \
-                     members are reached from";
+        let message = "the feature gate SetMemberLocalAddr has no effect; the operating system chooses the \
+            source address of peer connections";
         notes.push(Note::new(Level::Warn, message));
     }
     notes.extend(given.names().filter_map(deprecation).map(|message| Note::new(Level::Warn, message)));

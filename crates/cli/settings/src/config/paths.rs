@@ -29,8 +29,10 @@ pub(super) fn resolve(
                 _ => return Ok(path.to_owned()),
             };
             if (system.exists)(Path::new(path)) {
-                let message =
-                    format!("{path:?} exists in the working directory, so the path is used as written");
+                let message = format!(
+                    "{path:?} exists in the working directory, so the value is used as a literal relative \
+                     path"
+                );
                 notes.push(
                     Note::new(Level::Warn, &message).text("flag", &format!("--{name}")).text("path", path),
                 );

@@ -19,8 +19,8 @@ use crate::note::{Level, Note};
 /// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member then.
 const WRONG_FLAG: u8 = 2;
 
-const UNRELATED: &str =
-    "If that member is unrelated, write the flag with a space in place of `=`; see the changelog of 0.6.0.";
+const UNRELATED: &str = "If that data belongs to an unrelated member, write the first argument with a space \
+    instead of `=`; see the changelog of 0.6.0.";
 
 /// The settings of a start, before they are checked.
 pub(super) struct Reading<'a> {
@@ -81,10 +81,10 @@ impl<'a> Reading<'a> {
         };
         places.push(earlier.directories.clone());
         let first = line.words[1].split('=').next().unwrap_or_default();
-        let why = format!("releases up to 0.5.0 ignored the first argument, {first}");
+        let why = format!("Cairn 0.5.0 and earlier ignored the first argument, {first}");
         let used = directories::shown(&earlier.directories.data);
         let found = directories::find_member(&places, system)
-            .map_err(|both| format!("{both}. Cairn's {why}, and may have written to {used}. {UNRELATED}"))?;
+            .map_err(|both| format!("{both}. {why}, and may have written to {used}. {UNRELATED}"))?;
         if found != Some(places.len() - 1) {
             return today;
         }
@@ -92,11 +92,13 @@ impl<'a> Reading<'a> {
         let mut advice = match today {
             Ok(_) => format!("{} {UNRELATED}", earlier.directories.advice(&why)),
             Err(_) => format!(
-                "This member's line is invalid, but {why}. Remove that argument; the data stays in {used}."
+                "This member's command line is invalid. The member starts anyway, because {why}. Remove \
+                 that argument; the data stays in {used}."
             ),
         };
         if earlier.container.as_ref().is_some_and(Container::ignores_password) {
-            advice += " Until then ETCD_ROOT_PASSWORD has no effect, so first give clients the password, or remove the variable.";
+            advice += " ETCD_ROOT_PASSWORD has no effect until you make that change. Before you do, give \
+                clients the password, or remove the variable.";
         }
         Ok(Reading { advice: Some(advice), ..earlier })
     }
@@ -206,7 +208,8 @@ fn passed_over(given: &Given, env: &[(String, String)], notes: &mut Vec<Note>) {
     let others = flags::FLAGS.iter().filter(|flag| flag.name != "config-file");
     let names: Vec<String> = flags.chain(others.map(flags::Flag::variable).filter(is_set)).collect();
     if !names.is_empty() {
-        let message = "flags and variables beside a configuration file have no effect";
+        let message = "ignoring flags and environment variables because a configuration file is used; move \
+            these settings into the file";
         notes.push(Note::new(Level::Warn, message).with("passed-over", names));
     }
 }

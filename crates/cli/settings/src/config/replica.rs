@@ -31,12 +31,17 @@ pub(super) fn sources(given: &Given) -> Result<Vec<String>, Invalid> {
     let is_default = |url: &Url| !given.has("initial-advertise-peer-urls") && !own[1].contains(url);
     sources.retain(|url| !own.iter().any(|own| own.contains(url)) || is_default(url));
     if sources.is_empty() && !words.is_empty() {
-        return Err(Invalid::new(["replica-of"], "--replica-of names no source other than this process"));
+        return Err(Invalid::new(
+            ["replica-of"],
+            "--replica-of lists no peer URL other than this replica's own; add the peer URL of a member or \
+             of another replica",
+        ));
     }
     if !sources.is_empty() && given.bool("force-new-cluster") {
         return Err(Invalid::new(
             ["force-new-cluster", "replica-of"],
-            "--force-new-cluster is for members; `cairn replica promote` turns a replica into a cluster",
+            "--force-new-cluster cannot be combined with --replica-of; to turn a replica into a cluster, \
+             run `cairn replica promote`",
         ));
     }
     Ok(url::strings(&sources))

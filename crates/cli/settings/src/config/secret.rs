@@ -50,15 +50,14 @@ pub fn read(
             })?;
             parse(&String::from_utf8_lossy(&bytes), &format!("--{FILE}: {path}")).map_err(Invalid::of(FILE))
         }
-        (Some(_), _) => Err(Invalid::new(
-            [FILE],
-            format!("{VARIABLE} holds the secret, and --{FILE} names a file with it; leave out one"),
-        )),
+        (Some(_), _) => {
+            Err(Invalid::new([FILE], format!("both {VARIABLE} and --{FILE} are set; remove one of them")))
+        }
     }
 }
 
 fn parse(text: &str, source: &str) -> Result<Secret, String> {
-    Secret::parse(text).map_err(|why| format!("{source} holds no secret: {why}"))
+    Secret::parse(text).map_err(|why| format!("{source} does not contain a valid cluster secret: {why}"))
 }
 
 /// Reports a secret that may admit more than the operator intends.
@@ -66,9 +65,9 @@ fn parse(text: &str, source: &str) -> Result<Secret, String> {
 /// # Errors
 /// It is public, and this is the first start. A member that has run keeps it, since its peers may know no other.
 pub fn review(config: &Config, is_new: bool, notes: &mut Vec<Note>) -> Result<(), Invalid> {
-    const PUBLIC: &str = "the cluster secret is a comment or the example of the manual, which strangers know too; \
-                          `openssl rand -hex 32` prints a good one. In a running cluster, set `NEW,OLD` on all \
-                          members, and then `NEW`";
+    const PUBLIC: &str = "the cluster secret is easy to guess: it is a comment line or the example from the \
+        manual. Generate a new secret with `openssl rand -hex 32`. In a running cluster, set the secret to \
+        `NEW,OLD` on all members, and then to `NEW`";
     let secret = &config.member.duties.secret;
     if secret.is_public() {
         if is_new {
@@ -77,12 +76,12 @@ pub fn review(config: &Config, is_new: bool, notes: &mut Vec<Note>) -> Result<()
         notes.push(Note::new(Level::Warn, PUBLIC));
     }
     if secret.comments() > 0 {
-        let message = "skipped comments beside the cluster secret";
+        let message = "ignoring comment lines in the cluster secret";
         notes.push(Note::new(Level::Info, message).with("lines", secret.comments()));
     }
     if secret.count() > 1 {
-        let message =
-            "there are several cluster secrets, and each admits a peer; keep only one after a rotation";
+        let message = "several cluster secrets are set, and a peer may use any of them; remove the old \
+            secret once all members use the new one";
         notes.push(Note::new(Level::Warn, message).with("secrets", secret.count()));
     }
     Ok(())
@@ -100,7 +99,8 @@ pub fn warnings(config: &Config) -> Vec<Note> {
     let takes_members = config.member.duties.auto_replace || config.member.duties.auto_repair;
     if takes_members && !peers.client_cert_auth && config.listen_peer_urls.iter().any(is_far) {
         notes.push(warn(
-            "whoever can connect to the port for peers can read all data, and become a member unless users have to log in",
+            "the peer port is not protected: anyone who can connect to it can read all data and, unless \
+             authentication is enabled, become a member",
         ));
     }
     if peers.client_cert_auth
@@ -110,25 +110,22 @@ pub fn warnings(config: &Config) -> Vec<Note> {
         && peers.allowed_hostnames.is_empty()
     {
         notes.push(warn(
-            "one authority signs the certificates of clients and members, so every client can speak as a member; \
-             --peer-cert-allowed-cn or --peer-cert-allowed-hostname tells them apart",
+            "the same CA signs client and peer certificates, so any client can connect as a member; \
+             restrict peers with --peer-cert-allowed-cn or --peer-cert-allowed-hostname",
         ));
     }
     notes
 }
 
 /// How to close the port for peers to strangers.
-const ADVICE: &str = "give all members the same ETCD_CLUSTER_SECRET, one after the other";
+const ADVICE: &str = "set the same ETCD_CLUSTER_SECRET on all members, and restart them one at a time";
 
 /// Warns of a file that every user of the machine can read.
 pub fn check_file(config: &Config) -> Option<Note> {
     let path = config.cluster_secret_file.as_ref()?;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();
     (mode & 0o004 != 0).then(|| {
-        Note::new(
-            Level::Warn,
-            "every user of this machine can read the secret of the cluster; chmod o-r helps",
-        )
-        .text("path", &path.to_string_lossy())
+        Note::new(Level::Warn, "the cluster secret file is world-readable; run `chmod o-r` on the file")
+            .text("path", &path.to_string_lossy())
     })
 }

@@ -223,8 +223,8 @@ fn addresses(
         if is_new && peer.is_some() && !settled.has("initial-advertise-peer-urls") && !is_listed() {
             return Err(Invalid::new(
                 ["join"],
-                "this machine has no address yet from which it reaches those in --join; start again when its network is up, \
-                        or set --initial-advertise-peer-urls",
+                "this machine has no IP address with a route to the hosts in --join; start the member again \
+                 when the network is up, or set --initial-advertise-peer-urls",
             ));
         }
         if let Some((port, scheme)) = client.filter(|_| !settled.has("advertise-client-urls"))
@@ -284,8 +284,10 @@ pub(super) fn auto_compaction(given: &Given, notes: &mut Vec<Note>) -> Result<Au
         _ => {
             let nanos = number::duration(&retention).map_err(|_| wrong("invalid duration"))?;
             if by_revision && nanos > 0 {
-                let message = "--auto-compaction-mode=revision counts revisions, and --auto-compaction-retention \
-                               is a duration; nothing will be compacted before so many revisions";
+                let message = "--auto-compaction-retention is a duration, but \
+                    --auto-compaction-mode=revision reads its nanoseconds as a number of revisions, so \
+                    compaction may never run; set a number of revisions, or use \
+                    --auto-compaction-mode=periodic";
                 notes.push(
                     Note::new(Level::Warn, message)
                         .text("auto-compaction-retention", &retention)

@@ -56,7 +56,9 @@ fn reason(flag: &str, setting: &dyn Fn(&str) -> Option<String>) -> Option<&'stat
     let has_members = ["initial-cluster", "discovery-srv", "discovery-endpoints"].into_iter().any(is_set);
     let joins = is_set("join") && (is_complete || !has_members);
     match flag {
-        "join" if is_set("join") && !joins => Some("--initial-cluster or discovery names the members"),
+        "join" if is_set("join") && !joins => {
+            Some("the members are already set by --initial-cluster or discovery")
+        }
         "cluster-size" if !joins => Some("--join is not used"),
         "access-log-level" if !is_set("access-log") => Some("--access-log is not given"),
         "backup-url" => None,

@@ -107,14 +107,15 @@ impl Reader<'_> {
         match &root.data {
             Data::Null => Ok(()),
             Data::Map(entries) => self.section("", entries),
-            Data::Scalar(text) if text.contains('\u{a0}') => {
-                Err((root.line, "no keys; a no-break space stands where a blank belongs".to_owned()))
-            }
+            Data::Scalar(text) if text.contains('\u{a0}') => Err((
+                root.line,
+                "no settings found; replace the non-breaking space (U+00A0) with a normal space".to_owned(),
+            )),
             Data::Scalar(text) if text.contains(':') => Err((
                 root.line,
-                "no keys; behind the colon of a key belongs a blank, as in `name: a`".to_owned(),
+                "no settings found; put a space after the colon of each key, as in `name: a`".to_owned(),
             )),
-            _ => Err((root.line, "no keys; a configuration has lines such as `name: a`".to_owned())),
+            _ => Err((root.line, "no settings found; expected lines such as `name: a`".to_owned())),
         }
     }
 
@@ -125,9 +126,10 @@ impl Reader<'_> {
             Data::Map(entries) => entries.as_slice(),
             _ => &[],
         };
-        let message = "only what stands above the line `---` counts";
+        let message =
+            "settings after the line `---` are ignored, because only the first YAML document is read";
         if let Some(entry) = entries.iter().find(|entry| SECURE.contains(&entry.key.as_str())) {
-            return Err((entry.line, format!("{}: {message}; remove that line", entry.name)));
+            return Err((entry.line, format!("{}: {message}; remove the line `---`", entry.name)));
         }
         self.notes.push(Note::new(Level::Warn, message).with("line", root.line));
         Ok(())
@@ -147,9 +149,11 @@ impl Reader<'_> {
         let is_secure = SECURE.iter().any(|section| path.starts_with(section));
         if let Some(first) = entry.replaced {
             if is_secure {
-                return Err(wrong(format!("line {first} says otherwise; remove one of the two")));
+                return Err(wrong(format!(
+                    "conflicts with the value on line {first}; remove one of the two"
+                )));
             }
-            let message = "a key stands more than once in the configuration file; the last one counts";
+            let message = "duplicate key in the configuration file; using the last value";
             self.notes.push(
                 Note::new(Level::Warn, message).text("key", path).with("lines", vec![first, entry.line]),
             );
@@ -158,7 +162,7 @@ impl Reader<'_> {
             Data::Null => Ok(()),
             Data::Map(entries) if SECTIONS.contains(&path) => self.section(path, entries),
             _ if SECTIONS.contains(&path) => {
-                Err(wrong("expected a section, which is lines such as `key: value`, indented".to_owned()))
+                Err(wrong("expected a section of indented `key: value` lines".to_owned()))
             }
             _ => match flag(path) {
                 Some(flag) => self.set(flag, path, entry).map_err(wrong),
@@ -176,14 +180,17 @@ impl Reader<'_> {
     fn set(&mut self, flag: &'static Flag, path: &str, entry: &Entry) -> Result<(), String> {
         let Some(value) = value::read(flag, &entry.value)? else { return Ok(()) };
         if value::is_tiny(flag, &entry.value) {
-            let message = "a duration without a unit counts nanoseconds; write 30s for seconds";
+            let message = "a duration without a unit is read as nanoseconds; add a unit, as in 30s";
             self.notes.push(Note::new(Level::Warn, message).text("key", path).with("line", entry.line));
         }
         if let Some(section) = misplaced(path) {
             if self.given.has(flag.name) && self.given.value(flag) != value {
-                return Err(format!("{section} says otherwise; remove one of the two"));
+                return Err(format!(
+                    "conflicts with the value in the section {section}; remove one of the two"
+                ));
             }
-            let message = "a key stands outside of its section, where etcd passes it over; here it counts";
+            let message = "a key is outside its section, so etcd would ignore it, but Cairn uses it; move \
+                the key into the section";
             self.notes.push(Note::new(Level::Warn, message).text("key", path).text("section", section));
         }
         self.given.set(flag, value);
@@ -193,7 +200,7 @@ impl Reader<'_> {
 
     fn without_effect(&mut self, path: &str, entry: &Entry) {
         if entry.value.data != Data::Scalar(String::new()) {
-            let message = "this key has no effect since etcd 3.4; trusted-ca-file names the authorities";
+            let message = "this key has no effect since etcd 3.4; use trusted-ca-file instead";
             self.notes.push(Note::new(Level::Warn, message).text("key", path).with("line", entry.line));
         }
     }
@@ -275,7 +282,7 @@ fn hint(path: &str) -> String {
     match nearest(key, known) {
         Some(known) => format!("; did you mean {known}?"),
         None if !section.is_empty() && flag(key).is_some() => {
-            "; it belongs to the top of the file".to_owned()
+            "; it belongs at the top level of the file, outside this section".to_owned()
         }
         None => String::new(),
     }
@@ -399,7 +406,7 @@ mod tests {
             (
                 "peer-transport-security: {tls-min-version: TLS1.3}",
                 1,
-                "peer-transport-security.tls-min-version: no such key; it belongs to the top of the file",
+                "peer-transport-security.tls-min-version: no such key; it belongs at the top level of the file, outside this section",
             ),
             (
                 "client-transport-securty:\n  client-cert-auth: true",
@@ -409,27 +416,27 @@ mod tests {
             (
                 "client-transport-security:\n  client-cert-auth: true\n  client-cert-auth: false",
                 3,
-                "client-transport-security.client-cert-auth: line 2 says otherwise; remove one of the two",
+                "client-transport-security.client-cert-auth: conflicts with the value on line 2; remove one of the two",
             ),
             (
                 "client-transport-security: {client-cert-auth: true}\nclient-transport-security: {cert-file: a}",
                 2,
-                "client-transport-security: line 1 says otherwise; remove one of the two",
+                "client-transport-security: conflicts with the value on line 1; remove one of the two",
             ),
             (
                 "client-transport-security: {client-cert-auth: true}\nclient-cert-auth: false",
                 2,
-                "client-cert-auth: client-transport-security says otherwise; remove one of the two",
+                "client-cert-auth: conflicts with the value in the section client-transport-security; remove one of the two",
             ),
             (
                 "name: a\n---\nclient-transport-security: {client-cert-auth: true}",
                 3,
-                "client-transport-security: only what stands above the line `---` counts; remove that line",
+                "client-transport-security: settings after the line `---` are ignored, because only the first YAML document is read; remove the line `---`",
             ),
             (
                 "client-transport-security: yes",
                 1,
-                "client-transport-security: expected a section, which is lines such as `key: value`, indented",
+                "client-transport-security: expected a section of indented `key: value` lines",
             ),
         ];
         for (file, line, message) in cases {
@@ -448,19 +455,23 @@ mod tests {
     #[test]
     fn invalid_configurations_are_reported_with_line_and_cause() {
         let cases = [
-            ("name: a\nwal-dir: b: c", 2, "no YAML: mapping values are not allowed in this context"),
+            ("name: a\nwal-dir: b: c", 2, "invalid YAML: mapping values are not allowed in this context"),
             (
                 "socket-options:\n\treuse-port: true",
                 2,
-                "no YAML: found character that cannot start any token; indent with blanks, not with tabs",
+                "invalid YAML: found character that cannot start any token; indent with spaces, not with tabs",
             ),
-            ("name:a", 1, "no keys; behind the colon of a key belongs a blank, as in `name: a`"),
-            ("name:\u{a0}a", 1, "no keys; a no-break space stands where a blank belongs"),
-            ("name: *a", 1, "there is no &a above that *a could mean"),
-            ("name: &a [*a]", 1, "there is no &a above that *a could mean"),
-            ("<<: 5", 1, "<< takes a mapping, or a list of mappings"),
-            ("\n[a]: b", 2, "a key must be a word"),
-            ("name: [a]", 1, "name: expected a text, found a list"),
+            ("name:a", 1, "no settings found; put a space after the colon of each key, as in `name: a`"),
+            (
+                "name:\u{a0}a",
+                1,
+                "no settings found; replace the non-breaking space (U+00A0) with a normal space",
+            ),
+            ("name: *a", 1, "the alias *a is undefined; define the anchor &a before it"),
+            ("name: &a [*a]", 1, "the alias *a is undefined; define the anchor &a before it"),
+            ("<<: 5", 1, "the merge key << requires a mapping or a list of mappings"),
+            ("\n[a]: b", 2, "a key must be a string, not a list or a mapping"),
+            ("name: [a]", 1, "name: expected a string, found a list"),
             (
                 "quota-backend-bytes: 8GB",
                 1,

@@ -74,10 +74,11 @@ pub(crate) fn arguments(args: &[String], notes: &mut Vec<Note>) -> Result<Parsed
         let set = match (flag, retired) {
             (Some(flag), _) => flag.parse(value).map(|value| given.set(flag, value)),
             (_, Some(retired)) if retired.is_missed(value) => {
-                return Err(undefined(
-                    name,
-                    &format!("--{name}={value} asks for what is gone since etcd 3.6"),
-                ));
+                let hint = match name {
+                    "proxy" => "The v2 proxy is not supported. Use `cairn grpc-proxy start`.".to_owned(),
+                    _ => format!("The v2 API is not supported. Remove --{name}."),
+                };
+                return Err(undefined(name, &hint));
             }
             (_, Some(retired)) => {
                 notes.push(retired.note(&format!("--{name}")));
@@ -102,8 +103,8 @@ pub fn needs_value(name: &str) -> Option<bool> {
 /// etcd's message for an unknown flag, with a suggestion.
 fn unknown(name: &str) -> String {
     if name == "cluster-secret" {
-        return "no flag takes the secret of the cluster, since all users of the machine can read the command line; set \
-                ETCD_CLUSTER_SECRET or --cluster-secret-file"
+        return "there is no flag --cluster-secret, because all users of the machine can read the command \
+            line; set ETCD_CLUSTER_SECRET or --cluster-secret-file"
             .to_owned();
     }
     let known = FLAGS.iter().filter(|flag| !flag.is_gone()).map(|flag| flag.name);

@@ -107,12 +107,12 @@ impl Retired {
     /// The warning about the flag, which was given as `name`.
     pub(crate) fn note(self, name: &str) -> Note {
         let today = match self {
-            Retired::Renamed(flag) => format!("it counts as --{}", flag.name),
-            Retired::Gate(gate) => format!("it counts as the feature gate {gate}"),
-            Retired::Debug => "if true, it counts as --log-level=debug".to_owned(),
+            Retired::Renamed(flag) => format!("Cairn treats it as --{}", flag.name),
+            Retired::Gate(gate) => format!("Cairn treats it as the feature gate {gate}"),
+            Retired::Debug => "Cairn treats the value true as --log-level=debug".to_owned(),
             Retired::Gone(..) => "it has no effect".to_owned(),
         };
-        Note::new(Level::Warn, &format!("{name} is no flag of etcd 3.7; {today}"))
+        Note::new(Level::Warn, &format!("{name} does not exist in etcd 3.7; {today}"))
     }
 }
 

@@ -104,7 +104,7 @@ impl<'a> Documents<'a> {
             Ok(event) => Ok((event.start_mark.line + 1, event.data)),
             Err(error) => {
                 let line = error.problem_mark().map_or(1, |mark| mark.line + 1);
-                Err((line, format!("no YAML: {}{}", error.problem(), self.hint(line))))
+                Err((line, format!("invalid YAML: {}{}", error.problem(), self.hint(line))))
             }
         }
     }
@@ -115,7 +115,7 @@ impl<'a> Documents<'a> {
         let text = self.text.lines().nth(index).unwrap_or_default();
         let indentation = text.len() - text.trim_start().len();
         match text.get(..indentation) {
-            Some(blanks) if blanks.contains('\t') => "; indent with blanks, not with tabs",
+            Some(blanks) if blanks.contains('\t') => "; indent with spaces, not with tabs",
             _ => "",
         }
     }
@@ -127,8 +127,9 @@ impl<'a> Documents<'a> {
         let (anchor, data) = match event {
             EventData::Alias { anchor } => {
                 let known = self.anchors.get(&anchor).cloned();
-                return known
-                    .ok_or_else(|| (line, format!("there is no &{anchor} above that *{anchor} could mean")));
+                return known.ok_or_else(|| {
+                    (line, format!("the alias *{anchor} is undefined; define the anchor &{anchor} before it"))
+                });
             }
             EventData::Scalar { anchor, tag, value, style, .. } => {
                 (anchor, scalar(line, value, tag.as_deref(), style == ScalarStyle::Plain)?)
@@ -173,7 +174,7 @@ impl<'a> Documents<'a> {
             let name = match &key.data {
                 Data::Scalar(word) => word.clone(),
                 Data::Null => "null".to_owned(),
-                _ => return Err((line, "a key must be a word".to_owned())),
+                _ => return Err((line, "a key must be a string, not a list or a mapping".to_owned())),
             };
             let key = name.to_lowercase();
             insert(&mut entries, Entry { key, name, line, value, replaced: None, is_merged: false });
@@ -185,7 +186,9 @@ impl<'a> Documents<'a> {
 fn scalar(line: u64, value: String, tag: Option<&str>, is_plain: bool) -> Result<Data, Fault> {
     let tag = tag.map(|tag| tag.strip_prefix(TAG).unwrap_or(tag));
     match tag {
-        Some("binary") => Err((line, "!!binary is not read here; write the text itself".to_owned())),
+        Some("binary") => {
+            Err((line, "!!binary values are not supported; write the value as plain text".to_owned()))
+        }
         Some("null") => Ok(Data::Null),
         None if is_plain && matches!(value.as_str(), "" | "~" | "null" | "Null" | "NULL") => Ok(Data::Null),
         _ => Ok(Data::Scalar(value)),
@@ -194,7 +197,7 @@ fn scalar(line: u64, value: String, tag: Option<&str>, is_plain: bool) -> Result
 
 /// Inserts the keys of a merge key. It names one mapping, or several, of which the first takes precedence.
 fn merge(entries: &mut Vec<Entry>, from: &Rc<Node>) -> Result<(), Fault> {
-    let wrong = |line| (line, "<< takes a mapping, or a list of mappings".to_owned());
+    let wrong = |line| (line, "the merge key << requires a mapping or a list of mappings".to_owned());
     let sources = match &from.data {
         Data::Map(_) => std::slice::from_ref(from),
         Data::List(sources) => sources.as_slice(),

@@ -230,7 +230,7 @@ fn wrong(flag: &Flag, node: &Node) -> String {
         Kind::Duration => "a duration such as 30s or 1h30m",
         Kind::Set | Kind::List => "a list of words such as [a, b]",
         Kind::Gates => "feature gates such as CompactHashCheck=true",
-        _ => "a text",
+        _ => "a string",
     };
     format!("expected {wanted}, found {found}")
 }

@@ -20,7 +20,7 @@ pub const MIGRATE_FINISH: Command = Command {
     usage: "finish",
     short: "Finishes a migration from etcd by raising the cluster version",
     long: LONG,
-    flags: &[switch("dry-run", "only print what would change"), switch("yes", "do not ask on a terminal")],
+    flags: &[switch("dry-run", "only print what would change"), switch("yes", "do not ask for confirmation")],
     run: Some(Run::Client(|call| Box::pin(finish(call)))),
     ..Command::NONE
 };
