@@ -166,7 +166,7 @@ fn cert_names_the_files_that_force_replaces() {
     let dir = directory.path().to_str().unwrap();
     let shown = || text(&cairn(&["cert", "client", "ann", "--force", "--dir", dir]).stderr);
     assert_eq!(shown(), "");
-    assert_eq!(shown(), format!("to replace: {dir}/ann.crt\nto replace: {dir}/ann.key\n"));
+    assert_eq!(shown(), format!("overwriting {dir}/ann.crt\noverwriting {dir}/ann.key\n"));
 }
 
 #[test]

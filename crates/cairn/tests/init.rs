@@ -131,7 +131,7 @@ fn a_wrong_line_is_named_and_nothing_is_written() {
             ("ETCD_ELECTION_TIMEOUT=100", "5 times"),
             ("ETCD_LOG_LEVEL=loud", "unrecognized level"),
             ("ETCD_BACKUP_URL=/srv", "file://"),
-            ("export ETCD_WAL_DIR=/wal", "move the data"),
+            ("export ETCD_WAL_DIR=/wal", "location of the data"),
             ("AWS_KEY=hidden # new", "its own line"),
             ("AWS_KEY='hidden", "closing quote"),
             ("AWS_KEY: hidden", "NAME=VALUE"),
@@ -153,9 +153,9 @@ fn a_wrong_line_is_named_and_nothing_is_written() {
 fn all_machines_get_the_same_backup_key() {
     let operator = Operator::after(
         "cairn init a --backup-url file:///b; cd cairn-cluster; echo ETCD_BACKUP_KEY_FILE=/etc/cairn/key >> cluster.env
-        cairn init 2>&1 | grep 'names key, which the folder lacks'; seq 30 > a/key; cairn init a b --standby c; cmp a/key b/key; cmp a/key c/key",
+        cairn init 2>&1 | grep 'the file key, which is not in the cluster folder'; seq 30 > a/key; cairn init a b --standby c; cmp a/key b/key; cmp a/key c/key",
     );
-    assert!(operator.run("seq 31 > cairn-cluster/key; cairn init").unwrap_err().contains("needs a new name"));
+    assert!(operator.run("seq 31 > cairn-cluster/key; cairn init").unwrap_err().contains("a new file name"));
 }
 
 #[test]
@@ -211,8 +211,8 @@ fn wrong_arguments_change_nothing() {
         ("a b c A", "twice"),
         ("a b c d:2380", "not a plain"),
         ("a b c ../d", "not a plain"),
-        ("a b c certs", "cannot name"),
-        ("--remove typo", "has never had"),
+        ("a b c certs", "reserved name"),
+        ("--remove typo", "has never listed"),
         ("--remove a,b,c", "no member"),
         ("a b c --remove c", "twice"),
         ("--standby c", "a member and a standby"),

@@ -8,7 +8,7 @@ use tls::{Issued, Serial};
 
 use crate::init::Operator;
 
-const GAP: &str = "Only a new CA excludes them";
+const GAP: &str = "Only a new CA invalidates them";
 const OLD_FOLDER: &str =
     concat!("cp -R '", env!("CARGO_MANIFEST_DIR"), "/tests/data/init-0.5.0' cairn-cluster");
 

@@ -68,7 +68,7 @@ def bad_settings(cluster: Cluster) -> None:
     # No parser knows that the service may not use this port.
     before = cluster.states()
     cluster.set("ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:22")
-    assert "bind: permission denied" in cluster.fail("It serves with its earlier settings again"), (
+    assert "bind: permission denied" in cluster.fail("restored, and it is serving again"), (
         cluster.operator.output()
     )
     assert len(set(before) & set(cluster.states())) == 2, "not exactly one member has restarted"
@@ -90,7 +90,7 @@ def interrupt(cluster: Cluster) -> None:
 
     operator.run("touch progress; /usr/bin/cairn apply --yes --overwrite 10.0.0.1 &> progress & first=$!")
     until("it has begun", lambda: "[1/3]" in operator.run("cat progress"))
-    cluster.fail("another cairn apply runs there for admin", f"--dir {stale}")
+    cluster.fail("another cairn apply is running there for the user admin", f"--dir {stale}")
     until("it restarts the second member", lambda: "[2/3]" in operator.run("cat progress"))
     operator.run("kill -9 $first")
     cluster.apply("--overwrite 10.0.0.1")

@@ -113,9 +113,9 @@ def standbys(site: Site) -> None:
         machine.power_off()
     operator.execute(REPLICAS.block("Recover", "promote"))
     second[0].power_on()
-    output = cluster.fail("move `member`", "--dry-run")
+    output = cluster.fail("move the subdirectory `member`", "--dry-run")
     for machine in (*first[1:], second[0]):
-        assert re.search(f"{machine.address} has .*move `member`", output), output
+        assert re.search(f"{machine.address} has .*move the subdirectory `member`", output), output
         machine.execute(REPLICAS.block("Recover", "sudo mv"))
     operator.execute(REPLICAS.block("Recover", "--remove"))
     cluster.check(first)

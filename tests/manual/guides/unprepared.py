@@ -83,7 +83,7 @@ def create_despite_accidents(cluster: Cluster, victim: Machine) -> None:
 
     def suffer(accident: str, flags: str) -> str:
         victim.run(f"echo {accident} > /run/accident")
-        output = cluster.fail("The run has stopped", flags)
+        output = cluster.fail("stopped early", flags)
         victim.run("! ls /run/accident")
         until("the lock is free", lambda: victim.attempt(IS_FREE)[0] == 0)
         return output
@@ -113,7 +113,7 @@ def create_despite_accidents(cluster: Cluster, victim: Machine) -> None:
 def revoke_beside_a_full_disk(cluster: Cluster, members: list[Machine]) -> None:
     cluster.operator.run("cairn cert client shop --dir cairn-cluster/certs && cairn cert revoke shop")
     members[0].run("mount --bind -o ro /etc/cairn /etc/cairn")
-    cluster.fail("The revoked keys of users still work at 10.0.0.1.")
+    cluster.fail("The revoked certificates of users are still accepted by 10.0.0.1.")
     ask = "curl -sk --cert certs/shop.crt --key certs/shop.key https://{}:2379/version"
     until(
         "only the failing machine admits the key",
@@ -131,7 +131,7 @@ def lost_connection(site: Site) -> None:
     until("it asks", lambda: "this plan?" in operator.run("cat screen"))
     began = time.monotonic()
     while time.monotonic() < began + 55:
-        cluster.fail("another cairn apply runs", "--create")
+        cluster.fail("another cairn apply is running", "--create")
     operator.run("ip link set eth0 down")
     until("the lock ends", lambda: machine.attempt(IS_FREE)[0] == 0, 120)
     status, _ = operator.attempt("ip link set eth0 up; echo y > keys; wait $first")
@@ -150,7 +150,7 @@ def returning(site: Site) -> None:
     machines[2].power_off()
     operator.run("cairn init 10.0.0.1 10.0.0.2 10.0.0.4 --remove 10.0.0.3; . cairn-cluster/client.env")
     for _ in range(2):
-        assert "Note: 10.0.0.3 keeps its service" in cluster.apply()
+        assert "Note: 10.0.0.3 was removed from the cluster folder" in cluster.apply()
     machines[2].power_on()
     until("it joins", lambda: machines[2].attempt("systemctl is-active cairn")[0] == 0)
     assert "10.0.0.3: stop and disable" in cluster.apply()

@@ -45,37 +45,38 @@ use ssh::Session;
 pub static APPLY: Command = Command {
     usage: "apply",
     group: group::CLUSTER,
-    short: "Makes the machines match the folder of `cairn init`",
-    long: "Makes the machines match the folder of `cairn init`.
+    short: "Installs or updates the cluster's machines over SSH",
+    long: "Installs or updates the cluster's machines over SSH.
 
-The command examines the machines with ssh and sudo, prints a plan, and asks. It
+The command compares the machines with the cluster folder that `cairn init`
+wrote, using ssh and sudo. It prints a plan, and asks for confirmation. It then
 installs packages, settings and certificates, and adds and removes members and
-standbys. It restarts one member at a time, and stops if one does not return.
-Run it again to continue.
+standbys. It restarts one member at a time, and stops if a member does not
+become ready. Run the command again to continue.
 
-It never deletes data, forces a quorum, restores or promotes. The exit code is 1
-if a machine is left unlike the folder.",
+It never deletes data, forces a new cluster, restores a backup or promotes a
+standby. The exit code is 1 if a machine still differs from the cluster folder.",
     example: "  cairn apply --create --package cairn_*.deb\n  cairn apply --dry-run",
     flags: &[
         switch("create", "create the cluster if no machine has data, and enable authentication"),
         DIR,
         switch("dry-run", "only print the plan"),
-        switch("files-only", "prepare stopped machines for a restore, and start nothing"),
+        switch("files-only", "only install the package and files on stopped machines, as before a restore"),
         flag(
             "overwrite",
             Kind::Words,
             "",
-            "machines whose own changes, or whose member without data, may be replaced",
+            "on these machines, discard manual changes, or replace a member that has lost its data",
         ),
         flag(
             "package",
             Kind::Words,
             "",
-            "Debian package or archive for all machines; unlike machines need one of each",
+            "Debian package or archive to install on all machines; repeat for each format and architecture",
         ),
-        text("ssh-user", "login on the machines, unless the configuration of ssh has it"),
-        flag("timeout", Kind::Duration, "5m0s", "time for one machine to start and catch up"),
-        switch("yes", "do not ask"),
+        text("ssh-user", "user name for SSH; by default, that of your SSH configuration"),
+        flag("timeout", Kind::Duration, "5m0s", "how long to wait for each machine to start and catch up"),
+        switch("yes", "apply the plan without asking for confirmation"),
     ],
     run: Some(Run::Files(apply)),
     ..Command::NONE
@@ -85,13 +86,17 @@ fn apply(call: &Call) -> Result<String, Failure> {
     let dir = Folder::named(call);
     if let Some(word) = call.args.first() {
         return Err(Failure::args(format!(
-            "unexpected argument {word:?}: the folder lists the machines, and --package takes one file"
+            "unexpected argument {word:?}: `cairn apply` reads the machines from the cluster folder, and \
+             each --package accepts only one file"
         )));
     } else if call.flags.is_set("create") && call.flags.is_set("files-only") {
-        return Err(Failure::args("--files-only starts nothing, so it cannot --create"));
+        return Err(Failure::args(
+            "--files-only and --create cannot be combined, since --files-only starts no member",
+        ));
     } else if !dir.join(SHARED).exists() {
         return Err(Failure::args(format!(
-            "{} has no {SHARED}: run `cairn init` first, or pass --dir",
+            "{} is not a cluster folder: it has no {SHARED}. Run `cairn init` first, or pass the cluster \
+             folder in --dir",
             dir.display()
         )));
     }
@@ -145,7 +150,9 @@ fn converge(
         confirm(call, &plan)?;
         let has_steps = !plan.steps.is_empty();
         plan = run::run(&mut site, &goal, &plan, call.flags.duration("timeout")).map_err(|why| {
-            format!("{why}\nThe run has stopped. Resolve that, and run the same command again.")
+            format!(
+                "{why}\n`cairn apply` stopped early. Fix the problem above, and run the same command again."
+            )
         })?;
         if has_steps {
             print(&mut site, &plan);
@@ -172,9 +179,14 @@ fn read_folder(call: &Call, dir: &Path) -> Result<(Goal, BTreeMap<String, Files>
     let overwrite =
         Hosts::from_iter(parse_hosts(&call.flags.words("overwrite").join(",")).map_err(Failure::args)?);
     if let Some(host) = overwrite.iter().find(|host| !hosts.contains(host)) {
-        return Err(Failure::args(format!("--overwrite: {host} is not one of the machines")));
+        return Err(Failure::args(format!(
+            "--overwrite: the cluster folder does not list {host}, or its certificates are revoked"
+        )));
     } else if let Some(host) = hosts.iter().find(|host| !dir.join(host).join("peer.key").exists()) {
-        return Err(format!("{host} has no certificates in the folder: run `cairn init`").into());
+        return Err(format!(
+            "{host} has no certificates in the cluster folder. Run `cairn init` to issue them"
+        )
+        .into());
     }
     folder.record.check_lists(&files::machines(&folder.certs))?;
     let (mut files, warnings) = folder.settings(&hosts)?;
@@ -232,7 +244,10 @@ fn connect(call: &Call, site: &mut Site) -> Result<(), String> {
         let session =
             match opened.and_then(|mut session| Ok((session.call(&[vec!["enter", &run, host]])?, session))) {
                 Ok((twin, _)) if !twin.is_empty() && goal.configs.contains_key(host) => {
-                    return Err(format!("SSH reaches the same machine as {twin} and as {host}"));
+                    return Err(format!(
+                        "{twin} and {host} are the same machine when reached over SSH. Correct the addresses \
+                         in `cairn init`, or your SSH configuration"
+                    ));
                 }
                 Ok((twin, _)) if !twin.is_empty() => {
                     site.reused.insert(host.clone());
@@ -257,7 +272,7 @@ fn print(site: &mut Site, plan: &Plan) {
     if !plan.steps.is_empty() {
         site.report("Plan:");
         (1..).zip(&plan.steps).for_each(|(number, step)| site.report(&format!("{number:3}. {}", step.text)));
-        plan.left.values().for_each(|why| site.report(&format!("Not planned: {why}.")));
+        plan.left.values().for_each(|why| site.report(&format!("Left out of the plan: {why}.")));
     }
     plan.notes.iter().for_each(|note| site.report(&format!("Note: {note}.")));
 }
@@ -266,12 +281,16 @@ fn confirm(call: &Call, plan: &Plan) -> Result<(), String> {
     if plan.steps.is_empty() || call.flags.is_set("yes") {
         return Ok(());
     } else if !io::stdin().is_terminal() {
-        return Err("no machine was changed: without a terminal, pass --yes".to_owned());
+        return Err(
+            "no machine was changed: there is no terminal to ask for confirmation. To apply the plan, pass \
+             --yes"
+                .to_owned(),
+        );
     }
     eprint!("Apply this plan? [y/N] ");
     let mut answer = String::new();
     match io::stdin().read_line(&mut answer).map(|_| answer.trim().to_lowercase()).as_deref() {
         Ok("y" | "yes") => Ok(()),
-        _ => Err("no machine was changed".to_owned()),
+        _ => Err("the plan was not confirmed, so no machine was changed".to_owned()),
     }
 }

@@ -50,11 +50,16 @@ fn run(call: &Call) -> Result<String, Failure> {
     let dir = call.flags.text("dir");
     let (name, hosts) = match (kind, &call.args[..]) {
         ("client", [user]) => (user.as_str(), Vec::new()),
-        ("client", _) => return Err(Failure::args("cert client requires exactly one argument")),
+        ("client", _) => {
+            return Err(Failure::args("cert client requires exactly one argument: the user name"));
+        }
         (_, hosts) => (call.flags.text("name"), all_hosts(hosts)?),
     };
     if name.is_empty() || name.contains('/') || name.starts_with('.') {
-        return Err(Failure::args(format!("{name:?} cannot be the name of a file")));
+        return Err(Failure::args(format!(
+            "{name:?} cannot name the certificate's files: it must not be empty, contain a slash or begin \
+             with a dot"
+        )));
     }
     let holder = match kind {
         "server" => Holder::Server(&hosts),
@@ -66,7 +71,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     for file in
         [&cert, &key].into_iter().filter(|file| call.flags.is_set("force") && Path::new(file).exists())
     {
-        eprintln!("to replace: {file}");
+        eprintln!("overwriting {file}");
     }
     let owners = match holder {
         Holder::Client(user) => vec![Owner::User(user.to_owned())],
@@ -80,7 +85,7 @@ fn run(call: &Call) -> Result<String, Failure> {
         record.issue(signer, (certs, name), holder, owners, call.flags.is_set("force")).map_err(|error| {
             match error {
                 Error::File { path, error } if error.kind() == std::io::ErrorKind::AlreadyExists => {
-                    format!("{} is there already; --force replaces it", path.display())
+                    format!("{} already exists; pass --force to overwrite it", path.display())
                 }
                 error => error.to_string(),
             }
@@ -101,7 +106,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     let files: String = made.iter().map(|file| format!("{}\n", file.display())).collect();
     Ok(format!(
         "{files}\nFlags for {}:\n{flags}\n",
-        if kind == "client" { "cairn's commands" } else { "cairn" }
+        if kind == "client" { "client commands" } else { "the server" }
     ))
 }
 
@@ -208,7 +213,7 @@ mod tests {
         let said = call(&["client", "ann", "--dir", dir]).unwrap();
         assert!(said.contains(&format!("--cacert {dir}/ca.crt --cert {dir}/ann.crt")), "{said}");
         let refused = call(&["client", "ann", "--dir", dir]).unwrap_err().message.unwrap();
-        assert_eq!(refused, format!("{dir}/ann.crt is there already; --force replaces it"));
+        assert_eq!(refused, format!("{dir}/ann.crt already exists; pass --force to overwrite it"));
         let said = call(&["client", "ann", "--dir", dir, "--force"]).unwrap();
         assert!(!said.contains("ca.key"), "the authority stays: {said}");
         assert!(call(&["client", "../ann", "--dir", dir]).is_err());

@@ -92,7 +92,8 @@ impl Assignment {
             Some(at) if flag.is_some_and(is_plain) => &self.value[..at],
             Some(_) => {
                 return Err(format!(
-                    "systemd takes # and the rest for a part of {name}: move the comment to its own line, or quote the whole value"
+                    "systemd would read the # and the text after it as part of the value of {name}. Move the \
+                     comment to its own line, or quote the whole value"
                 ));
             }
         };

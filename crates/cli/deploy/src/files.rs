@@ -52,7 +52,8 @@ pub(crate) fn is_list(name: &str) -> bool {
 /// So many random words of 64 bits, in hexadecimal.
 pub(crate) fn random(words: usize) -> Result<String, String> {
     let hex = (0..words).map(|_| getrandom::u64().map(|word| format!("{word:016x}")));
-    hex.collect::<Result<_, _>>().map_err(|error| format!("no random numbers: {error}"))
+    hex.collect::<Result<_, _>>()
+        .map_err(|error| format!("cannot get random numbers from the operating system: {error}"))
 }
 
 pub(crate) fn digest(bytes: &[u8]) -> String {

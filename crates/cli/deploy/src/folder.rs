@@ -19,7 +19,8 @@ use crate::env_file::{self, Variables};
 use crate::files::{self, PRIVATE, PUBLIC, SHARED, digest, entries, read, write};
 use texts::{JOIN, STANDBYS, Shared};
 
-pub(crate) const DIR: Flag = flag("dir", Kind::Text, "cairn-cluster", "folder for the files of this cluster");
+pub(crate) const DIR: Flag =
+    flag("dir", Kind::Text, "cairn-cluster", "the cluster folder, which has the certificates and settings");
 pub(crate) const SETTINGS: &str = "cairn.env";
 /// The user of kube-apiserver.
 pub(crate) const KUBERNETES: &str = "kubernetes";
@@ -85,7 +86,7 @@ impl Folder {
         // A first run that is interrupted before it has written the settings leaves only certificates.
         let is_used = RESERVED.iter().any(|name| *name != "certs" && dir.join(name).exists())
             || entries(dir).any(|entry| files::is_machine(&entry));
-        let advice = "restore it from your copy of the folder";
+        let advice = "restore the file from a backup of the cluster folder";
         for file in STATE.map(|name| dir.join(name)) {
             if is_used && read(&file)?.is_empty() {
                 let file = file.display();
@@ -203,13 +204,15 @@ impl Folder {
         let (mut text, dir) = (String::new(), crate::quoted(&self.dir.to_string_lossy()));
         let is_open = |path: &Path| path.metadata().is_ok_and(|file| file.permissions().mode() & 0o005 != 0);
         if [&self.dir, &self.certs, &self.certs.join("ca.key")].iter().all(|path| is_open(path)) {
-            text +=
-                &format!("warning: the keys of the CAs are world-readable. Run `chmod -R go-rwx {dir}`\n");
+            text += &format!(
+                "warning: the private keys of the CAs are world-readable. Run `chmod -R go-rwx {dir}`\n"
+            );
         }
         let ca = self.client_setting("ETCDCTL_CACERT");
         if !ca.is_empty() && !Path::new(&ca).exists() {
             text += &format!(
-                "warning: {dir}/{CLIENT} names the missing {ca}. Delete {CLIENT}, and apply again\n"
+                "warning: {dir}/{CLIENT} refers to {ca}, which does not exist. Delete {CLIENT}, and run \
+                 `cairn apply` again to regenerate it\n"
             );
         }
         text
@@ -250,7 +253,7 @@ pub(crate) fn parse_hosts(list: &str) -> Result<Vec<String>, String> {
         let why = if cert::host(&host) != Some(&host) || host.starts_with(['*', '-']) {
             "is not a plain DNS name or IP address; leave out any user, scheme, brackets and port"
         } else if RESERVED.contains(&host.as_str()) {
-            "cannot name a machine's folder; use its full DNS name or its address"
+            "is a reserved name in the cluster folder; use the machine's full DNS name or its IP address"
         } else if hosts.contains(&host) {
             "is listed twice"
         } else {

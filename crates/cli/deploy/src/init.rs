@@ -23,25 +23,26 @@ pub static INIT: Command = Command {
     short: "Prepares the certificates and settings of a production cluster",
     long: "Prepares the certificates and settings of a production cluster.
 
-Pass the IP addresses or DNS names of all members. The command writes a folder
-for each, your client settings and Prometheus' files. It contacts no machine:
-`cairn apply` does that. The members have mutual TLS, compaction and automatic
-repair, and use the ports 2379, 2380 and 2381.
+Pass the IP addresses or DNS names of all members. The command writes the
+cluster folder, which has each machine's certificates and settings, your client
+settings and the files for Prometheus. It contacts no machine: `cairn apply`
+does that. The members have mutual TLS, compaction and automatic repair, and use
+the ports 2379, 2380 and 2381.
 
-Run it again with the old and new hosts to add members. A run that changes no
-list of machines renews all certificates. It keeps the CAs, the cluster secret
-and the settings, and leaves out revoked users and machines.",
+To add members, run the command again with the old and the new hosts. To renew
+all certificates, run it without hosts. It keeps the CAs, the cluster secret and
+the settings, and issues no certificates to revoked users and machines.",
     example: "  cairn init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups
   cairn init 10.0.0.1 10.0.0.2 10.0.0.4 --remove 10.0.0.3
   cairn init --standby 10.1.0.1,10.1.0.2,10.1.0.3",
     flags: &[
-        text("backup-url", "shared folder or bucket for continuous backups"),
+        text("backup-url", "shared directory or bucket for continuous backups"),
         flag("days", Kind::Uint, "730", "lifetime of the certificates"),
         DIR,
         switch("kubernetes", "leave compaction to kube-apiserver, and issue a certificate for it"),
         switch("promoted", "swap the members and the standbys, after `cairn replica promote`"),
-        flag("reissue", Kind::Words, "", "revoked machines that get certificates again"),
-        flag("remove", Kind::Words, "", "members or standbys that leave the cluster"),
+        flag("reissue", Kind::Words, "", "issue new certificates to these revoked machines"),
+        flag("remove", Kind::Words, "", "members or standbys to remove from the cluster"),
         flag("standby", Kind::Words, "", "machines to add as standbys"),
     ],
     run: Some(Run::Files(run)),
@@ -67,21 +68,28 @@ fn run(call: &Call) -> Result<String, Failure> {
 
     let (mut hosts, reissued, mut notes) = (lists.concat(), listed(call, "reissue")?, String::new());
     if let Some(host) = reissued.iter().find(|host| !hosts.contains(host)) {
-        return Err(Failure::args(format!("--reissue: {host} is not one of the machines")));
+        return Err(Failure::args(format!(
+            "--reissue: the cluster folder does not list {host} as a member or standby"
+        )));
     }
     for host in hosts.extract_if(.., |host| folder.is_revoked(host) && !reissued.contains(host)) {
         notes += &format!(
-            "Left out {host}, which is revoked. Pass it in --remove, or to use it again in --reissue.\n"
+            "Left out {host}, whose certificates are revoked. To remove the machine, pass --remove {host}. \
+             To give it new certificates, pass --reissue {host}.\n"
         );
     }
     if hosts.is_empty() {
-        return Err(Failure::args("all machines are revoked: name those to use again with --reissue"));
+        return Err(Failure::args(
+            "the certificates of all machines are revoked. To issue new certificates, list the machines in \
+             --reissue",
+        ));
     }
     users.retain(|user| {
         let is_renewed = user == "root" || !folder.record.is_revoked(&Owner::User(user.clone()));
         if !is_renewed {
             notes += &format!(
-                "Left out {user}, which is revoked. `cairn cert client` issues a new certificate.\n"
+                "Left out the user {user}, whose certificates are revoked. To issue a new certificate, use \
+                 `cairn cert client`.\n"
             );
         }
         is_renewed
@@ -136,7 +144,7 @@ fn change_lists(call: &Call, folder: &mut Folder) -> Result<(), Failure> {
     hosts_in(&[&given[..], &added, &removed].concat())?;
     if call.flags.is_set("promoted") {
         if standbys.is_empty() {
-            return Err(Failure::args(format!("--promoted: {dir} has no standbys")));
+            return Err(Failure::args(format!("--promoted: the cluster folder {dir} lists no standbys")));
         }
         std::mem::swap(&mut members, &mut standbys);
     }
@@ -146,7 +154,9 @@ fn change_lists(call: &Call, folder: &mut Folder) -> Result<(), Failure> {
             || folder.record.of(&Owner::machine(host)).next().is_some()
     };
     if let Some(host) = removed.iter().find(|host| !is_known(host)) {
-        return Err(Failure::args(format!("--remove: {dir} has never had {host}")));
+        return Err(Failure::args(format!(
+            "--remove: the cluster folder {dir} has never listed {host}. Check the address and --dir"
+        )));
     }
     for (list, more) in [(&mut members, &given), (&mut standbys, &added)] {
         list.retain(|host| !removed.contains(host));
@@ -154,20 +164,22 @@ fn change_lists(call: &Call, folder: &mut Folder) -> Result<(), Failure> {
     }
     if let Some(host) = members.iter().find(|host| standbys.contains(host)) {
         return Err(Failure::args(format!(
-            "{host} cannot be a member and a standby: remove it first, or after a promotion pass --promoted"
+            "{host} cannot be both a member and a standby. To change its role, first remove it with \
+             --remove. If the standbys were promoted, pass --promoted instead"
         )));
     } else if members.is_empty() && !removed.is_empty() {
-        return Err(Failure::args("--remove would leave no member"));
+        return Err(Failure::args("--remove would leave no member: keep at least one member"));
     } else if members.is_empty() {
         return Err(Failure::args(format!(
-            "{dir} has no cluster yet: list its machines, as in `cairn init 10.0.0.1 10.0.0.2 10.0.0.3`, or pass --dir"
+            "{dir} has no cluster yet. List the members, as in `cairn init 10.0.0.1 10.0.0.2 10.0.0.3`, or \
+             pass an existing cluster folder in --dir"
         )));
     } else if let Some(missing) = members.iter().find(|host| !given.is_empty() && !given.contains(host)) {
         return Err(Failure::args(format!(
-            "{dir} has a cluster with {missing}, which you have not listed.
+            "{dir} already describes a cluster with the member {missing}, which you have not listed.
 To add machines, list all: {}
-To remove or replace it, add --remove {missing}.
-For another cluster, choose another --dir.",
+To remove or replace that member, add --remove {missing}.
+To create a separate cluster, choose another --dir.",
             members.join(" ")
         )));
     }

@@ -35,7 +35,10 @@ impl Cluster {
         let [trusted_ca_file, cert_file, key_file] = LOGIN.map(|(_, name)| Some(certs.join(name)));
         let tls =
             tls::Client::new(tls::Settings { trusted_ca_file, cert_file, key_file, ..Default::default() });
-        let tls = tls.map_err(|error| format!("{error}: run `cairn init`"))?.speaking(&["h2"]);
+        let tls = tls.map_err(|error| {
+            format!("cannot load the TLS files of root: {error}. Run `cairn init` to issue them again")
+        })?;
+        let tls = tls.speaking(&["h2"]);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -154,7 +157,11 @@ impl Cluster {
         let output =
             command.args(["snapshot", "save", "--"]).arg(file).output().map_err(|error| error.to_string())?;
         let why = String::from_utf8_lossy(&output.stderr).lines().last().unwrap_or_default().to_owned();
-        if output.status.success() { Ok(()) } else { Err(format!("cannot save {}: {why}", file.display())) }
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(format!("cannot save the snapshot {}: {why}", file.display()))
+        }
     }
 }
 

@@ -214,15 +214,17 @@ impl Facts {
     pub(super) fn trouble(&self, host: &str) -> String {
         match (self.machine(host), self.servers.get(host)) {
             (Some(machine), _) if machine.process.is_none() => {
-                format!("its service does not run{}", machine.status)
+                format!("its service is not running{}", machine.status)
             }
             (Some(machine), _) if self.process(host).is_some_and(|one| one.is_starting) => {
                 format!("its service is starting{}", machine.status)
             }
             (_, Some(Err(why))) => why.clone(),
-            (_, Some(Ok(server))) if server.is_replica => "it does not follow the members".to_owned(),
+            (_, Some(Ok(server))) if server.is_replica => {
+                "it is a standby that is not in sync with the members".to_owned()
+            }
             (_, Some(Ok(_))) => "it has no quorum, or is catching up".to_owned(),
-            (_, None) => "it is revoked".to_owned(),
+            (_, None) => "its certificates are revoked".to_owned(),
         }
     }
 }

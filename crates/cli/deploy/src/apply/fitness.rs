@@ -32,7 +32,10 @@ pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), Str
     }
     let refusal = Vec::from_iter(unfit.iter().map(|(host, why)| format!("{host} {why}"))).join("\n");
     if !unfit.is_empty() {
-        let why = format!("is added only together with {}", listed(unfit.keys()));
+        let why = format!(
+            "is not added until the problems of these other new machines are fixed: {}",
+            listed(unfit.keys())
+        );
         for (host, ..) in new.iter().filter(|(host, _, machine)| !is_recovery(goal, facts, host, machine)) {
             unfit.entry((*host).clone()).or_insert(why.clone());
         }
@@ -63,7 +66,8 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
     });
     if let taken @ [_, ..] = &Vec::from_iter(taken)[..] {
         reasons.push(format!(
-            "has another program that listens on {}. Stop it, or for etcd see docs/migrate-from-etcd.md",
+            "has another program that listens on {}. Stop that program. To migrate a running etcd instead, \
+             see docs/migrate-from-etcd.md",
             listed(taken)
         ));
     }
@@ -78,12 +82,13 @@ fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Ma
     });
     let (others, advice) = (
         listed(others.map(|(other, ..)| other)),
-        "List addresses, or names that all machines know; an alias of ssh is not enough",
+        "Give `cairn init` IP addresses, or DNS names that all machines can resolve; an SSH alias is not \
+         enough",
     );
     if !names.is_empty() {
         reasons.push(format!("cannot resolve {names}. {advice}"));
     } else if !others.is_empty() {
-        reasons.push(format!("does not resolve on {others}. {advice}"));
+        reasons.push(format!("cannot be resolved on {others}. {advice}"));
     }
 
     reasons.extend(
@@ -121,7 +126,8 @@ fn is_recovery(goal: &Goal, facts: &Facts, host: &str, machine: &Machine) -> boo
 pub(super) fn unmounted(config: &Config) -> String {
     let url = value(&config.variables, BACKUP_URL);
     format!(
-        "has no working mount at {url}. Mount the share. For local backups, give the folder to the user cairn, whose ID is 379 by \
-         default, and take it out of /etc/fstab"
+        "has no working mount at {url}, the backup location. Mount the shared directory there. To keep \
+         backups on a local disk instead, make the user cairn (UID 379 by default) the owner of the \
+         directory, and remove any entry for it from /etc/fstab"
     )
 }

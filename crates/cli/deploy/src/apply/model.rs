@@ -342,7 +342,8 @@ fn no_fault_makes_a_run_unsafe_and_the_next_run_finishes() {
                 }
                 world.heal(&host, &model.nodes[&host]);
                 let advice = world.dry_run().map_or_else(|why| why, |plan| plan.notes.concat());
-                if (advice.contains("First start") || advice.contains(&format!("{host} votes until")))
+                if (advice.contains("First start")
+                    || advice.contains(&format!("{host} is stopped, but counts")))
                     && model.nodes[&host].machine.process.is_some()
                 {
                     world.start(&host);

@@ -52,8 +52,9 @@ pub(super) struct Plan {
     pub absent: Hosts,
 }
 
-const MOVE_ASIDE: &str = "To let it copy the cluster's data, stop its service, move `member` out of its data directory, empty any \
-                          ETCD_WAL_DIR, and apply again";
+const MOVE_ASIDE: &str = "To replace that data with the cluster's, stop cairn.service there, move the \
+                          subdirectory `member` out of the data directory, empty ETCD_WAL_DIR if it is set, \
+                          and run `cairn apply` again";
 
 pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     refusals::check(goal, facts)?;
@@ -85,11 +86,15 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
     // Machines that match the folder need not be healthy.
     let problems = BTreeSet::from_iter(facts.servers.values().flatten().flat_map(|server| &server.problems));
     if !problems.is_empty() {
-        planner.plan.notes.push(format!("The cluster reports {}: see `cairn status`", listed(problems)));
+        planner.plan.notes.push(format!(
+            "The cluster reports problems: {}. Run `cairn status` for details",
+            listed(problems)
+        ));
     }
     if facts.quorum().is_some_and(|quorum| quorum.alarms.contains("NOSPACE")) {
         planner.plan.notes.push(
-            "The alarm NOSPACE refuses writes. Once all members have room, `cairn alarm disarm` ends it"
+            "The NOSPACE alarm is active, so the cluster rejects writes. Once all members have free space \
+             below their quota, run `cairn alarm disarm`"
                 .to_owned(),
         );
     }
@@ -139,7 +144,7 @@ impl<'a> Planner<'a> {
         for (host, config) in &goal.configs {
             if let Some(Err(why)) = facts.machines.get(host) {
                 let risk = if config.has_revocations() {
-                    ". Revoked keys still work there if it lacks the newest lists"
+                    ". It may still accept revoked certificates until `cairn apply` has updated it"
                 } else {
                     ""
                 };
@@ -152,8 +157,9 @@ impl<'a> Planner<'a> {
             if facts.machine(host).is_none() && facts.server(host).is_none() {
                 self.plan.absent.insert(host.clone());
                 self.plan.notes.push(format!(
-                    "{host} keeps its service and its keys, so it could join again. Unless it returns to be disabled, run \
-                     `cairn cert revoke {host}`"
+                    "{host} was removed from the cluster folder but is unreachable, so its service is not \
+                     disabled, and it could join again. Run `cairn apply` when it is back. If it is \
+                     permanently lost, run `cairn cert revoke {host}`"
                 ));
             }
         }
@@ -165,7 +171,12 @@ impl<'a> Planner<'a> {
                 || config.new_files(&machine.config).next().is_some();
             if differs || config.has_new_lists(&machine.config) || self.goal.new_package(machine).is_some() {
                 match machine.process {
-                    Some(_) => self.leave(host, "runs, and --files-only is for stopped machines".to_owned()),
+                    Some(_) => self.leave(
+                        host,
+                        "is running, but --files-only changes only stopped machines. Stop cairn.service \
+                         there first"
+                            .to_owned(),
+                    ),
                     None => self.add(Action::Prepare, [host], "install the files, and start nothing"),
                 }
             }
@@ -230,10 +241,13 @@ impl<'a> Planner<'a> {
         let doubt = match unknown {
             _ if facts.quorum().is_some() => None,
             Some(standby) => Some(format!(
-                "stays stopped, since {standby} may have been promoted. If it was not, run `systemctl start cairn` on the members"
+                "stays stopped, since the standby {standby} is unreachable and may have been promoted. If \
+                 the standby was not promoted, run `sudo systemctl start cairn` on each member"
             )),
             None => (origins.len() > 1).then(|| {
-                "stays stopped, since only some members have the same restore: see docs/recover.md".to_owned()
+                "stays stopped, since the members' data does not come from the same restore. Keep the \
+                 restored data on one member, and move the data of the others aside: see docs/recover.md"
+                    .to_owned()
             }),
         };
         match doubt {
@@ -252,7 +266,10 @@ impl<'a> Planner<'a> {
             let is_stopped =
                 |one: &Machine| one.is_enabled && one.data == Data::Member && one.process.is_none();
             self.plan.notes.extend(facts.machine(host).is_some_and(is_stopped).then(|| {
-                format!("{host} votes until its removal. If the quorum needs it, run `sudo systemctl start cairn` there")
+                format!(
+                    "{host} is stopped, but counts towards the quorum until it is removed. If the cluster \
+                     has no quorum without it, run `sudo systemctl start cairn` there"
+                )
             }));
         }
         if !self.plan.steps.is_empty() && !self.ready.is_disjoint(&self.voters) {
@@ -263,7 +280,8 @@ impl<'a> Planner<'a> {
             self.leave(host, format!("is not ready: {}", facts.trouble(host)));
         }
         self.plan.notes.push(
-            "No member responds with a quorum. Check that you reach their port 2379. If most have lost their data, see docs/recover.md"
+            "No reachable member has a quorum. Check that this machine can connect to port 2379 of the \
+             members. If most members have lost their data, see docs/recover.md"
                 .to_owned(),
         );
         false
@@ -274,7 +292,11 @@ impl<'a> Planner<'a> {
         if self.goal.creates && is_on != Some(true) {
             self.add(Action::Authenticate, [], "add the user root, and enable authentication");
         } else if is_on == Some(false) {
-            self.plan.notes.push("Authentication is off. With --create, this command enables it".to_owned());
+            self.plan.notes.push(
+                "Authentication is off. To enable it, run `cairn apply --create`, which keeps the existing \
+                 data"
+                    .to_owned(),
+            );
         }
     }
 
@@ -290,7 +312,13 @@ impl<'a> Planner<'a> {
                 _ if self.has(host, &[Action::Create, Action::Start]) => _ = self.voters.insert(host.clone()),
                 (Data::Member, _, true) => {}
                 (Data::None, false, true) if !goal.overwrite.contains(host) => {
-                    self.leave(host, format!("is a member without data. Mount its disk, or pass --overwrite {host} to replace that member"));
+                    self.leave(
+                        host,
+                        format!(
+                            "is a member without data. Mount its data disk. If the data is lost, pass \
+                             --overwrite {host} to replace the member"
+                        ),
+                    );
                 }
                 (Data::None, false, true) => {
                     [&mut dead, &mut new].into_iter().for_each(|list| list.push(host))
@@ -298,7 +326,10 @@ impl<'a> Planner<'a> {
                 (Data::None, ..) => new.push(host),
                 (Data::Member, true, _) if self.may_be_member(host) => new.push(host),
                 (Data::Replica, true, _) if self.ready.contains(host) => new.push(host),
-                _ => self.leave(host, format!("has data that is not of a present member. {MOVE_ASIDE}")),
+                _ => self.leave(
+                    host,
+                    format!("has data that belongs to no current member of the cluster. {MOVE_ASIDE}"),
+                ),
             }
         }
         for host in dead {
@@ -318,7 +349,8 @@ impl<'a> Planner<'a> {
                 None if !goal.members().any(|other| other != host && self.voters.contains(other)) => {
                     self.leave(
                         host,
-                        "would not find the cluster: keep one present member listed until it has joined"
+                        "cannot join, since the cluster folder lists none of the current members. Keep one \
+                         current member among the hosts of `cairn init` until the new members have joined"
                             .to_owned(),
                     );
                 }
@@ -341,9 +373,12 @@ impl<'a> Planner<'a> {
                 Some(machine) if goal.owns(machine) && (machine.is_enabled || machine.process.is_some()) => {
                     self.add(Action::Disable, [host], "stop and disable the service, and keep the data");
                 }
-                None if facts.server(host).is_some() => {
-                    self.leave(host, "still serves: stop its service by hand".to_owned())
-                }
+                None if facts.server(host).is_some() => self.leave(
+                    host,
+                    "was removed from the cluster folder and is still running, but SSH does not reach it. \
+                     Run `sudo systemctl disable --now cairn` there"
+                        .to_owned(),
+                ),
                 _ => {}
             }
         }
@@ -351,7 +386,7 @@ impl<'a> Planner<'a> {
 
     fn remove(&mut self, host: &String, obstacle: Option<String>, text: &str) {
         match obstacle {
-            Some(why) => self.leave(host, format!("stays a member while {why}")),
+            Some(why) => self.leave(host, format!("cannot be removed while {why}")),
             None => {
                 self.voters.remove(host);
                 self.add(Action::Remove, [host], text);
@@ -364,7 +399,13 @@ impl<'a> Planner<'a> {
         for (host, _, machine) in goal.reached(self.facts).filter(|(host, ..)| goal.standbys.contains(*host))
         {
             if matches!(machine.data, Data::Member | Data::Outdated) {
-                self.leave(host, format!("has the data of a former member, perhaps with writes that the cluster lacks. {MOVE_ASIDE}"));
+                self.leave(
+                    host,
+                    format!(
+                        "has the data of a former member, but is listed as a standby. That data may have \
+                         writes that the cluster lacks. {MOVE_ASIDE}"
+                    ),
+                );
             } else if machine.process.as_ref().is_none_or(|one| one.is_starting)
                 && !goal.unfit.contains_key(host)
             {
@@ -405,16 +446,25 @@ impl<'a> Planner<'a> {
                     continue;
                 }
                 if self.voters.len() < 3 && goal.members().count() >= 3 && self.ready.contains(host) {
-                    self.leave(host, "cannot restart until a third member has joined".to_owned());
+                    self.leave(
+                        host,
+                        "is not restarted until a third member has joined, since the cluster would lose its \
+                         quorum"
+                            .to_owned(),
+                    );
                     continue;
                 }
-                text += if self.voters.len() < 3 { ". The cluster is UNAVAILABLE meanwhile" } else { "" };
+                text += if self.voters.len() < 3 {
+                    ". The cluster is UNAVAILABLE during the restart"
+                } else {
+                    ""
+                };
             }
             if action == Action::Upgrade
                 && !facts.has_snapshot
                 && !self.plan.steps.iter().any(|step| step.action == Action::Snapshot)
             {
-                self.add(Action::Snapshot, [], "save a snapshot in the folder");
+                self.add(Action::Snapshot, [], "save a snapshot in the cluster folder");
             }
             self.add(action, [host], &text);
         }
@@ -429,7 +479,7 @@ impl<'a> Planner<'a> {
             if !self.ready.contains(host) {
                 self.leave(host, format!("is not ready: {}", self.facts.trouble(host)));
             } else if self.has(host, &[Action::Create]) {
-                self.add(Action::Files, [host], "record that the cluster exists");
+                self.add(Action::Files, [host], "set ETCD_INITIAL_CLUSTER_STATE=existing, without a restart");
             } else if !is_written && (has_others || config.variables != machine.config.variables) {
                 self.add(Action::Files, [host], "update the files, without a restart");
             } else if !is_written && !machine.is_enabled {
@@ -441,7 +491,8 @@ impl<'a> Planner<'a> {
         }
         for host in self.goal.revoked.difference(&self.goal.history.removed) {
             self.plan.notes.push(format!(
-                "{host} is revoked, and still listed. Run `cairn init --remove {host}`, and apply again"
+                "{host} has revoked certificates, but the cluster folder still lists it. Run `cairn init \
+                 --remove {host}`, and then `cairn apply`"
             ));
         }
     }
@@ -450,14 +501,19 @@ impl<'a> Planner<'a> {
     fn missing(&self, host: &str) -> Option<String> {
         let others = || self.voters.iter().filter(|other| *other != host);
         if let Some(other) = others().find(|other| !self.ready.contains(*other)) {
-            return Some(format!("{other} is not ready. If that is lost, run `cairn init --remove {other}`"));
+            return Some(format!(
+                "{other} is not ready. Get {other} running first. If {other} is permanently lost, run `cairn \
+                 init --remove {other}`, and then `cairn apply`"
+            ));
         }
         let now = || others().filter(|other| self.facts.is_ready(other));
         now().find_map(|one| {
             let other = now().find(|other| {
                 self.facts.server(one).is_some_and(|server| server.disconnected.contains(*other))
             })?;
-            Some(format!("{one} does not reach {other}"))
+            Some(format!(
+                "{one} has no peer connection to {other}. Check the network and the peer port, 2380"
+            ))
         })
     }
 

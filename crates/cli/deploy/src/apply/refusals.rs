@@ -19,8 +19,9 @@ macro_rules! refuse_if {
     };
 }
 
-const ABANDONED: &str = ". The creation of that cluster has not finished. To give it up, run there: \
-                         sudo systemctl disable --now cairn && sudo mv -T --backup=numbered /etc/cairn /etc/cairn-old";
+const ABANDONED: &str = ". The creation of that cluster has not finished. To abandon it, run on that \
+                         machine: sudo systemctl disable --now cairn && \
+                         sudo mv -T --backup=numbered /etc/cairn /etc/cairn-old";
 
 /// An error has a line for each machine, or one for the cluster.
 pub(super) fn check(goal: &Goal, facts: &Facts) -> Result<(), String> {
@@ -49,17 +50,21 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
         && !machine.has_data_elsewhere;
     refuse_if!(
         !installed.token().is_empty() && installed.token() != config.token(),
-        "belongs to another cluster: its ETCD_INITIAL_CLUSTER_TOKEN is not that of this folder{}",
-        if is_abandoned { ABANDONED } else { "" }
+        "belongs to another cluster: its ETCD_INITIAL_CLUSTER_TOKEN differs from that of this cluster \
+         folder{}",
+        if is_abandoned { ABANDONED } else { ". Check the machine's address, and --dir" }
     );
     refuse_if!(
         machine.is_in_use() && !goal.owns(machine),
-        "runs a server or has data, without this cluster's settings. If you need neither, stop the service, and move `member` out of its data directory"
+        "runs a server or has data, but its /etc/cairn/cairn.env is not that of this cluster. If you need \
+         neither the server nor the data, stop cairn.service there, and move the subdirectory `member` out \
+         of the data directory"
     );
     for (at, (new, old)) in config.tls.iter().zip(&installed.tls).enumerate() {
         refuse_if!(
             new.revoked.as_ref().zip(old.revoked.as_ref()).is_some_and(|(new, old)| !old.is_subset(new)),
-            "has revocations that this folder lacks. Use the newest copy of the folder, or copy its /etc/cairn/{} into certs",
+            "has revocations that this cluster folder lacks. Use the newest copy of the cluster folder, or \
+             copy the revocation list /etc/cairn/{} from that machine into the folder's certs directory",
             ISSUED[6 + at]
         );
     }
@@ -80,7 +85,8 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
         refuse_if!(
             named_files(&installed.variables).any(|named| named == (BACKUP_KEY, name))
                 && !config.digests.values().any(|one| one == digest),
-            "has another {name}, which its backups need. Give the new key another name"
+            "has a different backup key in /etc/cairn/{name}, which existing backups need and which would be \
+             overwritten. Give the new key another file name in the cluster folder"
         );
         foreign.extend((!is_written(digest) && !is_adopted(name)).then_some(name));
     }
@@ -91,8 +97,9 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
     }
     refuse_if!(
         !foreign.is_empty(),
-        "has files that this folder has not written, and differs in {}. Use the newest copy of the folder, or add the machine's \
-         changes to it. To discard them, pass --overwrite {host}",
+        "was changed outside this cluster folder, and differs in {}. Use the newest copy of the cluster \
+         folder, or make the same changes in the folder. To discard the machine's changes, pass --overwrite \
+         {host}",
         listed(foreign)
     );
     Ok(())
@@ -102,33 +109,40 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
 fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
     refuse_if!(
         machine.process.is_none() && facts.server(host).is_some(),
-        "runs a server outside of cairn.service"
+        "runs a server outside of cairn.service: port 2379 responds although the service is stopped. Stop \
+         that server first"
     );
     let (wanted, current) = (machine.environment(config), machine.current());
     refuse_if!(
         machine.has_flags || [&wanted, &current].iter().any(|one| !value(one, "ETCD_CONFIG_FILE").is_empty()),
-        "has settings in its unit's ExecStart or in a configuration file. Move them to cluster.env, or copy the files by hand"
+        "has settings in the ExecStart of cairn.service or in an ETCD_CONFIG_FILE, which `cairn apply` does \
+         not support. Move those settings to cluster.env, or manage the machines without `cairn apply`: see \
+         docs/by-hand.md"
     );
     let forces =
         |variables: &Variables| value(variables, "ETCD_FORCE_NEW_CLUSTER").starts_with(['t', 'T', '1']);
     refuse_if!(
         forces(&wanted) || forces(&machine.config.variables),
-        "would start with ETCD_FORCE_NEW_CLUSTER. Delete it from the folder and from /etc/cairn/cairn.env"
+        "would start with ETCD_FORCE_NEW_CLUSTER, which `cairn apply` does not allow. Delete that variable \
+         from the cluster folder, and from /etc/cairn/cairn.env on the machine"
     );
     refuse_if!(
         machine.has_data_elsewhere,
-        "has its data in another ETCD_DATA_DIR or ETCD_WAL_DIR. To move it, stop the service, move the files, and change \
-         /etc/cairn/cairn.env too"
+        "has its data in another ETCD_DATA_DIR or ETCD_WAL_DIR than the cluster folder specifies. Correct \
+         the cluster folder, or move the data yourself: stop the service, move the files, and set the new \
+         path in /etc/cairn/cairn.env on the machine"
     );
     let name = "ETCD_INITIAL_ADVERTISE_PEER_URLS";
     refuse_if!(
         machine.data == Data::Member && value(&wanted, name) != value(&current, name),
-        "would get another {name}, but a member keeps its address. Replace the machine instead"
+        "would get another {name}, but `cairn apply` cannot change a member's peer URL. Undo that change in \
+         the cluster folder, or replace the machine: see docs/change.md"
     );
     for (name, file) in named_files(&wanted).filter(|(_, file)| !ISSUED.contains(file)) {
         refuse_if!(
             !config.digests.contains_key(file) && !machine.config.digests.contains_key(file),
-            "lacks the {file} that {name} names: put it beside cluster.env"
+            "lacks the file /etc/cairn/{file}, which {name} refers to. Put {file} beside cluster.env in the \
+             cluster folder"
         );
     }
     // One member with too small a quota stops all writes.
@@ -136,17 +150,22 @@ fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Re
         facts.serving().map(|(_, server)| server.bytes_in_use.min(server.quota)).min().unwrap_or_default();
     refuse_if!(
         config.quota() < least,
-        "would get an ETCD_QUOTA_BACKEND_BYTES below the {} in use",
+        "would get an ETCD_QUOTA_BACKEND_BYTES below the {} in use, which would stop all writes. Set a \
+         larger quota in the cluster folder",
         api::human_size(least)
     );
     Ok(())
 }
 
 pub(super) fn installation(goal: &Goal, machine: &Machine) -> Result<(), String> {
-    refuse_if!(machine.lacks_address, "is not an address of the machine that SSH reaches by that name");
+    refuse_if!(
+        machine.lacks_address,
+        "is not an address of the machine that SSH reaches by that name. Give `cairn init` each machine's \
+         own address, without NAT or an SSH alias"
+    );
     refuse_if!(
         (machine.binary.is_none() || !goal.packages.is_empty()) && goal.package_for(machine).is_none(),
-        "needs Cairn's {} for {} in --package",
+        "needs Cairn's {} for {}. Pass that file with --package",
         if machine.accepts[1] { "Debian package" } else { "archive" },
         machine.architecture
     );
@@ -157,11 +176,13 @@ pub(super) fn installation(goal: &Goal, machine: &Machine) -> Result<(), String>
 fn trust(config: &Config, machine: &Machine) -> Result<(), String> {
     refuse_if!(
         config.tls.iter().any(|tls| tls.issuer.is_none() || tls.has_expired),
-        "has no valid certificates in the folder: run `cairn init`"
+        "has no valid certificates in the cluster folder: they are missing, expired or signed by another CA. \
+         Run `cairn init` to issue new certificates"
     );
     refuse_if!(
         machine.has_late_clock && !config.new_certificates(&machine.config).is_empty(),
-        "has a clock that is more than an hour behind this one, so it would reject new certificates"
+        "has a clock that is more than an hour behind the local clock, so it would reject new certificates. \
+         Correct the clock first"
     );
     if machine.process.is_none() {
         return Ok(());
@@ -169,14 +190,16 @@ fn trust(config: &Config, machine: &Machine) -> Result<(), String> {
     let [old, new] = old_and_new_secrets(config, machine);
     refuse_if!(
         !old.is_empty() && !new.is_empty() && old.is_disjoint(&new),
-        "would share no ETCD_CLUSTER_SECRET with the others. Apply NEW,OLD first, and then NEW"
+        "would share no ETCD_CLUSTER_SECRET with the other machines. Rotate the secret in two steps: set it \
+         to NEW,OLD in cluster.env and run `cairn apply`, then set it to NEW and run `cairn apply` again"
     );
     for (new, old) in config.tls.iter().zip(&machine.config.tls).filter(|(_, old)| old.issuer.is_some()) {
         refuse_if!(
             [(new, old), (old, new)]
                 .iter()
                 .any(|(one, other)| one.issuer.iter().any(|ca| !other.cas.contains(ca))),
-            "and the other machines would not trust each other. Replace the CAs in three rounds: see docs/revoke.md"
+            "and the other machines would not trust each other's certificates during the change. Replace the \
+             CAs in three rounds: see docs/revoke.md"
         );
     }
     Ok(())
@@ -200,20 +223,23 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
         for (other, second) in facts.serving() {
             refuse_if!(
                 server.cluster != second.cluster || !server.members.contains_key(other),
-                "{host} and {other} serve as two clusters. Stop the one that you do not need"
+                "{host} and {other} serve as two separate clusters. Decide which cluster has the data to \
+                 keep, and stop the members of the other"
             );
         }
         refuse_if!(
             server.is_fenced,
-            "a promotion has fenced the cluster. Finish it, or run `cairn replica promote --revert`"
+            "a promotion has fenced the cluster, which therefore rejects writes. Finish the promotion with \
+             `cairn replica promote`, or cancel it with `cairn replica promote --revert`"
         );
         for member in server.members.keys() {
             refuse_if!(
                 !goal.configs.contains_key(member)
                     && !goal.revoked.contains(member)
                     && !goal.history.removed.contains(member),
-                "{member} is a member that this folder does not list. Use the newest copy of the folder, or pass it to `cairn init` \
-                 as a host or in --remove"
+                "{member} is a member that this cluster folder does not list. Use the newest copy of the \
+                 cluster folder, or add {member} to the hosts of `cairn init`. To remove the member, then \
+                 run `cairn init --remove {member}`"
             );
         }
     }
@@ -221,7 +247,9 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
         let has_members_data = facts.machine(host).is_some_and(|machine| machine.data == Data::Member);
         refuse_if!(
             facts.quorum().map_or(has_members_data, |quorum| quorum.members.contains_key(host)),
-            "{host} is a member, and the folder lists it as a standby. After a promotion, run `cairn init --promoted` once"
+            "{host} is a member, but the cluster folder lists it as a standby. If the standbys were \
+             promoted, run `cairn init --promoted` once, which swaps the members and the standbys in the \
+             folder"
         );
     }
     Ok(())
@@ -245,7 +273,8 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let unknown = listed(goal.configs.keys().filter(|host| facts.machine(host).is_none()));
     refuse_if!(
         !unknown.is_empty() && goal.reached(facts).any(|(_, config, machine)| is_rotating(config, machine)),
-        "the machines get other CAs or secrets only once SSH reaches {unknown}"
+        "changing the CAs or the cluster secret needs all machines, but SSH does not reach {unknown}. \
+         Restore SSH access, and run the same command again"
     );
     let guessed =
         || Hosts::from_iter(goal.members().chain(goal.revoked.difference(&goal.history.removed)).cloned());
@@ -254,7 +283,8 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let waiting = listed(cut_off.iter().filter(|host| goal.configs.contains_key(*host)));
     refuse_if!(
         !waiting.is_empty(),
-        "{waiting} must get new certificates before the old ones are revoked, but that fails there"
+        "{waiting} must get new certificates before the old certificates are revoked, but `cairn apply` \
+         cannot install files there. Fix the error below, and run the same command again"
     );
     let runs = |host: &String| {
         facts.server(host).is_some() || facts.quorum().is_none() && facts.machine(host).is_some()
@@ -262,12 +292,15 @@ fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {
     refuse_if!(
         !cut_off.is_disjoint(&voters)
             && !facts.could_elect(&voters, |host| runs(host) && !cut_off.contains(host)),
-        "revoking {} would cost the quorum. First start and connect the other members, or use `cairn init --reissue` or `cairn member remove`",
+        "revoking {} would cost the quorum. First start the other members, and check that they are \
+         connected. Alternatively, give a revoked member new certificates with `cairn init --reissue`, or \
+         remove it with `cairn member remove`",
         listed(cut_off.intersection(&voters))
     );
     refuse_if!(
         !is_majority(&voters, |host| facts.machine(host).is_some()),
-        "SSH reaches no majority of {}. If most are lost for good, see docs/recover.md",
+        "SSH reaches no majority of the members {}. Restore SSH access. If most members are permanently \
+         lost, see docs/recover.md",
         listed(&voters)
     );
     Ok(())
@@ -284,23 +317,28 @@ fn creation(goal: &Goal, facts: &Facts) -> Result<(), String> {
     );
     refuse_if!(
         goal.exists,
-        "this cluster has run, but no machine that responds has data. Mount their disks, or see docs/recover.md. To begin empty, \
-         delete {STATE} from cluster.env"
+        "this cluster has run before, but no reachable machine has data. Mount the data disks, or restore a \
+         backup: see docs/recover.md. To create an empty cluster instead, delete {STATE} from cluster.env, \
+         and pass --create"
     );
     refuse_if!(
         !unknown.is_empty(),
-        "no machine that responds has data, but {unknown} may have. For a mistyped address of a new cluster, begin with a new folder"
+        "no reachable machine has data, but {unknown} could not be checked, so no cluster is created. \
+         Restore SSH access. If you mistyped an address of a new cluster, run `cairn init` again with a new \
+         --dir"
     );
-    refuse_if!(!goal.creates, "no machine has data. For a new cluster, pass --create");
+    refuse_if!(!goal.creates, "no machine has data. To create a new cluster, pass --create");
     for (host, config, machine) in goal.reached(facts).filter(|(host, ..)| !goal.standbys.contains(*host)) {
         refuse_if!(
             value(&machine.config.variables, STATE) == "existing" && !goal.overwrite.contains(host),
-            "{host} has the settings of a cluster that has run. To begin empty, name its members in --overwrite"
+            "{host} has the settings of a cluster that has run before, but no data. Mount the data disks. To \
+             create an empty cluster instead, list all members in --overwrite"
         );
         let url = value(&config.variables, BACKUP_URL);
         refuse_if!(
             machine.share == Share::HasBackups,
-            "{url} has backups. Restore them, or choose another --backup-url"
+            "{url} has backups, but a new cluster needs an empty backup location. Restore the backups (see \
+             docs/recover.md), or choose another location with `cairn init --backup-url`"
         );
     }
     Ok(())

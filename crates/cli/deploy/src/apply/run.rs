@@ -132,9 +132,9 @@ fn within(plan: Plan, taken: &[Step], approved: &Plan) -> Result<Plan, String> {
 /// Why a step is not one of the approved ones that remain.
 fn departure(step: &Step, taken: &[Step], approved: &Plan) -> Option<String> {
     if taken.iter().any(|one| one.action == step.action && one.hosts.is_superset(&step.hosts)) {
-        Some(format!("a step has not lasted. {}", step.text))
+        Some(format!("a step that was already done is needed again: {}", step.text))
     } else if !approved.steps.iter().any(|one| covers(one, step)) {
-        Some(format!("the machines now need a step that was not planned. {}", step.text))
+        Some(format!("the machines now need a step that was not in the confirmed plan: {}", step.text))
     } else {
         None
     }
@@ -159,13 +159,18 @@ fn take(
             // A run that has lost a lock changes nothing more.
             let Ok(facts) = world.observe() else { return Err(why) };
             let restarts = may_restart(goal, &facts, host);
-            world.report(&format!("      {why}\n      {host} gets its earlier settings back"));
+            world.report(&format!("      {why}\n      Restoring the previous settings of {host}"));
             let outcome = match world.put_back(host, restarts) {
-                Err(error) => format!("Its earlier settings could not be put back: {error}"),
-                Ok(()) if !restarts => "It has its earlier settings again from its next start".to_owned(),
+                Err(error) => format!("The machine's previous settings could not be restored: {error}"),
+                Ok(()) if !restarts => {
+                    "The machine's previous settings were restored, and take effect at its next start"
+                        .to_owned()
+                }
                 Ok(()) => match verify(world, step, before, timeout) {
-                    Ok(()) => "It serves with its earlier settings again".to_owned(),
-                    Err(why) => format!("With its earlier settings, {why}"),
+                    Ok(()) => {
+                        "The machine's previous settings were restored, and it is serving again".to_owned()
+                    }
+                    Err(why) => format!("The machine's previous settings were restored, but {why}"),
                 },
             };
             Err(format!("{why}\n{outcome}"))
@@ -197,7 +202,8 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
             } else if starts && (id.is_none() || id != first) {
                 let status = facts.machine(host).map_or("", |machine| &machine.status);
                 return Err(format!(
-                    "the service on {host} has exited{status}. `sudo journalctl -u cairn` there has its log"
+                    "the service on {host} has exited{status}. Run `sudo journalctl -u cairn` there to see \
+                     the server log"
                 ));
             }
         }
@@ -205,7 +211,7 @@ fn verify(world: &mut dyn World, step: &Step, before: &Facts, timeout: Duration)
             before.quorum().zip(facts.quorum()).filter(|(old, new)| !new.alarms.is_subset(&old.alarms))
         {
             return Err(format!(
-                "the cluster has the new alarm {}",
+                "the cluster raised the alarm {} during this step. Run `cairn status` for details",
                 listed(new.alarms.difference(&old.alarms))
             ));
         }

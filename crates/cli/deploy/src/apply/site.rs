@@ -61,20 +61,25 @@ impl Site<'_> {
     fn check_locks(&mut self) -> Result<(), String> {
         for (host, session) in &mut self.sessions {
             if let Ok(session) = session {
-                session.call(&[vec!["true"]]).map_err(|why| format!("the lock on {host} is lost: {why}"))?;
+                session
+                    .call(&[vec!["true"]])
+                    .map_err(|why| format!("`cairn apply` has lost its lock on {host}: {why}"))?;
             }
         }
         Ok(())
     }
 
     fn session(&mut self, host: &str) -> Result<&mut Session, String> {
-        self.sessions.get_mut(host).and_then(|session| session.as_mut().ok()).ok_or("SSH fails".to_owned())
+        self.sessions
+            .get_mut(host)
+            .and_then(|session| session.as_mut().ok())
+            .ok_or("the machine is unreachable over SSH".to_owned())
     }
 
     /// All that an action does on a machine is one call, so an interrupted run cannot leave new settings without their restart.
     fn change(&mut self, action: Action, host: &str, facts: &Facts) -> Result<String, String> {
         use Action::{Certificates, ClientList, Create, Files, Lists, Prepare, Restart, Upgrade};
-        let (goal, machine) = (self.goal, facts.machine(host).ok_or("SSH fails")?);
+        let (goal, machine) = (self.goal, facts.machine(host).ok_or("the machine is unreachable over SSH")?);
         let (config, mut files) = (&goal.configs[host], self.files[host].clone());
         match action {
             Certificates => {
@@ -194,12 +199,15 @@ impl World for Site<'_> {
 
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String> {
         self.check_locks()?;
-        let other = facts.serving().find(|(other, _)| *other != host).ok_or("no other member serves");
+        let other = facts
+            .serving()
+            .find(|(other, _)| *other != host)
+            .ok_or("no other member is ready to handle the request");
         match action {
             Action::Authenticate => self.cluster.authenticate(other?.0),
-            Action::Remove => {
-                self.cluster.remove(other?.0, *other?.1.members.get(host).ok_or("it is no member")?)
-            }
+            Action::Remove => self
+                .cluster
+                .remove(other?.0, *other?.1.members.get(host).ok_or("it is not a member of the cluster")?),
             Action::Disable => {
                 self.session(host)?.call(&[vec!["systemctl", "disable", "--now", "cairn"]]).map(drop)
             }
@@ -210,7 +218,8 @@ impl World for Site<'_> {
                 self.cluster.save_snapshot(other?.0, &file)?;
                 self.has_snapshot = true;
                 self.report(&format!(
-                    "      {} has all data, unencrypted. Delete it once the upgrade has proved good",
+                    "      Saved the snapshot {}, which has all data, unencrypted. Delete it once you have \
+                     verified the upgrade",
                     file.display()
                 ));
                 Ok(())

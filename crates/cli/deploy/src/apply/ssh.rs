@@ -68,7 +68,10 @@ impl Session {
             session.pipes().send(format!("{typed}\n").as_bytes())?;
             is_rejected = true;
         }
-        Err(format!("sudo on {host} has refused the password or the user"))
+        Err(format!(
+            "sudo on {host} has refused the password, or the user may not use sudo. Check the password and \
+             --ssh-user"
+        ))
     }
 
     fn spawn(host: &str, user: &str) -> io::Result<Session> {
@@ -155,7 +158,11 @@ impl Pipes {
     }
 
     fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.input.as_mut().ok_or("it is closed")?.write_all(bytes).map_err(|error| go::system_words(&error))
+        self.input
+            .as_mut()
+            .ok_or("the connection is closed")?
+            .write_all(bytes)
+            .map_err(|error| go::system_words(&error))
     }
 
     /// The next mark, and the text before it.
@@ -166,7 +173,9 @@ impl Pipes {
                 Ok(bytes) => text.extend(
                     String::from_utf8_lossy(&bytes).chars().filter(|c| *c == '\n' || !c.is_control()),
                 ),
-                Err(RecvTimeoutError::Timeout) => return Err("the machine does not respond".to_owned()),
+                Err(RecvTimeoutError::Timeout) => {
+                    return Err("the machine has not responded for five minutes".to_owned());
+                }
                 Err(_) => return Err(text.trim().lines().last().unwrap_or("ssh has exited").to_owned()),
             }
             if let Some((mark, (before, _))) =

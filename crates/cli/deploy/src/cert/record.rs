@@ -79,7 +79,7 @@ impl Record {
         let file = certs.join(FILE);
         if file.exists() {
             record.stored = serde_json::from_str(&read(&file)?).map_err(|error| {
-                format!("{} is damaged ({error}): restore it from your copy of the folder", file.display())
+                format!("{} is damaged ({error}): restore the file from a backup", file.display())
             })?;
         } else {
             record.stored.incomplete = record.trusted();
@@ -105,7 +105,10 @@ impl Record {
                     serials.iter().for_each(|serial| self.put_on_list(ca, serial.to_string()));
                 }
                 Err(error) if list.exists() => {
-                    eprintln!("warning: {error}; only the recorded revocations count")
+                    eprintln!(
+                        "warning: {error}; ignoring this revocation list, and using the revocations recorded \
+                         in {FILE}"
+                    )
                 }
                 Err(_) => {}
             }
@@ -165,8 +168,9 @@ impl Record {
             };
             if !self.stored.lists.contains(ca) && machines.iter().any(uses_it) {
                 return Err(format!(
-                    "the machines use {path}, which this folder has not written and would replace. To keep its entries, copy it to {}, \
-                     and run this again",
+                    "the machines use a revocation list, {path}, that was not written from this cluster \
+                     folder and would be overwritten. To keep its entries, copy it from a machine to {}, and \
+                     run the command again",
                     self.certs.display()
                 ));
             }
@@ -210,7 +214,9 @@ impl Record {
             let revoked = self.stored.revoked.get(ca).into_iter().flatten();
             let revoked: Option<Vec<_>> =
                 revoked.map(|(serial, time)| Some((Serial::parse(serial)?, *time))).collect();
-            let revoked = revoked.ok_or_else(|| format!("{FILE} has a damaged serial number"))?;
+            let revoked = revoked.ok_or_else(|| {
+                format!("{FILE} has an invalid serial number: restore the file from a backup")
+            })?;
             let list =
                 tls::revocation_list(&self.certs, holder, &revoked).map_err(|error| error.to_string())?;
             lists.insert(format!("{ca}.crl"), list);
@@ -256,8 +262,9 @@ impl Record {
     /// A warning for as long as a trusted CA may have certificates that are not recorded.
     pub(crate) fn gap(&self) -> Option<&'static str> {
         (!self.trusted().is_disjoint(&self.stored.incomplete)).then_some(
-            "This folder has issued certificates without a record, as Cairn 0.5.0 did. Those that were overwritten or
-moved away are unknown, and stay valid. Only a new CA excludes them: see docs/revoke.md.\n",
+            "Some certificates of these CAs were issued without being recorded, for example by Cairn 0.5.0.
+Any that were since overwritten or moved away cannot be revoked, and stay valid.
+Only a new CA invalidates them: see docs/revoke.md.\n",
         )
     }
 

@@ -13,11 +13,12 @@ use crate::folder::SETTINGS;
 use crate::folder::texts::{LISTS, apply_command};
 use crate::{env_file, quoted};
 
-const DIR: Flag = text("dir", "folder of the CAs or of `cairn init`; by default certs or cairn-cluster");
+const DIR: Flag =
+    text("dir", "directory of the CAs, or the cluster folder; by default certs or cairn-cluster");
 
 pub(super) const LIST: Command = Command {
     usage: "list",
-    short: "Lists the certificates that a folder has issued",
+    short: "Lists the certificates that the CAs have issued",
     flags: &[DIR],
     run: Some(Run::Files(list)),
     ..Command::NONE
@@ -29,14 +30,14 @@ pub(super) const REVOKE: Command = Command {
     long: "Revokes all certificates of a user or machine.
 
 The command writes the revocation lists, and contacts no machine: `cairn apply`
-installs them. A later certificate for the same name is valid, and root gets one
-at once.",
+installs the lists. Certificates issued later for the same name are valid. If
+you revoke root, the command issues a new certificate for root at once.",
     example: "  cairn cert revoke shop\n  cairn cert revoke 10.0.0.3",
     flags: &[
         flag("days", Kind::Uint, "730", "lifetime of root's new certificate"),
         DIR,
-        switch("dry-run", "only print the certificates; a revocation cannot be undone"),
-        text("only", "user or machine, if both have this name"),
+        switch("dry-run", "only print the certificates that would be revoked; a revocation cannot be undone"),
+        text("only", "revoke only the user or only the machine, if both have this name: user or machine"),
     ],
     run: Some(Run::Files(revoke)),
     ..Command::NONE
@@ -53,7 +54,7 @@ fn list(call: &Call) -> Result<String, Failure> {
 
 fn revoke(call: &Call) -> Result<String, Failure> {
     let [name] = &call.args[..] else {
-        return Err(Failure::args("cert revoke requires exactly one argument"));
+        return Err(Failure::args("cert revoke requires exactly one argument: the user or machine"));
     };
     let certs = find_certs(call)?;
     let (signer, machines) = (super::signer(call, &certs)?, machines(&certs));
@@ -72,7 +73,8 @@ fn revoke(call: &Call) -> Result<String, Failure> {
         BTreeSet::from_iter(revoked.iter().flat_map(|entry| &entry.owners).filter(|one| **one != owner))
     {
         text += &format!(
-            "{} shares a revoked certificate: give it a new one before you copy the lists.\n",
+            "{} shares a revoked certificate: issue it a new certificate before you install the revocation \
+             lists.\n",
             other.name()
         );
     }
@@ -86,7 +88,9 @@ fn revoke(call: &Call) -> Result<String, Failure> {
             format!("For a new certificate, run: cairn cert client {} --dir {dir}\n", quoted(name))
         }
         Owner::Machine(_) => {
-            "A lost machine also has the data and the cluster secret: see docs/revoke.md.\n".to_owned()
+            "A lost machine also has the data and the cluster secret. Replace the secret too: see \
+             docs/revoke.md.\n"
+                .to_owned()
         }
     };
     let steps = match cluster_of(&certs) {
@@ -100,10 +104,16 @@ fn revoke(call: &Call) -> Result<String, Failure> {
                 )
             };
             let flags = Vec::from_iter(BTreeSet::from_iter(revoked.iter().map(flag))).join(" ");
-            format!("Flags for cairn, which reloads the files:\n{flags}\n")
+            format!(
+                "Start the servers with these flags. A running server reloads the lists when they \
+                 change:\n{flags}\n"
+            )
         }
     };
-    Ok(format!("{text}\nThe revocation takes effect where the new lists are in use.\n{steps}"))
+    Ok(format!(
+        "{text}\nThe revocation takes effect on each server once that server has the new revocation \
+         lists.\n{steps}"
+    ))
 }
 
 /// How the machines of a folder of `cairn init` get the lists.
@@ -116,16 +126,16 @@ fn steps(dir: &Path, machines: &[PathBuf]) -> Result<String, String> {
             LISTS.into_iter().filter(|(name, path)| variables.get(*name).is_some_and(|own| own != path))
         {
             text = format!(
-                "The machines do NOT use them until you delete your {name} from {dir}/cluster.env and each cairn.env.
-To keep the entries of your own list, copy it over {}.\n",
+                "The machines do NOT use the new lists until you delete your own {name} from {dir}/cluster.env and each cairn.env.
+To keep the entries of your own revocation list, copy it over {}.\n",
                 path.replace("/etc/cairn", &format!("{dir}/certs"))
             );
         }
     }
     Ok(format!(
-        "{text}Install them. Running machines close the revoked connections within ten seconds:
+        "{text}Install the lists. Running machines close the revoked connections within ten seconds:
     {apply}
-Also copy {dir}/certs/*.crl to every proxy, and to replicas that the folder does not list.\n"
+Also copy {dir}/certs/*.crl to every proxy, and to replicas that the cluster folder does not list.\n"
     ))
 }
 
@@ -140,7 +150,9 @@ fn find_certs(call: &Call) -> Result<PathBuf, Failure> {
     places.retain(|place| ["ca.key", "peer-ca.key"].iter().any(|key| place.join(key).exists()));
     places.dedup_by_key(|place| place.canonicalize().ok());
     match &places[..] {
-        [] => Err(Failure::args(format!("neither {one} nor {other} has a CA: name its folder with --dir"))),
+        [] => Err(Failure::args(format!(
+            "neither {one} nor {other} has a CA: pass the CA's directory or the cluster folder in --dir"
+        ))),
         [_, _] if !call.flags.is_given("dir") => {
             Err(Failure::args(format!("both {one} and {other} have a CA: choose one with --dir")))
         }
@@ -166,7 +178,7 @@ fn find_owner(record: &Record, name: &str, only: &str) -> Result<Owner, Failure>
             Err(text.trim_end().to_owned().into())
         }
         _ => Err(Failure::args(format!(
-            "{name:?} is a user and a machine: pass --only user or --only machine"
+            "{name:?} is both a user and a machine: pass --only user or --only machine"
         ))),
     }
 }

@@ -48,7 +48,8 @@ pub(super) fn machine(
     let (generated, own) = earlier.split_once(OWN_LINES).unwrap_or(("", &earlier));
     if own.contains(HEADER) {
         return Err(format!(
-            "{} has lost the comment that ends its generated part, which would now override {SHARED}. Delete all but your own lines from it",
+            "{} has lost the comment that ends its generated part, so the old generated settings would \
+             override {SHARED}. Delete all lines from that file except those that you added",
             own_file.display()
         ));
     }
@@ -73,12 +74,14 @@ pub(super) fn machine(
         let locates_data = ["ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_CONFIG_FILE"].contains(&name.as_str());
         if locates_data && value(&variables, name) != value(&unexported, name) {
             return Err(format!(
-                "{place}: systemd ignores lines with `export`, so {name} would now move the data. Delete the line, or before \
-                 the first start only that word"
+                "{place}: systemd ignores lines that begin with `export`, but Cairn removes that word, so \
+                 {name} would now take effect and could change the location of the data. Delete the line. If \
+                 the machine has never been started, delete only the word `export`"
             ));
         } else if !earlier.is_empty() && variables.get(name) != earlier.get(name) {
             warnings.insert(format!(
-                "{place}: {name} now takes effect, although systemd ignores lines with `export`"
+                "{place}: {name} now takes effect: Cairn removes the word `export`, which would make systemd \
+                 ignore the line"
             ));
         }
     }
@@ -92,7 +95,10 @@ pub(super) fn machine(
         places.insert(0, folder.dir.join(file));
         places.retain(|place| place.is_file());
         let Some(source) = places.first() else {
-            let message = format!("{name} names {file}, which the folder lacks: put it beside {SHARED}");
+            let message = format!(
+                "{name} refers to the file {file}, which is not in the cluster folder. Put the file beside \
+                 {SHARED}"
+            );
             warnings.insert(lines.place(host, &(vec![name.to_owned()], message)));
             continue;
         };
@@ -104,7 +110,8 @@ pub(super) fn machine(
             if let Some(other) = places.iter().find(differs) {
                 let (one, other) = (source.display(), other.display());
                 return Err(format!(
-                    "{one} and {other} differ. A new backup key needs a new name, since backups need the old one"
+                    "the backup keys {one} and {other} differ, but all machines need the same key. Give a \
+                     new key a new file name, since existing backups need the old key"
                 ));
             }
             keys.push(source.display().to_string());

@@ -93,7 +93,10 @@ impl Shared {
             Ok(objects) => objects.warnings().iter().for_each(|warning| eprintln!("warning: {warning}")),
             // It can depend on files and variables that only the members have.
             Err(error) if is_bucket => {
-                eprintln!("warning: --backup-url does not work on this machine: {error}")
+                eprintln!(
+                    "warning: --backup-url was accepted, but cannot be opened from this machine, so check \
+                     that it works on the members: {error}"
+                )
             }
             Err(error) => return Err(Failure::args(format!("--backup-url: {error}"))),
         }

@@ -22,22 +22,27 @@ impl Steps<'_> {
         if !standbys.is_empty() {
             text += &format!("Its standbys are {}.\n", standbys.join(", "));
         }
-        text += "Keep this folder private, and back it up: it has the CAs' keys and the secret.\n";
-        text +=
-            &format!("The certificates expire on {expiry}. To renew them, run this again without hosts.\n");
+        text += "Keep this cluster folder private, and back it up: it has the CAs' keys and the cluster \
+             secret.\n";
+        text += &format!(
+            "The certificates expire on {expiry}. To renew them, run `cairn init` again without hosts.\n"
+        );
         text += &match url.strip_prefix("file://") {
-            Some(path) => format!("Each machine needs the same shared folder at {}.\n", quoted(path)),
-            None if url.is_empty() => {
-                "The cluster has no backups. To add them, run this again with --backup-url.\n".to_owned()
+            Some(path) => {
+                format!("For backups, mount the same shared directory at {} on each machine.\n", quoted(path))
             }
-            None => format!("The bucket's credentials, if it needs any, belong in {dir}/cluster.env.\n"),
+            None if url.is_empty() => {
+                "The cluster has no backups. To add them, run `cairn init` again with --backup-url.\n"
+                    .to_owned()
+            }
+            None => format!("If the backup bucket needs credentials, add them to {dir}/cluster.env.\n"),
         };
         if members.len() < 3 {
             text += "A cluster needs three members to tolerate the failure of one.\n";
         }
         if is_new {
-            text +=
-                "This is a NEW cluster with new CAs. For one that exists, run this with its --dir instead.\n";
+            text += "This is a NEW cluster with new CAs. To change an existing cluster instead, pass its \
+                     cluster folder in --dir.\n";
         } else if self.folder.shared.get(STATE) != "existing" {
             text += &format!("If the cluster has not been started yet, follow {dir}/steps.txt.\n");
         }

@@ -123,7 +123,7 @@ fn a_user_is_revoked_at_all_machines_that_do_not_fail() {
         let why = model.apply().unwrap_err();
         assert!(others.iter().all(|host| model.rejects_users(host)), "{why}");
         assert!(
-            why.contains(&format!("of users still work at {}.", crate::apply::facts::listed(&full))),
+            why.contains(&format!("of users are still accepted by {}.", crate::apply::facts::listed(&full))),
             "{why}"
         );
         assert!(model.performed.iter().all(|(action, _)| action.is_reloaded()));
@@ -138,7 +138,7 @@ fn a_user_is_revoked_although_ssh_reaches_no_majority() {
     ["m0", "m1"].iter().for_each(|host| model.suffer(Fault::NoSsh, host));
     model.operator.users.insert("shop".to_owned());
     let why = model.apply().unwrap_err();
-    assert!(why.contains("no majority") && why.contains("may still work at m0, m1."), "{why}");
+    assert!(why.contains("no majority") && why.contains("may still be accepted by m0, m1."), "{why}");
     assert!(model.rejects_users("m2"));
 }
 
@@ -152,9 +152,7 @@ fn a_machine_that_was_off_during_its_removal_is_remembered() {
         model.add(host == "m3");
         for _ in 0..2 {
             model.apply().unwrap();
-            assert!(
-                model.dry_run().unwrap().notes.concat().starts_with(&format!("{host} keeps its service"))
-            );
+            assert!(model.dry_run().unwrap().notes.concat().starts_with(&format!("{host} was removed from")));
         }
         match ending {
             0 => {

@@ -6,7 +6,7 @@ property() { systemctl show --value -p "$1" cairn; }
 # UID. Machines that share a folder need the same ID.
 add_user() {
   getent passwd cairn > /dev/null || useradd --system --uid "$1" --user-group --home-dir /var/lib/cairn --shell /usr/sbin/nologin cairn ||
-    fail 'Create the user cairn by hand, with an ID that is free on all machines'
+    fail 'cannot create the user cairn. Create it by hand, with a UID that is free on all machines'
 }
 
 # NAME BASE64 ... A server sees whole files, since they are renamed into place.
@@ -41,7 +41,7 @@ provide() {
   # shellcheck disable=SC2016
   as_cairn mkdir -pm 0700 "$1" && as_cairn test -w "$1" || timeout -s KILL 5 sh -c '[ -d "$(dirname "$0")" ] &&
     ! ls -A "$0" | grep -qvx lost+found && install -d -o cairn -g cairn -m 0700 "$0"' "$1" > /dev/null 2>&1 9>&- ||
-    fail "cannot give $1 to the user cairn: create or mount the folder above it, or correct its owner"
+    fail "cannot make $1 writable for the user cairn. Create or mount its parent directory, or correct its owner"
 }
 
 # A member also serves without its backups.
@@ -66,7 +66,7 @@ install_archive() {
   /usr/local/bin/.cairn --version > /dev/null
   # An operator may have edited the unit, and these lines decide where the data is.
   ! grep -sE '^ *(Environment|User)' /etc/systemd/system/cairn.service | grep -qvxFf "$uploads/cairn.service" ||
-    fail 'the archive would replace your edits of cairn.service. Move them to "systemctl edit cairn"'
+    fail 'the archive would replace your edits of cairn.service. Move them to a drop-in with "systemctl edit cairn"'
   install -C --backup=numbered -m 0644 "$uploads/cairn.service" /etc/systemd/system/
   sync /usr/local/bin/.cairn /etc/systemd/system/cairn.service
   systemctl daemon-reload
@@ -75,8 +75,10 @@ install_archive() {
 
 require_no_backups() {
   found=$(systemd-run -q --pipe --wait --collect -p User=cairn -p RuntimeMaxSec=60 -p EnvironmentFile=/etc/cairn/cairn.env \
-    "$(command -v cairn)" backup list -w json) || fail 'A new cluster needs proof that it has no backups'
-  [ "$found" = '[]' ] || fail 'ETCD_BACKUP_URL has backups. Restore them, or choose another --backup-url'
+    "$(command -v cairn)" backup list -w json) ||
+    fail 'cannot check that the backup location is empty, as a new cluster requires. Check ETCD_BACKUP_URL and its credentials'
+  [ "$found" = '[]' ] ||
+    fail 'ETCD_BACKUP_URL has backups, but a new cluster needs an empty backup location. Restore the backups (see docs/recover.md), or choose another location with "cairn init --backup-url"'
 }
 
 # If the step fails before its restart, the next run sees that the process has not read the new files.

@@ -52,7 +52,7 @@ binary_digest() {
 # NAME DIRECTORY. It fails if the directory cannot be read, which must not pass for an empty one.
 list() {
   timeout -s KILL 15 ls -A -- "$2/" > "$work/names" 2> "$work/error" 9>&- || grep -q 'No such file' "$work/error" ||
-    fail "$2 is unreadable or hangs. $(cat "$work/error")"
+    fail "$2 is unreadable, or reading it timed out. Check its disk. $(cat "$work/error")"
   fact "$1" cat "$work/names"
 }
 
@@ -116,11 +116,11 @@ obstacle() {
     account=379:379
   fi
   if as_cairn test -d "$at" -a -w "$at"; then :
-  elif [ ! -d "$at" ] || [ ! -w "$at" ]; then echo "$at is read-only, or is no directory"
+  elif [ ! -d "$at" ] || [ ! -w "$at" ]; then echo "$at is read-only, or is not a directory. Make it a writable directory, or choose another"
   elif [ ! -d "${folder%/*}/" ]; then echo "${folder%/*} is missing. Create or mount it"
-  elif ! as_cairn test -x "${folder%/*}/"; then echo "the user cairn may not enter ${folder%/*}"
+  elif ! as_cairn test -x "${folder%/*}/"; then echo "the user cairn may not enter ${folder%/*}. Correct that directory's permissions"
   elif [ -n "$(find "$folder" -mindepth 1 -maxdepth 1 ! -name lost+found 2> /dev/null)" ]; then
-    echo 'it has files, and the user cairn may not write to it'
+    echo 'the directory is not empty, and the user cairn may not write to it. Correct its owner, or choose another directory'
   fi
 }
 

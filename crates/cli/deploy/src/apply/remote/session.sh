@@ -48,8 +48,8 @@ lock() {
     echo "${SUDO_USER:-root} since $(date), in process $$" > /run/cairn-apply.lock
     call true
   else
-    call 'printf "another cairn apply runs there for "; cat /run/cairn-apply.lock
-      fail "If that has lost its connection, its lock ends within a minute after its last step"'
+    call 'printf "another cairn apply is running there for the user "; cat /run/cairn-apply.lock
+      fail "Wait until it has finished. If it has lost its connection, its lock expires within a minute after its last step"'
   fi
 }
 

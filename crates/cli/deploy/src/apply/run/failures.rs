@@ -100,9 +100,10 @@ fn exposed(goal: &Goal, facts: &Facts) -> Vec<String> {
         .iter()
         .filter(|(host, config)| facts.machine(host).is_none() && config.has_revocations());
     let unknown = listed(unknown.map(|(host, _)| host));
-    let unknown = (!unknown.is_empty()).then(|| format!("Revoked keys may still work at {unknown}."));
+    let unknown =
+        (!unknown.is_empty()).then(|| format!("Revoked certificates may still be accepted by {unknown}."));
     places
-        .map(|(whose, hosts)| format!("The revoked keys of {whose} still work at {hosts}."))
+        .map(|(whose, hosts)| format!("The revoked certificates of {whose} are still accepted by {hosts}."))
         .chain(unknown)
         .collect()
 }
