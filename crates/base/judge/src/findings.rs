@@ -90,7 +90,10 @@ impl Findings {
     /// Records a failed search among these operations.
     pub(crate) fn add_search(&mut self, error: SearchError, operations: &[&Operation<'_>]) {
         let SearchError::NoOrder { done, next } = error else {
-            return self.doubt("the search for an order ran out of time");
+            return self.doubt(
+                "the search for a linearizable order of the operations ran out of time, so there is no \
+                 verdict",
+            );
         };
         let mut stuck: Vec<_> = next.iter().map(|&id| operations[id]).collect();
         stuck.sort_by_key(|one| (!one.is_ok(), one.ended));

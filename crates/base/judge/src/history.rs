@@ -85,7 +85,7 @@ impl<'a> Operation<'a> {
 
     /// The reason for no verdict, if no model has this operation.
     pub(crate) fn unsupported(&self, why: &str) -> String {
-        format!("line {}: cannot judge \"{self}\": {why}", self.line)
+        format!("line {}: cannot check the operation \"{self}\": {why}", self.line)
     }
 
     /// True if it goes through the log.
@@ -158,14 +158,16 @@ pub(crate) fn add<'a>(
             let invoked = Operation::invoked(function, map.take("value"));
             operations.push(Operation { line, process, node, begun: time, ended: time, ..invoked });
             let earlier = open.insert(process, operations.len() - 1);
-            return earlier.map_or(Ok(()), |_| Err("this process has not completed its last operation"));
+            return earlier.map_or(Ok(()), |_| {
+                Err("this :process invokes an operation before its previous operation has completed")
+            });
         }
         _ => return Err(":type is not :invoke, :ok, :fail or :info"),
     };
     let invoked = open.remove(&process).map(|at| &mut operations[at]);
     let operation = invoked
         .filter(|one| one.function == function && one.begun <= time)
-        .ok_or("this operation was not invoked")?;
+        .ok_or("this completion has no matching :invoke")?;
     operation.line = line;
     operation.outcome = outcome;
     operation.ended = time;

@@ -58,7 +58,8 @@ fn parse(text: &str) -> Result<(Vec<Operation<'_>>, Vec<Value<'_>>), String> {
         if let Some(index) = map.take("index").unsigned()
             && last_index.replace(index) >= Some(index)
         {
-            return Err(":index does not increase, so this is not one history in its order".to_owned());
+            return Err(":index does not increase; the file must contain a single history, sorted by :index"
+                .to_owned());
         }
         let key = map.take("key");
         time += 1;
@@ -125,7 +126,8 @@ fn check_register(mut operations: Vec<Operation<'_>>, findings: &mut Findings) -
         if from_zero.all.is_empty() && from_zero.doubts.is_empty() {
             own.all.clear();
             own.doubt(
-                "it is not linearizable unless it began as 0; if it did, begin the history with that write",
+                "the history is linearizable only if the register's initial value was 0; if it was, add a \
+                 write of 0 at the start of the history",
             );
         }
     }

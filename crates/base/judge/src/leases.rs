@@ -26,7 +26,10 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
             && let Some((read, _)) =
                 reads.iter().find(|(read, found)| gone.precedes(read) && found.contains(&key))
         {
-            let reason = format!("Key {key} was gone with its lease, but a later read found it again.");
+            let reason = format!(
+                "Key {key} was deleted when its lease expired or was revoked, but a later read found it \
+                 again."
+            );
             findings.add("lease-returned", reason, vec![read.witness(), gone.witness(), first.witness()]);
         }
 

@@ -178,7 +178,8 @@ fn place(calls: &[&Operation<'_>], all: &[Steps<'_>], ranks: &[Ranks<'_>]) -> Re
         last = next;
     }
     let reason = format!(
-        "By their lists and their times, each of {} transactions must precede another of them.",
+        "{} transactions have no valid order: by the lists that they read and by their timing, they depend \
+         on each other in a cycle.",
         cycle.len()
     );
     Err(("not-linearizable", reason, cycle))

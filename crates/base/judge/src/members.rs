@@ -30,9 +30,9 @@ pub(crate) fn check(operations: &[Operation<'_>], findings: &mut Findings) -> Op
             agreeing = agreeing.max(same.len());
             if revision != written {
                 let has = if revision == 0 {
-                    "lacks it".to_owned()
+                    "does not have that write".to_owned()
                 } else {
-                    format!("has it at revision {revision}")
+                    format!("has that write at revision {revision}")
                 };
                 let reason =
                     format!("The last write was acknowledged at revision {written}, but {} {has}.", one.node);

@@ -142,7 +142,8 @@ impl<'a> Sequence<'a> {
             }
             (Some(one), Some(other)) if one != other => {
                 format!(
-                    "Two responses give {} the create revision and version {one:?} and {other:?}.",
+                    "Two responses disagree about {}: they report (create revision, version) as {one:?} and \
+                     as {other:?}.",
                     new.change
                 )
             }
@@ -171,7 +172,11 @@ impl<'a> Sequence<'a> {
                 let reason = format!("{saw}, although the server refused that write.");
                 findings.add("aborted-read", reason, vec![new.witness(), request.operation.witness()]);
             }
-            _ => findings.add("phantom", format!("{saw}, which no request explains."), vec![new.witness()]),
+            _ => findings.add(
+                "phantom",
+                format!("{saw}, although no client had requested that change."),
+                vec![new.witness()],
+            ),
         }
     }
 
@@ -270,7 +275,7 @@ fn check_real_time(accesses: &[Access<'_>], findings: &mut Findings) {
         if let Some((earlier, reached)) = highest
             && (revision < reached || revision == reached && access.has_written())
         {
-            let rule = if revision == reached { ", and every write needs a new one" } else { "" };
+            let rule = if revision == reached { ", and every write needs a new revision" } else { "" };
             let reason = format!(
                 "The {} of client {} got revision {revision}, although the cluster had reached revision {reached} \
                  before it began{rule}.",

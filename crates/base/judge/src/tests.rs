@@ -223,16 +223,16 @@ fn a_run_that_shows_too_little_never_passes() {
         ("", "", ""),
         (":f :stop", r#":f :allowed-exit :value {:node "m1" :cause "damaged"}"#, ""),
         (files[1].1, "", "were not compared"),
-        (":ok, :process 1,", ":fail, :process 1,", "too little succeeded"),
-        (":begun 1", ":begun 1 :error \"no leader\"", "no chosen fault"),
-        (":time 2 ", ":time 40000000000 ", "no chosen fault"),
+        (":ok, :process 1,", ":fail, :process 1,", "too few operations"),
+        (":begun 1", ":begun 1 :error \"no leader\"", "no selected fault"),
+        (":time 2 ", ":time 40000000000 ", "no selected fault"),
         ("0 :f :stop", "00 :f :stop", "only 30 of 300 seconds"),
         (":servers 1", ":servers 2", "only 1 of 2 members"),
-        (":planted []", ":planted [\"serializable\"]", "must cause a violation"),
+        (":planted []", ":planted [\"serializable\"]", "should cause a violation"),
         (":registers 120", ":registers 122", "122 lines were recorded"),
         (":f :end", ":f :stop", "incomplete"),
         (":index 7,", ":index 8,", "line 8 is invalid"),
-        (":f :stop", r#":f :exit :value {:node "m1" :status "" :log ""}"#, "exited by itself"),
+        (":f :stop", r#":f :exit :value {:node "m1" :status "" :log ""}"#, "exited unexpectedly"),
     ] {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("registers")).unwrap();
@@ -308,14 +308,14 @@ fn a_single_history_gets_a_verdict_only_if_it_fits_a_model() {
         write 5 :key 1 > ok; read nil :key 2 > nil | valid
         txn [[:append 0 1]] > ok; txn [[:r 3 nil]] > ok | valid
         txn [[:append 3 1]] > ok; txn [[:r 3 nil]] > ok | stale-list
-        read nil > 0 | began as 0
+        read nil > 0 | initial value was 0
         write 0 > ok; read nil > 0 | valid
         write 1 > ! | no operation succeeded
-        read nil > 1; add 1 > ok | line 4: cannot judge
-        acquire nil > ok | cannot judge
-        cas [1 2] > false | cannot judge
-        read nil > #{1} | cannot judge
-        write {:a 1} > ok | cannot judge
+        read nil > 1; add 1 > ok | line 4: cannot check
+        acquire nil > ok | cannot check
+        cas [1 2] > false | cannot check
+        read nil > #{1} | cannot check
+        write {:a 1} > ok | cannot check
         read [nil nil] > ok; write [nil 5] > [1 5]; cas [nil [5 6]] > [2 [5 6]]; read [nil nil] > [2 6] | valid
         write [7 [nil 5]] > [7 [1 5]]; cas [7 [nil [4 6]]] > !; read [8 [nil nil]] > ok | valid
         write [7 [nil 5]] > [7 [1 5]]; read [7 [nil nil]] > ok | stale-read
@@ -324,13 +324,13 @@ fn a_single_history_gets_a_verdict_only_if_it_fits_a_model() {
         write [nil 4] > ?; write [nil 5] > [2 5] | valid
         write [nil 4] > !; write [nil 5] > [2 5] | not-linearizable
         cas [7 [nil 5]] > ok | valid
-        write [7 [nil 5]] > [7 [1 5]]; write [7 6] > ok | cannot judge
-        write [nil 5] > [1 6] | cannot judge
-        write [1 [nil 5]] > ok | cannot judge
-        write 5 :key 1 > ok; read nil > 5 | cannot judge
-        txn [[:w 0 1]] > ok | cannot judge
-        txn [[:append 0 1]] > nil | cannot judge
-        txn [[:append 0 1]] > ok; read nil > 1 | cannot judge
+        write [7 [nil 5]] > [7 [1 5]]; write [7 6] > ok | cannot check
+        write [nil 5] > [1 6] | cannot check
+        write [1 [nil 5]] > ok | cannot check
+        write 5 :key 1 > ok; read nil > 5 | cannot check
+        txn [[:w 0 1]] > ok | cannot check
+        txn [[:append 0 1]] > nil | cannot check
+        txn [[:append 0 1]] > ok; read nil > 1 | cannot check
         txn [[:append 0 1] [:append 0 1]] > ok | twice"#;
     for (script, expected) in cases.lines().map(|case| case.trim().split_once(" | ").unwrap()) {
         let result = result(&edn(script));

@@ -88,9 +88,11 @@ impl Tally {
         let error = self.errors.iter().max_by_key(|(_, count)| **count);
         let advice = match error.filter(|(_, times)| **times > self.writes) {
             Some((error, times)) => format!("the error \"{error}\" occurred {times} times"),
-            None => "try more --seconds or fewer --workloads".to_owned(),
+            None => "raise --seconds, or select fewer --workloads".to_owned(),
         };
-        Some(format!("too little succeeded ({what}: {count}, needed: {needed}); {advice}"))
+        Some(format!(
+            "too few operations succeeded for a verdict ({what}: {count}, needed: {needed}); {advice}"
+        ))
     }
 }
 
@@ -120,11 +122,15 @@ pub fn judge(directory: &Path, chosen: Option<&[Workload]>) -> Result<Judgment, 
         if let Some(lines) =
             journal.lines.map(|all| all[workload as usize]).filter(|lines| *lines != tally.lines)
         {
-            findings.doubt(&format!("{lines} lines were recorded, but {} were judged", tally.lines));
+            findings.doubt(&format!(
+                "the history files are incomplete or were changed: {lines} lines were recorded, but {} were \
+                 checked",
+                tally.lines
+            ));
         } else if let Some(shortage) = tally.shortage(workload) {
             findings.doubt(&shortage);
         } else if tally.unread > 0 {
-            findings.doubt("the final read is missing");
+            findings.doubt("the final read of all keys did not succeed, so lost writes could go undetected");
         }
         let verdict = Verdict::of(findings.count() > violations, findings.doubts.len() > doubts);
         workloads.push((workload, verdict, tally));
@@ -155,22 +161,30 @@ fn doubts_of_run(journal: &Journal, traffic: &Traffic, agreeing: usize) -> Vec<S
         doubts.push(format!("the recording is incomplete: {JOURNAL} lacks its beginning or its end"));
     }
     if !journal.exits.is_empty() {
-        doubts.push("a server exited by itself".to_owned());
+        doubts.push("a server exited unexpectedly; see its server log".to_owned());
     }
     if !journal.faults.is_empty() && !journal.effective().any(|fault| fault.ended < traffic.last_write()) {
-        doubts.push("no chosen fault took effect and was followed by a successful write".to_owned());
+        doubts.push(
+            "recovery was not tested: no selected fault took effect, or no write succeeded afterwards"
+                .to_owned(),
+        );
     }
     let available = traffic.available_seconds();
     let length = journal.stopped / SECOND;
     if available * 4 < length {
-        doubts.push(format!("writes succeeded in only {available} of {length} seconds"));
+        doubts.push(format!(
+            "writes succeeded in only {available} of {length} seconds, which is too few for a verdict"
+        ));
     }
     if (agreeing as u64) < journal.servers {
         doubts
             .push(format!("the hashes of only {agreeing} of {} members could be compared", journal.servers));
     }
     if !journal.planted.is_empty() {
-        doubts.push(format!("--{} must cause a violation, and none was found", journal.planted.join(" --")));
+        doubts.push(format!(
+            "--{} should cause a violation, but the test found none; raise --seconds",
+            journal.planted.join(" --")
+        ));
     }
     doubts
 }

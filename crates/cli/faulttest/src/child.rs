@@ -15,7 +15,7 @@ use rustix::process::{Pid, kill_process_group};
 pub(crate) const FLAG: &str = "server-of";
 
 pub(crate) fn wrap(launch: Launch) -> Result<Launch> {
-    let own = std::env::current_exe().context("cannot find this program")?;
+    let own = std::env::current_exe().context("cannot find the path of the cairn binary")?;
     let flag = format!("--{FLAG}={}", std::process::id());
     Ok(launch.through(&own.to_string_lossy(), &["check", "linearizability", &flag, "--"]))
 }
@@ -30,7 +30,10 @@ pub fn become_server(flags: &Flags, line: &[String]) -> Result<()> {
     };
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    ensure!(u64::from(std::os::unix::process::parent_id()) == flags.uint(FLAG), "the run is over");
+    ensure!(
+        u64::from(std::os::unix::process::parent_id()) == flags.uint(FLAG),
+        "the test has already exited, so its server is not started"
+    );
     // In a group of its own, it does not receive the terminal's Ctrl-C, which would look like a crash.
     let error = command(program.as_ref()).args(arguments).process_group(0).exec();
     Err(error).with_context(|| format!("cannot run {program}"))

@@ -106,7 +106,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Reserves ports and creates directories, but starts nothing.
     pub(crate) fn prepare(options: &Options) -> Result<Self> {
-        let own = [std::env::current_exe().context("cannot find this program")?];
+        let own = [std::env::current_exe().context("cannot find the path of the cairn binary")?];
         let paths = if options.servers.is_empty() { &own[..] } else { &options.servers };
         let mut servers: Vec<Server> =
             paths.iter().map(|path| Server::examine(path)).collect::<Result<_>>()?;
@@ -243,10 +243,18 @@ impl Cluster {
         let deadline = Instant::now() + rig::TIMEOUT;
         while self.leader(run).await.is_none() {
             if let Some((index, status, log)) = self.take_exit() {
-                bail!("{} did not start ({status}). Its log ends:\n{}", self.name(index), excerpt(&log));
+                bail!(
+                    "{} did not start ({status}). The end of its server log:\n{}",
+                    self.name(index),
+                    excerpt(&log)
+                );
             }
             let logs = run.options.directory.join("logs");
-            ensure!(Instant::now() < deadline, "the cluster did not become ready; see {}", logs.display());
+            ensure!(
+                Instant::now() < deadline,
+                "the test cluster did not become ready; see the server logs in {}",
+                logs.display()
+            );
             sleep(Duration::from_millis(50)).await;
         }
         Ok(())
@@ -324,7 +332,7 @@ impl Cluster {
             if let Some(cause) = cause {
                 run.recorder.journal("allowed-exit", &format!("{{:cause {}, {exit}}}", string(cause)));
             } else {
-                progress(&format!("{name} exited by itself ({status})"));
+                progress(&format!("{name} exited unexpectedly ({status})"));
                 run.recorder.journal("exit", &format!("{{{exit}}}"));
             }
         }

@@ -22,11 +22,16 @@ pub(crate) async fn compare(worker: &mut Worker) {
         // Waiting for a dead member between the others would leave time for a compaction.
         let answers = run.probe().await;
         let (alive, dead): (Vec<_>, Vec<_>) = (0..answers.len()).partition(|&index| answers[index]);
-        let silent =
-            |index: &usize| format!("{} did not answer at the end, and was not compared.", run.names[*index]);
+        let silent = |index: &usize| {
+            format!(
+                "{} did not respond at the end of the test, so its data was not compared with that of the \
+                 other members.",
+                run.names[*index]
+            )
+        };
         obstacles = dead.iter().map(silent).collect();
         if let Err(reason) = attempt(worker, &alive).await {
-            obstacles.push(format!("The hashes could not be compared: {reason}."));
+            obstacles.push(format!("The members' KV hashes could not be compared: {reason}."));
         }
         // The user may have stopped a member for good.
         if obstacles.is_empty() || run.options.is_external && obstacles.len() == dead.len() {
@@ -35,7 +40,7 @@ pub(crate) async fn compare(worker: &mut Worker) {
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     if run.options.is_external && run.names.len() == 1 {
-        run.recorder.note("With one endpoint, members cannot be compared with each other.");
+        run.recorder.note("The members' data was not compared, since --endpoints has only one endpoint.");
     }
     obstacles.iter().for_each(|sentence| run.recorder.note(sentence));
 }
@@ -47,7 +52,7 @@ pub(crate) async fn sample(run: &Rc<Run>, members: &[usize]) {
 
 async fn attempt(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
     let run = Rc::clone(&worker.run);
-    let mut marker = Err("no member answers".to_owned());
+    let mut marker = Err("no member responds".to_owned());
     for &index in alive {
         // A new key each time, since a put that has failed may still be applied.
         let key = run.key(&format!("end/{}", run.new_value()));
@@ -74,7 +79,7 @@ async fn attempt(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
                     }
                 }
                 Err(error) if error.is(api::Error::PermissionDenied) => {
-                    result = Err("that needs the role root".to_owned())
+                    result = Err("the user needs the role root to request a hash".to_owned())
                 }
                 Err(error) => result = Err(format!("{name}: {error}")),
             }
@@ -82,7 +87,7 @@ async fn attempt(worker: &mut Worker, alive: &[usize]) -> Result<(), String> {
         };
         worker.pinned = Some(index);
         if !worker.operate(MEMBERS, "compare", &written.to_string(), work).await {
-            result = Err(format!("{name} does not answer"));
+            result = Err(format!("{name} does not respond"));
         }
     }
     result

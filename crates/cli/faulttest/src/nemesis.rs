@@ -152,7 +152,7 @@ impl<'a> Nemesis<'a> {
         }
         self.healed.set(Instant::now());
         if let Err(error) = &result {
-            self.print(&format!("  {name} hit nobody: {error:#}"));
+            self.print(&format!("  the fault {name} had no effect: {error:#}"));
         }
         self.record(fault, &target, begun, result);
         Ok(Some(format!("{name} {target}")))
@@ -193,7 +193,11 @@ impl<'a> Nemesis<'a> {
         loop {
             if self.cluster.has_stopped_server() {
                 restarts += 1;
-                ensure!(restarts <= 2, "a server exits again after each restart");
+                ensure!(
+                    restarts <= 2,
+                    "a server of the test cluster keeps exiting after each restart; see the server logs in \
+                     the --out directory"
+                );
                 self.cluster.revive()?;
             }
             if !self.run.probe().await.contains(&false)
@@ -201,7 +205,11 @@ impl<'a> Nemesis<'a> {
             {
                 return Ok(leader);
             }
-            ensure!(Instant::now() < deadline, "not all members served again within {RECOVERY:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "the test cluster did not recover within {RECOVERY:?}: a member does not respond, or there \
+                 is no leader"
+            );
             self.cluster.record_exits(self.run);
             sleep(POLL).await;
         }
@@ -297,7 +305,7 @@ impl<'a> Nemesis<'a> {
             }
         }
         self.hold(turn).await;
-        ensure!(links.obstructions() > obstructions, "no traffic used these links");
+        ensure!(links.obstructions() > obstructions, "no peer traffic used the affected connections");
         Ok(())
     }
 
@@ -339,7 +347,10 @@ impl<'a> Nemesis<'a> {
         let deadline = Instant::now() + LONG_LIMIT;
         let nothing = delete(&self.run.key("nothing"));
         while applied().await? < goal {
-            ensure!(Instant::now() < deadline && !self.run.is_stopped(), "the log grew too slowly");
+            ensure!(
+                Instant::now() < deadline && !self.run.is_stopped(),
+                "the leader's Raft log grew too slowly to force a snapshot transfer"
+            );
             join_all((0..100).map(|_| self.ask(leader, nothing.clone()))).await;
         }
         Ok(())

@@ -29,23 +29,34 @@ pub const EXAMPLES: &str = "  cairn check linearizability
 
 /// The flags of the command, besides those of etcdctl.
 pub static FLAGS: [Flag; 16] = [
-    flag("seconds", Kind::Uint, "60", "how long the clients work"),
+    flag("seconds", Kind::Uint, "60", "how long the test clients run, in seconds"),
     flag("members", Kind::Uint, "3", "number of members, from 1 to 9"),
     text("server", "test this binary of etcd or Cairn; repeat it for a mixed cluster"),
-    text("round-trip", "round trip between members, such as 40ms, or one for each: 2ms,2ms,80ms"),
-    flag("workloads", Kind::Words, "", "workloads to run or judge (default: all)"),
+    text(
+        "round-trip",
+        "simulated round-trip time between members, such as 40ms, or one per member: 2ms,2ms,80ms",
+    ),
+    flag("workloads", Kind::Words, "", "workloads to run or check (default: all)"),
     flag("faults", Kind::Words, "", "faults to inject, or none (default: all)"),
     flag("seed", Kind::Uint, "0", "repeat the schedule of faults of an earlier run"),
     flag(
         "rate",
         Kind::Uint,
         "0",
-        "most operations per second, from 50 (default: 1000, or 200 with --endpoints)",
+        "maximum operations per second, at least 50 (default: 1000, or 200 with --endpoints)",
     ),
-    flag("prefix", Kind::Text, "history/", "the run's keys are in a new folder below this prefix"),
+    flag(
+        "prefix",
+        Kind::Text,
+        "history/",
+        "the test writes its keys under a new random prefix below this prefix",
+    ),
     text("out", "new directory for histories, logs and the report (default: linearizability-<id>)"),
-    text("history", "judge the run in this directory again, or Jepsen's history.edn"),
-    switch("serializable", "read without asking the leader, which must end in a violation"),
+    text("history", "run no test, but check the recorded run in this directory, or a history.edn of Jepsen"),
+    switch(
+        "serializable",
+        "use serializable reads, which can be stale, to show that the check finds violations",
+    ),
     // `scripts/test/histories` describes these three.
     switch("unguarded", "").hidden(),
     switch("from-now", "").hidden(),
@@ -109,8 +120,13 @@ impl Options {
         };
         let members = number("members", 1..=9)? as usize;
         let servers: Vec<PathBuf> = flags.each("server").into_iter().map(PathBuf::from).collect();
-        ensure!(servers.len() <= members, "there are more --server flags than --members");
-        let id = getrandom::u32().map_err(|error| anyhow!("no random numbers: {error}"))?;
+        ensure!(
+            servers.len() <= members,
+            "there are more --server flags than members; pass at most one --server per member, or raise \
+             --members"
+        );
+        let id = getrandom::u32()
+            .map_err(|error| anyhow!("cannot get random numbers from the operating system: {error}"))?;
         let seed = if flags.is_given("seed") { flags.uint("seed") } else { u64::from(id % 1_000_000) };
         let directory = [flags.text("history"), flags.text("out")].concat();
         let id_flag = ["cluster", "cluster-id"].into_iter().find(|name| flags.is_given(name));
@@ -155,15 +171,19 @@ fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
     for name in flags.known().iter().map(|flag| flag.name).filter(|name| flags.is_given(name)) {
         let is_own = FLAGS.iter().any(|own| own.name == name);
         let needs_value = is_own || name == "endpoints";
-        ensure!(!needs_value || !flags.text(name).is_empty(), "--{name} is empty");
+        ensure!(!needs_value || !flags.text(name).is_empty(), "--{name} must not be empty");
         ensure!(name != "write-out", "this command has no --write-out; scripts can use its exit code");
         if flags.is_given("history") {
-            ensure!(["history", "workloads"].contains(&name), "--{name} has no effect with --history");
+            ensure!(
+                ["history", "workloads"].contains(&name),
+                "--{name} has no effect with --history, which only checks a recorded run; remove --{name}"
+            );
         } else if flags.is_given("endpoints") {
             let chooses_no_faults = name == "faults" && flags.text(name) == "none";
             ensure!(
                 !OWN_CLUSTER.contains(&name) || chooses_no_faults,
-                "--{name} has no effect with --endpoints, where you run the servers and inject the faults"
+                "--{name} has no effect with --endpoints, where you run the servers and inject the faults; \
+                 remove one of the two flags"
             );
         } else {
             ensure!(is_own, "--{name} needs --endpoints");
@@ -173,15 +193,19 @@ fn check_combination(flags: &Flags, server_flags: &[String]) -> Result<()> {
         let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
         ensure!(
             !PLACES.contains(&name),
-            "the servers cannot have --{name}: the run chooses their files and peers"
+            "--{name} cannot be passed to the servers, since the test chooses their files and peers; remove \
+             that flag"
         );
     }
     match server_flags.first() {
         Some(word) if !word.starts_with('-') => {
-            bail!("unexpected argument {word:?}; flags of the servers follow --")
+            bail!("unexpected argument {word:?}; after --, pass only flags for the servers")
         }
         Some(_) if flags.is_given("history") || flags.is_given("endpoints") => {
-            bail!("flags after -- have no effect, since this run starts no servers")
+            bail!(
+                "flags after -- have no effect, since the command starts no servers with --history or \
+                 --endpoints; remove those flags"
+            )
         }
         _ => Ok(()),
     }
@@ -195,7 +219,7 @@ fn choose<T: Copy>(flags: &Flags, flag: &str, all: &[(T, &str)]) -> Result<Optio
     let words = flags.words(flag);
     let names: Vec<&str> = all.iter().map(|(_, name)| *name).collect();
     if let Some(unknown) = words.iter().find(|word| !names.contains(&word.as_str())) {
-        bail!("--{flag} has no {unknown:?}; choose from {}", names.join(", "));
+        bail!("unknown value {unknown:?} in --{flag}; choose from {}", names.join(", "));
     }
     let chosen = all.iter().filter(|(_, name)| words.iter().any(|word| word == name));
     Ok(Some(chosen.map(|(item, _)| *item).collect()))
@@ -214,7 +238,7 @@ fn round_trips(flags: &Flags, members: usize) -> Result<Vec<Duration>> {
     let times: Vec<Duration> = flags.text("round-trip").split(',').map(parse).collect::<Result<_>>()?;
     ensure!(
         [1, members].contains(&times.len()),
-        "--round-trip needs one time, or one for each of the {members} members"
+        "--round-trip needs one duration for all members, or one for each of the {members} members"
     );
     Ok(times)
 }
@@ -225,7 +249,11 @@ fn faults(flags: &Flags, members: usize) -> Result<Vec<Fault>> {
     }
     let mut faults = match choose(flags, "faults", &Fault::ALL)? {
         Some(chosen) => match chosen.iter().find(|fault| fault.min_members() > members) {
-            Some(fault) => bail!("the fault {} needs {} members", fault.name(), fault.min_members()),
+            Some(fault) => bail!(
+                "the fault {} needs at least {} members; raise --members, or remove that fault from --faults",
+                fault.name(),
+                fault.min_members()
+            ),
             None => chosen,
         },
         None if flags.is_set("replicas") => vec![Fault::Kill, Fault::Pause, Fault::Partition, Fault::Compact],
@@ -234,7 +262,8 @@ fn faults(flags: &Flags, members: usize) -> Result<Vec<Fault>> {
     faults.retain(|fault| fault.min_members() <= members);
     ensure!(
         !faults.contains(&Fault::Overlap) || faults.iter().any(|fault| fault.can_follow()),
-        "overlap needs a fault that can begin during another, such as kill or partition"
+        "--faults overlap needs a second fault that can begin while another is active; add one, such as kill \
+         or partition"
     );
     Ok(faults)
 }

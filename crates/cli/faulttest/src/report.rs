@@ -33,15 +33,17 @@ pub(crate) fn html(judgment: &Judgment) -> String {
     );
     page += &charts::draw(judgment);
     if !findings.is_empty() {
-        page += "<h2>Violations</h2><p class=dim>The earliest of each kind. Each bar lasts from a request to its response, \
-                 and the red one contradicts the others. Once members have diverged, later violations may be mere consequences.";
+        page += "<h2>Violations</h2><p class=dim>The first violation of each kind is shown. Each bar spans a \
+             request and its response, and the red operation contradicts the others. Once members have \
+             diverged, later violations may be mere consequences.";
         page.extend(findings.iter().map(violation));
         page.extend(doubts.first().map(|_| format!("<h2>Left undecided</h2>{}", bullets(doubts))));
     }
     for exit in &journal.exits {
         let [node, status, log] = [&exit.node, &exit.status, &exit.log].map(|text| escape(text));
         page += &format!(
-            "<h2>{node} exited by itself</h2><p>At {:.1} s, with {status}. Its log ends:<pre>{log}</pre>",
+            "<h2>{node} exited unexpectedly</h2><p>At {:.1} s, with {status}. The end of its server \
+             log:<pre>{log}</pre>",
             seconds(exit.time)
         );
     }
@@ -94,9 +96,10 @@ fn members(judgment: &Judgment) -> String {
         table.extend(row.iter().map(|cell| format!("{tag}{}", escape(cell))));
     }
     format!(
-        "\n<h2>Latency by member</h2><p class=dim>Of the operations that got a response, also during faults. Some consist of \
-         several requests. Errors include timeouts, and their share is of all operations that were sent to the member.\
-         <div class=wide><table>{table}</table></div>"
+        "\n<h2>Latency by member</h2><p class=dim>Latencies cover all operations that got a response, also \
+         during faults. Some operations consist of several requests. Errors include timeouts, and their \
+         share is relative to all operations that were sent to the member.<div \
+         class=wide><table>{table}</table></div>"
     )
 }
 
@@ -126,9 +129,10 @@ fn faults(judgment: &Judgment) -> String {
         (!own.is_empty()).then(|| format!("<tr><td>{key}<td>{}<td>{longest}", own.len()))
     });
     format!(
-        "\n<h2>Unavailability</h2><p class=dim>The longest time in which no member acknowledged a write, from a fault to the \
-         next one after its end. It includes the fault itself, those that overlap it, the clients' pauses, and their timeout of 2 s and four round trips.\
-         <table><tr><th>Fault<th>Injected<th>Longest unavailability{}</table>",
+        "\n<h2>Unavailability</h2><p class=dim>The longest time in which no member acknowledged a write, \
+         between the start of a fault and the first fault that began after it had ended. That time includes \
+         the fault itself, overlapping faults, the clients' pauses, and the clients' timeout of 2 s plus \
+         four round trips.<table><tr><th>Fault<th>Injected<th>Longest unavailability{}</table>",
         rows.collect::<String>()
     )
 }
@@ -141,9 +145,10 @@ fn workloads(judgment: &Judgment) -> String {
         format!("<tr><td>{}<td class={verdict}>{verdict}{}", workload.name(), counts.concat())
     });
     format!(
-        "\n<h2>Workloads</h2><p class=dim>A failed operation had no effect, mostly because its comparison was false. \
-         An unknown one may take effect at any later time.<div class=wide><table>\
-         <tr><th>Workload<th>Result<th>Writes<th>Reads<th>Watch events<th>Failed<th>Unknown{}</table></div>",
+        "\n<h2>Workloads</h2><p class=dim>A failed operation had no effect, mostly because its comparison \
+         was false. An operation with an unknown outcome may take effect at any later time.<div \
+         class=wide><table><tr><th>Workload<th>Result<th>Writes<th>Reads<th>Watch \
+         events<th>Failed<th>Unknown{}</table></div>",
         rows.collect::<String>()
     )
 }
@@ -161,14 +166,19 @@ fn omissions(judgment: &Judgment) -> String {
             .find(|fault| fault.name == *name)
             .and_then(|fault| fault.error.as_ref())
         {
-            Some(error) => items.push(format!("{name} was tried, but did not take effect: {error}.")),
+            Some(error) => {
+                items.push(format!("The fault {name} was tried, but did not take effect: {error}."))
+            }
             None if *name == Fault::Overlap.name() && overlaps(journal) > 0 => {}
             None => left_out.push(*name),
         }
     }
-    items.extend(
-        left_out.first().map(|_| format!("Not chosen, or not reached in time: {}.", left_out.join(", "))),
-    );
+    items.extend(left_out.first().map(|_| {
+        format!(
+            "Faults that were not selected, or for which the test was too short: {}.",
+            left_out.join(", ")
+        )
+    }));
     format!(
         "\n<h2>Not injected by this command</h2>{}<p class=dim>A run can find violations. It cannot prove that there are none.",
         bullets(&items)

@@ -42,7 +42,7 @@ async fn session(
         .is_ok_and(|mut entries| entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != "logs")));
     ensure!(
         !is_used,
-        "{} is not empty; choose another --out, or judge it with --history",
+        "{} is not empty; choose another --out, or check the run that is recorded there with --history",
         options.directory.display()
     );
     let (run, cluster) = tokio::select! {
@@ -101,7 +101,11 @@ async fn reach(run: &Run) -> Result<()> {
                 let (id, first) = *cluster.get_or_insert((header.cluster_id, name));
                 ensure!(id == header.cluster_id, "{first} and {name} belong to different clusters");
                 let is_wanted = run.options.cluster_id.is_none_or(|wanted| wanted == id);
-                ensure!(is_wanted, "{name} belongs to cluster {id:x}, not to that of --cluster");
+                ensure!(
+                    is_wanted,
+                    "{name} belongs to cluster {id:x}, not to the cluster given in --cluster; check \
+                     --endpoints"
+                );
                 run.hints.revision.set(header.revision);
             }
             Err(error) if error.is(api::Error::PermissionDenied) => {
@@ -115,7 +119,10 @@ async fn reach(run: &Run) -> Result<()> {
     }
     cluster.context("no endpoint is usable; if connecting or logging in is slow, raise --dial-timeout")?;
     let unusable = |error| anyhow!("cannot write below {prefix}: {error}");
-    ensure!(run.ask_any(list(prefix)).await.map_err(unusable)?.count == 0, "{prefix} has keys already");
+    ensure!(
+        run.ask_any(list(prefix)).await.map_err(unusable)?.count == 0,
+        "the test's key prefix {prefix} is already in use; run the command again, or choose another --prefix"
+    );
     run.ask_any(delete(prefix)).await.map(drop).map_err(unusable)
 }
 
@@ -158,7 +165,7 @@ async fn work(run: &Rc<Run>, cluster: Option<&Cluster>, clients: &mut JoinSet<()
         wait_for(run, clients).await;
     };
     tokio::join!(faults, load);
-    progress("Comparing the members, and judging.");
+    progress("Comparing the members' data, and checking the recorded operations.");
     let mut worker = Worker::new(run, PROCESSES - 1, None);
     workloads::set::read_all(&mut worker).await;
     comparison::compare(&mut worker).await;
@@ -184,7 +191,7 @@ async fn wait_for(run: &Run, clients: &mut JoinSet<()>) {
     let all = async {
         while let Some(result) = clients.join_next().await {
             if let Err(error) = result {
-                run.recorder.doubt(&format!("a client failed: {error}"));
+                run.recorder.doubt(&format!("a test client failed: {error}"));
             }
         }
     };
@@ -196,6 +203,8 @@ async fn remove_keys(run: &Run) {
     let prefix = &run.options.prefix;
     if let Err(error) = run.ask_any(DeleteRangeRequest { range_end: end_of(prefix), ..delete(prefix) }).await
     {
-        run.recorder.doubt(&format!("the keys below {prefix} could not be removed: {error}"));
+        run.recorder.doubt(&format!(
+            "the test's keys could not be deleted ({error}); delete them with `cairn del --prefix {prefix}`"
+        ));
     }
 }

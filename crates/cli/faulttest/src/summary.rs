@@ -24,7 +24,7 @@ pub(crate) fn text(judgment: &Judgment) -> String {
     lines.extend(facts(judgment));
     for exit in journal.exits.iter().take(SHOWN) {
         lines.push(format!(
-            "{} exited by itself at {:.1} s ({}). Its log ends:",
+            "{} exited unexpectedly at {:.1} s ({}). The end of its server log:",
             exit.node,
             seconds(exit.time),
             exit.status
@@ -135,17 +135,19 @@ pub(crate) fn facts(judgment: &Judgment) -> Vec<String> {
     }
     if !journal.planted.is_empty() {
         let flags = journal.planted.join(" --");
-        facts.push(format!("With --{flags}, violations are expected, and are no fault of the server."));
+        facts.push(format!(
+            "With --{flags}, violations are expected, and do not indicate a bug in the server."
+        ));
     }
     facts.extend_from_slice(&journal.notes);
     facts
 }
 
-/// Which faults overlapped or hit nobody, and which exits they caused.
+/// Which faults overlapped or had no effect, and which exits they caused.
 fn fault_facts(journal: &Journal) -> Vec<String> {
     let mut facts = Vec::new();
     if journal.faults.iter().any(|name| name == Fault::Overlap.name()) {
-        facts.push(format!("{} began during another one.", counted(overlaps(journal), "fault")));
+        facts.push(format!("{} began while another fault was active.", counted(overlaps(journal), "fault")));
     }
     let mut misses = BTreeMap::new();
     for fault in journal.injections.iter().filter(|fault| fault.name != Fault::Compact.name()) {
@@ -157,8 +159,8 @@ fn fault_facts(journal: &Journal) -> Vec<String> {
     let misses = misses.iter().map(|(name, (missed, tried))| format!("{name} ({missed} of {tried})"));
     let exits = journal.allowed_exits.iter().map(|(cause, count)| format!("{count} {cause}"));
     for (start, items) in [
-        ("Faults that hit nobody", Vec::from_iter(misses)),
-        ("Members that exited, as they may", Vec::from_iter(exits)),
+        ("Faults that had no effect", Vec::from_iter(misses)),
+        ("Members that exited as expected, by cause", Vec::from_iter(exits)),
     ] {
         facts.extend(items.first().map(|_| format!("{start}: {}.", items.join(", "))));
     }
@@ -181,7 +183,7 @@ pub(crate) fn counted(count: u64, noun: &str) -> String {
 
 #[cfg(test)]
 #[test]
-fn a_fault_that_hit_nobody_is_named_and_overlaps_with_nothing() {
+fn a_fault_without_effect_is_named_and_overlaps_with_nothing() {
     let mut journal = Journal::default();
     journal.faults.push("overlap".to_owned());
     for (name, begun, ended, error) in [
@@ -201,7 +203,7 @@ fn a_fault_that_hit_nobody_is_named_and_overlaps_with_nothing() {
     }
     assert_eq!(
         fault_facts(&journal),
-        ["1 fault began during another one.", "Faults that hit nobody: kill (1 of 2)."]
+        ["1 fault began while another fault was active.", "Faults that had no effect: kill (1 of 2)."]
     );
 }
 

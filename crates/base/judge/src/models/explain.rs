@@ -64,11 +64,12 @@ pub(super) fn stale_token(write: &Call<'_>, calls: &[Call<'_>]) -> Option<Proof>
     let (_, token) = write.observed().find(|(place, _)| *place == TOKEN)?;
     calls.iter().filter(|call| call.operation.precedes(write.operation)).find_map(|call| {
         let event = match *call.steps.first()? {
-            Step::Release(released) if released == token => "it had been released".to_owned(),
+            Step::Release(released) if released == token => "that token had been released".to_owned(),
             Step::Acquire(Some(next)) if next > token => format!("the next holder had received token {next}"),
             _ => return None,
         };
-        let reason = format!("Client {} wrote under token {token} after {event}.", write.operation.process);
+        let reason =
+            format!("Client {} wrote with the fencing token {token} after {event}.", write.operation.process);
         Some(("stale-token", reason, vec![write.operation.witness(), call.operation.witness()]))
     })
 }

@@ -22,7 +22,8 @@ impl Nemesis<'_> {
     pub(super) async fn damage(&self, turn: Turn, targets: &[usize], random: Random) -> Result<()> {
         targets.iter().for_each(|&index| self.cluster.retire(self.run, index));
         // Raft assumes that voters forget nothing, so the others must first have all that these have acknowledged.
-        self.retry("serve without", targets[0], async || self.agreed_id(targets[0]).await).await?;
+        self.retry("get the cluster to serve without", targets[0], async || self.agreed_id(targets[0]).await)
+            .await?;
         let result = self.run_damaged(turn, targets, random).await;
         self.replace(targets).await.and(result)
     }
@@ -104,12 +105,15 @@ fn alter(path: &Path, fault: Fault, mut random: Random) -> Result<String> {
     }
     if let (Fault::Truncate, Some(&(at, _))) = (fault, places.last()) {
         file.set_len(at)?;
-        return Ok(format!("is cut from {length} to {at} bytes"));
+        return Ok(format!("was deliberately truncated from {length} to {at} bytes"));
     }
     for &(at, byte) in &places {
         file.write_all_at(&[byte ^ 1 << random.below(8_u8)], at)?;
     }
-    Ok(format!("has a flipped bit in the bytes {:?}", Vec::from_iter(places.iter().map(|(at, _)| at))))
+    Ok(format!(
+        "was deliberately corrupted: one bit is flipped at each of the byte offsets {:?}",
+        Vec::from_iter(places.iter().map(|(at, _)| at))
+    ))
 }
 
 #[cfg(test)]

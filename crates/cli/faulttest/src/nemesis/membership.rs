@@ -49,7 +49,7 @@ impl Nemesis<'_> {
             if let (asked, Some(Member { id, .. })) = self.first_listing(index).await? {
                 self.ask(asked, MemberRemoveRequest { id }).await?;
             }
-            ensure!(self.agreed_id(index).await?.is_none(), "it is still listed");
+            ensure!(self.agreed_id(index).await?.is_none(), "it is still in the member list");
             Ok(())
         })
         .await
@@ -62,7 +62,7 @@ impl Nemesis<'_> {
                 self.ask(asked, MemberAddRequest { peer_ur_ls: vec![cluster.peer_url(index)], is_learner })
                     .await?;
             }
-            self.agreed_id(index).await?.context("it is not listed")
+            self.agreed_id(index).await?.context("it is not in the member list")
         };
         let id = self.retry("add", index, announce).await?;
         cluster.wipe(index, id)?;
@@ -74,7 +74,7 @@ impl Nemesis<'_> {
             if let (asked, Some(Member { is_learner: true, .. })) = self.first_listing(index).await? {
                 self.ask(asked, MemberPromoteRequest { id }).await?;
             }
-            ensure!(run.serves(index).await, "it completes no read");
+            ensure!(run.serves(index).await, "it does not serve reads");
             Ok(())
         })
         .await?;
