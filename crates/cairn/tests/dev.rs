@@ -165,7 +165,7 @@ fn a_member_does_not_restart_without_its_data() {
     let cluster = start(1);
     std::fs::remove_dir_all(Path::new(&cluster.kill("m1").unwrap().data_dir).join("m1")).unwrap();
     let (code, message) = refusal(cluster.restart());
-    assert!(code == 409 && message.starts_with("the data of m1 is gone"), "{message}");
+    assert!(code == 409 && message.starts_with("cannot restart m1, since its data"), "{message}");
 }
 
 #[test]

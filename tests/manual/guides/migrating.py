@@ -88,7 +88,7 @@ def migrate_a_server(site: Site) -> None:
         machine.run(f"apt install {package}")
         for removal in ("dpkg --purge", "apt remove"):
             status, output = machine.attempt(f"{removal} etcd-server")
-            assert status != 0 and "move it to cairn.service" in output, output
+            assert status != 0 and "move the member to cairn.service" in output, output
         witness.check(endpoint)
     # etcd can replay so short a WAL even without the export, but Cairn would then refuse the directory.
     for program in ("etcd", "cairn"):

@@ -140,7 +140,7 @@ pub struct Overloaded;
 
 impl fmt::Display for Overloaded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("too many requests wait for the memory budget")
+        f.write_str("the member is near its memory limit, and too many requests are waiting; retry later")
     }
 }
 

@@ -106,7 +106,7 @@ impl SpaceGuard {
         let needed = self.reserve.saturating_add(if occupies_length(&self.file) { bytes } else { 0 });
         match room(&self.file) {
             Some(free) if free < needed => {
-                Err(stopped(free, &format!(", since at least {needed} are needed")))
+                Err(stopped(free, &format!(", since at least {needed} bytes are needed")))
             }
             _ => Ok(()),
         }

@@ -24,21 +24,25 @@ pub fn register(registry: &Registry) {
     };
     if let Some(stat) = fs::read_to_string("/proc/self/stat").ok().as_deref().and_then(Stat::parse) {
         let ticks = rustix::param::clock_ticks_per_second() as f64;
-        counter("process_cpu_seconds_total", "User and system time.", stat.cpu_ticks as f64 / ticks);
-        report("process_virtual_memory_bytes", "Virtual memory.", stat.virtual_bytes as f64);
+        counter(
+            "process_cpu_seconds_total",
+            "Total user and system CPU time, in seconds.",
+            stat.cpu_ticks as f64 / ticks,
+        );
+        report("process_virtual_memory_bytes", "Virtual memory size, in bytes.", stat.virtual_bytes as f64);
         let resident = stat.resident_pages as f64 * rustix::param::page_size() as f64;
-        report("process_resident_memory_bytes", "Resident memory.", resident);
+        report("process_resident_memory_bytes", "Resident memory size, in bytes.", resident);
         if let Some(boot) = boot_time() {
             report(
                 "process_start_time_seconds",
-                "When the process started.",
+                "Start time of the process, in seconds since the Unix epoch.",
                 boot + stat.start_ticks as f64 / ticks,
             );
         }
     }
     // Without a limit it is the highest number, as in Go's client.
     let most = rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
-    report("process_virtual_memory_max_bytes", "The most virtual memory that may be used.", most as f64);
+    report("process_virtual_memory_max_bytes", "Limit of virtual memory, in bytes.", most as f64);
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
         let open = open.count() as f64;
         report("process_open_fds", "Open file descriptors.", open);
@@ -49,14 +53,18 @@ pub fn register(registry: &Registry) {
     {
         counter(
             "process_network_receive_bytes_total",
-            "Bytes received over IP by all of the host.",
+            "Bytes received over IP by all processes in this network namespace.",
             received,
         );
-        counter("process_network_transmit_bytes_total", "Bytes sent over IP by all of the host.", sent);
+        counter(
+            "process_network_transmit_bytes_total",
+            "Bytes sent over IP by all processes in this network namespace.",
+            sent,
+        );
     }
     if let Some(limit) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
-        report("process_max_fds", "The most file descriptors that may be open.", limit as f64);
-        report("os_fd_limit", "The most file descriptors that may be open.", limit as f64);
+        report("process_max_fds", "Maximum number of open file descriptors.", limit as f64);
+        report("os_fd_limit", "Maximum number of open file descriptors.", limit as f64);
     }
 }
 

@@ -112,7 +112,12 @@ impl Cluster {
         let is_first_start = node.id == 0;
         let data = self.directory.path().join(&node.name);
         if !is_first_start && !data.join("member").exists() {
-            return Err(Error::Conflict(format!("the data of {} is gone: {}", node.name, data.display())));
+            return Err(Error::Conflict(format!(
+                "cannot restart {}, since its data directory {} has been deleted; start a new `cairn dev` \
+                 cluster",
+                node.name,
+                data.display()
+            )));
         }
         node.start(self.directory.path(), &founders)?;
         if let Some(process) = node.process.as_ref().filter(|_| founders.len() > 1 || !is_first_start) {
@@ -315,8 +320,9 @@ impl Cluster {
         loop {
             self.settle().await?;
             if !self.has_quorum() {
-                let message = "the cluster has no quorum; restart, resume or heal its members first \
-                               (members that a client has added do not count)";
+                let message = "the cluster has no quorum; first use the control restart, resume or heal on \
+                               the killed, paused or partitioned members (members that a client has added do \
+                               not count)";
                 return Err(Error::Conflict(message.to_owned()));
             }
             if let Some(leader) = self.leader() {

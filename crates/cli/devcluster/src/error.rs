@@ -43,7 +43,7 @@ impl fmt::Display for Error {
             }
             Self::Invalid(message) | Self::Conflict(message) => f.write_str(message),
             Self::Timeout(effect) => write!(f, "timed out waiting until {effect}"),
-            Self::Raft(error) => write!(f, "the outcome is unknown: {error}"),
+            Self::Raft(error) => write!(f, "the control may or may not have taken effect: {error}"),
             Self::Start(name, error) => write!(f, "cannot start {name}: {error}"),
             Self::Ended(name, ended) => write!(f, "{name} has stopped: {ended}"),
             Self::Io(operation, error) => write!(f, "cannot {operation}: {error}"),

@@ -154,7 +154,13 @@ impl RequestHandler for MetricsPort {
         _: &ports::Client,
         _: GrpcRequest,
     ) -> impl Future<Output = Reply> + Send + 'static + use<> {
-        std::future::ready(Status::unimplemented("--metrics-addr does not serve gRPC").into_http().into())
+        std::future::ready(
+            Status::unimplemented(
+                "this is the proxy's --metrics-addr, which does not serve gRPC; connect to its --listen-addr",
+            )
+            .into_http()
+            .into(),
+        )
     }
 
     async fn page(

@@ -115,8 +115,8 @@ impl Services {
             return unknown(service, method).into_http();
         };
         if method.service().starts_with("cairnpb.") && !self.0.upstream.namespace.is_none() {
-            let why =
-                "a proxy with a namespace does not forward requests that cover all keys; connect to a member";
+            let why = "a proxy with --namespace does not forward this request, which covers keys outside the \
+                 namespace; connect directly to a member";
             return Status::unimplemented(why).into_http();
         }
         let log = self.0.payloads.clone().map(|payloads| payloads.of_call(method, remote));
