@@ -563,7 +563,7 @@ async fn a_repair_waits_for_room_for_the_decompressed_data() -> Result<()> {
     std::fs::rename(data.join("member/wal/0000000000000000-0000000000000000.wal"), disk.path().join("lost"))?;
     logs(&cluster, 2, "new data beside the old ones may take").await?;
     disk.empty()?;
-    logs(&cluster, 2, "the data are decompressed").await?;
+    logs(&cluster, 2, "the data will be decompressed").await?;
     logs(&cluster, 2, "the member has repaired itself").await
 }
 
@@ -655,7 +655,9 @@ async fn a_member_whose_directory_cannot_be_replaced_is_not_removed_for_a_repair
     cluster.terminate(2).await?;
     move_data(&cluster, 2, &disk.path().join("data"))?;
     std::fs::write(disk.path().join("data/member/cairn.redb"), [0x55; 8_192])?;
-    for (mount, reason) in [("member/wal", "is mounted inside it"), ("member", "it is a mount point")] {
+    for (mount, reason) in
+        [("member/wal", "is mounted inside this directory"), ("member", "this directory is a mount point")]
+    {
         disk.run(&["sh", "-c", &format!("mount --bind $0/data/{mount} $0/data/{mount}")])?;
         cluster.start_member(2)?;
         cluster.ended(2).await?;

@@ -671,7 +671,9 @@ struct Unfinished<'a>(&'a Backend);
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
-        self.0.shared.health.fail(Error::Storage("a flush ended before it was durable".into()));
+        self.0.shared.health.fail(Error::Storage(
+            "a write to the database was interrupted before it was synced to disk".into(),
+        ));
         let flush_signal = &self.0.shared.flush_signal;
         drop(flush_signal.asked.lock());
         flush_signal.work.notify_all();

@@ -79,7 +79,9 @@ impl Filling {
         let (found, live) = open::read_position(database)?;
         let rows = database.begin_read().map_err(failed)?.open_table(ROWS).map_err(failed)?.len();
         if found != Consistent::default() || rows.map_err(failed)? > 0 {
-            return Err(Error::Storage("the medium for the new state is not empty".into()));
+            return Err(Error::Storage(
+                "the new database that should receive the snapshot is not empty".into(),
+            ));
         }
         let committer = Committer::start(Arc::clone(database), live, options);
         let (chunk, position, verifier, held, newest) = Default::default();
@@ -90,7 +92,8 @@ impl Filling {
         let plain = |tombstone, record: &[u8]| {
             (NewRow::Plain(Row { tombstone, record: Bytes::copy_from_slice(record) }), record.len())
         };
-        let invalid = || refused(format!("{} is no revision", name.escape_ascii()));
+        let invalid =
+            || refused(format!("the snapshot has an invalid revision key, {}", name.escape_ascii()));
         let (key, mark) = name.split_first_chunk().ok_or_else(invalid)?;
         let (row, bytes) = match mark {
             [] => plain(false, value),
@@ -98,7 +101,12 @@ impl Filling {
             [COMPRESSED_MARK] => match self.verifier.verify(key, value) {
                 Some((row, _)) if self.options.compresses => (NewRow::Compressed(row), value.len()),
                 Some((_, record)) => plain(false, record),
-                None => return Err(refused(format!("the value at {} is damaged", key.escape_ascii()))),
+                None => {
+                    return Err(refused(format!(
+                        "the compressed value at revision key {} is damaged",
+                        key.escape_ascii()
+                    )));
+                }
             },
             _ => return Err(invalid()),
         };
@@ -225,8 +233,8 @@ impl Position {
         if (index, term) == (at.index, at.term) {
             return Ok(());
         }
-        let found = format!("it holds the state at index {index}, term {term}");
-        Err(refused(format!("{found}; expected was index {}, term {}", at.index, at.term)))
+        let found = format!("the snapshot is at index {index}, term {term}");
+        Err(refused(format!("{found}, but index {}, term {} was expected", at.index, at.term)))
     }
 }
 

@@ -403,7 +403,9 @@ impl<'a> Copy<'a> {
     fn compact(&mut self, path: &Path) -> Result<(), Error> {
         if self.live.stored() <= MAX_TRUNCATED {
             let database = Arc::get_mut(&mut self.database);
-            let database = database.ok_or_else(|| Error::Storage("the copy is being read".into()))?;
+            let database = database.ok_or_else(|| {
+                Error::Storage("cannot shrink the defragmented copy while it is being read".into())
+            })?;
             database.compact().map_err(failed)?;
         }
         self.medium.is_draft.store(false, Ordering::Relaxed);
@@ -421,7 +423,10 @@ impl<'a> Copy<'a> {
         if original == copy {
             return Ok(());
         }
-        Err(Error::Corrupt(format!("the copy of the store has hash {copy:08x}, the original {original:08x}")))
+        Err(Error::Corrupt(format!(
+            "the defragmented copy of the database has hash {copy:08x}, but the original has hash \
+             {original:08x}"
+        )))
     }
 
     /// Writes the allocator's state with an empty commit. Without it, a start after a crash would read the

@@ -32,15 +32,17 @@ pub enum Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::NotOurs(what) => write!(f, "not a cairn store: {what}"),
-            Error::InUse(what) => write!(f, "the store is in use by another process: {what}"),
-            Error::Corrupt(what) => write!(f, "the store is corrupt: {what}"),
-            Error::Storage(what) => write!(f, "the store cannot be read or written: {what}"),
-            Error::Poisoned(what) => write!(f, "the store is closed after an earlier failure: {what}"),
-            Error::Busy => write!(f, "the store is being defragmented already"),
+            Error::NotOurs(what) => write!(f, "not a Cairn database: {what}"),
+            Error::InUse(what) => write!(f, "the database is in use by another process: {what}"),
+            Error::Corrupt(what) => write!(f, "the database is corrupt: {what}"),
+            Error::Storage(what) => write!(f, "the database cannot be read or written: {what}"),
+            Error::Poisoned(what) => write!(f, "the database is closed after an earlier failure: {what}"),
+            Error::Busy => {
+                write!(f, "a defragmentation is already running on this member; wait for it to finish")
+            }
             Error::Sink(what) => write!(f, "the snapshot cannot be written: {what}"),
             Error::Body(what) => write!(f, "the snapshot cannot be installed: {what}"),
-            Error::Uncached => write!(f, "the read would wait for the disk"),
+            Error::Uncached => write!(f, "the data is not cached, and must be read from disk"),
         }
     }
 }

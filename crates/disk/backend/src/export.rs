@@ -121,7 +121,10 @@ impl Export {
         self.fill(&mut writer, storage_version, Records::Whole)?;
         let (sink, written) = writer.end().map_err(sink_failed)?;
         if written != *layout {
-            return Err(Error::Sink("the state is not the one that was measured".to_owned()));
+            return Err(Error::Sink(
+                "the data that was written does not match the size that was calculated for the snapshot"
+                    .to_owned(),
+            ));
         }
         Ok(sink)
     }

@@ -41,7 +41,7 @@ impl StoreFile<'_> {
             .parent()
             .and_then(|dir| File::open(dir).ok())
             .map_or(Ok(()), |dir| guard(dir).check_room(live));
-        room.map_err(|error| io_failed("cannot write a copy beside", path, &error))
+        room.map_err(|error| io_failed("cannot write a new database file next to", path, &error))
     }
 }
 
@@ -72,7 +72,10 @@ impl Footprint {
     pub fn warning(self, compresses: bool) -> Option<String> {
         let [from, to] = [true, false].map(|compresses| self.copy_bytes(compresses) as f64 / 1e6);
         (self.saved > 0 && !compresses).then(|| {
-            format!("without --compression zstd, the data are decompressed from {from:.1} MB to {to:.1} MB")
+            format!(
+                "the data will be decompressed from {from:.1} MB to {to:.1} MB; to keep it compressed, use \
+                 --compression zstd"
+            )
         })
     }
 }

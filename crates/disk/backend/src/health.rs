@@ -103,7 +103,9 @@ impl Health {
     pub(crate) fn damage(&self) -> Option<String> {
         match self.damage.get().or(self.cold_damage.get()) {
             Some(damage) => Some(damage.to_string()),
-            _ if self.has_panicked.load(Ordering::Relaxed) => Some("redb cannot make sense of it".to_owned()),
+            _ if self.has_panicked.load(Ordering::Relaxed) => {
+                Some("the storage engine (redb) cannot parse the database file".to_owned())
+            }
             _ => None,
         }
     }

@@ -171,7 +171,11 @@ impl Backend {
     /// # Errors
     /// [`Error::Corrupt`] if that store is damaged or at another index, [`Error::Storage`] if the disk fails.
     pub fn adopt(&self, file: &Path, index: u64) -> Result<Incoming<'static>, Error> {
-        let to = self.shared.path.clone().ok_or_else(|| Error::Storage("the store is no file".into()))?;
+        let to = self
+            .shared
+            .path
+            .clone()
+            .ok_or_else(|| Error::Storage("the database is not stored in a file".into()))?;
         let new =
             New { at: Consistent::default(), ..New::open(file, index, self.shared.options.cache_bytes)? };
         let switch = Switch::Rename { from: file.to_owned(), to, number: 0 };
@@ -199,7 +203,7 @@ impl Backend {
         let (opened, switch, temporary) = match target {
             Target::Beside => {
                 let to = self.shared.path.clone();
-                let to = to.ok_or_else(|| Error::Storage("the store is no file".into()))?;
+                let to = to.ok_or_else(|| Error::Storage("the database is not stored in a file".into()))?;
                 let number = self.shared.received.fetch_add(1, Ordering::Relaxed);
                 let from = open::sibling(&to, &format!("{INSTALLING}{number}"));
                 let temporary = Temporary(Some(from.clone()));
@@ -254,9 +258,9 @@ impl Backend {
                 std::fs::rename(&from, &to).map_err(|error| io_failed("cannot rename", &from, &error))?;
                 open::sync_parent(&to)
             }
-            Switch::Call(install) => {
-                install().map_err(|error| Error::Storage(format!("cannot take the old one's place: {error}")))
-            }
+            Switch::Call(install) => install().map_err(|error| {
+                Error::Storage(format!("cannot replace the old database with the received snapshot: {error}"))
+            }),
         })?;
         temporary.0 = None;
         writer.inode = self.shared.path.as_deref().and_then(crate::scrub::inode);
@@ -300,7 +304,10 @@ impl New {
         let Opened { database, medium, .. } = open::open_file(path, cache)?;
         let (at, live) = open::read_position(&database)?;
         if at.index != index {
-            return Err(Error::Corrupt(format!("it holds the state at index {}", at.index)));
+            return Err(Error::Corrupt(format!(
+                "the received snapshot is at the unexpected index {}",
+                at.index
+            )));
         }
         let database = Arc::new(database);
         let durable = Arc::new(Durable::of(&database, &medium)?);
@@ -409,7 +416,10 @@ impl Installed<'_> {
 impl Drop for Installed<'_> {
     fn drop(&mut self) {
         if self.new.is_some() {
-            self.backend.shared.health.fail(Error::Storage("an install ended half-way".into()));
+            self.backend
+                .shared
+                .health
+                .fail(Error::Storage("the installation of a snapshot was interrupted".into()));
         }
     }
 }

@@ -211,7 +211,7 @@ fn open_medium(
     let open = || Builder::new().set_cache_size(cache).create_with_backend(medium.clone());
     match std::panic::catch_unwind(std::panic::AssertUnwindSafe(open)) {
         Ok(opened) => Ok(Opened { database: opened.map_err(failed)?, medium, file: None }),
-        Err(_) => Err(Error::Corrupt("redb cannot make sense of it".into())),
+        Err(_) => Err(Error::Corrupt("the storage engine (redb) cannot parse the database file".into())),
     }
 }
 
@@ -249,9 +249,9 @@ fn is_ours(file: &File, path: &Path) -> Result<(), Error> {
 /// is not etcd's, is a store that has lost its header.
 fn without_magic(start: &[u8], size: u64, place: &str) -> Error {
     if start.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes()) {
-        Error::NotOurs(format!("{place} is a bbolt file, as etcd writes it"))
+        Error::NotOurs(format!("{place} is a bbolt file, such as an etcd database or snapshot"))
     } else if size.is_multiple_of(PAGE as u64) {
-        Damage::Header("it does not begin with redb's magic number").into()
+        Damage::Header("the file does not begin with redb's magic number").into()
     } else {
         Error::NotOurs(format!("{place} {NOT_REDB}"))
     }
@@ -266,7 +266,8 @@ fn check_format(format: Option<Vec<u8>>, place: &str) -> Result<(), Error> {
     match format {
         Some(format) if [WHOLE_ROWS_FORMAT, FORMAT.1, COMPRESSED_FORMAT].contains(&&format[..]) => Ok(()),
         Some(format) => Err(Error::NotOurs(format!(
-            "{place} has format {:?}; this version reads formats up to {:?}",
+            "{place} has format {:?}, but this version of Cairn reads formats up to {:?}. Use a later \
+             version of Cairn",
             String::from_utf8_lossy(&format),
             String::from_utf8_lossy(COMPRESSED_FORMAT)
         ))),
@@ -323,10 +324,9 @@ pub(crate) fn live(reads: &ReadTransaction) -> Result<Live, Error> {
 pub(crate) fn number(name: &str, bytes: Option<&[u8]>) -> Result<u64, Error> {
     match bytes {
         None => Ok(0),
-        Some(bytes) => bytes
-            .try_into()
-            .map(u64::from_be_bytes)
-            .map_err(|_| Error::Corrupt(format!("{name} has {} bytes, not 8", bytes.len()))),
+        Some(bytes) => bytes.try_into().map(u64::from_be_bytes).map_err(|_| {
+            Error::Corrupt(format!("the metadata field {name} has {} bytes instead of 8", bytes.len()))
+        }),
     }
 }
 

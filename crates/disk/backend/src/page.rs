@@ -117,7 +117,7 @@ impl Header {
         // No checksum covers these fields, and Cairn has never written other values.
         let geometry = [12, 16, 20].map(|at| length(bytes, at));
         if geometry != [Some(PAGE), Some(0), Some(REGION as usize)] {
-            return Err(Damage::Header("it has other sizes of pages or regions"));
+            return Err(Damage::Header("the page size or region size is invalid"));
         }
         let flags = bytes[MAGIC.len()];
         let is_two_phase = flags & 4 != 0;
@@ -129,7 +129,7 @@ impl Header {
             true => primary,
             false => secondary.into_iter().chain(primary).max_by_key(|slot| slot.transaction),
         };
-        let Slot { tables, system, .. } = slot.ok_or(Damage::Header("its last commit fails its checksum"))?;
+        let Slot { tables, system, .. } = slot.ok_or(Damage::Header("the last commit fails its checksum"))?;
         Ok(Header { tables, system, is_uncommitted })
     }
 }

@@ -74,7 +74,7 @@ pub(crate) fn read(body: &mut dyn Read, sink: &mut dyn Sink) -> Result<(), Error
     let invalid = |what: &str| Err(Error::Body(what.to_owned()));
     let mut source = Source { body, bytes: Vec::new(), checksum: 0 };
     if source.next(PAIRS_MAGIC.len())? != PAIRS_MAGIC {
-        return invalid("it has an unknown format");
+        return invalid("the snapshot has an unknown format");
     }
     let mut last = (Vec::new(), Vec::new());
     loop {
@@ -85,12 +85,12 @@ pub(crate) fn read(body: &mut dyn Read, sink: &mut dyn Sink) -> Result<(), Error
         let (lengths, _) = head.as_chunks::<4>();
         let [bucket, key, value] = [0, 1, 2].map(|at| u32::from_be_bytes(lengths[at]) as usize);
         if bucket.max(key) > bolt::MAX_KEY || key == 0 || value > bolt::MAX_VALUE {
-            return invalid("a pair has an invalid length");
+            return invalid("a key or value in the snapshot has an invalid length");
         }
         let (bucket, rest) = source.next(bucket + key + value)?.split_at(bucket);
         let (key, value) = rest.split_at(key);
         if (bucket, key) <= (&last.0[..], &last.1[..]) {
-            return invalid("its keys are out of order");
+            return invalid("the snapshot's keys are out of order");
         }
         bucket.clone_into(&mut last.0);
         key.clone_into(&mut last.1);
@@ -98,11 +98,11 @@ pub(crate) fn read(body: &mut dyn Read, sink: &mut dyn Sink) -> Result<(), Error
     }
     let expected = source.checksum.to_be_bytes();
     if source.next(expected.len())? != expected {
-        return invalid("it fails its checksum");
+        return invalid("the snapshot fails its checksum");
     }
     match source.body.read(&mut [0]).map_err(unreadable)? {
         0 => Ok(()),
-        _ => invalid("it continues after its end"),
+        _ => invalid("the snapshot has extra data after its checksum"),
     }
 }
 
@@ -131,5 +131,5 @@ fn unwritable(error: io::Error) -> Error {
 }
 
 fn unreadable(error: io::Error) -> Error {
-    Error::Body(format!("it is incomplete: {error}"))
+    Error::Body(format!("the snapshot is incomplete: {error}"))
 }

@@ -105,7 +105,8 @@ fn varint(bytes: &[u8], mut at: usize) -> Option<(u64, usize)> {
 }
 
 pub(crate) fn length_of(value: &[u8]) -> Result<u32, Error> {
-    u32::try_from(value.len()).map_err(|_| Error::Storage("a value has 4 GiB or more".into()))
+    u32::try_from(value.len())
+        .map_err(|_| Error::Storage("a value is too large to store (4 GiB or more)".into()))
 }
 
 /// Appends to the stream, in one transaction.
@@ -179,7 +180,9 @@ pub(crate) fn mark_dead(transaction: &WriteTransaction, spans: &[Span]) -> Resul
         let length = last.filter(|(number, _)| *number == block).map_or(BLOCK, |(_, length)| length);
         let now = before + bytes;
         if now > length {
-            return Err(Error::Corrupt(format!("{now} of {length} bytes of value block {block} are dead")));
+            return Err(Error::Corrupt(format!(
+                "value block {block} counts {now} deleted bytes, but has only {length} bytes"
+            )));
         }
         if now == length {
             values.remove(block).map_err(failed)?;
@@ -216,7 +219,7 @@ impl<'t, T: ReadableTable<u64, &'static [u8]>> Reader<'t, T> {
             }
             match self.last.as_ref().and_then(|(_, stored)| stored.value().get(bytes)) {
                 Some(bytes) => into.extend_from_slice(bytes),
-                None => return Err(Error::Corrupt(format!("value block {block} is missing or cut off"))),
+                None => return Err(Error::Corrupt(format!("value block {block} is missing or truncated"))),
             }
         }
         Ok(())

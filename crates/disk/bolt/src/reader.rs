@@ -150,7 +150,7 @@ fn find_meta<F: Read + Seek>(source: &mut Source<F>) -> Result<Meta, Error> {
 
 fn read_meta<F: Read + Seek>(source: &mut Source<F>, at: u64, id: u64) -> Result<Meta, &'static str> {
     let mut bytes = [0; HEADER + META];
-    source.read_at(at, &mut bytes).map_err(|_| "too short, or not readable")?;
+    source.read_at(at, &mut bytes).map_err(|_| "the file is too short, or not readable")?;
     let header = Header::decode(&bytes);
     if header.flags != META_PAGE || header.id != id {
         return Err("missing meta page");
@@ -161,7 +161,7 @@ fn read_meta<F: Read + Seek>(source: &mut Source<F>, at: u64, id: u64) -> Result
     }
     let fits = meta.pages <= source.length() / u64::from(meta.page_size);
     if !fits {
-        return Err("the file is shorter than the size in its meta page");
+        return Err("the file is truncated: it is shorter than the size in its meta page");
     }
     Ok(meta)
 }
@@ -173,16 +173,16 @@ fn check_free_list<F: Read + Seek>(source: &mut Source<F>, meta: &Meta) -> Resul
     let page = meta.free_list;
     let damaged = |what| Err(Error::Damaged { page, what });
     if page < 2 || page >= meta.pages {
-        return damaged("a free list outside the file");
+        return damaged("the freelist page is outside the file");
     }
     let mut bytes = [0; HEADER];
     source.read_at(page * u64::from(meta.page_size), &mut bytes)?;
     let header = Header::decode(&bytes);
     if header.id != page || header.flags != FREE_LIST {
-        return damaged("the meta page does not point to a free list");
+        return damaged("the meta page does not point to a freelist");
     }
     if u64::from(header.overflow) >= meta.pages - page {
-        return damaged("a free list that extends past the end of the file");
+        return damaged("the freelist extends past the end of the file");
     }
     Ok(())
 }
@@ -193,7 +193,7 @@ fn list_buckets<F: Read + Seek>(source: &mut Source<F>, meta: &Meta) -> Result<V
     while let Some(LeafElement { page, flags, value_at, value_length }) = walk.next(source)? {
         let damaged = |what| Err(Error::Damaged { page, what });
         if flags & IS_BUCKET == 0 {
-            return damaged("a pair outside any bucket");
+            return damaged("a key is outside any bucket");
         }
         if buckets.len() == MAX_BUCKETS {
             return damaged("more than 1024 buckets");
@@ -208,7 +208,9 @@ fn list_buckets<F: Read + Seek>(source: &mut Source<F>, meta: &Meta) -> Result<V
                 let (at, length) = (value_at + BUCKET as u64, value_length - BUCKET);
                 Start::Inline { page, at, length }
             }
-            _ if value_length != BUCKET => return damaged("a bucket with a root page and an inline one"),
+            _ if value_length != BUCKET => {
+                return damaged("a bucket has both a root page and an inline page");
+            }
             root => Start::Page(root),
         };
         buckets.push((walk.key().to_vec(), start));

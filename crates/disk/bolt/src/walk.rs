@@ -146,7 +146,7 @@ impl Walk {
     fn enter<F: Read + Seek>(&mut self, source: &mut Source<F>, page: u64) -> Result<(), Error> {
         let damaged = |what| Err(Error::Damaged { page, what });
         if page < 2 || page >= self.pages {
-            return damaged("a page outside the file");
+            return damaged("the page is outside the file");
         }
         let at = page * self.page_size;
         let mut header = [0; HEADER];
@@ -156,7 +156,7 @@ impl Walk {
             return damaged("the page header has the wrong page ID");
         }
         if u64::from(header.overflow) >= self.pages - page {
-            return damaged("overflow pages past the end of the file");
+            return damaged("the overflow pages extend past the end of the file");
         }
         let taken = u64::from(header.overflow) + 1;
         if !self.mark(page, taken) {
@@ -169,19 +169,19 @@ impl Walk {
                 Ok(())
             }
             BRANCH if self.branches.len() == MAX_DEPTH => damaged("the tree is too deep"),
-            BRANCH if size > MAX_BRANCH => damaged("a branch page of more than 1 MiB"),
-            BRANCH if header.count == 0 => damaged("a branch without children"),
+            BRANCH if size > MAX_BRANCH => damaged("the branch page is larger than 1 MiB"),
+            BRANCH if header.count == 0 => damaged("the branch page has no children"),
             BRANCH => {
                 let count = usize::from(header.count);
                 if HEADER + count * ELEMENT > size as usize {
-                    return damaged("more elements than the page has room for");
+                    return damaged("the page lists more elements than it has room for");
                 }
                 let mut bytes = Vec::new();
                 source.read_to(at, size as usize, &mut bytes)?;
                 self.branches.push(Branch { page, bytes, count, next: 0 });
                 Ok(())
             }
-            _ => damaged("neither a branch nor a leaf"),
+            _ => damaged("the page is neither a branch nor a leaf"),
         }
     }
 
@@ -231,7 +231,7 @@ impl Branch {
         let begin = element + position;
         let elements_end = HEADER + self.count * ELEMENT;
         if begin < elements_end || length == 0 || length > MAX_KEY || begin + length > self.bytes.len() {
-            return Err(Error::Damaged { page: self.page, what: "a branch key outside its page" });
+            return Err(Error::Damaged { page: self.page, what: "a branch key extends outside its page" });
         }
         key.clear();
         key.extend_from_slice(&self.bytes[begin..begin + length]);
@@ -252,7 +252,7 @@ impl Leaf {
         let length = usize::from(count) * ELEMENT;
         let used = at + (HEADER + length) as u64;
         if used > at + size {
-            return Err(Error::Damaged { page, what: "more elements than the page has room for" });
+            return Err(Error::Damaged { page, what: "the page lists more elements than it has room for" });
         }
         let mut elements = Vec::new();
         source.read_to(at + HEADER as u64, length, &mut elements)?;
@@ -276,7 +276,7 @@ impl Leaf {
         // bbolt writes keys and values in the order of their elements. Checking this ensures that a page
         // does not return more bytes than it has.
         if begin < self.used || end > self.end {
-            return damaged("a key or value outside its page");
+            return damaged("a key or value extends outside its page");
         }
         if flags & !IS_BUCKET != 0 {
             return damaged("unknown element flags");

@@ -240,7 +240,7 @@ fn structures_that_bbolt_never_writes_are_errors() {
     refused(&[root(), page(3, 1, &[[16, 1, 3, 0]], b"a")], "referenced twice");
     refused(&[root(), page(3, 1, &[[16, 1, 2, 0]], b"a")], "nested buckets are not supported");
     refused(&[root(), page(3, 1, &[[32, 1, 4, 0], [17, 1, 4, 0]], b"ax"), leaf(4)], "referenced twice");
-    refused(&[root(), page(3, 1, &[], b"")], "without children");
+    refused(&[root(), page(3, 1, &[], b"")], "has no children");
     refused(&[root(), page(3, 1, &[[32, 1, 4, 0], [17, 1, 5, 0]], b"ak"), leaf(4), leaf(5)], "out of order");
     refused(&[root(), page(3, 1, &[[32, 1, 4, 0], [17, 1, 5, 0]], b"ba"), leaf(4), leaf(5)], "out of order");
     refused(&[root(), page(3, 1, &[[16, 1, 4, 0]], b"l"), leaf(4)], "out of order");
@@ -255,9 +255,9 @@ fn structures_that_bbolt_never_writes_are_errors() {
     refused(&[root(), page(3, 2, &[[4, 16, 1, 1]], b"kv")], "unknown element flags");
     refused(&[root(), page(3, 16, &[], b"")], "neither a branch nor a leaf");
     refused(&[root(), page(4, 2, &[], b"")], "wrong page ID");
-    refused(&[page(2, 2, &[[0, 16, 1, 1]], b"kv")], "a pair outside any bucket");
+    refused(&[page(2, 2, &[[0, 16, 1, 1]], b"kv")], "a key is outside any bucket");
     refused(&[page(2, 2, &[[1, 16, 1, 1]], b"kv")], "header is too short");
-    refused(&[page(2, 2, &[[1, 16, 1, 17]], &[b'k'; 18])], "a root page and an inline one");
+    refused(&[page(2, 2, &[[1, 16, 1, 17]], &[b'k'; 18])], "a root page and an inline page");
     refused(&[page(2, 2, &[[1, 16, 1, 16]], &[&b"k"[..], &[0; 16]].concat())], "too short");
     // A tower: every branch has one child, the next page.
     let mut tower = vec![root()];

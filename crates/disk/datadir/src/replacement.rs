@@ -157,22 +157,24 @@ impl DataDir {
     pub fn stage(&self, why: Replacement) -> Result<Staged, Error> {
         // The mount would move away with the old `member`, and cover the new WAL with the old one after the next boot.
         if self.separate_wal()?.is_none() && self.fs.are_mounted_apart(&self.wal, &self.member) {
-            let why =
-                "the WAL's disk is mounted inside it. Mount that disk elsewhere, and name it in --wal-dir";
+            let why = "the WAL's disk is mounted inside this directory. Mount that disk elsewhere, and pass \
+                       its path as --wal-dir";
             return Err(Error::Io("replace", self.member.clone(), std::io::Error::other(why)));
         }
         if self.kind(&self.member)? == Some(Kind::Directory)
             && self.fs.are_mounted_apart(&self.member, &self.root)
         {
-            let why = "it is a mount point, which cannot be renamed. Mount that disk at the data directory";
+            let why = "this directory is a mount point, which cannot be renamed. Mount that disk at the \
+                       data directory instead";
             return Err(Error::Io("replace", self.member.clone(), std::io::Error::other(why)));
         }
         if why == Replacement::ToCairn {
             let database = self.resolve(&self.etcd_database())?;
             if database.parent().is_some_and(|dir| self.fs.are_mounted_apart(dir, &self.root)) {
                 let why = format!(
-                    "its database {} is on another disk than the data directory, where the new one would be. Move all of `member` \
-                     into a directory on one disk, and name that in --data-dir",
+                    "etcd's database {} is on another disk than the data directory, where Cairn would \
+                     create its own database. Move the whole `member` directory into a directory on one \
+                     disk, and pass that directory as --data-dir",
                     database.display()
                 );
                 return Err(Error::Io("replace", self.member.clone(), std::io::Error::other(why)));

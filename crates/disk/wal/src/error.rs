@@ -64,24 +64,26 @@ impl fmt::Display for WalError {
                 write!(f, "wal: cannot {doing} {}: {source}", path.display())
             }
             WalError::Poisoned(earlier) => {
-                write!(f, "wal: refused, because an earlier call failed: {earlier}")
+                write!(f, "wal: no more writes are accepted after an earlier failure: {earlier}")
             }
             WalError::Locked(dir) => write!(f, "wal: {} is in use by another process", dir.display()),
-            WalError::Missing(dir) => write!(f, "wal: {} holds no log", dir.display()),
-            WalError::Exists(dir) => write!(f, "wal: {} holds a log already", dir.display()),
+            WalError::Missing(dir) => write!(f, "wal: {} contains no WAL files", dir.display()),
+            WalError::Exists(dir) => {
+                write!(f, "wal: cannot create a WAL in {}: the directory already contains one", dir.display())
+            }
             WalError::Damaged { file, offset, reason } => write!(
                 f,
-                "wal: {} is damaged at byte {offset}: {reason}. Nothing was changed. Entries from there on may \
-                 have been acknowledged, so they are not cut off: copy the data directory, check the disk, then \
-                 remove this member from its cluster and add it anew with an empty data directory, or, if it is \
-                 the only member, restore a snapshot",
+                "wal: {} is damaged at byte {offset}: {reason}. Nothing was changed. Cairn does not \
+                 truncate the WAL, because the entries after that point may have been acknowledged. Copy \
+                 the data directory and check the disk. Then remove this member from its cluster, and add \
+                 it again with an empty data directory. If it is the only member, restore a snapshot",
                 file.display()
             ),
             WalError::Gap { dir, reason } => write!(
                 f,
-                "wal: {} does not hold the entries that follow the database: {reason}. Nothing was changed. Put the \
-                 missing segments back, or remove this member from its cluster and add it anew with an empty data \
-                 directory, or, if it is the only member, restore a snapshot",
+                "wal: {} lacks entries that the database needs: {reason}. Nothing was changed. Put the \
+                 missing WAL files back, or remove this member from its cluster and add it again with an \
+                 empty data directory. If it is the only member and the files are lost, restore a snapshot",
                 dir.display()
             ),
         }

@@ -164,48 +164,50 @@ pub(crate) struct Header {
 /// frame and before the data; both must agree.
 pub(crate) fn decode_header(front: &[u8], len: u64) -> Result<Header, &'static str> {
     let mut fields = Fields { rest: front };
-    let kind = fields.expect_varint(1 << 3).ok_or("it does not begin with a record kind")?;
-    let kind = Kind::from_number(kind).ok_or("its kind is unknown")?;
-    let crc = fields.expect_varint(2 << 3).ok_or("its checksum field is malformed")?;
-    let crc = u32::try_from(crc).map_err(|_| "its checksum field is malformed")?;
+    let kind = fields.expect_varint(1 << 3).ok_or("the record has no type field")?;
+    let kind = Kind::from_number(kind).ok_or("the record has an unknown type")?;
+    let crc = fields.expect_varint(2 << 3).ok_or("the record's checksum field is malformed")?;
+    let crc = u32::try_from(crc).map_err(|_| "the record's checksum field is malformed")?;
     let used = front.len() - fields.rest.len();
     if used as u64 == len {
         return Ok(Header { kind, crc, data_at: used });
     }
-    let data = fields.expect_varint(3 << 3 | 2).ok_or("its data field is malformed")?;
+    let data = fields.expect_varint(3 << 3 | 2).ok_or("the record's data field is malformed")?;
     let used = front.len() - fields.rest.len();
     if (used as u64).checked_add(data) != Some(len) {
-        return Err("its two lengths disagree");
+        return Err("the record's two length fields do not match");
     }
     Ok(Header { kind, crc, data_at: used })
 }
 
 pub(crate) fn decode_entry(data: &[u8]) -> Result<Entry, &'static str> {
     let entry = Entry::decode(data).map_err(|error| match error {
-        DecodeError::Senseless(_) => "its entry is of no kind, or has an index or a term without bound",
-        _ => "its entry is malformed",
+        DecodeError::Senseless(_) => {
+            "the Raft entry has an invalid type, or an index or term that is out of range"
+        }
+        _ => "the Raft entry is malformed",
     })?;
     if entry.term.0 == 0 || entry.index.0 == 0 {
-        return Err("its entry has no term or no index");
+        return Err("the Raft entry has no term or no index");
     }
     Ok(entry)
 }
 
 /// The term and index of an entry, without a copy of its payload.
 pub(crate) fn entry_place(data: &[u8]) -> Result<(Term, Index), &'static str> {
-    codec::entry_place(data).map_err(|_| "its entry is malformed")
+    codec::entry_place(data).map_err(|_| "the Raft entry is malformed")
 }
 
 pub(crate) fn decode_state(data: &[u8]) -> Result<HardState, &'static str> {
     let state = HardState::decode(data).map_err(|error| match error {
-        DecodeError::Senseless(_) => "its hard state has a term or a commit index without bound",
-        _ => "its hard state is malformed",
+        DecodeError::Senseless(_) => "the Raft hard state has a term or commit index that is out of range",
+        _ => "the Raft hard state is malformed",
     })?;
-    if state.term.0 == 0 { Err("its hard state has no term") } else { Ok(state) }
+    if state.term.0 == 0 { Err("the Raft hard state has no term") } else { Ok(state) }
 }
 
 pub(crate) fn decode_snapshot(data: &[u8]) -> Result<SnapshotMeta, &'static str> {
-    const BAD: &str = "its snapshot marker is malformed";
+    const BAD: &str = "the snapshot record is malformed";
     let mut meta = SnapshotMeta { conf_state: ConfState::default(), index: Index(0), term: Term(0) };
     let mut fields = Fields { rest: data };
     let mut seen = 0;
@@ -224,7 +226,7 @@ pub(crate) fn decode_snapshot(data: &[u8]) -> Result<SnapshotMeta, &'static str>
         return Err(BAD);
     }
     if meta.index.0 >= NUMBER_LIMIT || meta.term.0 >= NUMBER_LIMIT {
-        return Err("its snapshot marker has an index or a term without bound");
+        return Err("the snapshot record has an index or term that is out of range");
     }
     Ok(meta)
 }

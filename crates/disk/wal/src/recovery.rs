@@ -88,11 +88,15 @@ pub(crate) fn recover(
     let gap = |reason| WalError::Gap { dir: dir.into(), reason };
     let Some(first) = first_needed(segments, from) else {
         let begin = segments.iter().map(|name| name.first).min().unwrap_or(0);
-        return Err(gap(format!("the database holds entry {from}, the log begins at entry {begin}")));
+        return Err(gap(format!("the database is at entry {from}, but the WAL begins at entry {begin}")));
     };
     let needed = &segments[first..];
     if let Some(pair) = needed.windows(2).find(|pair| pair[1].seq != pair[0].seq + 1) {
-        return Err(gap(format!("{} is followed by {}", pair[0].file_name(), pair[1].file_name())));
+        return Err(gap(format!(
+            "the WAL files between {} and {} are missing",
+            pair[0].file_name(),
+            pair[1].file_name()
+        )));
     }
 
     let mut replay = Replay::new(from, Index(needed[0].first.saturating_sub(1)));
@@ -150,7 +154,7 @@ fn recover_last(
         }
         // A tail that looks torn is not cut below the database's index or the commit index.
         replay.check_end().map_err(|why| damaged(offset, format!("{reason}; {why}")))?;
-        erase(&mut reader, &*file).map_err(io("erase the torn tail of"))?;
+        erase(&mut reader, &*file).map_err(io("erase the incomplete last write of"))?;
         repaired = Some(Repair { file: path.clone(), offset, reason });
     }
     replay.check_end().map_err(|reason| damaged(offset, reason))?;
@@ -202,11 +206,15 @@ fn read_segment(
                 end.reserved = record::decode_reservation(header.kind, reader.data()).unwrap_or(end.reserved);
                 replay.apply(header.kind, reader.data()).map_err(|reason| damaged(at, reason))?;
             }
-            Step::Record { at, .. } => return Err(damaged(at, "a segment does not open like this".into())),
-            Step::End => return Err(damaged(reader.at, "the segment ends within its head".into())),
+            Step::Record { at, .. } => {
+                return Err(damaged(
+                    at,
+                    "the WAL file does not begin with the expected header records".into(),
+                ));
+            }
+            Step::End => return Err(damaged(reader.at, "the WAL file ends within its header".into())),
             Step::Bad(reason) if expected == Kind::Crc => {
-                let reason =
-                    format!("{reason}; it must continue the segment before, whose end may be missing");
+                let reason = format!("{reason}; the end of the previous WAL file may be missing");
                 return Err(damaged(reader.at, reason));
             }
             Step::Bad(reason) => return Err(damaged(reader.at, reason)),

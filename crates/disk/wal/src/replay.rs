@@ -82,7 +82,7 @@ impl Replay {
     fn metadata(&mut self, data: &[u8]) -> Result<(), String> {
         match &self.metadata {
             Some(known) if known != data => {
-                Err("its metadata differs from that of the segment before".into())
+                Err("the metadata (member and cluster ID) differs from that of the previous WAL file".into())
             }
             _ => {
                 self.metadata = Some(data.to_vec());
@@ -104,19 +104,25 @@ impl Replay {
             self.install(meta);
         }
         if index > self.last.next() {
-            return Err(format!("entry {index} follows entry {}: those between are missing", self.last));
+            return Err(format!(
+                "entry {index} follows entry {}, so the entries between them are missing",
+                self.last
+            ));
         }
         if index <= self.state.commit {
-            return Err(format!("it rewrites entry {index}, but {} was committed", self.state.commit));
+            return Err(format!(
+                "the record overwrites entry {index}, but the entries up to {} were already committed",
+                self.state.commit
+            ));
         }
         if let Some(meta) = self.installed.as_ref().filter(|meta| index <= meta.index) {
             return Err(format!(
-                "it rewrites entry {index}, but the snapshot of entry {} was taken in",
+                "the record overwrites entry {index}, but a snapshot at index {} was already installed",
                 meta.index
             ));
         }
         if index <= self.last && entry.is_conf_change() && entry.data.is_empty() {
-            return Err(format!("it rewrites entry {index} with a configuration change without data"));
+            return Err(format!("the record overwrites entry {index} with an empty configuration change"));
         }
         if self.term_at(index.prev()).is_some_and(|before| before > term) {
             return Err(format!("entry {index} of term {term} follows an entry of a later term"));
@@ -142,7 +148,8 @@ impl Replay {
         if state.term < self.state.term || state.commit < self.state.commit {
             let (old, new) = (self.state, state);
             return Err(format!(
-                "its hard state (term {}, commit {}) is older than the one before (term {}, commit {})",
+                "the Raft hard state (term {}, commit {}) is older than the previous one (term {}, commit \
+                 {})",
                 new.term, new.commit, old.term, old.commit
             ));
         }
@@ -163,7 +170,7 @@ impl Replay {
             self.snapshot = meta;
         } else if meta.index <= self.state.commit {
             return Err(format!(
-                "its snapshot marker (entry {}, term {}) contradicts the log",
+                "the snapshot record (entry {}, term {}) does not match the entries in the WAL",
                 meta.index, meta.term
             ));
         } else {
@@ -204,13 +211,13 @@ impl Replay {
     pub(crate) fn check_end(&self) -> Result<(), String> {
         if self.last < self.from {
             return Err(format!(
-                "the log ends at entry {}, but the database holds entry {}",
+                "the WAL ends at entry {}, but the database is already at entry {}",
                 self.last, self.from
             ));
         }
         if self.last < self.state.commit {
             let commit = self.state.commit;
-            return Err(format!("the log ends at entry {}, but entry {commit} was committed", self.last));
+            return Err(format!("the WAL ends at entry {}, but entry {commit} was committed", self.last));
         }
         Ok(())
     }

@@ -100,7 +100,7 @@ impl LogScrub {
         let (file, path, size) = self.log.open(&view, from.seq)?;
         let damaged = |offset, reason| WalError::Damaged { file: path.clone(), offset, reason };
         if size < from.offset {
-            return Err(damaged(size, "the segment has become shorter".into()));
+            return Err(damaged(size, "the WAL file has become shorter".into()));
         }
         let mut reader = Reader::resume(&*file, &path, size, (from.offset, from.crc));
         loop {
@@ -118,7 +118,7 @@ impl LogScrub {
                 Step::Bad(reason) if reader.at == 0 && from.crc.is_some() => {
                     return Err(damaged(
                         0,
-                        format!("{reason}; the end of the segment before may be missing"),
+                        format!("{reason}; the end of the previous WAL file may be missing"),
                     ));
                 }
                 Step::Bad(reason) => return Err(damaged(reader.at, reason)),

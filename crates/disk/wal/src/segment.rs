@@ -111,20 +111,28 @@ impl<'a> Reader<'a> {
         if left < FRAME as u64 {
             let rest = self.bytes(self.at, left)?;
             let zero = rest.iter().all(|&b| b == 0);
-            return Ok(if zero { Step::End } else { Step::Bad("the file ends inside a frame".into()) });
+            return Ok(if zero {
+                Step::End
+            } else {
+                Step::Bad("the file ends inside a record's length field".into())
+            });
         }
         let frame = self.bytes(self.at, FRAME as u64)?.first_chunk().map_or(0, |b| u64::from_le_bytes(*b));
         if frame == 0 {
             return Ok(match self.next_nonzero(self.at)? {
                 None => Step::End,
-                Some(offset) => Step::Bad(format!("the log ends there, yet there is data at byte {offset}")),
+                Some(offset) => Step::Bad(format!(
+                    "the record's length field is zero, but more data follows at byte {offset}"
+                )),
             });
         }
         let Some((len, pad)) = record::decode_frame(frame) else {
-            return Ok(Step::Bad("its frame is malformed".into()));
+            return Ok(Step::Bad("the record's length field is malformed".into()));
         };
         if len.checked_add(pad).is_none_or(|whole| whole > left - FRAME as u64) {
-            return Ok(Step::Bad(format!("it claims {len} bytes, more than the file has left")));
+            return Ok(Step::Bad(format!(
+                "the record's length, {len} bytes, extends past the end of the file"
+            )));
         }
         // The header is checked before the body is read, so that a damaged length is not trusted.
         let body = self.at + FRAME as u64;
@@ -142,7 +150,9 @@ impl<'a> Reader<'a> {
         };
         if chain != header.crc {
             let (stored, computed) = (header.crc, chain);
-            return Ok(Step::Bad(format!("its checksum is {computed:08x}, but {stored:08x} was written")));
+            return Ok(Step::Bad(format!(
+                "the record's checksum is {computed:08x}, but {stored:08x} was stored"
+            )));
         }
         let at = self.at;
         self.crc = Some(chain);
@@ -183,7 +193,8 @@ impl<'a> Reader<'a> {
             let read = self.file.read_at(&mut self.window, at);
             read.map_err(|source| match is_lost(&source) {
                 true => {
-                    let reason = format!("a sector of the next {take} bytes cannot be read: {source}");
+                    let reason =
+                        format!("the disk cannot read a sector within the next {take} bytes: {source}");
                     WalError::Damaged { file: self.path.into(), offset: at, reason }
                 }
                 false if source.kind() == std::io::ErrorKind::UnexpectedEof => WalError::Damaged {

@@ -48,15 +48,15 @@ pub(crate) fn judge(reader: &mut Reader<'_>, seq: u64, marked: bool) -> Result<V
     let (mark, record) = find_records_behind(reader, seq)?;
     if let Some(offset) = mark {
         let reason = format!(
-            "it is unreadable, but the batch that begins at byte {offset} was written after its sync"
+            "the record is unreadable, although it had been synced before the later write at byte {offset}"
         );
         return Ok(Verdict::Damaged(reason));
     }
     // Without marks a valid record further on may belong to the same torn batch or to a later one.
     if let (false, Some(offset)) = (marked, record) {
         let reason = format!(
-            "it is unreadable, but the record at byte {offset} reads; if etcd was stopped by a power loss, let \
-             etcd start once and repair its own log"
+            "the record is unreadable, but a valid record follows at byte {offset}; if etcd was stopped by \
+             a power loss, start etcd once so that it repairs its WAL"
         );
         return Ok(Verdict::Damaged(reason));
     }
@@ -75,14 +75,15 @@ fn explained_by_missing_sectors(reader: &mut Reader<'_>) -> Result<Result<(), St
         // The frame's sector is missing, so the rest of that sector must be zeros too.
         let sector_end = (at / SECTOR + 1) * SECTOR;
         return Ok(match reader.next_nonzero(at)? {
-            Some(offset) if offset < sector_end => {
-                Err(format!("the log ends there, yet there is data in the same sector, at byte {offset}"))
-            }
+            Some(offset) if offset < sector_end => Err(format!(
+                "the record's length field is zero, but more data follows in the same sector, at byte \
+                 {offset}"
+            )),
             _ => Ok(()),
         });
     }
     let Some((len, pad)) = record::decode_frame(frame) else {
-        return Ok(Err("its frame is malformed".into()));
+        return Ok(Err("the record's length field is malformed".into()));
     };
     let body = at + FRAME as u64;
     let short = len.checked_add(pad).is_none_or(|whole| whole > left - FRAME as u64);
@@ -112,7 +113,7 @@ fn explained_by_missing_sectors(reader: &mut Reader<'_>) -> Result<Result<(), St
         }
         from = (from / SECTOR + 1) * SECTOR;
     }
-    Ok(Err("its checksum does not hold, and no sector of it is missing".into()))
+    Ok(Err("the record fails its checksum, and an interrupted write cannot explain that".into()))
 }
 
 /// Whether there are only zeros from `from`, which is inside the file, to the end of its sector.

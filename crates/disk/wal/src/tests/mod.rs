@@ -200,7 +200,7 @@ fn sizes_predict_what_a_release_leaves() {
 
 #[test]
 fn the_tenth_byte_of_a_number_holds_one_bit() {
-    for (tenth, reason) in [(0, "malformed"), (1, "without bound"), (2, "malformed")] {
+    for (tenth, reason) in [(0, "malformed"), (1, "out of range"), (2, "malformed")] {
         let marker = [&[0x08][..], &[0xff; 9], &[tenth, 0x10, 1]].concat();
         assert!(crate::record::decode_snapshot(&marker).unwrap_err().ends_with(reason), "{tenth}");
     }
