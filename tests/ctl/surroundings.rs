@@ -153,7 +153,7 @@ fn cairn_names_a_mistake_in_the_tls_settings_instead_of_hanging() -> Result<()> 
     let (_server, url) = secure(directory.path(), &Authority::new("x"))?;
     let other = directory.path().join("other.pem");
     Authority::new("y").write(&other);
-    for (endpoint, expected) in [(url.replace("https:", "http:"), "speaks TLS"), (url, "--cacert")] {
+    for (endpoint, expected) in [(url.replace("https:", "http:"), "requires TLS"), (url, "--cacert")] {
         let mut command = Command::new(tests::binary());
         command.args(["lease", "keep-alive", "1", "--endpoints", &endpoint, "--cacert"]).arg(&other);
         let mut child = command.stderr(Stdio::piped()).spawn()?;

@@ -114,7 +114,7 @@ async fn both_sides_of_the_proxy_use_tls() -> Result<()> {
     // Clients of a proxy that was not told of TLS are told why they get nothing.
     let told_nothing = Proxy::start("grpc-proxy", &[secure.replace("https://", "")], &[])?;
     let (is_served, said) = ctl(&told_nothing.endpoint(), &[], "put k v")?;
-    assert!(!is_served && said.contains(&format!("write {secure}")), "{said}");
+    assert!(!is_served && said.contains(&format!("use {secure}")), "{said}");
     Ok(())
 }
 

@@ -26,7 +26,7 @@ pub async fn explain(settings: &Settings, endpoint: &str) -> Option<String> {
         Ok(Ok(stream)) => rejected_certificate(&place, settings, stream).await,
         Ok(Err(error)) => Some(words(&place.to_string(), tls.is_some(), &error)),
         Err(_) => Some(format!(
-            "{place} does not answer within {:?}: is the address right, and does a firewall let it pass?",
+            "{place} does not respond within {:?}: check the address, and that no firewall blocks the port",
             settings.dial_timeout
         )),
     }
@@ -40,7 +40,7 @@ pub async fn is_listening(endpoint: &str, limit: Duration) -> bool {
 /// The mistake in the TLS settings that breaks each connection to an endpoint, if there is one. A retry cannot help then.
 pub(crate) async fn tls_mismatch(place: &Endpoint, settings: &Settings) -> Option<String> {
     if !place.is_secure(settings) {
-        return place.needs_tls(settings).await.then(|| format!("{place} speaks TLS: write https://{place}"));
+        return place.needs_tls(settings).await.then(|| format!("{place} requires TLS: use https://{place}"));
     }
     let stream = timeout(settings.dial_timeout, place.dial(Some(&settings.tls))).await.ok()?.ok()?;
     rejected_certificate(place, settings, stream).await
@@ -62,10 +62,12 @@ async fn rejected_certificate(place: &Endpoint, settings: &Settings, mut stream:
 /// Why a port that takes connections is still the wrong one.
 async fn unlike_a_clients_port(place: &Endpoint, settings: &Settings, endpoint: &str) -> Option<String> {
     match web::get(settings, &settings.tls, endpoint, "/members", settings.dial_timeout).await {
-        Ok(_) => Some(format!("{place} is a port of members: clients have another one, as a rule 2379")),
+        Ok(_) => Some(format!("{place} is a peer port: use the member's client port, usually 2379")),
         // Only members answer that.
         Err(error) if error.to_string().starts_with("HTTP/") => None,
-        Err(_) if place.needs_tls(settings).await => Some(format!("{place} speaks TLS: use https://{place}")),
+        Err(_) if place.needs_tls(settings).await => {
+            Some(format!("{place} requires TLS: use https://{place}"))
+        }
         Err(_) => None,
     }
 }
@@ -76,26 +78,25 @@ fn words(place: &str, is_secure: bool, error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::ConnectionRefused => format!("{place} refuses connections: is cairn running?"),
         ErrorKind::NotFound => format!("there is no socket {place}: is cairn running?"),
-        _ if says("no such host") || says("lookup") => format!("{place}: this name does not resolve"),
-        _ if says("missing port") => format!("{place} has no port: clients use 2379"),
+        _ if says("no such host") || says("lookup") => format!("{place}: the host name does not resolve"),
+        _ if says("missing port") => format!("{place} has no port: add the client port, usually 2379"),
         _ if is_secure
             && (says("InvalidContentType") || says("first record does not look like a TLS handshake")) =>
         {
-            format!("{place} does not speak TLS: use http://{place}")
+            format!("{place} does not use TLS: use http://{place}")
         }
         _ if says("unknown authority") => {
-            format!(
-                "{place} has a certificate of an authority that is not trusted here: name its file with --cacert"
-            )
+            format!("{place} has a certificate from an untrusted CA: pass the CA's certificate with --cacert")
         }
         _ if says("x509: ") => {
-            format!("{place} has a certificate that does not do: {}", text.replace("x509: ", ""))
+            format!("{place} has a certificate that failed verification: {}", text.replace("x509: ", ""))
         }
         _ if is_secure && (says("certificate required") || says("CertificateRequired")) => {
             format!("{place} requires a client certificate: pass it with --cert and --key")
         }
         _ if says("fatal alert: BadCertificate") => format!(
-            "{place} rejects the client certificate ({text}): check --cert and --key, and whether the server can read its revocation list"
+            "{place} rejects the client certificate ({text}): check --cert and --key, and whether the \
+             server can read its certificate revocation list"
         ),
         _ if says("fatal alert") && (says("Certificate") || says("UnknownCA")) => {
             format!("{place} rejects the client certificate ({text}): check --cert and --key")
@@ -128,10 +129,7 @@ mod tests {
         };
         for (status, expected) in [
             ("404 Not Found", None),
-            (
-                "200 OK",
-                Some(format!("{address} is a port of members: clients have another one, as a rule 2379")),
-            ),
+            ("200 OK", Some(format!("{address} is a peer port: use the member's client port, usually 2379"))),
         ] {
             let (why, answered) = tokio::join!(explain(&settings, &address), answer(&listener, status));
             answered?;
@@ -145,7 +143,7 @@ mod tests {
         let missing = explain(&settings, "unix:///nonexistent/cairn.sock").await;
         assert_eq!(missing.as_deref(), Some("there is no socket /nonexistent/cairn.sock: is cairn running?"));
         let no_port = explain(&settings, "127.0.0.1").await;
-        assert_eq!(no_port.as_deref(), Some("127.0.0.1 has no port: clients use 2379"));
+        assert_eq!(no_port.as_deref(), Some("127.0.0.1 has no port: add the client port, usually 2379"));
         Ok(())
     }
 }

@@ -125,7 +125,11 @@ impl Client {
     pub async fn connect(settings: &Settings) -> Result<Client, Error> {
         let token = (!settings.token.is_empty()).then(|| settings.token.parse()).transpose();
         let pool = RwLock::new(Arc::new(Pool::start(settings)?));
-        let token = token.map_err(|_| Error::Settings("the token is no text".to_owned()))?;
+        let token = token.map_err(|_| {
+            Error::Settings(
+                "the auth token contains characters that are not allowed in a gRPC header".to_owned(),
+            )
+        })?;
         let inner = Inner { settings: settings.clone(), pool, token: Mutex::new(token) };
         let client = Client { inner: Arc::new(inner) };
         client.log_in(Some(Instant::now() + settings.dial_timeout)).await?;
@@ -189,7 +193,9 @@ impl Client {
             Err(status) if status.message() == api::Error::AuthNotEnabled.message() => return Ok(()),
             answer => decode(answer?.into_inner())?,
         };
-        let token = answer.token.parse().map_err(|_| Status::unknown("the token is no text"))?;
+        let token = answer.token.parse().map_err(|_| {
+            Status::unknown("the auth token contains characters that are not allowed in a gRPC header")
+        })?;
         *self.inner.token.lock().unwrap_or_else(PoisonError::into_inner) = Some(token);
         Ok(())
     }

@@ -22,7 +22,7 @@ pub async fn reach(settings: &Settings, endpoint: &str) -> Result<(), String> {
     let tls = place.is_secure(settings).then_some(&settings.tls);
     match timeout(settings.dial_timeout, place.dial(tls)).await {
         Ok(dialled) => dialled.map(drop).map_err(|error| place.words(&error)),
-        Err(_) => Err(format!("{endpoint} does not answer within {:?}", settings.dial_timeout)),
+        Err(_) => Err(format!("{endpoint} does not respond within {:?}", settings.dial_timeout)),
     }
 }
 
@@ -51,7 +51,7 @@ async fn read_body(stream: impl AsyncRead + Unpin, limit: Duration) -> io::Resul
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
     match head.split(' ').nth(1) {
         Some("200") => Ok(body.to_owned()),
-        _ => Err(io::Error::other(head.lines().next().unwrap_or("no HTTP").to_owned())),
+        _ => Err(io::Error::other(head.lines().next().unwrap_or("the response is not HTTP").to_owned())),
     }
 }
 

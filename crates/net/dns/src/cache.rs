@@ -64,7 +64,8 @@ impl Cache {
         let (last_good, lookup) = self.start(name);
         let fresh = async |Lookup { mut outcome, .. }: Lookup| {
             let outcome = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
-            let outcome = outcome.ok_or_else(|| io::Error::other("the lookup thread has failed"))?;
+            let outcome =
+                outcome.ok_or_else(|| io::Error::other("the DNS lookup thread stopped unexpectedly"))?;
             outcome.map_err(|(kind, text)| io::Error::new(kind, text))
         };
         match (last_good, lookup) {

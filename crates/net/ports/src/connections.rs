@@ -138,7 +138,7 @@ async fn connect<A: RequestHandler>(
     let thread = spread::current();
     // Boxed, so that its memory is freed afterwards.
     let handshake = Box::pin(async {
-        let failed = |error| tracing::warn!(%error, "failed to take in a connection");
+        let failed = |error| tracing::warn!(%error, "failed to set up an accepted connection");
         let (socket, acceptor) = connection.into_tokio().map_err(failed).ok()?;
         tokio::select! {
             biased;
@@ -189,7 +189,10 @@ async fn serve(
         let socket = PingLimited::new(Coalesced::new(socket), settings.keepalive_min_time);
         Box::pin(http2::serve(socket, settings, answer, client, protocols, closing)).await
     } else if protocols == Protocols::Grpc {
-        Err(io::Error::new(io::ErrorKind::InvalidData, "the client does not speak HTTP/2"))
+        Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the client does not use HTTP/2, which this gRPC port requires",
+        ))
     } else {
         Box::pin(http1::serve(Resumed::new(first, socket), in_flight, answer, client, closing)).await
     }

@@ -166,7 +166,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for HeadTimeout<T> {
         {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "the head of a request does not come",
+                "timed out waiting for the client's request headers",
             )));
         }
         read

@@ -88,7 +88,9 @@ impl http_body::Body for Filtered {
         }
         let Some(data) = frame.as_ref().and_then(Frame::data_ref).filter(|data| data.len() <= state.left)
         else {
-            return Poll::Ready(Some(Err(Status::internal("a chunk does not have its announced length"))));
+            return Poll::Ready(Some(Err(Status::internal(
+                "an HTTP chunk of the response does not match its declared length",
+            ))));
         };
         state.left -= data.len();
         let end: &[u8] = if state.left == 0 { b"\r\n" } else { b"" };

@@ -58,7 +58,8 @@ pub async fn answer(path: &str, seconds: Option<&str>, spare: Option<usize>) -> 
         "/profile" => cpu(length(seconds), spare).await,
         other if ABSENT.contains(&other.trim_start_matches('/')) => error(
             StatusCode::NOT_IMPLEMENTED,
-            "Cairn has no such profile: there is no Go runtime in it to tell of. See profile and cmdline.",
+            "This profile is not supported, because Cairn has no Go runtime. Available profiles: profile, \
+             cmdline.",
         ),
         _ => not_found(),
     }
@@ -72,7 +73,7 @@ fn length(seconds: Option<&str>) -> Duration {
 fn index() -> Response<Bytes> {
     let mut page = String::from("<html><head><title>/debug/pprof/</title></head><body>\n");
     for (name, what) in [
-        ("profile?seconds=30", "where the time of the CPU goes, for the given number of seconds"),
+        ("profile?seconds=30", "CPU profile for the given number of seconds"),
         ("cmdline", "the command line of the process"),
     ] {
         let _ = writeln!(page, "<p><a href=\"{name}\">{name}</a>: {what}</p>");
@@ -92,7 +93,7 @@ impl Running {
         match &self.guard {
             Ok(guard) => Ok(profile(&guard.report().build().map_err(|failure| failure.to_string())?, used)),
             Err(reason) => {
-                tracing::warn!(reason, "the profile has no call stacks");
+                tracing::warn!(reason, "the CPU profile has no call stacks");
                 let mut profile = of_stacks(unsampled(used, std::iter::empty(), "user code"));
                 profile.comment.push(profile.string_table.len() as i64);
                 profile.string_table.push(format!("No call stacks: {reason}"));
@@ -121,10 +122,15 @@ fn sample_stacks(spare: Option<usize>) -> Result<ProfilerGuard<'static>, String>
     let needed = STACK_BYTES.load(Ordering::Relaxed);
     let spare = spare.or_else(|| Some(admission::Machine::detect().memory? / 2));
     if let Some(spare) = spare.filter(|spare| *spare < needed) {
-        return Err(format!("they need {} MiB, and the memory limit leaves {}", needed >> 20, spare >> 20));
+        return Err(format!(
+            "sampling call stacks needs {} MiB, but the memory limit leaves only {} MiB",
+            needed >> 20,
+            spare >> 20
+        ));
     }
     // `pprof` would never try again.
-    tempfile::tempfile().map_err(|error| format!("they need a writable directory in TMPDIR: {error}"))?;
+    tempfile::tempfile()
+        .map_err(|error| format!("sampling call stacks needs a writable directory in TMPDIR: {error}"))?;
     STACK_BYTES.store(FIRST_STACK_BYTES / 2, Ordering::Relaxed);
     // These unwind stacks themselves, so a stack in them cannot be unwound.
     let builder = ProfilerGuardBuilder::default().blocklist(&["libc", "libgcc", "pthread", "vdso"]);
@@ -156,7 +162,7 @@ async fn cpu(length: Duration, spare: Option<usize>) -> Response<Bytes> {
             response
         }
         Ok(Err(why)) => refused(&why),
-        Err(_) => refused("it was interrupted"),
+        Err(_) => refused("the profiler was interrupted"),
     }
 }
 
@@ -461,7 +467,9 @@ mod tests {
             Profile::decode(bytes.as_slice()).unwrap()
         });
         assert!(stacks(&small).iter().any(|(stack, _)| stack == &["user code", "thread computes"]));
-        assert!(small.string_table[small.comment[0] as usize].ends_with("the memory limit leaves 80"));
+        assert!(
+            small.string_table[small.comment[0] as usize].ends_with("the memory limit leaves only 80 MiB")
+        );
         let stacks = stacks(&profile);
         let spins = |stack: &[&str]| stack.iter().any(|name| name.contains("spin_for_the_profile"));
         assert!(stacks.iter().any(|(stack, _)| spins(stack)), "{stacks:?}");

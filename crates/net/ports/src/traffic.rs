@@ -92,7 +92,7 @@ impl<T: Unpin> Counted<T> {
                 if budget.gives_up_reader(&self.connection, self.stall.seconds) {
                     return Poll::Ready(Err(io::Error::new(
                         io::ErrorKind::TimedOut,
-                        "the client does not read",
+                        "the client has stopped reading responses",
                     )));
                 }
             }

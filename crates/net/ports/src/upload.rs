@@ -149,7 +149,8 @@ impl Upload {
             }
         }
         Poll::Ready(Status::unavailable(
-            "the request arrives too slowly, and other requests wait for its memory",
+            "the request was canceled, because the client sent it too slowly while other requests were \
+             waiting for memory; retry it",
         ))
     }
 }

@@ -46,12 +46,12 @@ impl fmt::Display for Kind {
         f.write_str(match self {
             Kind::Certificate => "a certificate",
             Kind::PrivateKey | Kind::Locked => "a private key",
-            Kind::Ssh => "a key for SSH",
+            Kind::Ssh => "an OpenSSH key",
             Kind::PublicKey => "a public key",
             Kind::RevocationList => "a revocation list",
             Kind::Pkcs7 => "PKCS #7",
-            Kind::Request => "a request for a certificate (CSR)",
-            Kind::Other => "something else",
+            Kind::Request => "a certificate signing request (CSR)",
+            Kind::Other => "a PEM block of an unknown type",
         })
     }
 }
@@ -142,27 +142,27 @@ pub fn explain(file: &[u8]) -> Option<&'static str> {
     }
     if text.contains(BEGIN) {
         return Some(if text.contains("\\n") {
-            "its line ends are lost: they are written as a backslash and an n. Write the file anew with true ones \
-             (printf '%b' does it)"
+            "the PEM file has a backslash and an n in place of each line break. Rewrite the file with real \
+             line breaks, for example with printf '%b'"
         } else {
-            "its line ends are lost, or it is cut off: the lines that begin with -----BEGIN and -----END must stand by \
-             themselves. Write the file anew"
+            "the PEM file is truncated or has lost its line breaks: -----BEGIN and -----END must each be on \
+             a line of their own. Copy the file again from its source"
         });
     }
     // `-----BEGIN` in base64
     if start.starts_with("LS0tLS1CRUdJTi") {
-        return Some("it is in base64 once more, as in a Secret of Kubernetes: decode it (base64 -d)");
+        return Some("the file is base64-encoded PEM, as in a Kubernetes Secret. Decode it with `base64 -d`");
     }
     match file {
         [0xfe, 0xed, 0xfe, 0xed, ..] | [0xce, 0xce, 0xce, 0xce, ..] => Some(
-            "it is a key store of Java: export what is in it (keytool -importkeystore -deststoretype PKCS12, then \
-             openssl pkcs12 -nodes)",
+            "the file is a Java keystore. Convert it to PEM with `keytool -importkeystore -deststoretype \
+             PKCS12`, then `openssl pkcs12 -nodes`",
         ),
         // The encoding may have an indefinite length, so only the beginning is checked.
         [0x30, ..] if starts(file, &[2, 1, 3, 0x30]) => Some(
-            "it is PKCS #12 (.p12, .pfx), which holds a key and its certificates: write them to files of their own \
-             (openssl pkcs12 -in FILE -nokeys -out CERT-FILE, and openssl pkcs12 -in FILE -nocerts -nodes -out \
-             KEY-FILE)",
+            "the file is PKCS #12 (.p12, .pfx), not PEM. Extract the certificates with `openssl pkcs12 -in \
+             FILE -nokeys -out CERT-FILE`, and the key with `openssl pkcs12 -in FILE -nocerts -nodes -out \
+             KEY-FILE`",
         ),
         [0x30, ..] if starts(file, &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x02]) => {
             Some(PKCS7)
@@ -177,8 +177,8 @@ fn starts(file: &[u8], beginning: &[u8]) -> bool {
 }
 
 /// How to convert PKCS #7.
-pub const PKCS7: &str = "it is PKCS #7 (.p7b): write its certificates as PEM (openssl pkcs7 -in FILE -print_certs -out NEW-FILE; with \
-     -inform DER if it is no text)";
+pub const PKCS7: &str = "the file is PKCS #7 (.p7b). Extract its certificates with `openssl pkcs7 -in FILE \
+    -print_certs -out NEW-FILE` (add -inform DER for a binary file)";
 
 #[cfg(test)]
 mod tests {
@@ -190,7 +190,7 @@ mod tests {
             (&b""[..], "empty"),
             (b" \r\n", "empty"),
             (b"-----BEGIN CERTIFICATE-----\\nMIIB\\n-----END CERTIFICATE-----\\n", "printf '%b'"),
-            (b"-----BEGIN CERTIFICATE----- MIIB -----END CERTIFICATE-----", "line ends are lost"),
+            (b"-----BEGIN CERTIFICATE----- MIIB -----END CERTIFICATE-----", "lost its line breaks"),
             (b"LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCg==", "base64 -d"),
             (b"\xfe\xed\xfe\xed\0\0\0\x02", "Java"),
             (b"\x30\x82\x01\x02\x02\x01\x03\x30\x80", "PKCS #12"),

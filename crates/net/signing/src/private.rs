@@ -41,7 +41,7 @@ enum Signer {
     Ed25519(Ed25519KeyPair),
 }
 
-const DAMAGED: &str = "the private key in it is damaged";
+const DAMAGED: &str = "the private key is damaged";
 
 /// The error for an encrypted private key.
 pub struct Locked;
@@ -49,8 +49,8 @@ pub struct Locked;
 impl fmt::Display for Locked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            "the private key is encrypted with a password, which nothing here can ask for: write it without \
-             (openssl pkey -in FILE -out NEW-FILE) and keep the new file safe",
+            "the private key is encrypted with a password, which Cairn does not support. Decrypt it with \
+             `openssl pkey -in FILE -out NEW-FILE`, and keep the new file safe",
         )
     }
 }
@@ -83,11 +83,11 @@ impl PrivateKey {
                 "found a certificate rather than a key in the PEM for the private key".to_owned()
             }
             Some(Block { kind: pem::Kind::Ssh, .. }) => {
-                "it holds a key as SSH has them: make one with openssl, or have a copy of the file written as PEM \
-                 (ssh-keygen -p -m PEM -f COPY)"
+                "the private key is in OpenSSH format. Generate a key with openssl, or convert a copy of \
+                 the file to PEM with `ssh-keygen -p -m PEM -f COPY`"
                     .to_owned()
             }
-            Some(Block { kind, .. }) => format!("{NONE}: it holds {kind}, and no private key"),
+            Some(Block { kind, .. }) => format!("{NONE}: the file contains {kind}, but no private key"),
             None => match pem::explain(file) {
                 Some(why) => format!("{NONE}: {why}"),
                 None if file.first() == Some(&SEQUENCE) => return Ok(vec![PrivateKey::read(file)]),
@@ -113,11 +113,11 @@ impl PrivateKey {
                         _ => Err(DAMAGED.to_owned()),
                     },
                     "1.3.101.112" => ed25519(key),
-                    "1.2.840.113549.1.1.10" => Err(useless("an RSA key for PSS alone")),
+                    "1.2.840.113549.1.1.10" => Err(useless("an RSA-PSS key")),
                     "1.2.840.10040.4.1" => Err(useless("a DSA key")),
                     "1.3.101.113" => Err(useless("an Ed448 key")),
                     "1.3.101.110" | "1.3.101.111" => Err(useless("a key for key agreement (X25519 or X448)")),
-                    other => Err(useless(&format!("a key of the kind {other}"))),
+                    other => Err(useless(&format!("a key of type {other}"))),
                 }
             }
             [(INTEGER, _), (OCTETS, secret), rest @ ..] => {
@@ -142,8 +142,8 @@ impl PrivateKey {
     /// What speaks against signing with the key, if anything does.
     pub fn weakness(&self) -> Option<&'static str> {
         matches!(self.signer, Signer::Rsa(_)).then_some(
-            "signing with this RSA key takes a time that depends on it, from which others may learn it (RUSTSEC-2023-0071): make one of \
-             2048 to 4096 bits, or one on the curve P-256",
+            "signing with this RSA key is not constant-time, so a timing attack could reveal the key \
+             (RUSTSEC-2023-0071). Replace it with an RSA key of 2048 to 4096 bits, or an ECDSA P-256 key",
         )
     }
 
@@ -218,17 +218,19 @@ fn with_ring(key: &RsaKeyPair, encoding: &'static dyn RsaEncoding, message: &[u8
 
 fn useless(what: &str) -> String {
     format!(
-        "it is {what}, which cannot be used here: make one with RSA, on the curve P-256, P-384 or P-521, or Ed25519 \
-         (openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256), and a certificate for it"
+        "the private key is {what}, which is not supported. Generate an RSA, ECDSA (P-256, P-384 or P-521) \
+         or Ed25519 key, for example with `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256`, \
+         and issue a certificate for it"
     )
 }
 
 /// A key on an elliptic curve. The public key in the file is not needed.
 fn on_curve(curve: Option<&(u8, &[u8])>, secret: &[u8]) -> Result<PrivateKey, String> {
-    let (tag, curve) = *curve.ok_or("the private key does not say on which curve it is")?;
+    let (tag, curve) = *curve.ok_or("the EC private key does not specify its curve")?;
     if tag == SEQUENCE {
-        return Err("the private key spells out its curve instead of naming it: write it anew \
-                    (openssl ec -in FILE -param_enc named_curve -out NEW-FILE), and its certificate likewise"
+        return Err("the private key has explicit curve parameters, but only named curves are supported. \
+                    Convert it with `openssl ec -in FILE -param_enc named_curve -out NEW-FILE`, and reissue \
+                    its certificate"
             .to_owned());
     }
     let id = der::id(curve);
@@ -299,7 +301,9 @@ fn rsa(pkcs1: &[u8]) -> Result<PrivateKey, String> {
     let number = der::magnitude(modulus);
     let bits = number.first().map_or(0, |first| number.len() * 8 - first.leading_zeros() as usize);
     if bits < 1024 {
-        return Err(format!("its RSA key has {bits} bits, which is not safe: make one of 2048 or more"));
+        return Err(format!(
+            "the RSA key has {bits} bits, which is insecure. Generate a key of at least 2048 bits"
+        ));
     }
     // A public key in PKCS #1 consists of the first two integers.
     let number = |number| UintRef::new(number).map_err(|_| DAMAGED);
@@ -310,7 +314,12 @@ fn rsa(pkcs1: &[u8]) -> Result<PrivateKey, String> {
         Ok(key) if with_ring(&key, &RSA_PKCS1_SHA256, b"").is_some() => Signer::Ring(key),
         _ => {
             let key = rsa::PrivateKey::from_pkcs1_der(pkcs1);
-            let odd = |_| format!("its RSA key of {bits} bits is damaged, or of a form that nobody uses");
+            let odd = |_| {
+                format!(
+                    "the RSA key of {bits} bits is damaged, or has unsupported parameters. Generate a new \
+                     key"
+                )
+            };
             Signer::Rsa(Box::new(key.map_err(odd)?))
         }
     };

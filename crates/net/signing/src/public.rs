@@ -158,13 +158,13 @@ impl PublicKey {
     /// # Errors
     /// There is none: what the file contains instead.
     pub fn read_file(file: &[u8]) -> Result<PublicKey, String> {
-        const DAMAGED: &str = "the public key in it is damaged";
+        const DAMAGED: &str = "the public key is damaged";
         let is_public = |block: &&Block| matches!(block.kind, pem::Kind::Certificate | pem::Kind::PublicKey);
         let blocks = pem::blocks(file);
         let Some(block) = blocks.iter().find(is_public) else {
             return Err(match blocks.first() {
-                Some(block) => format!("it holds {}, and no public key", block.kind),
-                None => pem::explain(file).unwrap_or("there is no PEM in it").to_owned(),
+                Some(block) => format!("the file contains {}, but no public key", block.kind),
+                None => pem::explain(file).unwrap_or("the file contains no PEM data").to_owned(),
             });
         };
         let der = block.der.as_ref().ok_or(DAMAGED)?;

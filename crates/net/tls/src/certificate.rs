@@ -142,7 +142,7 @@ fn common_name(subject: &[u8]) -> Result<String, String> {
             let part = der::inside(part).ok_or(MALFORMED)?;
             let [(OBJECT, id), (tag, name)] = part.as_slice() else { return Err(MALFORMED.to_owned()) };
             if der::id(id) == "2.5.4.3" {
-                last = text(*tag, name).ok_or("x509: the common name is no text")?;
+                last = text(*tag, name).ok_or("x509: the common name is not a valid string")?;
             }
         }
     }

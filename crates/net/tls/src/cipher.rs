@@ -61,8 +61,9 @@ impl Ciphers {
                     continue;
                 }
                 return Err(Error::Settings(format!(
-                    "TLS cipher suite {name:?} is not supported by Cairn: only those of TLS 1.3 and those of TLS 1.2 \
-                     with ECDHE and AES-GCM or ChaCha20-Poly1305 are. Leave it out"
+                    "TLS cipher suite {name:?} is not supported by Cairn. Remove it from the list of cipher \
+                     suites. Cairn supports the TLS 1.3 suites, and the TLS 1.2 suites with ECDHE and \
+                     AES-GCM or ChaCha20-Poly1305"
                 )));
             }
             if !ALWAYS.contains(&name) && !SUITES.iter().any(|(known, _)| *known == name) {

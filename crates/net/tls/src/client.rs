@@ -132,8 +132,9 @@ impl Client {
         let host = self.expected.as_deref().unwrap_or(host);
         // Certificates have names without the dot that makes them full ones.
         let host = dns::without_zone(host.strip_suffix('.').unwrap_or(host));
-        let name = ServerName::try_from(host.to_owned())
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("no host name: {host:?}")))?;
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| {
+            io::Error::new(io::ErrorKind::InvalidInput, format!("invalid host name for TLS: {host:?}"))
+        })?;
         let why = Why::default();
         let mut config = ready.config(why.clone()).map_err(io::Error::other)?;
         config.alpn_protocols = self.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();

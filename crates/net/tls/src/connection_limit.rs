@@ -57,7 +57,8 @@ impl ConnectionLimit {
         if warned.is_none_or(|at| at.elapsed() >= WARN_AGAIN) {
             *warned = Some(Instant::now());
             tracing::warn!(
-                "as many connections are open as the limit of open files allows; new ones wait until others end"
+                "reached the connection limit, which follows from the limit of open files; new connections \
+                 wait until others close. To allow more, raise `ulimit -n` or LimitNOFILE and restart"
             );
         }
     }

@@ -153,7 +153,8 @@ fn authority(dir: &Path, holder: Holder<'_>) -> Result<(Issuer<'static, KeyPair>
         // During a replacement the file has two CAs, of which the one with the key signs.
         let name = pair.cert.first().and_then(|der| Some(Certificate::read(der).ok()?.common_name));
         let Some(name) = name.as_ref().filter(|name| name.trim_end_matches(OLD_SUFFIX) == common_name) else {
-            let words = "it is of another authority: choose another folder, or sign by what has made it";
+            let words = "this CA was not created by Cairn for this kind of certificate. Choose another \
+                         directory, or issue the certificate with the tool that created the CA";
             return Err(Error::content(&files[0], words));
         };
         params.distinguished_name = named(DnType::CommonName, name);

@@ -39,7 +39,7 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<Result<Certificate, String
     let found: Vec<Result<Certificate, String>> = blocks
         .iter()
         .filter(|block| block.kind == Kind::Certificate)
-        .map(|block| Certificate::read(block.der.as_ref().ok_or("its PEM block is damaged")?))
+        .map(|block| Certificate::read(block.der.as_ref().ok_or("the PEM block is damaged")?))
         .collect();
     if !found.is_empty() {
         return Ok(found);
@@ -62,7 +62,9 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<Result<Certificate, String
             }
             Some(Block { kind: Kind::Pkcs7, .. }) => pem::PKCS7.to_owned(),
             Some(Block { kind, .. }) => {
-                format!("tls: failed to find certificate PEM data in certificate input: it holds {kind}")
+                format!(
+                    "tls: failed to find certificate PEM data in certificate input: the file contains {kind}"
+                )
             }
             _ => pem::explain(&file).map_or(NONE.to_owned(), |why| format!("{NONE}: {why}")),
         },
@@ -83,8 +85,9 @@ pub(crate) fn pair(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, Error> 
     let mut chain = Vec::new();
     for (place, certificate) in certificates(cert)?.into_iter().enumerate() {
         // Most clients reject an incomplete chain.
-        let unreadable =
-            |why| Error::content(cert, format!("certificate {} in it cannot be read: {why}", place + 1));
+        let unreadable = |why| {
+            Error::content(cert, format!("certificate {} in the file cannot be parsed: {why}", place + 1))
+        };
         chain.push(certificate.map_err(unreadable)?);
     }
     let mut failure = None;
@@ -119,8 +122,9 @@ pub(crate) fn authorities(file: Option<&Path>) -> Result<Trust, Error> {
         match certificate {
             Ok(certificate) => roots.push(certificate),
             Err(why) => {
-                let why = format!("certificate {} in it cannot be read: {why}", place + 1);
-                tracing::warn!(path = %file.display(), error = why, "passed over a trusted certificate");
+                let why = format!("certificate {} in the file cannot be parsed: {why}", place + 1);
+                tracing::warn!(path = %file.display(), error = why, "ignoring an invalid certificate in the \
+                    trusted CA file");
                 failure.get_or_insert(why);
             }
         }
@@ -171,7 +175,7 @@ pub(crate) struct Revoked(pub(crate) HashSet<Vec<u8>>);
 impl Revoked {
     /// Reads the revocation lists of a file: in DER as for etcd, or in PEM, of version 1 or 2.
     pub(crate) fn read(path: &Path) -> Result<Revoked, Error> {
-        let malformed = "x509: malformed crl: it is no revocation list, or a damaged one";
+        let malformed = "x509: malformed crl: the file is damaged, or is not a certificate revocation list";
         Revoked::parse(&read(path)?).ok_or_else(|| Error::content(path, malformed))
     }
 

@@ -94,7 +94,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         match (&state.failure, &state.good) {
             (None, Some(good)) => Ok(Arc::clone(good)),
             (Some(failure), _) => Err(Arc::clone(failure)),
-            (None, None) => Err(Arc::new(Error::Settings("nothing was read".to_owned()))),
+            (None, None) => Err(Arc::new(Error::Settings("the TLS files have not been read yet".to_owned()))),
         }
     }
 

@@ -33,7 +33,9 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Settings,
         // It holds a key.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created.map_err(|error| Error::file(dir, error))?;
-        let made = |error: rcgen::Error| Error::content(dir, format!("cannot make a certificate: {error}"));
+        let made = |error: rcgen::Error| {
+            Error::content(dir, format!("cannot generate a self-signed certificate: {error}"))
+        };
         let secret = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).map_err(made)?;
         let params = params(hosts, years).map_err(|words| Error::content(dir, words))?;
         tracing::warn!(
@@ -65,7 +67,8 @@ fn params(hosts: &[String], years: u64) -> Result<CertificateParams, String> {
     const LAST: i64 = 253_402_300_799;
     let end = end.and_then(|end| end.duration_since(SystemTime::UNIX_EPOCH).ok()).map(|end| end.as_secs());
     let end = end.and_then(|end| i64::try_from(end).ok()).filter(|end| *end <= LAST);
-    let end = end.ok_or("a certificate cannot be good for that long")?;
+    let end =
+        end.ok_or("the certificate would expire after the year 9999; lower --self-signed-cert-validity")?;
     params.not_before = OffsetDateTime::from(now);
     params.not_after = OffsetDateTime::from_unix_timestamp(end).map_err(|error| error.to_string())?;
     params.distinguished_name = DistinguishedName::new();

@@ -84,10 +84,7 @@ impl Server {
         settings.check()?;
         let weak = settings.ciphers.weak();
         if !weak.is_empty() {
-            tracing::warn!(
-                "cipher-suites" = weak.join(","),
-                "passed over cipher suites that are not safe enough"
-            );
+            tracing::warn!("cipher-suites" = weak.join(","), "ignoring insecure cipher suites");
         }
         let load = |(cert, key): (PathBuf, PathBuf)| {
             Reloading::new(vec![cert.clone(), key.clone()], move || material::pair(&cert, &key).map(drop))
@@ -235,7 +232,7 @@ impl Ready {
         revoked: Option<Arc<Reloading<Revoked>>>,
     ) -> Result<Ready, Error> {
         let (Some(cert), Some(key)) = (&settings.cert_file, &settings.key_file) else {
-            return Err(Error::Settings("there is no certificate".to_owned()));
+            return Err(Error::Settings("no TLS certificate and key are configured".to_owned()));
         };
         let rules = settings.asks_clients().then(|| Rules::new(settings, revoked)).transpose()?;
         let pair = material::pair(cert, key)?;
@@ -328,7 +325,7 @@ impl Acceptor {
             Ok(Ok(Some(_))) => return server.accept(socket).await,
             Ok(Ok(None)) => "EOF".to_owned(),
             Ok(Err(error)) => error.to_string(),
-            Err(_) if self.plain => "nothing was said".to_owned(),
+            Err(_) if self.plain => "the client connected, but sent no data before the timeout".to_owned(),
             Err(_) => TIMED_OUT.to_owned(),
         };
         Err(Rejection { remote: socket.remote(), why })

@@ -28,7 +28,8 @@ impl Version {
             "TLS1.2" => Ok(Some(Version::Tls12)),
             "TLS1.3" => Ok(Some(Version::Tls13)),
             _ => {
-                let old = if matches!(name, "TLS1.0" | "TLS1.1") { "; older ones are not safe" } else { "" };
+                let old =
+                    if matches!(name, "TLS1.0" | "TLS1.1") { "; older versions are insecure" } else { "" };
                 Err(Error::Settings(format!(
                     "unexpected TLS version {name:?} (must be one of: TLS1.2, TLS1.3){old}"
                 )))
@@ -160,7 +161,7 @@ mod tests {
         assert_eq!(Version::parse("TLS1.3").unwrap(), Some(Version::Tls13));
         let words = Version::parse("TLS1.4").unwrap_err().to_string();
         assert_eq!(words, "unexpected TLS version \"TLS1.4\" (must be one of: TLS1.2, TLS1.3)");
-        assert!(Version::parse("TLS1.1").unwrap_err().to_string().ends_with("older ones are not safe"));
+        assert!(Version::parse("TLS1.1").unwrap_err().to_string().ends_with("older versions are insecure"));
         let only = |min, max| Versions { min, max }.list().len();
         assert_eq!(only(Version::Tls12, Version::Tls12), 1);
         assert_eq!(only(Version::Tls12, Version::Tls13), 2);

@@ -72,12 +72,18 @@ impl fmt::Display for Refusal {
                 write!(f, "x509: certificate signed by unknown authority (possibly because of: {hint})")
             }
             Refusal::NoAuthority(why) => {
-                write!(f, "x509: its issuer is not authorized to sign other certificates: {why}")
+                write!(
+                    f,
+                    "x509: the certificate's issuer is not authorized to sign other certificates: {why}"
+                )
             }
-            Refusal::Forged => f.write_str("x509: its issuer's key does not fit its signature"),
+            Refusal::Forged => {
+                f.write_str("x509: the certificate's signature does not match its issuer's public key")
+            }
             Refusal::Unsafe(algorithm) => write!(
                 f,
-                "x509: cannot verify signature: algorithm {algorithm} is insecure or unknown; have it issued anew with SHA-256"
+                "x509: cannot verify signature: algorithm {algorithm} is insecure or unknown; reissue the \
+                 certificate with SHA-256"
             ),
             Refusal::TooLong => f.write_str("x509: too many intermediates for path length constraint"),
             Refusal::Constrained(what) => {
@@ -245,15 +251,15 @@ impl Certificate {
         self.is_good_at(now)?;
         let authority = self.authority;
         match authority.is_one {
-            Some(false) => return Err(Refusal::NoAuthority("it says CA:FALSE")),
+            Some(false) => return Err(Refusal::NoAuthority("the issuer's certificate has CA:FALSE")),
             // Version 1 has no such extension.
             None if authority.can_say || !is_root => {
-                return Err(Refusal::NoAuthority("it does not say CA:TRUE"));
+                return Err(Refusal::NoAuthority("the issuer's certificate lacks CA:TRUE"));
             }
             _ => {}
         }
         if !authority.may_sign {
-            return Err(Refusal::NoAuthority("its key usage lacks keyCertSign"));
+            return Err(Refusal::NoAuthority("the issuer's key usage lacks keyCertSign"));
         }
         let between = chain.len() - 1;
         match authority.path_length {

@@ -172,8 +172,8 @@ fn invalid_options_are_refused() {
         ),
         (
             &[("sign-method", "RS256"), ("priv-key", "rsa.pub")],
-            "auth: a key cannot be read, or is not valid for RS256: rsa.pub: failed to find any PEM data in key input: it \
-             holds a public key, and no private key",
+            "auth: a key cannot be read, or is not valid for RS256: rsa.pub: failed to find any PEM data in key input: the \
+             file contains a public key, but no private key",
         ),
         (
             &[("sign-method", "EdDSA"), ("pub-key", "rsa.pub")],

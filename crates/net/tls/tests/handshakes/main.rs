@@ -462,7 +462,7 @@ async fn connections_without_an_authority_are_encrypted() {
     assert_eq!(fs::read(dir.join("cert.pem")).unwrap(), before, "it is made once");
     let words = |years| tls::self_signed(&certificates.path("none"), &[], years).unwrap_err().to_string();
     assert_eq!(words(0), "selfSignedCertValidity is invalid,it should be greater than 0");
-    assert!(words(u64::MAX).ends_with("cannot be good for that long"));
+    assert!(words(u64::MAX).ends_with("after the year 9999; lower --self-signed-cert-validity"));
 }
 
 /// Keys and self-signed certificates of openssl.
@@ -598,7 +598,10 @@ async fn a_silent_handshake_times_out() {
     let certificates = Certificates::new();
     let (near, _far) = UnixStream::pair().unwrap();
     let acceptor = Acceptor { plain: true, tls: Some(server(certificates.open())) };
-    assert_eq!(acceptor.accept(near.into()).await.unwrap_err().why, "nothing was said");
+    assert_eq!(
+        acceptor.accept(near.into()).await.unwrap_err().why,
+        "the client connected, but sent no data before the timeout"
+    );
     let (near, _far) = UnixStream::pair().unwrap();
     let start = tokio::time::Instant::now();
     let late = Acceptor::tls(server(certificates.open())).accept(near.into()).await.unwrap_err();

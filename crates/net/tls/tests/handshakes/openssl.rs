@@ -233,7 +233,10 @@ fn errors_about_files_without_certificates_name_their_kind() {
     let half = certificates.path("half.crt");
     fs::write(&half, format!("{whole}{}", &whole[..whole.len() / 2])).unwrap();
     let told = words(&half, &data("leaf.key"));
-    assert!(told.contains("certificate 2 in it cannot be read"), "half a chain is not served: {told}");
+    assert!(
+        told.contains("certificate 2 in the file cannot be parsed"),
+        "half a chain is not served: {told}"
+    );
 }
 
 /// Errors about a damaged key contain nothing of it.

@@ -77,7 +77,7 @@ async fn an_authority_must_be_valid_and_allowed_to_sign() {
         (|_, _| (), None),
         (|params, _| params.key_usages = vec![KeyUsagePurpose::KeyCertSign], None),
         (|params, _| params.key_usages = vec![KeyUsagePurpose::DigitalSignature], Some("lacks keyCertSign")),
-        (|params, _| params.is_ca = IsCa::NoCa, Some("does not say CA:TRUE")),
+        (|params, _| params.is_ca = IsCa::NoCa, Some("lacks CA:TRUE")),
         (|params, now| params.not_after = now - Duration::days(1), Some("it has expired")),
         (|params, now| params.not_before = now + Duration::days(1), Some("it is not yet valid")),
     ];
@@ -129,7 +129,12 @@ async fn a_chain_is_found_in_any_order_of_certificates() {
     }
     // An authority of the same name has not signed it.
     let false_second = made(params("second", AUTHORITY), None);
-    assert!(judge(&[&false_second], &[&ann]).await.unwrap_err().contains("does not fit its signature"));
+    assert!(
+        judge(&[&false_second], &[&ann])
+            .await
+            .unwrap_err()
+            .contains("does not match its issuer's public key")
+    );
 }
 
 #[tokio::test]
