@@ -577,7 +577,7 @@ async fn backups_continue_in_a_new_timeline_that_has_no_rival() -> Result<()> {
     assert!(cairn(&cluster, standby, "backup now")?.0);
     let metrics = page(&cluster, standby, "/metrics").unwrap().1;
     assert!(metrics.contains("\ncairn_backup_gaps_total 0\n"), "a planned promotion is no gap");
-    assert!(cluster.log(standby).contains("are in no backup"), "the log has the revisions");
+    assert!(cluster.log(standby).contains("the backups have a gap"), "the log has the revisions");
     tests::wait_for_problem(&cluster.endpoint(standby), "BackupGap", false).await?;
     // While the old member restarts as a replica, it has no handler for the signal.
     let has_restarted =

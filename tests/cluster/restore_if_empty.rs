@@ -16,7 +16,7 @@ use tests::{Plan, wait_for};
 use crate::join::voters;
 
 const FLAG: &str = "--restore-if-empty";
-const WARNING: &str = "began without the data of older backups";
+const WARNING: &str = "started without the data of older backups";
 
 /// Machines with one folder of backups.
 struct Site {
@@ -281,7 +281,7 @@ async fn an_empty_cluster_needs_a_writable_store_in_which_no_machine_sees_backup
     let join = format!("--join={},{}", site.machines[0].advertised(), site.machines[1].advertised());
     let a = site.launch(0, &[FLAG, &join, &(site.url() + "-bare")]).spawn()?;
     let b = site.launch(1, &[FLAG, &join]).spawn()?;
-    logs(&a, "none could be written").await?;
+    logs(&a, "has no backups and is not writable").await?;
     fs::remove_dir(site.path("backups-bare/write-test"))?;
     logs(&a, &format!("{} sees backups", site.machines[1].advertised())).await?;
     fs::remove_dir_all(site.path("backups-bare"))?;
@@ -320,7 +320,7 @@ async fn the_backups_of_two_clusters_are_not_restored_and_the_status_says_so_bef
     site.run_and_lose(0, &[], "a").await?;
     let b = site.serve(1, &[])?;
     let status = site.status(1, WARNING).await?;
-    assert!(status.contains("move the folder") && status.contains("BackupNotRestored"), "{status}");
+    assert!(status.contains("move the directory") && status.contains("BackupNotRestored"), "{status}");
     drop(b);
     let b = site.serve(1, &[FLAG])?;
     site.status(1, "--restore-if-empty would wait for an operator").await?;

@@ -233,17 +233,17 @@ async fn bad_input_changes_nothing() -> Result<()> {
         || Ok::<_, anyhow::Error>((cairn("tenant list")?.ok()?, auth_revision(cairn("ctl auth status")?)?));
     let (before, files) = (state()?, directory.path().display());
     for (line, message) in [
-        ("set a/b --prefix /a/ --quota 1MiB --user new", "the name of a tenant has"),
+        ("set a/b --prefix /a/ --quota 1MiB --user new", "the name of a tenant must have"),
         ("set --prefix /a/ --quota 1MiB", "needs one name"),
-        ("set a --prefix /a/ --user new", "needs a prefix and a quota"),
-        ("set a --prefix '' --quota 1MiB --user new", "the prefix is empty"),
+        ("set a --prefix /a/ --user new", "give both a prefix and a quota"),
+        ("set a --prefix '' --quota 1MiB --user new", "prefix must not be empty"),
         ("set a --prefix /shop/ --quota 1MiB --user new", "tenant shop already has this prefix"),
         ("set a --prefix /a/ --quota 1MiB --user shop", "user shop already belongs to tenant shop"),
         ("set shop --quota lots", "is not a size"),
         ("set shop --quota=-1GiB", "is not a size"),
         ("set shop --quota ''", "is not a size"),
         ("set shop --quota 500", "give it with a unit"),
-        ("set shop --user root", "cannot have a tenant"),
+        ("set shop --user root", "cannot belong to a tenant"),
         ("set shop --user root:secret", "log in with --login"),
         ("set shop --user root:secret --user new", "log in with --login"),
         ("set shop --quota 2MiB -w table", "formats simple and json"),

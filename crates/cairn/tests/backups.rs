@@ -132,7 +132,10 @@ fn prune_needs_a_retention_and_shows_what_it_deletes() {
 #[test]
 fn a_backup_url_is_logged_without_secrets_and_a_comment_gets_a_warning() {
     for (url, expected) in [
-        ("s3://b/path  # nightly?proxy_url=http://ann:hidden@127.0.0.1:1", "# nightly: the comment counts"),
+        (
+            "s3://b/path  # nightly?proxy_url=http://ann:hidden@127.0.0.1:1",
+            "# nightly: the backup URL contains a #",
+        ),
         ("s3://b?secret_access_key=hidden", "AWS_SECRET_ACCESS_KEY"),
     ] {
         for is_flag in [true, false] {
@@ -165,7 +168,7 @@ fn a_command_names_a_setting_without_effect_and_goes_on() {
     let output =
         backups.run(&["backup", "get", "greeting", "--raw", &format!("file://{}", folder.display())]);
     let warning = String::from_utf8(output.stderr).unwrap();
-    assert!(warning.contains("the comment counts as part of the URL"), "{warning}");
+    assert!(warning.contains("comment, which is treated as part of the URL"), "{warning}");
     assert_eq!((output.status.code(), &output.stdout[..]), (Some(0), &b"last"[..]));
 }
 
@@ -186,7 +189,7 @@ fn an_index_selects_a_state_only_within_its_revision() {
     {
         assert!(backups.refusal(&[command, &["--index=6"]].concat()).contains("--index requires a revision"));
         let error = backups.refusal(&[command, &["--at=2", "--index=8"]].concat());
-        assert!(error.contains("entry 8 has revision 4, not 2"), "{error}");
+        assert!(error.contains("--index 8 belongs to revision 4, not to revision 2"), "{error}");
         backups.printed(&[command, &["--at=2", "--index=5"]].concat());
     }
 }

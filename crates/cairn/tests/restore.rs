@@ -295,19 +295,19 @@ fn a_database_behind_its_log_is_refused_under_any_name() {
             Restore { snapshot: snapshot.clone(), ..backup.to("a") },
             &["again", "data", "etcd", "file", "folder"],
         );
-        assert!(message.contains("it lacks 2 requests"), "{snapshot:?}: {message}");
-        assert!(message.contains("start `cairn --data-dir "), "{snapshot:?}: {message}");
+        assert!(message.contains("this database lacks 2 requests"), "{snapshot:?}: {message}");
+        assert!(message.contains("run `cairn --data-dir "), "{snapshot:?}: {message}");
     }
     for name in ["db", "./db", "../snap/db"] {
         let message = refused_by_command(&member.join("snap"), name, &backup.path("a"));
-        assert!(message.contains("it lacks 2 requests"), "{name}: {message}");
-        assert!(message.contains("start `cairn --data-dir "), "{name}: {message}");
+        assert!(message.contains("this database lacks 2 requests"), "{name}: {message}");
+        assert!(message.contains("run `cairn --data-dir "), "{name}: {message}");
     }
     // The database may be a link to a faster disk.
     fs::rename(&database, backup.path("fast")).unwrap();
     link(&backup.path("fast"), "etcd/member/snap/db");
     let message = refused_by_command(&member.join("snap"), "./db", &backup.path("a"));
-    assert!(message.contains("it lacks 2 requests"), "{message}");
+    assert!(message.contains("this database lacks 2 requests"), "{message}");
     // A copy is accepted.
     run(&Restore { snapshot: backup.path("fast"), skip_hash_check: true, ..backup.to("a") }).unwrap();
 }
@@ -324,14 +324,14 @@ fn the_log_of_a_database_may_be_in_another_directory() {
     let named = |dir: &Path| Restore { etcd_wal_dir: Some(dir.to_owned()), ..what() };
     let message = refused(&backup, named(&log), &there);
     let start = format!("--data-dir {} --wal-dir {}`", backup.path("etcd").display(), log.display());
-    assert!(message.contains("it lacks 3 requests") && message.contains(&start), "{message}");
+    assert!(message.contains("this database lacks 3 requests") && message.contains(&start), "{message}");
 
     // A damaged log.
     let segment = fs::read_dir(&log).unwrap().next().unwrap().unwrap().path();
     let whole = fs::read(&segment).unwrap();
     fs::write(&segment, b"no log at all, but long enough to have a frame").unwrap();
     let message = refused(&backup, named(&log), &there);
-    assert!(message.contains("is not to be had") && message.contains("cp "), "{message}");
+    assert!(message.contains("cannot be recovered") && message.contains("cp "), "{message}");
     fs::write(&segment, whole).unwrap();
 
     fs::remove_dir_all(&log).unwrap();
@@ -392,7 +392,7 @@ fn a_members_database_is_restored_unless_the_member_has_more() {
     let entry = raft::Entry { term: Term(1), index: Index(3), kind: raft::EntryKind::Normal, data };
     log.append(None, &[entry]).and_then(|()| log.sync()).unwrap();
     drop(log);
-    assert!(refused(&backup, to("b"), &["a"]).contains("it lacks 1 requests"));
+    assert!(refused(&backup, to("b"), &["a"]).contains("this database lacks 1 requests"));
 
     fs::remove_dir_all(dir.wal()).unwrap();
     let restored = run(&Restore { bump: Some(100), ..to("b") }).unwrap();

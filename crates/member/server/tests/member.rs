@@ -343,7 +343,7 @@ fn an_entry_of_a_later_version_stops_the_member_and_is_kept() {
         let words = format!("entry {odd} of term ");
         assert!(failure.cause.starts_with(&words), "{failure}");
         assert!(
-            failure.cause.contains(server::ETCD_VERSION) && failure.cause.contains("kind 9"),
+            failure.cause.contains(server::ETCD_VERSION) && failure.cause.contains("type 9"),
             "{failure}"
         );
         assert_eq!(server.member().raft().applied(), odd.0 - 1);

@@ -142,7 +142,11 @@ impl Cluster {
             return Ok(());
         }
         let list = |learner| ids(learner).map(|id| format!("{id:x}")).collect::<Vec<_>>().join(" ");
-        Err(format!("voters {}, learners {}, but {conf:x?}", list(false), list(true)))
+        Err(format!(
+            "the member list has voters [{}] and learners [{}], but Raft has {conf:x?}",
+            list(false),
+            list(true)
+        ))
     }
 
     /// Changes the records of a snapshot to match the raft configuration that came with it: some versions of
@@ -219,7 +223,7 @@ impl Cluster {
 
     fn assert_agreement(&self) {
         if let Err(difference) = self.check_conf_state() {
-            panic!("members and raft configuration part ways: {difference}");
+            panic!("the member list and the Raft configuration differ: {difference}");
         }
     }
 
@@ -344,8 +348,10 @@ pub(crate) enum Refused {
 }
 
 impl Refused {
-    const UNREADABLE: Refused = Refused::NotUnderstood("a change of members whose context is none");
-    const CONTRADICTION: Refused = Refused::NotUnderstood("a change of members that contradicts itself");
+    const UNREADABLE: Refused =
+        Refused::NotUnderstood("a membership change whose member data cannot be decoded");
+    const CONTRADICTION: Refused =
+        Refused::NotUnderstood("a membership change with inconsistent member data");
 }
 
 impl From<Rejection> for Refused {
@@ -361,7 +367,7 @@ impl From<Rejection> for Refused {
 /// The reason why it does not.
 pub(crate) fn check_version(version: &str) -> Result<(), String> {
     match number(version).filter(|_| is_version(version)) {
-        None => Err(format!("a cluster version that is none ({version:?})")),
+        None => Err(format!("an invalid cluster version ({version:?})")),
         cluster if cluster > number(api::ETCD_VERSION) => Err(format!(
             "invalid downgrade; server version is lower than determined cluster version (current-server-version: \
              {}, determined-cluster-version: {version})",

@@ -93,7 +93,7 @@ impl Command {
         };
         match api::raw_text::unescape(name).len() {
             ..=NAME_BYTES => Ok(()),
-            length => Err(format!("a name of {length} bytes, where {NAME_BYTES} are allowed")),
+            length => Err(format!("a user or role name of {length} bytes (the limit is {NAME_BYTES})")),
         }
     }
 
@@ -185,7 +185,7 @@ pub(crate) fn read(data: &Arc<[u8]>) -> Result<Request, String> {
     let Ok(mut request) = raft_request::decode(Bytes::from_owner(Arc::clone(data))) else {
         return match v2::bare(data) {
             Some(request) => Ok(without_caller(0, v2::command(&request)?)),
-            None => Err("bytes that are no request".to_owned()),
+            None => Err("data that cannot be decoded as a request".to_owned()),
         };
     };
     if let Some(request) = &request.v2 {
@@ -272,8 +272,8 @@ fn unknown(data: &[u8]) -> String {
     let numbers: Vec<String> =
         fields(data).filter(|field| !KNOWN.contains(field)).map(|n| n.to_string()).collect();
     match numbers.as_slice() {
-        [] => "a request for nothing".to_owned(),
-        numbers => format!("a request of an unknown kind (field {})", numbers.join(", ")),
+        [] => "an empty request".to_owned(),
+        numbers => format!("a request of an unknown type (protobuf field {})", numbers.join(", ")),
     }
 }
 

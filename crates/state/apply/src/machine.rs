@@ -159,10 +159,10 @@ impl Machine {
     /// If the entry is not the next one.
     pub fn apply(&mut self, entry: &Entry, now: Duration) -> Result<Applied, Failure> {
         let next = self.applied.0.next();
-        assert_eq!(entry.index, next, "entry {} is applied where {next} is due", entry.index);
+        assert_eq!(entry.index, next, "cannot apply Raft entry {}: expected entry {next}", entry.index);
         assert!(
             entry.term >= self.applied.1,
-            "entry {next} has term {} after {}",
+            "Raft entry {next} has term {}, which is lower than the previous entry's term {}",
             entry.term,
             self.applied.1
         );
@@ -177,7 +177,7 @@ impl Machine {
             // No version of etcd writes this kind, and all panic at it.
             EntryKind::ConfChangeV2 => return Err(not_understood(entry, "a joint configuration change")),
             EntryKind::Unknown(kind) => {
-                return Err(not_understood(entry, format!("an entry of the unknown kind {kind}")));
+                return Err(not_understood(entry, format!("a Raft entry of the unknown type {kind}")));
             }
         };
         self.applied = (entry.index, entry.term);
@@ -314,7 +314,9 @@ pub fn admit(entry: &Entry, cluster: &Cluster) -> Result<(), String> {
             Ok(_) | Err(Refused::Rejected(_)) => Ok(()),
             Err(Refused::NotUnderstood(what)) => Err(what.to_owned()),
         },
-        EntryKind::ConfChangeV2 | EntryKind::Unknown(_) => Err("an entry of another kind".to_owned()),
+        EntryKind::ConfChangeV2 | EntryKind::Unknown(_) => {
+            Err("a Raft entry of an unsupported type".to_owned())
+        }
     }
 }
 
@@ -332,10 +334,11 @@ fn no_change(id: u64) -> ConfChange {
 /// # Errors
 /// What this version cannot read.
 pub fn read_change(data: &[u8]) -> Result<ConfChange, String> {
-    let change = api::raftpb::ConfChange::decode(data).map_err(|_| "bytes that are no change of members")?;
+    let change = api::raftpb::ConfChange::decode(data)
+        .map_err(|_| "data that cannot be decoded as a membership change")?;
     let number = change.r#type.unwrap_or_default();
     let kind = api::raftpb::ConfChangeType::try_from(number)
-        .map_err(|_| format!("a change of members of the unknown kind {number}"))?;
+        .map_err(|_| format!("a membership change of the unknown type {number}"))?;
     let kind = match kind {
         api::raftpb::ConfChangeType::ConfChangeAddNode => ChangeKind::AddNode,
         api::raftpb::ConfChangeType::ConfChangeRemoveNode => ChangeKind::RemoveNode,

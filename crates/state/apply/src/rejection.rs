@@ -119,7 +119,8 @@ impl Rejection {
             }
             Rejection::TenantChanged => {
                 return ClientError::Unknown(
-                    "the tenants were changed at the same time; see `cairn tenant list`",
+                    "another request changed the tenants at the same time; check `cairn tenant list`, and \
+                     retry",
                 );
             }
             Rejection::StreamOrder => {
@@ -134,15 +135,19 @@ impl Rejection {
             },
             Rejection::AnswerTooLarge => {
                 return ClientError::ResourceExhausted(
-                    "the transaction has taken effect, but what it reads is more than an answer may have: 512 MiB",
+                    "the transaction has taken effect, but its response exceeds the limit of 512 MiB; do \
+                     not repeat it, and read the keys in smaller ranges",
                 );
             }
             Rejection::ReadTooLarge => {
                 return ClientError::ResourceExhausted(
-                    "the transaction reads more than a response may have: 512 MiB",
+                    "the transaction was rejected, because its response would exceed the limit of 512 MiB; \
+                     read smaller ranges",
                 );
             }
-            Rejection::Unsupported(_) => return ClientError::Unimplemented("not supported by this version"),
+            Rejection::Unsupported(_) => {
+                return ClientError::Unimplemented("the request is not supported by this version of Cairn");
+            }
         })
     }
 }
@@ -150,7 +155,9 @@ impl Rejection {
 impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self, self.client_error()) {
-            (Rejection::Unsupported(what), _) => write!(f, "{what} is not supported by this version"),
+            (Rejection::Unsupported(what), _) => {
+                write!(f, "{what} is not supported by this version of Cairn")
+            }
             (_, ClientError::Etcd(error)) => f.write_str(error.message()),
             (
                 _,
@@ -199,18 +206,26 @@ pub enum Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Store(error) => write!(f, "the key-value store failed: {error}"),
-            Failure::Backend(error) => write!(f, "the backend failed: {error}"),
+            Failure::Store(error) => write!(f, "{error}"),
+            Failure::Backend(error) => write!(f, "{error}"),
             Failure::NotUnderstood { index: Index(index), term: Term(term), what } => write!(
                 f,
-                "entry {index} of term {term} is beyond this version, {}: {what}; nothing of it was applied, and \
-                 a version that knows it can go on from here",
+                "entry {index} of term {term} in the Raft log is not supported by this version of Cairn \
+                 (compatible with etcd {}): {what}. Nothing of the entry was applied. Start this member \
+                 with a version that supports the entry",
                 api::ETCD_VERSION
             ),
             Failure::Version(words) => f.write_str(words),
-            Failure::NoRevision => f.write_str("revisions cannot be raised by so much"),
-            Failure::Membership(what) => write!(f, "the members contradict raft's configuration: {what}"),
-            Failure::Damaged { table, key } => write!(f, "table {table} holds a damaged row under key {key}"),
+            Failure::NoRevision => f.write_str(
+                "the revision bump is too large: the new revision would exceed the maximum of 2^63 - 1. Use \
+                 a smaller bump",
+            ),
+            Failure::Membership(what) => {
+                write!(f, "the stored member list does not match the Raft configuration: {what}")
+            }
+            Failure::Damaged { table, key } => {
+                write!(f, "the database is corrupt: table {table} has a damaged row under key {key}")
+            }
         }
     }
 }

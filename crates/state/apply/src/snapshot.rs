@@ -265,7 +265,11 @@ impl Machine {
     pub fn install(&mut self, prepared: Prepared<'_>) -> Result<Installed, Failure> {
         let Prepared { meta, store, cluster, alarms, users, leases, state_sum } = prepared;
         let applied = self.applied().0;
-        assert!(meta.index > applied, "a snapshot of entry {} for a state at {applied}", meta.index);
+        assert!(
+            meta.index > applied,
+            "cannot install a snapshot at index {}: the applied index is already {applied}",
+            meta.index
+        );
         let mut lessor = Lessor::restore(self.options.lease, leases);
         let opened = self.writer.install(store)?;
         for (key, lease) in opened.leases {

@@ -187,7 +187,7 @@ impl Membership {
         {
             return Ok(stored.membership());
         }
-        Err(format!("its log leads to {replayed}, but its database has {recorded}"))
+        Err(format!("replaying its WAL gives {replayed}, but its database has {recorded}"))
     }
 
     /// Checks that this version can apply the next entry.

@@ -54,7 +54,7 @@ pub(crate) fn command(request: &Request) -> Result<Command, String> {
         return Ok(Command::Unsupported("V2"));
     };
     let named: Option<Named> = from_json(request.val().as_bytes());
-    let Named { name, client_urls } = named.ok_or("attributes of a member that are none")?;
+    let Named { name, client_urls } = named.ok_or("member attributes that cannot be decoded")?;
     let attributes = Attributes { name, client_urls: client_urls.unwrap_or_default() };
     Ok(Command::ClusterMemberAttrSet(ClusterMemberAttrSetRequest {
         member_id,

@@ -131,7 +131,8 @@ fn members_that_the_database_contradicts_are_not_taken_over() {
     let [at_database, _] = take_over(&etcd, &database);
     assert_eq!(
         at_database.unwrap_err(),
-        "its log leads to the voters [1, 2] and the learners [], but its database has the voters [1, 3] and the learners []"
+        "replaying its WAL gives the voters [1, 2] and the learners [], but its database has the \
+         voters [1, 3] and the learners []"
     );
 }
 

@@ -88,7 +88,8 @@ impl Archive {
             }
         }
         if found.is_empty() && folders.iter().any(|name| name == MANIFESTS) {
-            let why = "this is the folder of one cluster; use the folder above it, as in --backup-url";
+            let why = "the URL points to the subdirectory of one cluster; use its parent, which is the \
+                       server's --backup-url";
             return Err(Error::Settings(why.to_owned()));
         }
         Ok(found)
@@ -114,7 +115,10 @@ impl Archive {
     pub(crate) async fn read_manifest(&self, name: &str) -> Result<Manifest, Error> {
         let manifest = Manifest::decode(name, &self.objects.get(name).await?)?;
         if manifest.cluster != cluster_folder(self.cluster) {
-            return Err(Error::damaged(name, format!("it belongs to the cluster {}", manifest.cluster)));
+            return Err(Error::damaged(
+                name,
+                format!("the manifest belongs to another cluster, {}", manifest.cluster),
+            ));
         }
         Ok(manifest)
     }
@@ -187,7 +191,9 @@ impl Archive {
                     }
                 }
                 if found != size {
-                    return Err(Error::Local(format!("{name} ended after {found} of {size} bytes")));
+                    return Err(Error::Local(format!(
+                        "cannot write backup file {name}: expected {size} bytes of data, but got {found}"
+                    )));
                 }
                 let (rest, stored) = encoder.end()?;
                 // An empty piece marks the end.
@@ -205,7 +211,7 @@ impl Archive {
         let (encoded, written) = tokio::join!(encoding, self.objects.put_pieces(name, bound, receive));
         let encoded = encoded?;
         written?;
-        encoded.ok_or_else(|| Error::local("the upload ended early"))
+        encoded.ok_or_else(|| Error::local("the upload of a backup file stopped before all data was sent"))
     }
 
     /// Reads increments in order. As many as fit into `bytes` are downloaded together, so that they share a round trip.
@@ -237,7 +243,10 @@ impl Archive {
         let increment = Increment::decode(bytes.into()).map_err(|why| Error::damaged(&part.name, why))?;
         let range = increment.range();
         if increment.cluster_id != self.cluster || (range.0.0, range.1.0) != (part.first, part.last) {
-            return Err(Error::damaged(&part.name, "it has other entries than its manifest lists"));
+            return Err(Error::damaged(
+                &part.name,
+                "the file contains other Raft entries than its manifest lists",
+            ));
         }
         Ok(increment)
     }
@@ -263,7 +272,10 @@ impl Archive {
         };
         self.objects.read(&full.name, add).await?;
         if hex(&hash.finish()) != *expected {
-            return Err(Error::damaged(&full.name, "its bytes do not match the checksum"));
+            return Err(Error::damaged(
+                &full.name,
+                "the file's contents do not match the checksum in its manifest",
+            ));
         }
         Ok(())
     }
@@ -292,14 +304,20 @@ impl Archive {
             hash.add(&piece);
             found += piece.len() as u64;
             if found > size {
-                return Err(Error::damaged(name, format!("it has more than {size} bytes")));
+                return Err(Error::damaged(
+                    name,
+                    format!("the file is larger than the {size} bytes that its manifest lists"),
+                ));
             }
             sink(piece)
         };
         self.objects.read(name, async |piece: Bytes| decoder.add(piece, &mut checking)).await?;
         decoder.end(&mut checking)?;
         if found != size || hash.finish().is_none_or(|hash| hex(&hash) != sha256) {
-            return Err(Error::damaged(name, format!("its {found} bytes do not match the checksum")));
+            return Err(Error::damaged(
+                name,
+                format!("the file's {found} bytes do not match the checksum in its manifest"),
+            ));
         }
         Ok(())
     }

@@ -166,7 +166,8 @@ impl<'a, S: Source> Attempts<'a, S> {
             let mut members: Vec<&str> = members.collect();
             members.dedup();
             let why = format!(
-                "member {} has died during it, or is still running it; the next attempt waits up to {} min",
+                "member {} crashed during an earlier attempt, or is still running that attempt; the next \
+                 attempt waits up to {} min",
                 members.join(" and member "),
                 urgency.delay(records.open.len()).as_secs().div_ceil(60)
             );

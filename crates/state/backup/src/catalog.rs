@@ -150,7 +150,9 @@ impl Catalog {
             }
             gone_before.extend(gone);
         }
-        Err(Error::local("the manifests are replaced faster than they can be read"))
+        Err(Error::local(
+            "cannot list the backups, because their manifests keep changing while they are read; retry",
+        ))
     }
 
     /// Reads the manifests of all clusters at the URL of `archive`.

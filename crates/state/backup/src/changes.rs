@@ -85,7 +85,7 @@ impl Summary {
         } else if tenancy.tenants() != later.tenants() {
             "tenants were changed".to_owned()
         } else if tenancy.keep_history() == later.keep_history() && tenancy != later {
-            "the history was compacted for clients".to_owned()
+            "a client compacted the history".to_owned()
         } else if self.alarms != after.alarms {
             "alarms were raised or cleared".to_owned()
         } else {
@@ -105,7 +105,7 @@ fn of_users(request: &InternalRaftRequest) -> String {
     describe! {
         auth_user_add.name: "user {:?} was added",
         auth_user_delete.name: "user {:?} was deleted",
-        auth_user_change_password.name: "user {:?} got another password",
+        auth_user_change_password.name: "the password of user {:?} was changed",
         auth_user_grant_role.user: "user {:?} was granted roles",
         auth_user_revoke_role.name: "user {:?} lost roles",
         auth_role_add.name: "role {:?} was added",

@@ -58,7 +58,8 @@ impl Store {
         let archive = self.archive(wanted).await?;
         let explain = |seconds| {
             (self.report)(&format!(
-                "the cluster has just restarted, or a copy of it has started; waiting up to {seconds} s for another writer"
+                "the cluster has just restarted, or a copy of it has started; waiting up to {seconds} s to \
+                 see whether two clusters write these backups"
             ));
         };
         settle(&archive, wanted, explain).await?;
@@ -86,11 +87,12 @@ impl Store {
         wanted: Wanted,
     ) -> Result<Archive, Error> {
         let [Archive { cluster: any, .. }, _, ..] = all[..] else {
-            return all.pop().ok_or_else(|| Error::NotCovered("there are no backups".to_owned()));
+            return all.pop().ok_or_else(|| Error::NotCovered("there are no backups at this URL".to_owned()));
         };
         if let Some(id) = relatives.follow(any, wanted).filter(|_| relatives.family(any).len() == all.len()) {
             (self.report)(&format!(
-                "using the backups of cluster {id:x}; --cluster selects another ID of this restored cluster"
+                "using the backups of cluster {id:x}. Restores have given this cluster several IDs; to use \
+                 the backups of another ID, pass --cluster"
             ));
             return Ok(Archive::of(&self.root, id, self.keys.clone()));
         }
@@ -98,7 +100,8 @@ impl Store {
         for archive in all {
             let catalog = Catalog::load(&archive).await?;
             if catalog.timelines().is_empty() {
-                choices += &format!("\n({:x} has not finished its first full backup)", archive.cluster);
+                choices +=
+                    &format!("\n(cluster {:x} has not finished its first full backup)", archive.cluster);
             }
             for one in catalog.timelines() {
                 if Some(one.id) == wanted.timeline {
@@ -135,7 +138,9 @@ impl Store {
     /// Backups of other clusters that cannot be read are reported, but prevent no restore by an operator.
     async fn relatives(&self) -> Relatives {
         let report = |error: &Error| {
-            (self.report)(&format!("cannot read the backups of all clusters at this URL: {error}"))
+            (self.report)(&format!(
+                "cannot read the backups of some clusters at this URL; continuing without them: {error}"
+            ))
         };
         let mut all = Vec::new();
         for archive in Archive::all(&self.root, &self.keys).await.inspect_err(report).unwrap_or_default() {
@@ -151,7 +156,8 @@ impl Store {
         let Some(successor) = all.successor(cluster) else { return all };
         let left @ 1.. = (all.settled_at(successor) - unix_time()).min(HEARTBEAT) else { return all };
         (self.report)(&format!(
-            "cluster {successor:x} was just restored; waiting {left} s to see whether the original is running"
+            "cluster {successor:x} was just restored from a backup; waiting {left} s to see whether the \
+             original cluster is still running"
         ));
         tokio::time::sleep(Duration::from_secs(left.unsigned_abs())).await;
         self.relatives().await
@@ -227,39 +233,55 @@ pub enum Doubt {
 impl fmt::Display for Doubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Doubt::Avoided(damage) => write!(f, "{damage}; other objects lead to the same state"),
+            Doubt::Avoided(damage) => {
+                write!(f, "{damage}; using other backup files instead, which give the same state")
+            }
             Doubt::Earlier(cluster, id) => {
-                write!(f, "this state is of the earlier timeline {id} of cluster {cluster:x}")
+                write!(
+                    f,
+                    "the selected state is from the earlier timeline {id} of cluster {cluster:x}, not from \
+                     its latest timeline"
+                )
             }
             Doubt::Retired(cluster, id) => {
-                write!(f, "this state is of the retired timeline {id} of cluster {cluster:x}")
+                write!(f, "the selected state is from the retired timeline {id} of cluster {cluster:x}")
             }
             Doubt::RetiredRival(id, end) => write!(
                 f,
-                "another cluster with this ID was retired with {}; --timeline {id} selects that one instead",
+                "the backups also have a retired timeline of another cluster with the same ID, which ends \
+                 with {}; --timeline {id} selects that state instead",
                 described(*end)
             ),
             Doubt::OtherTimeline(id, end) => write!(
                 f,
-                "this cluster began a new timeline after {}; --timeline {id} selects that state instead",
+                "the backups also have an earlier timeline of this cluster, which ends with {}; --timeline \
+                 {id} selects that state instead",
                 described(*end)
             ),
             Doubt::OtherId(cluster, id, end) => write!(
                 f,
-                "a restore has changed this cluster's ID, and the other ID has {}; --cluster {cluster:x} --timeline {id} selects that state instead",
+                "a restore has changed this cluster's ID, and the backups under the other ID end with {}; \
+                 --cluster {cluster:x} --timeline {id} selects that state instead",
                 described(*end)
             ),
             Doubt::Unencrypted(name) => {
-                write!(f, "{name} is not encrypted, so the key does not vouch for it")
+                write!(
+                    f,
+                    "backup file {name} is not encrypted, so the encryption key cannot prove that the file \
+                     is authentic"
+                )
             }
             Doubt::Changed(revision, changes) => write!(
                 f,
-                "revision {revision} has several states, and this is the last one. For an earlier one, keep --at {revision} and add --index:{changes}"
+                "revision {revision} has several states, because changes that write no key do not raise the \
+                 revision. Using the last state. For an earlier state, keep --at {revision} and add \
+                 --index:{changes}"
             ),
             Doubt::Hidden(revision, cause) => write!(
                 f,
-                "warning: revision {revision} may have had a later state, because {cause}. Check the restored users, roles and leases, and \
-                 repeat any compaction"
+                "warning: revision {revision} may have had a later state with the same keys, which is not \
+                 restored because {cause}. Check the restored users, roles and leases, and repeat any \
+                 compaction"
             ),
         }
     }

@@ -96,7 +96,10 @@ fn compress(plain: &[u8]) -> Result<Vec<u8>, Error> {
     compressor.include_checksum(true).map_err(Error::local)?;
     let frame = compressor.compress(plain).map_err(Error::local)?;
     if !decompress(&frame).is_ok_and(|back| back == plain) {
-        return Err(Error::local("compressed data does not decompress; use --backup-compression=none"));
+        return Err(Error::local(
+            "the compressed backup data failed a decompression check; start the member with \
+             --backup-compression=none",
+        ));
     }
     let mut both = LENGTH_FRAME.to_vec();
     both.put_u32_le(u32::try_from(frame.len()).map_err(Error::local)?);
@@ -140,7 +143,7 @@ impl Decoder {
         self.frames.add(self.opener.end()?, sink)?;
         match self.frames.waiting.is_none_or(|rest| rest.is_empty()) {
             true => Ok(()),
-            false => Err(Error::damaged(&self.frames.name, "it ends inside a zstd frame")),
+            false => Err(Error::damaged(&self.frames.name, "the file is truncated inside a zstd frame")),
         }
     }
 }

@@ -60,7 +60,7 @@ impl Status {
         let retention = self
             .retention_error
             .iter()
-            .map(|error| (Kind::BackupRetentionFails, format!("old backups are not deleted: {error}")));
+            .map(|error| (Kind::BackupRetentionFails, format!("cannot delete old backups: {error}")));
         error.chain(conflicts).chain(drill).chain(retention)
     }
 
@@ -73,9 +73,11 @@ impl Status {
 
 pub(crate) fn conflict_text(other: Id) -> String {
     format!(
-        "another cluster with the same id has written backups to this folder as timeline {other}, so a restore needs --timeline. Stop the \
-         copy or give it another --backup-url. Only if the other cluster is the copy, run `cairn backup retire {other}`. If this \
-         cluster is the copy, that timeline is the original: retire the timeline that the original reports instead"
+        "another cluster with the same ID has written backups to this --backup-url as timeline {other}, so \
+         a restore needs --timeline. One of the two clusters is a copy: stop the copy, or give it another \
+         --backup-url. Then retire the copy's timeline. If the other cluster is the copy, run `cairn backup \
+         retire {other}`. If this cluster is the copy, run the command that the original cluster reports \
+         instead"
     )
 }
 
@@ -119,7 +121,8 @@ impl Control {
         let mut status = state.status.clone();
         if let Some(waited) = state.progressed_at.map(|at| at.elapsed()).filter(|waited| *waited > STALLED) {
             status.error.get_or_insert(format!(
-                "no write to --backup-url has completed for {} s. Check its mount or network on the leader",
+                "no write to --backup-url has completed for {} s. Check the leader's mount of the backup \
+                 location, or its network connection to the bucket",
                 waited.as_secs()
             ));
         }

@@ -215,7 +215,9 @@ struct Rows<'a> {
 
 impl Rows<'_> {
     fn add(&mut self, name: &[u8], record: &[u8]) -> Result<(), backend::Error> {
-        let malformed = || backend::Error::Body(format!("the row {} is malformed", name.escape_ascii()));
+        let malformed = || {
+            backend::Error::Body(format!("the record with revision key {} is malformed", name.escape_ascii()))
+        };
         let (key, lease) = Record::key_and_lease(record).ok_or_else(malformed)?;
         name.clone_into(&mut self.last.0);
         record.clone_into(&mut self.last.1);

@@ -85,7 +85,7 @@ fn fill(
     }
     if written != size && !has_ended {
         // The producer of the pieces has stopped.
-        return Err(words(io::Error::other(format!("it ended after {written} of {size} bytes"))));
+        return Err(words(io::Error::other(format!("the data ended after {written} of {size} bytes"))));
     }
     file.sync_all().map_err(words)
 }
@@ -177,7 +177,7 @@ mod tests {
         let failed = pieces().take(3).chain([Err("the store is away".to_owned())]);
         assert_eq!(write(&path, size, failed).unwrap_err(), "the store is away");
         let cut = write(&path, size, pieces().take(8)).unwrap_err();
-        assert!(cut.contains("it ended after"), "{cut}");
+        assert!(cut.contains("the data ended after"), "{cut}");
         assert!(names(&dir.path().join("full")).is_empty());
         // Another leader writes the same, or has died while it did.
         std::fs::write(dir.path().join("full/one.db#1"), "y").unwrap();

@@ -49,7 +49,7 @@ const SLOWEST: usize = 100_000;
 const PIECE: usize = 64 << 10;
 
 const NO_AWS: &str =
-    "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine a role";
+    "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine an IAM role";
 
 /// The paths at which the library asks a metadata service when it has no credentials, and the advice if that fails.
 const METADATA: [(&str, &str); 4] = [
@@ -108,7 +108,7 @@ fn with_advice(error: io::Error) -> io::Error {
     if !error.to_string().contains("certificate") {
         return error;
     }
-    let advice = "name the server's CA with ca_bundle=FILE in the URL";
+    let advice = "to trust the server's CA, add ca_bundle=FILE to the query of the backup URL";
     io::Error::new(error.kind(), format!("{error}; {advice}"))
 }
 
@@ -188,8 +188,10 @@ impl HttpService for Requests {
         if let Some((_, advice)) = metadata
             && response.as_ref().map_or(true, |response| response.status() == StatusCode::NOT_FOUND)
         {
-            let error =
-                io::Error::new(io::ErrorKind::NotFound, format!("there are no credentials: {advice}"));
+            let error = io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("there are no credentials for the bucket: {advice}"),
+            );
             return Err(HttpError::new(HttpErrorKind::Unknown, error));
         }
         let response = response?;
@@ -276,7 +278,7 @@ struct Unsupported(StatusCode);
 
 impl fmt::Display for Unsupported {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the server rejects the request with status {}", self.0)
+        write!(f, "the object storage server rejected the request with status {}", self.0)
     }
 }
 
@@ -307,7 +309,7 @@ async fn next_frame(
 fn silent() -> HttpError {
     HttpError::new(
         HttpErrorKind::Timeout,
-        io::Error::new(io::ErrorKind::TimedOut, "the store does not answer"),
+        io::Error::new(io::ErrorKind::TimedOut, "the request to the bucket timed out"),
     )
 }
 

@@ -96,17 +96,24 @@ impl Increment {
     pub(crate) fn decode(bytes: Bytes) -> Result<Increment, String> {
         let encoded = Encoded::decode(bytes).map_err(|error| error.to_string())?;
         if encoded.format != FORMAT {
-            return Err(format!("format {} is of another version of Cairn", encoded.format));
+            return Err(format!(
+                "the incremental backup has format {}, which this version of Cairn cannot read",
+                encoded.format
+            ));
         }
         let entries: Result<Vec<Entry>, _> =
             encoded.entries.iter().map(|entry| Entry::decode(entry)).collect();
-        let entries = entries.map_err(|error| format!("an entry cannot be read: {error:?}"))?;
+        let entries = entries.map_err(|error| {
+            format!("a Raft entry in the incremental backup cannot be decoded: {error:?}")
+        })?;
         if entries.is_empty() {
-            return Err("it has no entries".to_owned());
+            return Err("the incremental backup contains no Raft entries".to_owned());
         }
         if entries.windows(2).any(|pair| pair[1].index != pair[0].index.next() || pair[1].term < pair[0].term)
         {
-            return Err("its entries do not follow each other".to_owned());
+            return Err(
+                "the Raft entries in the incremental backup do not follow each other in order".to_owned()
+            );
         }
         let term_before = Term(encoded.term_before);
         let Encoded { cluster_id, moments, spans, .. } = encoded;
@@ -147,14 +154,18 @@ mod tests {
         assert_eq!(Increment::decode(encode(good.clone())).unwrap(), good);
         assert_eq!(good.range(), (Index(3), Index(4)));
         for (entries, why) in [
-            (vec![], "no entries"),
+            (vec![], "no Raft entries"),
             (vec![entry(3, 1), entry(5, 1)], "follow"),
             (vec![entry(3, 2), entry(4, 1)], "follow"),
         ] {
             assert!(Increment::decode(encode(made(entries))).unwrap_err().contains(why));
         }
         let later = Encoded { format: 2, ..Encoded::default() };
-        assert!(Increment::decode(later.encode_to_vec().into()).unwrap_err().contains("another version"));
+        assert!(
+            Increment::decode(later.encode_to_vec().into())
+                .unwrap_err()
+                .contains("this version of Cairn cannot read")
+        );
         assert!(Increment::decode("nonsense".into()).is_err());
     }
 }

@@ -60,7 +60,9 @@ impl FromStr for Id {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Id, String> {
-        u64::from_str_radix(text, 16).map(Id).map_err(|_| format!("{text:?} is not the id of a timeline"))
+        u64::from_str_radix(text, 16)
+            .map(Id)
+            .map_err(|_| format!("{text:?} is not a valid timeline ID; `cairn backup list` shows the IDs"))
     }
 }
 
@@ -317,12 +319,15 @@ impl Manifest {
             format: u32,
         }
         if !name.ends_with(&format!("-{}.json", &digest(bytes)[..16])) {
-            return Err(Error::damaged(name, "its contents do not match the checksum in its name"));
+            return Err(Error::damaged(
+                name,
+                "the manifest's contents do not match the checksum in its file name",
+            ));
         }
         let head: Head = serde_json::from_slice(bytes).map_err(|error| Error::damaged(name, error))?;
         if head.format > 2 {
             return Err(Error::Settings(format!(
-                "{name} has format {}, which needs a later Cairn",
+                "backup manifest {name} has format {}, which needs a later version of Cairn",
                 head.format
             )));
         }

@@ -89,8 +89,9 @@ pub(crate) async fn check(source: &impl Source, archive: &Archive, control: &Con
             let members: Vec<String> = unregistered.iter().map(|member| format!("{member:x}")).collect();
             tracing::warn!(
                 members = members.join(","),
-                hint = "they have another folder, or no --backup-url",
-                "some members have not registered in this backup folder"
+                hint = "these members use a different backup location, or have no --backup-url; give all \
+                        members the same --backup-url and mount",
+                "some members have not registered at this backup location"
             );
         }
         if !unregistered.is_empty() {

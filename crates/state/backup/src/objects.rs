@@ -51,8 +51,8 @@ const PARTS_IN_FLIGHT: usize = 2;
 /// The folder with the ids of uploads under way.
 const UPLOADS: &str = "upload";
 
-const BEGINS: &str =
-    "a backup URL begins with file://, s3://, gs:// or az://, as in file:///srv/backups or s3://bucket/path";
+const BEGINS: &str = "a backup URL must begin with file://, s3://, gs:// or az://, as in \
+                      file:///srv/backups or s3://bucket/path";
 
 /// How often a write is attempted when the bucket reports a conflict with an object that does not exist.
 const CONFLICTS: usize = 3;
@@ -111,7 +111,8 @@ impl Objects {
         // Dropping the comment would lose sight of the backups that were written with it.
         if url.contains(" #") || url.contains("\t#") {
             warnings.push(
-                "the comment counts as part of the URL; in an environment file, put it on a line of its own"
+                "the backup URL contains a # comment, which is treated as part of the URL; in an \
+                 environment file, put the comment on a line of its own"
                     .to_owned(),
             );
         }
@@ -138,9 +139,8 @@ impl Objects {
                 });
             }
             "file" => {
-                return Err(
-                    "a folder has three slashes and its whole path, as in file:///srv/backups".to_owned()
-                );
+                return Err("a file URL needs three slashes and an absolute path, as in file:///srv/backups"
+                    .to_owned());
             }
             "s3" => Service::S3,
             "gs" => Service::Google,
@@ -156,7 +156,7 @@ impl Objects {
         }
         let (name, path) = place.split_once('/').unwrap_or((place, ""));
         if name.is_empty() {
-            return Err(format!("there is no bucket, as in {scheme}://bucket/path"));
+            return Err(format!("the URL names no bucket; use the form {scheme}://bucket/path"));
         }
         let prefix = Path::parse(path.trim_matches('/')).map_err(|error| error.to_string())?;
         let Bucket { store, parts, single_deletes, checksummed } =
@@ -246,7 +246,10 @@ impl Objects {
                 Ok(_) => return overwrite().await,
                 Err(StoreError::NotFound { .. }) if attempts < CONFLICTS => {}
                 Err(StoreError::NotFound { .. }) => {
-                    let source = format!("the bucket reports a conflict, but has no such object: {conflict}");
+                    let source = format!(
+                        "the bucket repeatedly rejected the write as a conflict, although the object does \
+                         not exist: {conflict}"
+                    );
                     return Err(StoreError::Generic { store: "bucket", source: source.into() });
                 }
                 Err(error) => return Err(error),
@@ -360,7 +363,7 @@ impl Objects {
             let found = found.map_err(words())?;
             let (size, tag) = (found.meta.size, found.meta.e_tag.clone());
             if *first.get_or_insert_with(|| (size, tag.clone())) != (size, tag) {
-                let source = "it was replaced during the download".into();
+                let source = "the object was replaced during the download".into();
                 return Err(words()(StoreError::Precondition { path: path.to_string(), source }));
             }
             let mut pieces = match found.payload {
@@ -543,8 +546,8 @@ async fn delete_singly(single: &SingleDeletes, paths: Vec<Path>) -> (BTreeSet<Pa
 fn folder_error(message: String) -> Error {
     Error::Local(match message.contains("Read-only file system") {
         true => format!(
-            "{message}; under systemd, add the folder to ReadWritePaths= with `systemctl edit cairn`, \
-             or for a network share the local folder above its mount point"
+            "{message}; under systemd, run `systemctl edit cairn` and add the backup directory to \
+             ReadWritePaths= (for a network share, add the parent directory of its mount point)"
         ),
         false => message,
     })
@@ -622,7 +625,9 @@ impl Content<'_> {
                 let Content { name, size, received, .. } = *self;
                 // A producer that stops early must not leave a truncated object.
                 if received > size || piece.is_none() && received < size && !self.is_closed {
-                    return Err(Error::Local(format!("cannot write {name}: got {received} of {size} bytes")));
+                    return Err(Error::Local(format!(
+                        "cannot write backup file {name}: expected {size} bytes of data, but got {received}"
+                    )));
                 }
                 let Some(piece) = piece else { break };
                 (self.is_closed, self.rest) = (piece.is_empty(), piece);

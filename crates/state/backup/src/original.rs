@@ -43,8 +43,9 @@ impl Original {
         let members = Vec::from_iter(members.iter().map(place)).join("; ");
         let members = if members.is_empty() { members } else { format!(" ({members})") };
         format!(
-            "This cluster {own:x} was restored from cluster {cluster:x}, which is running too{members}, and backs up to the same URL as \
-             timeline {timeline}. Writes that it accepts are missing here."
+            "This cluster {own:x} was restored from cluster {cluster:x}, which is running too{members}, and \
+             backs up to the same URL as timeline {timeline}. Writes that the original cluster accepts are \
+             missing from this cluster."
         )
     }
 }
@@ -75,7 +76,7 @@ pub(crate) async fn monitor(source: &impl Source, archive: &Archive, control: &C
         for original in running.iter().filter(|one| known.iter().all(|known| known.cluster != one.cluster)) {
             tracing::error!(
                 error = original.describe(archive.cluster),
-                "the cluster from before the restore is running"
+                "the original cluster, from whose backups this cluster was restored, is still running"
             );
         }
         source.sleep(POLLS).await;

@@ -48,11 +48,12 @@ pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<
     };
     let dismiss = match other == cluster {
         true => format!("run `cairn backup retire {id}`"),
-        false => format!("move the folder {other:016x} out of --backup-url"),
+        false => format!("move the directory {other:016x} out of the backup location"),
     };
     Ok(Some(format!(
-        "This cluster began without the data of older backups, which reach revision {} at {}. To get them back, restore the \
-         cluster with `cairn restore --timeline {id}`. If they are not needed, {dismiss}.",
+        "This cluster started without the data of older backups at its --backup-url, which end with \
+         revision {} at {}. To get that data back, restore the cluster with `cairn restore --timeline \
+         {id}`. If the data is not needed, {dismiss}.",
         end.revision,
         time_text(end.time)
     )))

@@ -20,7 +20,8 @@ impl Proxy {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         if !scheme.eq_ignore_ascii_case("http") {
             return Err(format!(
-                "{setting}: only http:// proxies are supported; NO_PROXY lists the hosts to reach directly"
+                "{setting}: only http:// proxies are supported; use an http:// proxy, or add the bucket's \
+                 host to NO_PROXY"
             ));
         }
         let (user, address) =
@@ -29,7 +30,7 @@ impl Proxy {
             |uri: &Uri| uri.port().is_some() || uri.authority().map(|all| all.as_str()) == uri.host();
         let uri = format!("http://{address}").parse().ok().filter(has_valid_port);
         let uri =
-            uri.ok_or_else(|| format!("{setting} is not the URL of a proxy, such as http://proxy:3128"))?;
+            uri.ok_or_else(|| format!("{setting} is not a valid proxy URL; use the form http://proxy:3128"))?;
         let credentials = user.and_then(|user| {
             let colon = if user.contains(':') { "" } else { ":" };
             let encoded = STANDARD.encode(percent_decoded(&format!("{user}{colon}")));

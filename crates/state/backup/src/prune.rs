@@ -191,7 +191,9 @@ impl Surplus {
         let broken = catalog.broken.iter().map(|(broken, _)| broken);
         groups.extend(broken.filter(|broken| broken.file == name || broken.path() == name).map(Name::group));
         if groups.is_empty() {
-            return Err(Error::Settings(format!("there is no full backup {name:?}")));
+            return Err(Error::Settings(format!(
+                "there is no full backup {name:?}; `cairn backup list` shows the names"
+            )));
         }
         let (mut checks, mut lost) = (Checks::default(), Vec::new());
         for timeline in catalog.timelines() {
@@ -464,15 +466,17 @@ pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Res
         && !has_relative(archive).await?
     {
         return Err(Error::Settings(format!(
-            "{id} is the only latest timeline, so a restore already selects it"
+            "cannot retire timeline {id}: no other timeline competes with it, so a restore already selects \
+             it"
         )));
     }
     if !timeline.newest().closed {
         on_wait(HEARTBEAT);
         if is_written_again(archive, &timeline.end.name).await? {
             return Err(Error::Settings(format!(
-                "nothing was retired: the cluster of timeline {id} is running, and has just written a backup. If it is the copy, stop it \
-                 first. If it is the original, retire the timeline that its /readyz?verbose reports"
+                "nothing was retired: the cluster of timeline {id} is running, and has just written a \
+                 backup. If that cluster is the unwanted copy, stop it and retry. If it is the original, \
+                 retire the copy's timeline instead, which the original reports at /readyz?verbose"
             )));
         }
     }

@@ -253,10 +253,11 @@ impl<'a> Base<'a> {
     pub(crate) fn new(full: &'a Full, backend: Backend, state: Receiving<'static>) -> Result<Self, Error> {
         let damaged = |why: &str| Error::damaged(&full.name, why);
         if full.index == 0 {
-            return Err(damaged("its manifest says that nothing had been applied"));
+            return Err(damaged("the manifest of this full backup has the invalid Raft index 0"));
         }
         let conf_state = bytes_of(&full.conf_state).and_then(|bytes| ConfState::decode(&bytes).ok());
-        let conf_state = conf_state.ok_or_else(|| damaged("its manifest has no members"))?;
+        let conf_state =
+            conf_state.ok_or_else(|| damaged("the manifest of this full backup has no valid member list"))?;
         let meta = SnapshotMeta { conf_state, index: Index(full.index), term: Term(full.term) };
         let incoming = snapshot::complete(state, Received::from(&meta));
         let incoming = incoming.map_err(|failure| failed(&full.name, &failure))?;
@@ -386,7 +387,9 @@ impl<'a> Replay<'a> {
         self.await_writing()?;
         match self.reached().state {
             state if target.matches(state) => Ok(()),
-            state => Err(Error::Local(format!("the replay ended at {state:?} instead of {target:?}"))),
+            state => Err(Error::Local(format!(
+                "replaying the incremental backups ended at {state:?} instead of the requested {target:?}"
+            ))),
         }
     }
 
@@ -432,8 +435,10 @@ impl<'a> Replay<'a> {
     fn apply(&mut self, entry: &Entry, part: &Part) -> Result<(), Error> {
         let (index, term) = self.machine.applied();
         if entry.index != index.next() || entry.term < term {
-            let why =
-                format!("entry {} of term {} cannot follow {index} of term {term}", entry.index, entry.term);
+            let why = format!(
+                "Raft entry {} of term {} is out of order: the previous entry is {index} of term {term}",
+                entry.index, entry.term
+            );
             return Err(Error::damaged(&part.name, why));
         }
         self.machine.apply(entry, Duration::ZERO).map(drop).map_err(|failure| failed(&part.name, &failure))
@@ -472,7 +477,12 @@ impl<'a> Replay<'a> {
     fn check_revision(&self, name: &str, expected: i64) -> Result<(), Error> {
         match self.applied().revision {
             found if found == expected => Ok(()),
-            found => Err(Error::damaged(name, format!("it leads to revision {found} instead of {expected}"))),
+            found => Err(Error::damaged(
+                name,
+                format!(
+                    "restoring the file gives revision {found}, but its manifest lists revision {expected}"
+                ),
+            )),
         }
     }
 }

@@ -34,8 +34,8 @@ impl FromStr for Retention {
     /// A number of the newest as `5`, or `all=2d,daily=7,weekly=4`.
     fn from_str(text: &str) -> Result<Retention, Error> {
         let wrong = || {
-            let form = "say a number of backups as 5, or what to keep as all=2d,daily=7,weekly=4";
-            Error::Settings(format!("{text:?} is no retention: {form}"))
+            let form = "give a number of full backups, such as 5, or rules, such as all=2d,daily=7,weekly=4";
+            Error::Settings(format!("{text:?} is not a valid retention policy: {form}"))
         };
         let mut kept = Retention { newest: 1, all: 0, days: 0, weeks: 0 };
         if let Ok(newest) = text.trim().parse() {

@@ -22,7 +22,7 @@ impl FromStr for Schedule {
 
     /// `1h`, `90m`, `30s`, `1d`, or five fields as in a crontab, or `@daily` and the like.
     fn from_str(text: &str) -> Result<Schedule, Error> {
-        let wrong = |why: String| Error::Settings(format!("{text:?} is no schedule: {why}"));
+        let wrong = |why: String| Error::Settings(format!("{text:?} is not a valid schedule: {why}"));
         let text = text.trim();
         if text.contains(' ') || text.starts_with('@') {
             let cron = Cron::from_str(text).map_err(|error| wrong(error.to_string()))?;
@@ -30,8 +30,10 @@ impl FromStr for Schedule {
         }
         match seconds(text) {
             Some(every) if every >= 60 => Ok(Schedule::Every(every)),
-            Some(_) => Err(wrong("a full backup takes a minute's pause at least".to_owned())),
-            None => Err(wrong("say an interval such as 1h, or five fields as in a crontab".to_owned())),
+            Some(_) => Err(wrong("the interval must be at least 1m".to_owned())),
+            None => {
+                Err(wrong("give an interval, such as 1h, or a cron expression with five fields".to_owned()))
+            }
         }
     }
 }

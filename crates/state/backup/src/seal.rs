@@ -78,10 +78,13 @@ impl Keys {
         if let Some(id) = id.filter(|_| masters.is_empty()) {
             let given: Vec<String> = self.0.iter().map(Key::id).collect();
             let given = match given.is_empty() {
-                true => "pass its file with --key-file, or to a server with --backup-key-file".to_owned(),
+                true => {
+                    "pass the key's file with --key-file, or to a server with --backup-key-file".to_owned()
+                }
                 false => {
                     format!(
-                        "--key-file or --backup-key-file has {} (spaces in the file are part of the key)",
+                        "--key-file or --backup-key-file has only {}. Pass the right key file (spaces in \
+                         the file are part of the key)",
                         given.join(", ")
                     )
                 }
@@ -99,13 +102,18 @@ impl Key {
     /// # Errors
     /// There is no such file, or it is too short. The error never has its contents.
     fn read(file: &Path) -> Result<Key, Error> {
-        let wrong = |why: String| Error::Settings(format!("the key file {}: {why}", file.display()));
+        let wrong = |why: String| {
+            Error::Settings(format!("cannot use the backup key file {}: {why}", file.display()))
+        };
         let mut bytes = std::fs::read(file).map_err(|error| wrong(error.to_string()))?;
         while bytes.last().is_some_and(|last| matches!(last, b'\n' | b'\r')) {
             bytes.pop();
         }
         if bytes.len() < SHORTEST_KEY {
-            return Err(wrong(format!("it has {} bytes, and needs {SHORTEST_KEY}", bytes.len())));
+            return Err(wrong(format!(
+                "the key has {} bytes, but needs at least {SHORTEST_KEY}",
+                bytes.len()
+            )));
         }
         Ok(Key(bytes))
     }
@@ -124,7 +132,8 @@ impl Key {
     fn of_object(&self, salt: &[u8]) -> Result<LessSafeKey, Error> {
         let secret = Salt::new(HKDF_SHA256, salt).extract(&self.0);
         let key = secret.expand(&[b"cairn backup"], &AES_256_GCM).map(UnboundKey::from);
-        key.map(LessSafeKey::new).map_err(|_| Error::Local("no key could be derived".to_owned()))
+        key.map(LessSafeKey::new)
+            .map_err(|_| Error::Local("cannot derive the encryption key of a backup file".to_owned()))
     }
 
     /// The size of an object of `size` bytes once it is encrypted.
@@ -135,9 +144,9 @@ impl Key {
     /// Begins to encrypt an object.
     pub(crate) fn sealer(&self) -> Result<Sealer, Error> {
         let mut salt = [0; SALT];
-        SystemRandom::new()
-            .fill(&mut salt)
-            .map_err(|_| Error::Local("there are no random numbers".to_owned()))?;
+        SystemRandom::new().fill(&mut salt).map_err(|_| {
+            Error::Local("cannot encrypt the backup: the system's random number generator failed".to_owned())
+        })?;
         let mut ready = BytesMut::from(&MAGIC[..]);
         ready.extend_from_slice(&salt);
         Ok(Sealer { key: self.of_object(&salt)?, chunk: 0, waiting: BytesMut::new(), ready })
@@ -184,7 +193,7 @@ impl Sealer {
 
     fn encrypt(&mut self, mut chunk: BytesMut, is_last: bool) -> Result<(), Error> {
         let tag = self.key.seal_in_place_separate_tag(nonce(self.chunk, is_last), Aad::empty(), &mut chunk);
-        let tag = tag.map_err(|_| Error::Local("a chunk could not be encrypted".to_owned()))?;
+        let tag = tag.map_err(|_| Error::Local("cannot encrypt a chunk of the backup".to_owned()))?;
         self.ready.extend_from_slice(&chunk);
         self.ready.extend_from_slice(tag.as_ref());
         self.chunk += 1;
@@ -276,10 +285,11 @@ impl Opener {
             }
         }
         if self.is_key_known || self.chunk > 0 {
-            return Err(Error::damaged(&self.name, "it was truncated or changed"));
+            return Err(Error::damaged(&self.name, "the encrypted file was truncated or modified"));
         }
         Err(Error::Key(format!(
-            "{} cannot be decrypted: the key is wrong, or the object is damaged",
+            "{} cannot be decrypted: the key is wrong, or the backup file is damaged. Check --key-file, or \
+             a server's --backup-key-file",
             self.name
         )))
     }

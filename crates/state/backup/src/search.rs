@@ -176,9 +176,13 @@ impl<'a> Search<'a> {
     pub(crate) fn conclude(&self, found: RestorePoint, reached: Reached) -> Result<RestorePoint, Error> {
         let Reached { state, changes } = reached;
         match self.wanted.until {
-            Until::Within { revision, index } if revision != state.revision => Err(Error::NotCovered(
-                format!("entry {index} has revision {}, not {revision}", state.revision),
-            )),
+            Until::Within { revision, index } if revision != state.revision => {
+                Err(Error::NotCovered(format!(
+                    "--index {index} belongs to revision {}, not to revision {revision}; correct --at or \
+                     --index",
+                    state.revision
+                )))
+            }
             _ => Ok(RestorePoint { moment: Moment { time: found.moment.time, ..state }, changes, ..found }),
         }
     }
@@ -207,7 +211,8 @@ impl<'a> Search<'a> {
                     let seconds = waited.as_secs() as i64;
                     if seconds >= MANIFEST_WAIT.0 && seconds.max(age) >= MANIFEST_WAIT.1 {
                         let why = format!(
-                            "{name} has later writes than revision {}, but its manifest is lost or was never written",
+                            "incremental backup {name} has writes after revision {}, but cannot be used, \
+                             because its manifest is lost or was never written",
                             found.moment.revision
                         );
                         return Err(not_covered(
@@ -257,8 +262,8 @@ impl<'a> Search<'a> {
                 if let Some(revision) = catalog.successor(timeline).filter(|_| self.wanted.timeline.is_none())
                 {
                     return Err(refuse(Some(format!(
-                        "a later timeline began at revision {revision}, and has not finished its first full backup; --timeline {} selects \
-                         the newest state before it",
+                        "a later timeline began at revision {revision}, and has not finished its first full \
+                         backup; --timeline {} selects the newest state before that timeline",
                         timeline.id
                     ))));
                 }
@@ -310,7 +315,10 @@ impl<'a> Search<'a> {
                 let key = stored?.key.as_ref().filter(|key| !self.archive.keys.has(key))?;
                 Some((
                     name.to_owned(),
-                    format!("{name} is encrypted with the key {key}, which was not given"),
+                    format!(
+                        "{name} is encrypted with the key {key}, which is not in --key-file or \
+                         --backup-key-file"
+                    ),
                 ))
             },
         )
@@ -348,8 +356,11 @@ fn hidden_by(catalog: &Catalog, timeline: &Timeline, route: &Route, unusable: &D
         .filter(|(name, _)| name.timeline == timeline.end.name.timeline && name.last > end.index);
     let gap =
         || (timeline.last().index > end.index).then(|| "the backups have a gap after this state".to_owned());
-    let unlisted =
-        || catalog.unlisted(timeline).map(|(name, _)| format!("{name} has later writes, but no manifest"));
+    let unlisted = || {
+        catalog
+            .unlisted(timeline)
+            .map(|(name, _)| format!("incremental backup {name} has later writes, but no manifest"))
+    };
     damaged.chain(broken.map(|(_, why)| why)).next().cloned().or_else(gap).or_else(unlisted)
 }
 
@@ -406,9 +417,9 @@ pub(crate) fn choose<'a>(
         ([], Some(id)) => (format!("there is no timeline {id}"), timelines.iter().collect()),
         ([], None) => ("all timelines are retired".to_owned(), timelines.iter().collect()),
         (all, _) if all.iter().all(|timeline| timeline.is_latest || timeline.has_rival) => {
-            ("several clusters with this id have written backups at the same time".to_owned(), candidates)
+            ("several clusters with the same ID have written backups at the same time".to_owned(), candidates)
         }
-        _ => ("several timelines of the cluster have this moment".to_owned(), candidates),
+        _ => ("several timelines of the cluster contain this point in time".to_owned(), candidates),
     };
     let line = |timeline: &&Timeline| {
         let parent = timeline
@@ -438,7 +449,7 @@ fn not_covered(
     };
     let damage = catalog.broken_manifests().chain(defects.values().rev().map(String::as_str)).take(5);
     let causes: Vec<&str> = why.as_deref().into_iter().chain(damage).collect();
-    let causes = if causes.is_empty() { "there is no backup of it".to_owned() } else { causes.join("; ") };
+    let causes = if causes.is_empty() { "no backup covers it".to_owned() } else { causes.join("; ") };
     let line = |other: &Timeline| {
         let ranges = if other.id == timeline.id {
             other.describe(defects)
@@ -448,5 +459,8 @@ fn not_covered(
         format!("\n  timeline {}{}: {ranges}", other.id, if other.is_retired { " (retired)" } else { "" })
     };
     let ranges: String = timelines.iter().map(line).collect();
-    Error::NotCovered(format!("cannot restore {wanted}: {causes}. These can be restored with --at:{ranges}"))
+    Error::NotCovered(format!(
+        "cannot restore {wanted}: {causes}. Pass --at with a time or revision in one of these \
+         ranges:{ranges}"
+    ))
 }

@@ -43,7 +43,7 @@ impl Manifest {
 
     /// Describes a segment that could not be joined.
     pub(crate) fn loss(&self) -> String {
-        format!("a manifest with increments of {} is lost", self.full.name)
+        format!("a manifest that lists incremental backups after {} is lost", self.full.name)
     }
 
     pub(crate) fn is_sealed(&self) -> bool {

@@ -159,7 +159,7 @@ impl Session {
             }
         }
         let replaced = timelines.last().map(|timeline| timeline.id.to_string());
-        tracing::info!(life = %session.timeline, replaced, "backups begin a new timeline of the cluster");
+        tracing::info!(life = %session.timeline, replaced, "starting a new backup timeline for this cluster");
         Ok(session)
     }
 
@@ -261,7 +261,8 @@ impl Session {
         tracing::warn!(
             from,
             to,
-            "moments between these revisions are in no backup, because the WAL no longer has them"
+            "the backups have a gap: the revisions in this range cannot be restored, because they were not \
+             backed up and are no longer in this member's WAL"
         );
         self.gaps += 1;
     }
@@ -416,7 +417,11 @@ pub(crate) fn entries(
         if after == upto {
             return Ok(None);
         }
-        let gone = || Error::Local(format!("the WAL no longer has the entries after {after}"));
+        let gone = || {
+            Error::Local(format!(
+                "cannot back up the Raft entries after index {after}: the WAL no longer has them"
+            ))
+        };
         let (_, entries) = read_log(source, (after, upto), READ).await?.ok_or_else(gone)?;
         let last = after + entries.len() as u64;
         Ok(Some((entries, last)))

@@ -128,7 +128,7 @@ pub(crate) async fn read_log(
             read => return Ok(read),
         }
     }
-    Err(Error::Local(format!("entry {needed} is not in this member's WAL yet")))
+    Err(Error::Local(format!("cannot back up Raft entry {needed}: it is not in this member's WAL yet")))
 }
 
 /// Identifies the log up to an applied entry; none if the log no longer has what that needs.

@@ -118,8 +118,13 @@ pub(crate) async fn save(
         }
     }
     Err(Error::local(match catalog.names.is_empty() {
-        true => "--backup-url has no backups of this cluster; if it is a share, check that it is mounted",
-        false => "no backup leads up to this member's WAL",
+        true => {
+            "--backup-url has no backups of this cluster; if it is a network share, check that it is mounted"
+        }
+        false => {
+            "this member's WAL does not continue any existing backup, so its last writes cannot be added to \
+             the backups"
+        }
     }))
 }
 
@@ -147,8 +152,11 @@ async fn write(
     while manifest.end().index < applied.index {
         let after = manifest.end().index;
         let outline = outline(source, &manifest, Moment { time, ..applied }, INCREMENT as u64).await?;
-        let outline = outline
-            .ok_or_else(|| Error::Local(format!("the WAL no longer has the entries after {after}")))?;
+        let outline = outline.ok_or_else(|| {
+            Error::Local(format!(
+                "cannot back up the Raft entries after index {after}: the WAL no longer has them"
+            ))
+        })?;
         let entries = entries(source, after, outline.end.index);
         let ending = format!("{:016x}-{}.tail", source.random(), name.timeline);
         manifest.log.push(archive.write_increment(outline, entries, &ending).await?);

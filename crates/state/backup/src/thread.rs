@@ -20,5 +20,5 @@ pub async fn on_thread<T: Send + 'static>(
     thread
         .spawn(move || drop(done.send(run())))
         .map_err(|error| Error::Local(format!("cannot start a thread: {error}")))?;
-    result.await.map_err(|_| Error::local("reading the backups has failed"))?
+    result.await.map_err(|_| Error::local("the thread that reads the backups stopped unexpectedly"))?
 }

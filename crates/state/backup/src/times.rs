@@ -25,7 +25,8 @@ pub(crate) async fn state_at(
     if let Some((from, until)) = history.unreliable(time) {
         let (from, until) = (time_text(from), time_text(until));
         return Ok(Err(format!(
-            "its revision is not known, because a clock went back: the times from {from} to {until} are unreliable"
+            "the revision at that time is not known, because a member's clock went back: the times from \
+             {from} to {until} are unreliable. Give a revision instead of a time"
         )));
     }
     let parts = timeline.parts(defects);
@@ -174,7 +175,8 @@ fn choose(
         return match matching().find(is_other) {
             None => Ok(Some(first.moment())),
             Some(other) => Err(format!(
-                "a clock was wrong, and both revision {} and revision {} have this time",
+                "a member's clock was wrong, so both revision {} and revision {} have this time. Give a \
+                 revision instead of a time",
                 first.revision, other.revision
             )),
         };
@@ -202,12 +204,13 @@ fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
 fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
     let (first, last) = timeline.extent();
     if time < first.time {
-        return "it is before the first backup".to_owned();
+        return "that time is before the first backup".to_owned();
     }
     if time > last.time {
         // The newest state may have the operator's mistake a few seconds from now.
         return format!(
-            "the backups end at {}; for that state, pass revision {} in place of the time, and to a restore also --index {}",
+            "the backups end at {}; for their newest state, give revision {} instead of the time (for a \
+             restore, also add --index {})",
             time_text(last.time),
             last.revision,
             last.index
@@ -218,11 +221,14 @@ fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
     let nearest = before.zip(after).map_or_else(String::new, |(before, after)| {
         let (until, from) = (time_text(before.until), time_text(after.from));
         format!(
-            "; it lies between revision {} at {until} and revision {} at {from}",
+            "; the time lies between revision {} at {until} and revision {} at {from}",
             before.revision, after.revision
         )
     });
-    format!("its revision is not known, because of a gap in the backups, a restart or a wrong clock{nearest}")
+    format!(
+        "the revision at that time is not known, because of a gap in the backups, a restart or a wrong \
+         clock{nearest}"
+    )
 }
 
 /// The state at which an increment of the first release begins.

@@ -63,7 +63,8 @@ impl Store {
         if choice.is_none() && !is_planted(Fault::TrustsEmptyFolder) {
             self.root.put(WRITE_TEST, WRITE_TEST.into()).await.map_err(|error| {
                 Error::Local(format!(
-                    "there are no backups, and none could be written, as if a share were not mounted: {error}"
+                    "--backup-url has no backups and is not writable. Check its permissions, and that its \
+                     volume is mounted: {error}"
                 ))
             })?;
             // Not every bucket allows deletions.
@@ -108,13 +109,16 @@ impl Store {
             Ok(Some(Choice { archive, wanted: Wanted { timeline: Some(other), .. }, .. }))
                 if other != own =>
             {
-                format!("restore timeline {other} of cluster {:x} instead of this one", archive.cluster)
+                format!(
+                    "restore timeline {other} of cluster {:x} instead of this cluster's own backups",
+                    archive.cluster
+                )
             }
             Ok(_) => return Ok(None),
             Err(Error::Ambiguous(why) | Error::NotCovered(why)) => {
                 // The rest is advice for the command.
                 format!(
-                    "wait for an operator: {}",
+                    "wait for an operator instead of restoring: {}",
                     why.replace(". ", ";").split(';').next().unwrap_or_default()
                 )
             }
@@ -125,7 +129,8 @@ impl Store {
             "" => "Find the other timeline with `cairn backup list`, and retire it if it is not needed"
                 .to_owned(),
             others => format!(
-                "Give this cluster a --backup-url of its own, or move these folders out of it: {others}"
+                "Give this cluster a --backup-url of its own, or move the directories of the other clusters \
+                 out of the backup location: {others}"
             ),
         };
         Ok(Some(format!("If all disks were lost, --restore-if-empty would {outcome}. {advice}.")))
@@ -165,7 +170,8 @@ impl Store {
             && let Some(other) = relatives.alternative(archive.cluster, timeline.id)
         {
             return Err(Error::Ambiguous(format!(
-                "the newest backup is of a cluster that never had a key; --timeline {} selects {}",
+                "the newest backup is of an empty cluster, to which no key was ever written; to get older \
+                 data back, run `cairn restore`, where --timeline {} selects {}",
                 other.timeline,
                 described(other.end)
             )));
@@ -190,8 +196,11 @@ impl Store {
         machine: &impl EmptyMachine,
     ) -> Result<(), Error> {
         let relatives = Relatives::of(all);
-        let explain =
-            |seconds| (self.report)(&format!("checking for up to {seconds} s that the cluster has stopped"));
+        let explain = |seconds| {
+            (self.report)(&format!(
+                "checking for up to {seconds} s that the cluster which wrote the backups has stopped"
+            ))
+        };
         let open = all.iter().filter(|one| !is_replaced(one, &relatives) || one.1.idle_manifest_in() >= 0);
         let checks = open.map(async |(archive, before)| {
             let now = liveness::await_sign(archive, before, explain).await?;
@@ -214,7 +223,8 @@ impl Store {
             if last(now) > before.and_then(last) {
                 let id = archive.cluster;
                 return Err(Error::Local(format!(
-                    "a member of cluster {id:x} has just stopped, and has added its last writes"
+                    "a member of cluster {id:x} has just stopped and added its last writes to the backups, \
+                     so the backups must be read again"
                 )));
             }
         }
@@ -229,7 +239,8 @@ async fn has_published(archive: &Archive, catalog: &Catalog) -> Result<bool, Err
     let has = async |folder| archive.objects.list(folder).await.map(|objects| !objects.is_empty());
     if catalog.names.is_empty() && !is_beginning && (has(FULLS).await? || has(LOGS).await?) {
         return Err(Error::NotCovered(format!(
-            "the folder {:016x} has backups, but no manifest",
+            "the directory {:016x} at --backup-url has backup files, but no manifest, so they cannot be \
+             restored",
             archive.cluster
         )));
     }
@@ -295,17 +306,29 @@ fn refuse(
             .hold(&format!("cluster {id:x} is running on other machines, or was: {}", named.join("; ")))?;
         machine.check_not_held()?;
     }
-    Err(Error::Local(format!("cluster {id:x} is running, and {sign}. Join it, stop it, or use another URL")))
+    Err(Error::Local(format!(
+        "cannot restore from --backup-url: cluster {id:x} is running, and {sign}. Join that cluster, stop \
+         it, or use another --backup-url"
+    )))
 }
 
 async fn log_left_out(archive: &Archive) -> Result<(), Error> {
     let (catalog, folder) = (Catalog::load(archive).await?, cluster_folder(archive.cluster));
     if catalog.awaits_first_backup() {
         let revision = catalog.highest_revision();
-        tracing::warn!(folder, revision, "leaving out a timeline that was lost before its first backup");
+        tracing::warn!(
+            folder,
+            revision,
+            "the restore skips a timeline whose cluster was lost before its first full backup; that \
+             timeline's writes are not restored"
+        );
     }
     for (name, _) in catalog.latest().filter_map(|timeline| catalog.unlisted(&timeline)) {
-        tracing::warn!(folder, name, "leaving out an increment that no manifest lists");
+        tracing::warn!(
+            folder,
+            name,
+            "the restore skips an incremental backup that no manifest lists; its writes are not restored"
+        );
     }
     Ok(())
 }

@@ -106,7 +106,11 @@ async fn check(
     let mut replay =
         Replay::download(archive, &manifest.full, work.path(), Room::Unlimited, progress).await?;
     if expected.is_some() && expected != Some(replay.hash()?) {
-        return Err(Error::damaged(name, "the previous backup and its log lead to another state"));
+        return Err(Error::damaged(
+            name,
+            "this full backup differs from the state that the previous full backup and its incremental \
+             backups give",
+        ));
     }
     let mut reached = None;
     if let Some(next) = next.filter(|next| next.full.index <= end.index) {
@@ -118,14 +122,19 @@ async fn check(
     replay.follow(archive, &manifest.log, Target::Entry(end.index), |entry| entry, progress).await?;
     let (time, revision) = (time_text(end.time), end.revision);
     lines.push(match &reached {
-        Some((next, hash)) => format!("{name} and its log lead to {next}: hash {}", hash.hash),
+        Some((next, hash)) => {
+            format!("{name} and its incremental backups give the same state as {next}: hash {}", hash.hash)
+        }
         None => format!(
             "{name} can be restored up to the state of {time}, revision {revision}: hash {}",
             replay.hash()?.hash
         ),
     });
     if let (Some(next), None) = (next, &reached) {
-        lines.push(format!("no moment between {time} and {} can be restored", time_text(next.full.time)));
+        lines.push(format!(
+            "the backups have a gap: no point in time between {time} and {} can be restored",
+            time_text(next.full.time)
+        ));
     }
     Ok(reached.map(|(_, hash)| hash))
 }

@@ -110,7 +110,7 @@ impl Backoff {
         match result {
             Ok(_) if self.failures == 0 => {}
             Ok(_) => {
-                tracing::info!(failures = self.failures, "backups are written again");
+                tracing::info!(failures = self.failures, "writing backups works again");
                 *self = Backoff::default();
             }
             Err(error) => {
@@ -272,7 +272,7 @@ impl<S: Source> Writer<'_, S> {
         }
         let asked_at = source.elapsed();
         if !source.confirm(self.tenure.term.unwrap_or_default()).await {
-            return Err(Error::local("no quorum has confirmed that this member leads"));
+            return Err(Error::local("a quorum has not confirmed that this member is still the leader"));
         }
         self.tenure.confirmed_at = asked_at;
         if let Some(catalog) = &mut catalog {
@@ -357,7 +357,7 @@ impl<S: Source> Writer<'_, S> {
         for other in conflicts.into_iter().filter(|other| !known.contains(other)) {
             tracing::error!(
                 error = conflict_text(other),
-                "another cluster writes backups to the same folder"
+                "another cluster with the same ID writes backups to the same location"
             );
             // The polls of the other cluster miss markers that sort before its own.
             archive.request_recheck(&session.writer.to_string()).await;

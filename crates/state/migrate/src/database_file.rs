@@ -25,11 +25,11 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
         (None, Some(member)) => member.join("wal"),
         (None, None) => return Ok(()),
     };
-    let copy = format!("restore a copy of it: `cp {} copy.db`", file.display());
+    let copy = format!("copy the database with `cp {} copy.db` and restore the copy", file.display());
     if !DataDir::new(file, Some(&log)).has_wal() {
         let why = format!(
-            "there is no write-ahead log, and {} may lack what was acknowledged last. If that etcd ran with --wal-dir, \
-             name that directory with --etcd-wal-dir; if the log is lost, {copy}",
+            "no WAL was found here, and without it {} may lack the last acknowledged writes. If etcd ran \
+             with --wal-dir, pass that directory as --etcd-wal-dir. If the WAL is lost, {copy}",
             file.display()
         );
         return Err(Error::refused(&log, why));
@@ -41,7 +41,8 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
         Err(Error::InUse(_)) => return Err(Error::InUse(file.to_owned())),
         Err(error) => {
             let why = format!(
-                "{error}. What this log holds beyond {} is not to be had; to do without it, {copy}",
+                "{error}. The writes that are in this WAL but not in {} cannot be recovered. To restore \
+                 without them, {copy}",
                 file.display()
             );
             return Err(Error::refused(&log, why));
@@ -50,10 +51,16 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
     let Some(lacks) = lacking(&recovered, &log) else { return Ok(()) };
     let start = member.as_deref().and_then(Path::parent).map(|data_dir| {
         let log = wal_dir.map(|dir| format!(" --wal-dir {}", dir.display())).unwrap_or_default();
-        format!("start `cairn --data-dir {}{log}`, which takes over all of it, or ", data_dir.display())
+        format!(
+            "run `cairn --data-dir {}{log}`, which converts the data directory including its WAL, or ",
+            data_dir.display()
+        )
     });
     let start = start.unwrap_or_default();
-    let why = format!("it lacks {lacks}; {start}start that etcd once more and stop it with SIGTERM");
+    let why = format!(
+        "this database lacks {lacks}. To avoid losing data, {start}start etcd on the data directory once \
+         more, stop it with SIGTERM, and retry"
+    );
     Err(Error::refused(file, why))
 }
 
@@ -61,10 +68,12 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
 pub(crate) fn lacking(recovered: &wal::Recovered, dir: &Path) -> Option<String> {
     let is_request = |entry: &&Entry| entry.kind == EntryKind::Normal && !entry.data.is_empty();
     match (&recovered.install, recovered.entries.iter().filter(is_request).count()) {
-        (Some(meta), _) => Some(format!("the state of entry {}, which another member has sent", meta.index)),
+        (Some(meta), _) => {
+            Some(format!("the snapshot at index {} that the member has received from the leader", meta.index))
+        }
         (None, 0) => None,
         (None, requests) => Some(format!(
-            "{requests} requests that are in the log {} alone, and may have been acknowledged",
+            "{requests} requests that are only in the WAL {}, and may have been acknowledged",
             dir.display()
         )),
     }

@@ -38,7 +38,7 @@ impl From<datadir::Error> for Error {
         match error {
             datadir::Error::Io(doing, path, source) => Error::Io(doing, path, source),
             datadir::Error::InUse(path) => Error::InUse(path),
-            datadir::Error::Damaged(path) => Error::Refused(path, "it is damaged".to_owned()),
+            datadir::Error::Damaged(path) => Error::Refused(path, "the file is damaged".to_owned()),
         }
     }
 }
@@ -74,7 +74,7 @@ impl fmt::Display for Error {
             }
             Error::InUse(path) => write!(
                 f,
-                "{} is in use by another process: stop the {} that runs on it, and start again",
+                "{} is in use by another process: stop the {} process that uses it, and retry",
                 path.display(),
                 if path.ancestors().any(|dir| DataDir::new(dir, None).has_database()) {
                     "Cairn"
@@ -99,14 +99,14 @@ fn hint(path: &Path, error: &io::Error) -> String {
             let found = path.ancestors().find_map(|path| Some((path, path.metadata().ok()?)));
             let Some((path, metadata)) = found else { return String::new() };
             format!(
-                "; {} belongs to user {}, and this is user {}: start as that user",
+                "; {} belongs to user {}, but this process runs as user {}. Run Cairn as the owner",
                 path.display(),
                 metadata.uid(),
                 rustix::process::geteuid().as_raw()
             )
         }
         io::ErrorKind::ReadOnlyFilesystem => {
-            "; the file system is mounted read-only: mount it for writing, and start again".to_owned()
+            "; the file system is mounted read-only: mount it read-write, and retry".to_owned()
         }
         _ => String::new(),
     }

@@ -23,9 +23,9 @@ use crate::v2_keys::KeySet;
 const PART: usize = 4 << 20;
 
 /// What to do about damaged files.
-const HELP: &str = "Nothing has been changed. If the cluster has other members, remove this one with `etcdctl member \
-                       remove` and add it anew with an empty data directory; if not, restore a backup with `cairn \
-                       snapshot restore`";
+const HELP: &str = "Nothing has been changed. Remove this member with `etcdctl member remove`, and add it \
+                    again with an empty data directory. If it is the only member, restore a backup with \
+                    `cairn snapshot restore`";
 
 /// A stopped etcd member. Everything except the database is in memory. etcd cannot start until this is dropped.
 pub(crate) struct EtcdMember {
@@ -66,7 +66,10 @@ impl EtcdMember {
             database = snapshots.join(apply::snapshot::file_name(meta.index));
             info = DatabaseInfo::read(&database)?;
             if info.index != meta.index.0 {
-                let why = format!("it is of entry {}, not of entry {}. {HELP}", info.index, meta.index);
+                let why = format!(
+                    "this snapshot is at index {}, but the WAL expects index {}. {HELP}",
+                    info.index, meta.index
+                );
                 return Err(Error::refused(&database, why));
             }
         }
@@ -76,8 +79,9 @@ impl EtcdMember {
         let (members, mut v2_keys, recent) = replay(&snapshots, &reader, index, &stored)?;
         let members = members.confirmed(&stored).map_err(|difference| {
             let why = format!(
-                "the members of this etcd cannot be determined: {difference}. Nothing has been changed. Start that etcd once \
-                 more with --snapshot-count=1, so that it records its members, wait until it serves, and stop it with SIGTERM"
+                "the member list in etcd's data directory cannot be determined: {difference}. Nothing has \
+                 been changed. Start etcd on the directory once more with --snapshot-count=1, so that it \
+                 records its members. Wait until it serves, stop it with SIGTERM, and retry"
             );
             Error::refused(dirs.root(), why)
         })?;
@@ -86,7 +90,10 @@ impl EtcdMember {
         let known = recent.as_ref().map(RecentEntries::last_term);
         let term = (info.term > 0).then_some(Term(info.term)).or(logged).or(known);
         let Some(term) = term else {
-            let why = format!("the term of entry {index}, which it is of, is not to be found. {HELP}");
+            let why = format!(
+                "the database is at Raft index {index}, but neither the database nor the WAL records the \
+                 term of that entry. {HELP}"
+            );
             return Err(Error::refused(&database, why));
         };
         let mut etcd = EtcdMember {
@@ -119,8 +126,9 @@ impl EtcdMember {
         for entry in &mut self.entries {
             members.admits(entry).map_err(|what| {
                 let why = format!(
-                    "entry {} of its log is {what}. Nothing has been changed. Start that etcd once more and stop it \
-                     with SIGTERM: it then has the entry in its database",
+                    "Cairn cannot apply entry {} of etcd's WAL, which is {what}. Nothing has been changed. \
+                     Start etcd on the data directory once more, so that it applies the entry. Then stop it \
+                     with SIGTERM, and retry",
                     entry.index
                 );
                 Error::refused(wal_dir, why)

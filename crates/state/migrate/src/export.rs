@@ -26,18 +26,20 @@ use crate::rescue::advise;
 const MARKS: [(StateFile, &str); 3] = [
     (
         StateFile::HandedOver,
-        "this member's cluster has handed over to a promoted replica, and after an export both would accept writes. Export a \
-         member of the new cluster. Nothing has been changed",
+        "this member cannot be exported: a promoted replica has replaced its cluster, and after an export \
+         both clusters would accept writes. Export a member of the new cluster. Nothing has been changed",
     ),
     (
         StateFile::LostEntries,
-        "this member has lost log entries, and after an export its vote could lose acknowledged writes. Start Cairn on it \
-         until it has caught up and removed this file, or replace the member. Nothing has been changed",
+        "this member cannot be exported: it has lost Raft log entries, and under etcd its vote could lose \
+         acknowledged writes. Run Cairn on the member until it has caught up and removed this file, or \
+         replace the member. Nothing has been changed",
     ),
     (
         StateFile::Outdated,
-        "this member is an old image, and after an export it would serve as a cluster of its own. Replace the member; or, to \
-         keep this data, stop the other members for good and delete this file. Nothing has been changed",
+        "this member cannot be exported: its data directory is an old image that the cluster has moved \
+         past, and under etcd it would serve as a separate cluster. Replace the member. To keep this data \
+         instead, stop the other members permanently and delete this file. Nothing has been changed",
     ),
 ];
 
@@ -69,7 +71,7 @@ pub fn export(dirs: &DataDir, to: &Path, progress: Progress<'_>) -> Result<Expor
             if entries.any(|entry| entry.is_ok_and(|entry| !is_expected(&entry.file_name()))) {
                 return Err(Error::refused(
                     to,
-                    "it is not empty; export to a directory that is, or is not there",
+                    "the target directory is not empty; export to an empty or new directory",
                 ));
             }
         }
@@ -115,9 +117,19 @@ fn exported(dirs: &DataDir, kept: PathBuf) -> Result<Exported, Error> {
 /// Locks a member of Cairn, so that it cannot start, and checks that it may be exported.
 fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
     match dirs.contents()?.data {
-        Data::Etcd => return Err(Error::refused(dirs.root(), "it is etcd's already: start etcd on it")),
+        Data::Etcd => {
+            return Err(Error::refused(
+                dirs.root(),
+                "this data directory is already in etcd's format, and needs no export: start etcd on it",
+            ));
+        }
         _ if dirs.has_database() => {}
-        _ => return Err(Error::refused(dirs.root(), "there is no member of Cairn in it")),
+        _ => {
+            return Err(Error::refused(
+                dirs.root(),
+                "this is not a Cairn data directory: it has no database to export",
+            ));
+        }
     }
     let locked = dirs.lock()?;
     for (mark, why) in MARKS {
@@ -134,8 +146,8 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     let (held, recovered) =
         log::read(dirs.wal(), Index(backend.consistent().index)).map_err(|error| advise(dirs, error))?;
     if recovered.install.is_some() {
-        let why =
-            "another member's state has arrived and is not taken in yet: start Cairn once more and stop it";
+        let why = "this member has received a snapshot from the leader, but has not installed it yet. Start \
+                   Cairn on the directory once more, stop it, and retry";
         return Err(Error::refused(dirs.root(), why));
     }
     let (member_id, cluster_id) = log::ids(dirs.wal(), &recovered.metadata)?;
@@ -146,7 +158,8 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     let meta = taken.meta().clone();
     // A promoted replica keeps the file, and is a member.
     if dirs.has(StateFile::Replica)? && !meta.conf_state.contains(NodeId(member_id)) {
-        let why = "it is a replica's, and etcd has no replicas. Export a member, or promote it first. Nothing has been changed";
+        let why = "cannot export the data directory of a replica, because etcd has no replicas. Export a \
+                   member, or promote the replica first. Nothing has been changed";
         return Err(Error::refused(dirs.root(), why));
     }
     let snapshots = new.snapshots();

@@ -25,7 +25,7 @@ pub(crate) fn read(dir: &Path, from: Index) -> Result<(Wal, Recovered), WalError
 /// The ids of the member and its cluster, from the log's metadata.
 pub(crate) fn ids(dir: &Path, metadata: &[u8]) -> Result<(u64, u64), Error> {
     let metadata = Metadata::decode(metadata)
-        .map_err(|error| Error::refused(dir, format!("unreadable metadata: {error}")))?;
+        .map_err(|error| Error::refused(dir, format!("the WAL's metadata cannot be decoded: {error}")))?;
     Ok((metadata.node_id(), metadata.cluster_id()))
 }
 

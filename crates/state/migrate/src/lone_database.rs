@@ -40,7 +40,7 @@ pub fn take_over_database(
 ) -> Result<TakenOver, Error> {
     let database = dirs.etcd_database();
     let _alone = (dirs.lock()?, etcd::lock(&database)?);
-    let length = database.metadata().map_err(Error::io("look at", &database))?.len();
+    let length = database.metadata().map_err(Error::io("read the size of", &database))?.len();
     if digest::is_present(length) {
         let mut file = ProgressReader::open(&database, Phase::Checking, &mut progress)?;
         digest::verify(&mut file).map_err(|error| etcd::damaged(&database, &error))?;

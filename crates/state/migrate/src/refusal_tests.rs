@@ -60,7 +60,7 @@ fn invalid_files_are_named_and_not_changed() {
         (
             "no log",
             |dirs| fs::remove_dir_all(dirs.wal()).unwrap(),
-            &["member/wal", "holds no write-ahead log", "--wal-dir", "--force-new-cluster"],
+            &["member/wal", "no WAL was found", "--wal-dir", "--force-new-cluster"],
         ),
     ];
     for (what, damage, words) in cases {

@@ -36,15 +36,17 @@ pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result
     // redb writes to a file that it opens. This one may be the only copy, and on a failing disk.
     let copy = scratch.join("cairn.redb");
     let mut original = File::open(database).map_err(Error::io("open", database))?;
-    let length = original.metadata().map_err(Error::io("look at", database))?.len();
+    let length = original.metadata().map_err(Error::io("read the size of", database))?.len();
     io::copy(&mut original, &mut create(&copy, length)?).map_err(Error::io("copy", database))?;
 
     let snapshot = scratch.join("snapshot.db");
     // redb panics at some damaged pages.
     let written = catch_unwind(AssertUnwindSafe(|| write_snapshot(&copy, &snapshot)));
-    let written = written.map_err(|_| Error::refused(database, "it is damaged"))?;
-    let (index, revision) =
-        written.map_err(|error| Error::refused(database, format!("cannot convert a copy of it: {error}")))?;
+    let written =
+        written.map_err(|_| Error::refused(database, "the database is damaged, and cannot be restored"))?;
+    let (index, revision) = written.map_err(|error| {
+        Error::refused(database, format!("cannot convert the database to a snapshot: {error}"))
+    })?;
     fs::remove_file(&copy).map_err(Error::io("remove", &copy))?;
 
     if let Some(wal) = wal_dir.or(member.as_ref().map(DataDir::wal))
@@ -52,8 +54,9 @@ pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result
         && let Some(lacks) = lacking(&recovered, wal)
     {
         let why = format!(
-            "it lacks {lacks}. That log is intact: start the member, with --force-new-cluster if its peers are lost. To do \
-             without the log, restore a copy: `cp {} copy.db`",
+            "this database lacks {lacks}. The WAL is intact, so start the member instead of restoring it \
+             (with --force-new-cluster if the other members are lost). To restore without the WAL, copy the \
+             database with `cp {} copy.db` and restore the copy",
             database.display()
         );
         return Err(Error::refused(database, why));
@@ -82,7 +85,8 @@ pub fn rescue_advice(dirs: &DataDir) -> String {
         false => format!("cairn snapshot restore {}", dirs.database().display()),
     };
     format!(
-        "If there is no newer copy of the data, `{command} --data-dir NEW` rescues what the database holds"
+        "If you have no newer snapshot or backup, run `{command} --data-dir NEW` to recover the database \
+         without its WAL"
     )
 }
 

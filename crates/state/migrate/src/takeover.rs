@@ -64,9 +64,10 @@ pub fn take_over(
     let etcd = EtcdMember::read(dirs, max_learners).map_err(|error| advise(dirs, error))?;
     if let (Some(key), V2Keys::Refuse) = (etcd.v2_keys.first(), v2_keys) {
         let why = format!(
-            "etcd has stored keys of the v2 API here, such as {key:?}, and Cairn does not serve that API. Nothing has been \
-             changed. Start that etcd, and copy the keys that you need to the v3 API. Then start Cairn with \
-             --v2-deprecation=write-only-drop-data, which drops the v2 keys"
+            "etcd's data directory has keys of the v2 API, such as {key:?}, and Cairn does not serve that \
+             API. Nothing has been changed. Start etcd on the directory, and copy the keys that you need to \
+             the v3 API. Then start Cairn with --v2-deprecation=write-only-drop-data, which drops the v2 \
+             keys"
         );
         return Err(Error::refused(dirs.root(), why));
     }
@@ -91,8 +92,10 @@ pub fn take_over(
         progress(Phase::Opening, 0, found.bytes);
         let written = Digest::of_store(&backend)?;
         if written != found {
-            let why =
-                format!("the new store differs from it ({written:x?}, not {found:x?}); please report this");
+            let why = format!(
+                "the converted database differs from etcd's database ({written:x?}, expected {found:x?}), \
+                 so the conversion was canceled. This is a bug in Cairn; please report it"
+            );
             return Err(Error::refused(&etcd.database, why));
         }
         // Opens the store as a start would, so that a member that cannot be served does not replace the old one.
@@ -117,13 +120,17 @@ pub fn take_over(
 fn without_wal(dirs: &DataDir) -> Error {
     let database = dirs.etcd_database();
     let otherwise = match is_unused(&database) {
-        true => format!("if it never finished its first start, move {} away", dirs.member().display()),
-        false => "if the file is a snapshot or the log is lost, start once with --force-new-cluster, which begins a cluster \
-                  of this member alone, or use `cairn snapshot restore` on a copy"
+        true => format!(
+            "If etcd never finished its first start, move {} away and start again",
+            dirs.member().display()
+        ),
+        false => "If the file is a snapshot or the WAL is lost, run `cairn snapshot restore` on a copy, or \
+                  start once with --force-new-cluster, which creates a cluster of this member alone"
             .to_owned(),
     };
     let why = format!(
-        "it holds no write-ahead log, but {} is there. If etcd ran with --wal-dir, start with the same flag; {otherwise}",
+        "no WAL was found here, but etcd's database {} exists. If etcd ran with --wal-dir, start Cairn with \
+         the same flag. {otherwise}",
         database.display()
     );
     Error::refused(dirs.wal(), why)
@@ -155,8 +162,9 @@ fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
         return Ok(());
     }
     let why = format!(
-        "this write-ahead log is not the one that {} belongs to, which is {}, as after a restore. Move away the log that does not \
-         belong to the database; it would be applied on top of the data",
+        "the WAL in --wal-dir does not belong to the database {}, whose own WAL is {}. This happens after a \
+         restore without --wal-dir. Move the WAL in --wal-dir away, because its entries would be applied on \
+         top of the restored data",
         database.display(),
         inner.display()
     );
@@ -166,8 +174,9 @@ fn refuse_foreign_log(dirs: &DataDir) -> Result<(), Error> {
 /// The error for a cluster version that Cairn does not support.
 fn too_new(etcd: &EtcdMember) -> Error {
     let why = format!(
-        "its cluster speaks etcd {}, and Cairn speaks up to 3.7. Nothing has been changed. Start that etcd once more, call \
-         `etcdctl downgrade enable 3.7`, and stop it when `etcdctl endpoint status -w fields` tells the storage version 3.7",
+        "the cluster version is etcd {}, but Cairn supports only up to 3.7. Nothing has been changed. Start \
+         etcd on the data directory once more, and run `etcdctl downgrade enable 3.7`. Stop etcd when \
+         `etcdctl endpoint status -w fields` shows the storage version 3.7, and retry",
         etcd.version.as_deref().unwrap_or_default()
     );
     Error::refused(&etcd.database, why)

@@ -333,7 +333,7 @@ pub(crate) fn read_marker(
     match RowKey::try_from(&value[..]) {
         Ok(key) if Revision::from_row_key(&key).main >= 0 => Ok(Some(Revision::from_row_key(&key).main)),
         _ => Err(ReadError::Storage(backend::Error::Corrupt(format!(
-            "the marker {} is not a revision",
+            "the compaction marker {} is not a valid revision",
             String::from_utf8_lossy(name)
         )))),
     }

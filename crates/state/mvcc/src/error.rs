@@ -52,10 +52,12 @@ impl From<backend::Error> for ReadError {
 
 /// The index holds this revision and the backend does not.
 pub(crate) fn missing_row(at: Revision) -> ReadError {
-    ReadError::Storage(backend::Error::Corrupt(format!("the row of revision {at} is missing")))
+    ReadError::Storage(backend::Error::Corrupt(format!(
+        "the record of revision {at} is missing from the database"
+    )))
 }
 
 pub(crate) fn malformed_row(at: Revision) -> ReadError {
-    let what = format!("the row of revision {at} is not an encoded KeyValue");
+    let what = format!("the record of revision {at} cannot be decoded as a key-value pair");
     ReadError::Storage(backend::Error::Corrupt(what))
 }

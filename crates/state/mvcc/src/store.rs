@@ -179,7 +179,10 @@ impl Writer {
     pub fn install(&mut self, prepared: Prepared<'_>) -> Result<Opened, ReadError> {
         let Prepared { incoming, mut state, sweep, opened } = prepared;
         if state.current < self.current {
-            let what = format!("it ends at revision {}, this member is at {}", state.current, self.current);
+            let what = format!(
+                "the snapshot ends at revision {}, but this member is already at revision {}",
+                state.current, self.current
+            );
             return Err(ReadError::Storage(backend::Error::Body(what)));
         }
         // The lock excludes compaction steps, whose removals would hit the new state.

@@ -126,7 +126,8 @@ impl Tenants {
         let begins_well = name.starts_with(|first: char| first.is_ascii_alphanumeric());
         if !begins_well || name.len() > MAX_NAME || !name.bytes().all(is_allowed) {
             return Err(format!(
-                "the name of a tenant has 1 to {MAX_NAME} letters, digits, '-', '_' and '.', and begins with a letter or digit"
+                "the name of a tenant must have 1 to {MAX_NAME} letters, digits, '-', '_' or '.', and begin \
+                 with a letter or digit"
             ));
         }
         let old = self.named(name);
@@ -134,35 +135,41 @@ impl Tenants {
             return old.map(|_| None).ok_or_else(|| format!("there is no tenant {name}"));
         }
         if request.quota.is_some_and(|quota| quota < MIN_QUOTA) {
-            return Err("a quota is at least 10kB; give it with a unit, such as 500MiB".to_owned());
+            return Err("the quota must be at least 10kB; give it with a unit, such as 500MiB".to_owned());
         }
         let write_rate = match request.write_rate {
             None => old.map_or(0, |old| old.write_rate),
             Some(rate @ (0 | MIN_WRITE_RATE..)) => rate.unsigned_abs(),
             Some(_) => {
                 return Err(
-                    "a write rate is 0 or at least 1kB; give it with a unit, such as 200KiB".to_owned()
+                    "the write rate must be 0 (no limit) or at least 1kB; give it with a unit, such as \
+                     200KiB"
+                        .to_owned(),
                 );
             }
         };
         let prefix = request.prefix.as_deref().or(old.map(|old| &old.prefix[..]));
         let quota = request.quota.map(i64::unsigned_abs).or(old.map(|old| old.quota));
         let (Some(prefix), Some(quota)) = (prefix, quota) else {
-            return Err(format!("there is no tenant {name}, and a new one needs a prefix and a quota"));
+            return Err(format!("there is no tenant {name}; to create it, give both a prefix and a quota"));
         };
         let user = request.user.as_deref().or(old.map(|old| &old.user[..])).unwrap_or_default();
         if prefix.is_empty() {
-            return Err("the prefix is empty; --quota-backend-bytes limits all keys".to_owned());
+            return Err("a tenant's prefix must not be empty; to limit the size of all keys, use \
+                        --quota-backend-bytes"
+                .to_owned());
         }
         if prefix.len().max(user.len()) > MAX_TEXT {
-            return Err(format!("a prefix and a user name have at most {MAX_TEXT} bytes"));
+            return Err(format!("a tenant's prefix and user name must each have at most {MAX_TEXT} bytes"));
         }
         if user == "root" {
-            return Err("the user root compacts for the whole cluster, and cannot have a tenant".to_owned());
+            return Err("the user root cannot belong to a tenant, because root's compactions apply to the \
+                        whole cluster; choose another user"
+                .to_owned());
         }
         for other in self.list.iter().filter(|other| other.name != *name) {
             if other.prefix == prefix {
-                return Err(format!("tenant {} already has this prefix", other.name));
+                return Err(format!("tenant {} already has this prefix; choose another prefix", other.name));
             }
             if !user.is_empty() && other.user == user {
                 return Err(format!("user {user} already belongs to tenant {}", other.name));

@@ -103,8 +103,8 @@ impl Profile {
             }
             (None, Some(key)) if self.chosen != Chosen::Default => {
                 return Err(format!(
-                    "the AWS profile {:?} uses {key}, which is not supported; use a profile with access keys or \
-                     web_identity_token_file, or the role of the machine",
+                    "the AWS profile {:?} uses {key}, which is not supported; use a profile with access \
+                     keys or web_identity_token_file, or the machine's IAM role",
                     self.files.name
                 ));
             }

@@ -35,7 +35,7 @@ impl Blobs {
         let response = self.client.execute(request).await.map_err(|error| failed(error.to_string()))?;
         match response.status() {
             status if status.is_success() || status == StatusCode::NOT_FOUND => Ok(()),
-            status => Err(failed(format!("the server refuses the deletion with status {status}"))),
+            status => Err(failed(format!("Azure rejected the delete request with status {status}"))),
         }
     }
 }

@@ -22,7 +22,8 @@ use crate::proxy::{Proxies, Proxy};
 /// How long the library retries a request. Transfers, which may last longer, are resumed by `Objects`.
 const RETRY: Duration = Duration::from_secs(30);
 
-const BUCKET_IN_QUERY: &str = "the bucket goes before the path, as in s3://bucket/path";
+const BUCKET_IN_QUERY: &str =
+    "the bucket cannot be a query parameter; put it before the path, as in s3://bucket/path";
 
 /// The names that Azure's tools use in connection strings and in the environment, with the library's keys.
 const AZURE_NAMES: [(&str, &str, AzureKey); 4] = [
@@ -154,7 +155,8 @@ impl Bucket {
         }
         if let Some(file) = ca_bundle {
             let settings = tls::Settings { trusted_ca_file: Some(file.into()), ..tls::Settings::default() };
-            connector.tls = tls::Client::new(settings).map_err(|error| format!("the CA bundle: {error}"))?;
+            connector.tls =
+                tls::Client::new(settings).map_err(|error| format!("cannot load the CA bundle: {error}"))?;
         }
         match service {
             Service::S3 => s3(name, options, environment, profile, connector),
@@ -201,7 +203,7 @@ fn connector(
             (Key::Timeout | Key::ReadTimeout, Some(limit)) => connector.silence = limit,
             (Key::ConnectTimeout, Some(limit)) => connector.connect_timeout = limit,
             (Key::Timeout | Key::ReadTimeout | Key::ConnectTimeout, None) => {
-                ignore("it is not a duration, such as 90s or 5m");
+                ignore("the value must be a duration, such as 90s or 5m");
             }
             (Key::UserAgent, _) => connector.user_agent = value.parse().ok(),
             (Key::ProxyExcludes, _) => proxies.excludes.clone_from(value),
@@ -214,11 +216,15 @@ fn connector(
             // These ask for what Cairn does anyway.
             (Key::AllowHttp | Key::Http1Only, _) if is_on => {}
             (Key::AllowInvalidCertificates | Key::Http2Only, _) if !is_on => {}
-            (Key::AllowHttp, _) => ignore("an endpoint that begins with http:// is reached without TLS"),
-            (Key::AllowInvalidCertificates, _) => {
-                ignore("name the server's CA with ca_bundle=FILE in the URL")
-            }
-            _ => ignore("it is not supported"),
+            (Key::AllowHttp, _) => ignore(
+                "an endpoint that begins with http:// is always reached without TLS; to use TLS, begin it \
+                 with https://",
+            ),
+            (Key::AllowInvalidCertificates, _) => ignore(
+                "certificates are always verified; to trust the server's CA, add ca_bundle=FILE to the \
+                 query of the backup URL",
+            ),
+            _ => ignore("this option is not supported"),
         }
     }
     // The library would parse them again, by other rules.
@@ -335,12 +341,15 @@ fn azure(
     })?;
     for (key, value) in given {
         if key == AzureKey::ContainerName {
-            return Err("the container goes before the path, as in az://container/path".to_owned());
+            return Err("the container cannot be a query parameter; put it before the path, as in \
+                        az://container/path"
+                .to_owned());
         }
         builder = builder.with_config(key, value);
     }
     let Some(account) = builder.get_config_value(&AzureKey::AccountName) else {
-        return Err("there is no storage account: add ?account_name=NAME, or set AZURE_STORAGE_ACCOUNT_NAME"
+        return Err("no Azure storage account is set: add ?account_name=NAME to the URL, or set \
+                    AZURE_STORAGE_ACCOUNT_NAME"
             .to_owned());
     };
     let endpoint = builder.get_config_value(&AzureKey::Endpoint);
@@ -375,7 +384,9 @@ fn check_endpoint(endpoint: Option<String>) -> Result<(), &'static str> {
     match endpoint.map(|endpoint| endpoint.parse::<Uri>()) {
         None => Ok(()),
         Some(Ok(uri)) if matches!(uri.scheme_str(), Some("http" | "https")) => Ok(()),
-        Some(_) => Err("an endpoint begins with https:// or http://, as in endpoint=https://s3.example.com"),
+        Some(_) => {
+            Err("the endpoint must begin with https:// or http://, as in endpoint=https://s3.example.com")
+        }
     }
 }
 

@@ -156,7 +156,7 @@ async fn a_conflict_without_an_object_is_retried() {
 
     let server = Server::start(|seen, _| (seen.method == Method::PUT).then_some(409)).await;
     let error = server.open().put("a", b"new".to_vec()).await.unwrap_err().to_string();
-    assert!(error.contains("409") && error.contains("no such object"), "{error}");
+    assert!(error.contains("409") && error.contains("the object does not exist"), "{error}");
 }
 
 #[tokio::test]
@@ -382,13 +382,13 @@ async fn a_setting_without_effect_gets_a_warning_and_the_bucket_works() {
     )
     .unwrap();
     for (url, expected, written) in [
-        ("s3://b?timeout=soon", "timeout is ignored: it is not a duration", "/b/a"),
+        ("s3://b?timeout=soon", "timeout is ignored: the value must be a duration", "/b/a"),
         ("s3://b?aws_http2_only=true", "aws_http2_only is ignored", "/b/a"),
         ("s3://b?allow_invalid_certificates=true", "ca_bundle", "/b/a"),
         ("s3://b?allow_http=false", "allow_http is ignored", "/b/a"),
         ("s3://b?profile=p", "no section [services none]", "/b/a"),
         ("s3://ann:hid/den@b/path?", "credentials", "/b/path/a"),
-        ("s3://b/path #x?", "the comment counts", "/b/path%20%23x/a"),
+        ("s3://b/path #x?", "contains a # comment", "/b/path%20%23x/a"),
     ] {
         let variables = [KEYS[0], KEYS[1], ("AWS_CONFIG_FILE", config.to_str().unwrap())];
         let objects = open(&format!("{url}&endpoint={}", server.endpoint), &variables).unwrap();
@@ -407,7 +407,7 @@ async fn the_timeout_in_the_url_applies() {
         open(&format!("s3://b?timeout=10ms&endpoint=http://{}", silent.local_addr().unwrap()), &KEYS);
     let error = objects.unwrap().put("a", Vec::new()).await.unwrap_err().to_string();
     let took_the_default = error.contains("in 30") && !error.contains("ms - ");
-    assert!(error.contains("does not answer") && !took_the_default, "{error}");
+    assert!(error.contains("the request to the bucket timed out") && !took_the_default, "{error}");
 }
 
 #[test]
@@ -495,19 +495,22 @@ async fn errors_name_their_cause() {
     assert!(error.contains("Connection refused"), "{error}");
 
     let error = folder_error(std::io::Error::from_raw_os_error(30).to_string()).to_string();
-    assert!(error.contains("ReadWritePaths=") && error.contains("above its mount point"), "{error}");
+    assert!(
+        error.contains("ReadWritePaths=") && error.contains("parent directory of its mount point"),
+        "{error}"
+    );
 }
 
 #[test]
 fn invalid_urls_are_refused_before_any_connection() {
     for (url, expected) in [
-        ("/srv/backups", "begins with file://"),
-        ("ftp://b", "begins with file://"),
+        ("/srv/backups", "must begin with file://"),
+        ("ftp://b", "must begin with file://"),
         ("file://srv", "three slashes"),
         ("s3:///path", "no bucket"),
         ("s3://b?endpont=http://127.0.0.1:1", "unknown option \"endpont\""),
-        ("s3://b?endpoint=127.0.0.1:1", "begins with https://"),
-        ("s3://b?endpoint=localhost", "begins with https://"),
+        ("s3://b?endpoint=127.0.0.1:1", "must begin with https://"),
+        ("s3://b?endpoint=localhost", "must begin with https://"),
         ("s3://my bucket/path", "characters"),
         ("s3://b?region=eu central", "characters"),
         ("s3://b?secret_access_key=x", "AWS_SECRET_ACCESS_KEY"),
@@ -515,19 +518,19 @@ fn invalid_urls_are_refused_before_any_connection() {
         ("s3://b?ca_bundle=/no/such/file", "/no/such/file"),
         ("gs://", "no bucket"),
         ("gs://b?region=x", "unknown option"),
-        ("gs://b?endpoint=x", "begins with https://"),
+        ("gs://b?endpoint=x", "must begin with https://"),
         ("gs://b?bearer_token=x", "GOOGLE_BEARER_TOKEN"),
         ("gs://b?service_account=/no/such/file", "/no/such/file"),
         ("az://c", "account_name"),
         ("az://c?account_name=a b", "characters"),
-        ("az://c?account_name=a&endpoint=x", "begins with https://"),
+        ("az://c?account_name=a&endpoint=x", "must begin with https://"),
         ("az://c?account_name=a&sas_token=x", "AZURE_STORAGE_SAS_TOKEN"),
     ] {
         let error = open(url, &[]).unwrap_err().to_string();
         assert!(error.contains(expected), "{url}: {error}");
     }
     let error = open("s3://b", &[("AWS_ENDPOINT_URL_S3", "no url")]).unwrap_err().to_string();
-    assert!(error.contains("begins with https://"), "{error}");
+    assert!(error.contains("must begin with https://"), "{error}");
 }
 
 #[tokio::test]

@@ -93,7 +93,8 @@ fn every_entry_revision_and_second_is_restored_across_leader_changes() {
         }
         assert!(scene.refusal(Until::Time(from.time - 9)).await.contains("before the first backup"));
         let exact = format!(
-            "the backups end at {}; for that state, pass revision {} in place of the time, and to a restore also --index {}",
+            "the backups end at {}; for their newest state, give revision {} instead of the time (for a \
+             restore, also add --index {})",
             crate::time_text(to.time),
             to.revision,
             to.index
@@ -102,7 +103,8 @@ fn every_entry_revision_and_second_is_restored_across_leader_changes() {
         let verified =
             crate::verify(archive, (None, true), scratch().path(), &mut |_, _, _| {}).await.unwrap();
         assert!(
-            verified.problems.is_empty() && verified.lines[0].contains("and its log lead to"),
+            verified.problems.is_empty()
+                && verified.lines[0].contains("and its incremental backups give the same state as"),
             "{verified:?}"
         );
     });
@@ -147,7 +149,7 @@ fn a_time_in_a_gap_is_refused() {
         assert_eq!(scene.timelines().await[0].ranges(&Default::default()).len(), 2);
         assert!(scene.refusal(Until::Time(second.time + 60)).await.contains("not known"));
         let revision = scene.cluster.revision_at(second.time + 60);
-        assert!(scene.refusal(Until::Revision(revision)).await.contains("no backup of it"));
+        assert!(scene.refusal(Until::Revision(revision)).await.contains("no backup covers it"));
         scene.assert_newest_is_restored().await;
     });
 }
@@ -332,7 +334,7 @@ fn after_a_key_change_the_new_key_restores_the_newest_state_and_both_restore_all
         let both = bucket.archive(keys([2, 1]));
         let verified = crate::verify(&both, (None, true), scratch().path(), &mut |_, _, _| {}).await.unwrap();
         assert!(
-            verified.problems.is_empty() && !verified.lines.concat().contains("no moment"),
+            verified.problems.is_empty() && !verified.lines.concat().contains("no point in time"),
             "{verified:?}"
         );
     });
@@ -506,7 +508,7 @@ fn a_log_that_is_gone_counts_as_a_gap_in_the_same_timeline() {
         let status = scene.process.control.status();
         assert_eq!((status.gaps, status.failures, scene.timelines().await.len()), (1, 0, 1));
         assert!(status.last_gap.is_some());
-        assert!(scene.refusal(Until::Entry(lost)).await.contains("no backup of it"));
+        assert!(scene.refusal(Until::Entry(lost)).await.contains("no backup covers it"));
         scene.assert_newest_is_restored().await;
     });
 }

@@ -54,7 +54,7 @@ fn a_retention_that_cannot_delete_is_a_problem_until_it_can() {
         back_up(&cluster, &process).await;
         cluster.write_for(5).await;
         let status = process.control.status();
-        assert!(status.problem().unwrap().contains("old backups are not deleted") && status.newest.is_some());
+        assert!(status.problem().unwrap().contains("cannot delete old backups") && status.newest.is_some());
         assert!(status.problems().any(|(kind, _)| kind == Kind::BackupRetentionFails));
         assert_eq!(bucket.names("full").await.len(), 2);
 

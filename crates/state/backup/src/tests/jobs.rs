@@ -239,7 +239,7 @@ fn a_folder_that_hangs_is_reported_and_a_long_interval_is_not() {
         let frozen = mount.lock().await;
         // The next increment may be a whole interval away.
         scene.run_for(100 + 70).await;
-        assert!(process.control.status().problem().unwrap().contains("Check its mount"));
+        assert!(process.control.status().problem().unwrap().contains("Check the leader's mount"));
         drop(frozen);
         scene.run_for(10).await;
         assert_eq!(process.control.status().problem(), None);

@@ -178,6 +178,6 @@ fn a_revision_is_restored_with_either_of_the_keys_of_its_states() {
 
         let wrong = Until::Within { revision: cluster.last().revision - 1, index: cluster.index() };
         let why = save(&bucket.archive(keys([2])), wrong).await.unwrap_err().to_string();
-        assert!(why.contains("has revision"), "{why}");
+        assert!(why.contains("belongs to revision"), "{why}");
     });
 }
