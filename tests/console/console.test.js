@@ -287,7 +287,7 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await page.getByRole('row', { name: 'unreachable' }).waitFor();
     await pictures(page, 'member-down');
     await page.goto(`${console}#top`);
-    await sees(page, 'These figures lack m');
+    await sees(page, 'These figures do not include member m');
     await pictures(page, 'top-member-down');
     await page.goto(`${console}#log`);
     await sees(page, 'A client from 127.0.0.1');
@@ -403,7 +403,7 @@ test('tenants are listed fullest first, with the refusals of all members', async
     await sees(page, 'All 1,000 tenants');
     assert.equal(await rows.count(), 10);
     assert.equal(await warnings.count(), 3);
-    await page.getByText('3 more with these names').click();
+    await page.getByText('3 more problems of the same kinds').click();
     await sees(page, 'Tenant team-6 has used 96%');
     await rows.last().scrollIntoViewIfNeeded();
     await pictures(page, 'fullest-tenants');
@@ -430,9 +430,9 @@ test('root reads kept history, and other users what is not compacted for them', 
   await assert.rejects(member.call('kv/range', old), /has been compacted/);
 
   await t.test('the first screen has its reach, and why that is short', async () => {
-    await sees(page, `Clients see it compacted at revision ${revision}.`);
+    await sees(page, `Clients see the history as compacted at revision ${revision}.`);
     await sees(page, `Reaches back to revision ${header.revision}`);
-    await sees(page, /Less is kept than was asked for: .*--physical/);
+    await sees(page, /Less history is kept than --keep-history asks for: .*--physical/);
     await pictures(page, 'history');
   });
 

@@ -65,7 +65,7 @@ test('an operator is on call for a cluster with passwords', async (t) => {
     await row(/jobs\/nightly holder bob from 127.0.0.1 (now|\d.* ago)/)
       .getByRole('button')
       .click();
-    await sees(page, 'bob from 127.0.0.1 holds jobs/nightly with this lease. Revoking it deletes 1 key.');
+    await sees(page, 'bob from 127.0.0.1 holds jobs/nightly with this lease. Revoking the lease deletes 1 key.');
     await m2.call('kv/put', { key: base64('jobs/state'), lease }, bob);
     await dialog.getByRole('button', { name: 'Revoke' }).click();
     await sees(page, 'Nothing was revoked');

@@ -49,7 +49,7 @@ function whole(reports, self, grouped, points) {
   // Behind a load balancer, a member of release 0.5.0 may respond, which groups nothing.
   const causes = grouped ?? own.problems?.map((problem) => ({ problem, reporters: [own.name ?? ''] })) ?? [];
   const down = members.filter((member) => !isUp(member, members)).length;
-  const state = own.leader ? 'is current' : 'is cut off from its cluster, or behind';
+  const state = own.leader ? 'is current' : 'is disconnected from its cluster, or lags behind';
   const words = own.is_replica
     ? `This is the replica ${own.name}, which ${state}.`
     : summary(members.length, down, leader);
@@ -94,7 +94,7 @@ function health(causes, words, members) {
   const [shown, folded] = [false, true].map((wanted) =>
     causes.filter((_, at) => isFolded[at] === wanted).map((cause) => entry(cause, members)),
   );
-  const rest = h('summary', {}, `${count(folded.length)} more with these names`);
+  const rest = h('summary', {}, `${count(folded.length)} more problems of the same kinds`);
   return h(
     'section',
     { class: worst && 'full' },
@@ -380,12 +380,12 @@ function keptHistory({ history, compact_revision }) {
     { class: 'full' },
     h('h2', {}, 'History'),
     h('p', {}, ...reach),
-    shortfall && h('p', {}, `Less is kept than was asked for: ${shortfall}.`),
+    shortfall && h('p', {}, `Less history is kept than --keep-history asks for: ${shortfall}.`),
     h(
       'p',
       { class: 'faint' },
-      seconds && `The cluster keeps ${duration(Number(seconds))}. `,
-      floor && `Clients see it compacted at revision ${count(floor)}.`,
+      seconds && `The cluster keeps ${duration(Number(seconds))} of history. `,
+      floor && `Clients see the history as compacted at revision ${count(floor)}.`,
     ),
   );
 }

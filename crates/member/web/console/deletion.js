@@ -18,7 +18,7 @@ export async function removeFolder(prefix) {
     const folder = await call('inspect/browse', { prefix: btoa(prefix), limit: EXAMPLES, count_locks: true });
     if (!folder.keys) state.textContent = 'The folder has no keys.';
     else if (folder.locks)
-      state.textContent = `The folder has ${counted(folder.locks, 'key')} of locks or elections. Deleting it could give a lock two holders.`;
+      state.textContent = `The folder has ${counted(folder.locks, 'key')} of locks or elections. It cannot be deleted here, because two clients could then hold the same lock.`;
     else if (state.isConnected) confirm(prefix, folder);
   } catch (error) {
     state.textContent = `The keys could not be counted: ${reason(error)}.`;

@@ -150,7 +150,7 @@ export function remove(key, current, text) {
  */
 export function restore(key, current, old, texts) {
   const lease = old.lease
-    ? `The key gets lease ${id(old.lease)} again; if that has expired, nothing is written.`
+    ? `The key gets lease ${id(old.lease)} again. If that lease has expired, nothing is written.`
     : current.lease && `The key is detached from lease ${id(current.lease)}.`;
   confirm(key, current, {
     verb: 'Restore',

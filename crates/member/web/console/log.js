@@ -11,7 +11,7 @@ import { address, count, counted, dateTime, id, name, prefixEnd, visible } from 
 const ENTRIES = 50;
 
 const LOST_LEASE =
-  'These keys had a lease and may be locks. They come back only if you add --without-lease, and then never expire.';
+  'These keys had a lease and may be locks. Undo restores them only with --without-lease, and they then never expire.';
 
 /** The most requests for one page: a response can be empty although older entries exist. */
 const REQUESTS = 10;
@@ -104,7 +104,11 @@ export const log = {
       ),
       !next && compacted > 0 && h('p', { class: 'faint' }, `Revisions up to ${count(compacted)} are compacted.`),
       unreachable.size > 0 &&
-        h('p', { class: 'faint' }, `Some authors may be missing. No response from: ${[...unreachable].join(', ')}.`),
+        h(
+          'p',
+          { class: 'faint' },
+          `The clients that made some changes may be unknown. No response from: ${[...unreachable].join(', ')}.`,
+        ),
     ];
   },
 };
@@ -131,7 +135,8 @@ async function read(prefix, filter, newest, folds, signal) {
     /** @type {import('./messages').Log} */
     const response = await call('inspect/log', request, signal);
     // Behind a load balancer, another member may respond.
-    if (filter && !response.is_filtered) throw new Refusal({ message: 'this member is too old to filter the log' });
+    if (filter && !response.is_filtered)
+      throw new Refusal({ message: 'this member runs an earlier release of Cairn, which cannot filter changes' });
     const rest = response.entries ?? [];
     while (rest.length && page.entries.length < ENTRIES) add(/** @type {LogEntry} */ (rest.shift()));
     page.next = Number(rest[0]?.revision ?? response.next_revision ?? 0);
@@ -240,7 +245,7 @@ export function undoCommand(entry) {
     : { words: ['cairn', 'undo', ...(total === 1 ? ['--exact'] : []), ...to, ...bound], operands: [prefix] };
   return [
     lease && h('p', {}, LOST_LEASE),
-    h('p', { class: 'faint' }, 'This command undoes it. It shows its plan and asks before it writes:'),
+    h('p', { class: 'faint' }, 'This command undoes the change. It shows its plan and asks before it writes:'),
     h('div', { class: 'command' }, ...commandLine(command)),
   ];
 }

@@ -45,9 +45,13 @@ async function review(ID, owner, confirmed) {
   if (keys.length > KEYS) lines.push(`and ${count(keys.length - KEYS)} more`);
   show(
     confirmed && h('p', { role: 'alert', class: 'bad' }, 'Nothing was revoked: the keys of the lease have changed.'),
-    h('p', {}, `${owner} Revoking it deletes `, h('b', {}, counted(keys.length, 'key')), '.'),
+    h('p', {}, `${owner} Revoking the lease deletes `, h('b', {}, counted(keys.length, 'key')), '.'),
     keys.length > 0 && h('pre', { tabindex: 0 }, lines.join('\n')),
-    h('p', { class: 'warning' }, 'Stop its client first. Its locks pass to the next waiters, even if it still runs.'),
+    h(
+      'p',
+      { class: 'warning' },
+      'Stop its client first. The locks pass to the next waiters, even if that client still runs.',
+    ),
     h('p', { class: 'faint' }, `Cluster ${id(session.clusterId)}. A revocation cannot be undone.`),
     buttons(button('Revoke', () => review(ID, owner, keys), 'danger')),
   );

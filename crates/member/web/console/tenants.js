@@ -70,7 +70,7 @@ export function fullestTenants(reports) {
 function limits(all, shortenedBy) {
   const slowed = all.filter((tenant) => tenant.is_short_of_space).slice(0, WARNINGS);
   const sentences = slowed.map(({ name }) => `Tenant ${name} is slowed, because the database is nearly full.`);
-  if (shortenedBy) sentences.push(`The writes of tenant ${shortenedBy} shorten everybody's history.`);
+  if (shortenedBy) sentences.push(`The writes of tenant ${shortenedBy} shorten the kept history of all tenants.`);
   return sentences.map((text) => h('p', { class: 'bad' }, text));
 }
 

@@ -27,7 +27,11 @@ export const top = {
       h('h1', {}, 'Top'),
       h('div', { class: 'choice' }, 'By', ...tabs),
       missing.length > 0 &&
-        h('div', { class: 'warning' }, ...missing.map((member) => h('div', {}, `These figures lack ${member}.`))),
+        h(
+          'div',
+          { class: 'warning' },
+          ...missing.map((member) => h('div', {}, `These figures do not include member ${member}.`)),
+        ),
       rows.length
         ? busiest(BY[chosen], top)
         : empty('No requests', `No keys were read or written on ${counted(members, 'member')} in the last seconds.`),
