@@ -151,7 +151,7 @@ async fn where_users_log_in_a_machine_needs_the_word_of_root() -> Result<()> {
     let mut root = log_in(&a).await?;
 
     let stranger = Waiting::start(&path.join("c"), "c", &ports[2], &join, "")?;
-    stranger.says("authentication is on, so machines join with a secret that all share")?;
+    stranger.says("authentication is on, so a machine needs the cluster secret to join")?;
     ensure!(root.member_list().await?.members().len() == 2, "it is no member");
     // A secret that the members do not know helps as little.
     drop(stranger);
@@ -189,7 +189,7 @@ async fn machines_with_the_secret_join_and_others_are_told_that_they_lack_it() -
     let mut root = log_in(&a).await?;
     for secret in ["", "the-secret-of-other-ones"] {
         let stranger = Waiting::start(&path.join("x"), "x", &ports[2], &join, secret)?;
-        stranger.says("give it the same ETCD_CLUSTER_SECRET")?;
+        stranger.says("give this machine the same ETCD_CLUSTER_SECRET")?;
     }
     ensure!(root.member_list().await?.members().len() == 2, "nobody has joined");
     let _c = machine_with(path, "c", &ports[2], &join, &[], OURS).await?;
@@ -210,7 +210,7 @@ async fn no_machine_joins_by_itself_with_auto_replace_false() -> Result<()> {
     let flags = ["--auto-replace=false", "--cluster-size=1"];
     let a = machine_with(path, "a", &ports[0], &ports[0].url(), &flags, "").await?;
     let b = Waiting::start(&path.join("b"), "b", &ports[1], &join, "")?;
-    b.says("the members of this cluster take no machines by themselves")?;
+    b.says("this cluster does not add machines automatically")?;
     a.client().await?.member_add([ports[1].url()], None).await?;
     b.says("ready to serve client requests")?;
     Ok(())
@@ -241,7 +241,7 @@ async fn machines_with_join_form_a_cluster_that_replaces_lost_members() -> Resul
     ensure!(healed[0] != founders[0] && healed[1..] == founders[1..], "{founders:x?} became {healed:x?}");
     has_the_data(&a).await?;
     let told = |server: &Server, words: &str| server.log().iter().any(|line| line.contains(words));
-    let words = "removing a dead member, whose machine has come back without data";
+    let words = "removing a dead member, because its machine asks to join again";
     ensure!(told(&b, words) != told(&c, words), "the leader, and nobody else, says so");
 
     // A further machine joins, which is not in the list of the others.
@@ -351,7 +351,7 @@ async fn a_restore_on_every_machine_gives_one_cluster_or_a_refusal_with_the_way_
     let is_refused = |name, at: usize| {
         let mut refused = Waiting::start(&path.join(name), name, &ports[at], &join, "")?;
         refused.says(
-            "only one machine is restored: keep the data directory of one, move those of the others away",
+            "only one machine is restored: keep the data directory of one machine, move the other data directories away",
         )?;
         ensure!(!refused.child.wait()?.success());
         Ok(())
@@ -421,7 +421,7 @@ async fn the_name_of_a_running_member_is_refused() -> Result<()> {
     let members = voters(&mut a.client().await?, &["a", "b"]).await?;
 
     let impostor = Waiting::start(&path.join("impostor"), "a", &ports[2], &join, "")?;
-    impostor.says("another machine cannot have its name or address")?;
+    impostor.says("a joining machine needs a different --name and peer URL")?;
     drop(impostor);
     ensure!(voters(&mut b.client().await?, &["a", "b"]).await? == members, "nothing has changed");
     b.client().await?.put("k", "v", None).await.context("the cluster serves")?;

@@ -80,7 +80,7 @@ async fn a_lost_region_gives_way_and_gets_its_voters_back_after_a_move() -> Resu
     drop((a, b));
     promote(&standby, &[])?;
     let first = regions.boot(0)?;
-    first.says("If that was a drill, start the other members")?;
+    first.says("If that promotion was only a test, start the other members")?;
     let second = regions.boot(1)?;
     second.says("was promoted while this member was down")?;
     let is_marked = |name| regions.directory.path().join(name).join("member/outdated").exists();

@@ -148,7 +148,7 @@ async fn a_member_with_a_damaged_log_comes_back_without_it_once_a_day() -> Resul
         turn_over(&log(&data)?, ENOUGH, &mut rng)?;
         cluster.start_member(damaged)?;
         ensure!(!cluster.ended(damaged).await?.success(), "seed {seed}: it goes on");
-        ensure!(cluster.log(damaged).contains("once in a day at most"), "{}", cluster.log_tails());
+        ensure!(cluster.log(damaged).contains("only one repair a day"), "{}", cluster.log_tails());
         ensure!(evidence(&data)?.len() == 1, "nothing else is set aside");
         let other = cluster.others(damaged)[0];
         until_blocked(&cluster, other, true).await?;
@@ -350,7 +350,7 @@ async fn one_of_two_members_does_not_repair_itself() -> Result<()> {
     turn_over(&log(&data)?, ENOUGH, &mut Rng(1))?;
     cluster.start_member(1)?;
     ensure!(!cluster.ended(1).await?.success(), "it goes on");
-    ensure!(cluster.log(1).contains("too few to lose one"), "{}", cluster.log_tails());
+    ensure!(cluster.log(1).contains("too few for an automatic repair"), "{}", cluster.log_tails());
     ensure!(evidence(&data)?.is_empty(), "the data are in their place");
     Ok(())
 }
@@ -597,7 +597,7 @@ async fn a_member_with_data_waits_for_its_own_restore() -> Result<()> {
     let mut cluster = cluster(3).await?;
     cluster.client(&[2]).await?.put("k", "v", None).await?;
     let saved = restore_a_majority(&mut cluster)?;
-    logs(&cluster, 2, "its data may be the only copy").await?;
+    logs(&cluster, 2, "this member's data may be the only copy").await?;
     cluster.terminate(2).await?;
     ensure!(fs::read_dir(cluster.data_directory(2))?.count() == 1, "a repair has begun");
     cluster.wipe(2)?;
@@ -664,7 +664,7 @@ async fn a_member_that_cannot_start_is_not_repaired_by_an_emptied_majority() -> 
     }
     cluster.leader_of(&[0, 1]).await?;
     cluster.start_member(2)?;
-    logs(&cluster, 2, "its data may be the only copy").await?;
+    logs(&cluster, 2, "this member's data may be the only copy").await?;
     ensure!(evidence(&data)?.is_empty() && data.join("member/cairn.redb").exists());
     ensure!(roles(&cluster, 0).await? == (3, 0), "it is still a member");
     Ok(())

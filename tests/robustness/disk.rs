@@ -444,7 +444,7 @@ async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
     let found = client.get("during", None).await?.count();
     assert!(written.is_err() || found == 1, "what was acknowledged is there");
     wait_for("the log tells of the disk", async || {
-        cluster.log(0).contains("the disk of the write-ahead log does not answer").then_some(())
+        cluster.log(0).contains("the disk of the write-ahead log does not respond").then_some(())
     })
     .await?;
     let port = cluster.endpoint(0).rsplit(':').next().context("a port")?.parse()?;
@@ -458,7 +458,7 @@ async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
     wait_for("it accepts a write", async || own.put("thawed", "v", None).await.ok()).await?;
     cluster.wait_for_same_data(&[0, 1, 2]).await?;
     wait_for("the log tells that the disk answers", async || {
-        cluster.log(0).contains("the disk of the write-ahead log answers again").then_some(())
+        cluster.log(0).contains("the disk of the write-ahead log responds again").then_some(())
     })
     .await
 }
@@ -561,7 +561,7 @@ async fn a_repair_waits_for_room_for_the_decompressed_data() -> Result<()> {
     // The reserve of 128 MiB, and half of the data.
     disk.fill(136 << 10)?;
     std::fs::rename(data.join("member/wal/0000000000000000-0000000000000000.wal"), disk.path().join("lost"))?;
-    logs(&cluster, 2, "new data beside the old ones may take").await?;
+    logs(&cluster, 2, "free bytes, but a repair may need").await?;
     disk.empty()?;
     logs(&cluster, 2, "the data will be decompressed").await?;
     logs(&cluster, 2, "the member has repaired itself").await

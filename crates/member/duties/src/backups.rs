@@ -114,8 +114,10 @@ pub fn check_drill(expected: Option<HashKv>, route: &Route, restored: &HashKv) -
     let span = |hash: &HashKv| (hash.compact_revision, hash.revision);
     match expected {
         Some(own) if span(&own) == span(restored) && own.hash != restored.hash => {
-            let why =
-                format!("at revision {} it leads to other keys than this member has", restored.revision);
+            let why = format!(
+                "restoring it to revision {} gives different keys or values from those of this member",
+                restored.revision
+            );
             Err(Error::Damaged { name: route.full.name.clone(), why })
         }
         _ => Ok(()),

@@ -56,7 +56,10 @@ pub enum Obstacle {
     #[error("member {0} does not respond; start it, or remove it from the cluster")]
     Silent(String),
     /// It or this member has skipped an incarnation.
-    #[error("member {0} has lost track of fences while it ran etcd or an earlier release; replace it first")]
+    #[error(
+        "member {0} has missed entries that the promotion of a replica needs, while it ran etcd or an \
+         earlier release of Cairn; replace it first"
+    )]
     OtherIncarnation(String),
 }
 

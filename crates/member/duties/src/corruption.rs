@@ -195,12 +195,17 @@ impl<H: RepairHost> Monitor<'_, H> {
             }
             // If writes are refused already, an alarm that names the member is better: it ends with the member's removal.
             if repair::is_expected(host, id).await && !raised(host).contains(&UNKNOWN_MEMBER) {
-                tracing::warn!("member-id" = format!("{id:x}"), "left a damaged member to repair itself");
+                tracing::warn!(
+                    "member-id" = format!("{id:x}"),
+                    "a damaged member is expected to repair itself, so no alarm is raised"
+                );
                 continue;
             }
             let message = match id {
-                UNKNOWN_MEMBER => "members differ, and no majority shows which one is damaged",
-                _ => "a member differs from a majority of the voters",
+                UNKNOWN_MEMBER => {
+                    "members have different data, and no majority shows which member is damaged"
+                }
+                _ => "a member's data differs from that of a majority of the voting members",
             };
             tracing::error!("member-id" = format!("{id:x}"), "{message}; raising the alarm CORRUPT");
             self.set_alarm(id, AlarmAction::Activate).await;
@@ -213,7 +218,7 @@ impl<H: RepairHost> Monitor<'_, H> {
         for id in ended {
             tracing::info!(
                 "member-id" = format!("{id:x}"),
-                "the cause of the alarm CORRUPT is gone; ending it"
+                "the cause of the alarm CORRUPT is gone; clearing the alarm"
             );
             self.set_alarm(id, AlarmAction::Deactivate).await;
         }

@@ -181,8 +181,13 @@ async fn publish_peer_urls(host: &impl MembershipHost) {
     }
     match membership::update(host, host.id(), urls).await {
         Ok(_) => {
-            tracing::info!("peer-urls" = urls.join(","), "the only member has told the cluster its address")
+            tracing::info!(
+                "peer-urls" = urls.join(","),
+                "updated the peer URLs of the only member in the member list"
+            )
         }
-        Err(error) => tracing::warn!(%error, "the only member cannot tell the cluster its address"),
+        Err(error) => {
+            tracing::warn!(%error, "failed to update the peer URLs of the only member in the member list")
+        }
     }
 }

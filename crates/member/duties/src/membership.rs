@@ -110,8 +110,8 @@ pub enum ChangeError {
     LearnerNotReady,
     /// The alarm `CORRUPT` names the leader or member 0, and a new voter would be a copy of the leader.
     #[error(
-        "no member is added or promoted while the alarm CORRUPT names the leader or member 0, because it would copy \
-         data that may be damaged; remove the damaged member first"
+        "no member can be added or promoted while the alarm CORRUPT names the leader or member 0 (an \
+         unknown member), because the new member would copy data that may be damaged; remove the damaged member first"
     )]
     Disputed,
     /// A member runs a release of etcd that lists a learner as a voter after its update, and then refuses to promote it.

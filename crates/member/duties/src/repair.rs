@@ -180,7 +180,10 @@ pub fn keep_only_copy(host: &impl RepairHost) {
         && !host.repairs().may_be_only_copy.swap(true, Ordering::AcqRel)
         && host.settings().auto_repair
     {
-        log_refusal("the other members have another history", "its data may be the only copy");
+        log_refusal(
+            "the other members have a different cluster history",
+            "this member's data may be the only copy",
+        );
     }
 }
 
@@ -190,13 +193,19 @@ pub fn damage_advice(host: &impl RepairHost) -> &'static str {
     let is_voter = !is_learner(&cluster, host.id());
     match cluster.voters().len() {
         1 if is_voter => {
-            "Do not stop it: stop the clients that write, run `cairn snapshot save`, and restore that snapshot, or a backup if it fails, on a sound disk."
+            "Do not stop this member. Stop the clients that write, run `cairn snapshot save`, and restore \
+             that snapshot on a healthy disk. If the snapshot fails, restore a backup."
         }
         voters if voters < MIN_VOTERS && is_voter => {
-            "While it still runs, remove it with `cairn member remove`; then add it again with an empty data directory."
+            "While this member still runs, remove it with `cairn member remove`; then add it again with an \
+             empty data directory."
         }
-        _ if host.settings().auto_repair => "It asks for its repair. If that stays blocked, replace it.",
-        _ => "Replace it, or restart all members with --auto-repair, one at a time and this one last.",
+        _ if host.settings().auto_repair => {
+            "The member requests an automatic repair. If the repair stays blocked, replace the member."
+        }
+        _ => {
+            "Replace the member, or restart all members with --auto-repair, one at a time and this member last."
+        }
     }
 }
 
@@ -380,7 +389,8 @@ async fn store(host: &impl RepairHost, change: impl FnOnce(&mut RepairRecord, &R
 
 fn log_failure(written: Result<(), Obstacle>) {
     if let Err(error) = written {
-        tracing::warn!(%error, "cannot write repair.json, by which a damaged member finds the others");
+        tracing::warn!(%error, "cannot write repair.json, which an automatic repair needs to find the \
+                                other members; check the disk");
     }
 }
 
@@ -415,7 +425,7 @@ async fn finish(host: &impl RepairHost) {
             if let Err(error) = request_vote(host, (leader.id, url), host.id(), limit).await
                 && error.to_string() != logged
             {
-                tracing::info!(%error, "the repaired member has no vote yet");
+                tracing::info!(%error, "the repaired member has not been promoted to a voting member yet");
                 logged = error.to_string();
             }
         }
@@ -426,8 +436,8 @@ async fn finish(host: &impl RepairHost) {
         "local-member-id" = format!("{:x}", host.id()),
         "former-member-id" = format!("{:x}", last.former),
         damage = last.damage,
-        "the member has repaired itself: it has the data of the others, and {}",
-        if is_learner(&host.cluster(), host.id()) { "is a learner" } else { "its vote" }
+        "the member has repaired itself: it has the data of the other members, and {}",
+        if is_learner(&host.cluster(), host.id()) { "is a learner" } else { "is a voting member" }
     );
 }
 

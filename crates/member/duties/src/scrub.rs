@@ -130,7 +130,7 @@ impl Scrubber {
         match checked {
             Err(error) if !error.is_damage() => {
                 waits::report(host, Work::Scrub, Some(&error));
-                tracing::warn!(%error, "the scrub failed, and will be retried")
+                tracing::warn!(%error, "the scrub (a background check of the files) failed, and will be retried")
             }
             Err(error) if error.to_string() != self.logged => {
                 self.logged = error.to_string();

@@ -69,7 +69,10 @@ impl Snapshots {
     pub fn request(&self, host: &impl Host, to: NodeId) -> bool {
         let outcome = self.outgoing.lock().request(to, host.now());
         if outcome == RequestOutcome::TooMany {
-            tracing::warn!("to" = format!("{:x}", to.0), "too many snapshots are being sent already");
+            tracing::warn!(
+                "to" = format!("{:x}", to.0),
+                "too many snapshots are being sent already; this one will be sent later"
+            );
         }
         if matches!(outcome, RequestOutcome::TooMany | RequestOutcome::Backoff) {
             report(host, to, false);

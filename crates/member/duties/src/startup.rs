@@ -66,7 +66,7 @@ pub struct FirstLog {
 #[derive(Debug, thiserror::Error)]
 pub enum StartupError {
     /// The database has applied so many entries, and there is no WAL. With a new WAL they would be applied twice.
-    #[error("{0} entries are applied, and there is no WAL")]
+    #[error("the database has applied {0} Raft log entries, but the WAL is missing")]
     WalMissing(u64),
     /// The WAL cannot be read or created.
     #[error("{0}")]
@@ -136,7 +136,7 @@ pub fn recover<D: DataDirectory>(
             file = %repair.file.display(),
             offset = repair.offset,
             reason = repair.reason,
-            "cut the torn end of the write-ahead log"
+            "truncated an incomplete write at the end of the write-ahead log"
         );
     }
     let metadata = Metadata::decode(log.metadata.as_slice()).map_err(StartupError::Metadata)?;

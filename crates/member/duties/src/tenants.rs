@@ -13,7 +13,7 @@ pub enum TenantError {
     #[error("{0}")]
     Invalid(String),
     /// A member would not enforce the named feature.
-    #[error("all members must know {0}, but {1}")]
+    #[error("all members must support {0}, but {1}")]
     Unsupported(&'static str, Obstacle),
     /// The proposal has failed.
     #[error("{0}")]

@@ -82,11 +82,15 @@ pub fn current(member: &impl LocalMember) -> Vec<String> {
 
 /// None if the work is no longer needed.
 fn describe(cluster: &apply::Cluster, own: u64, work: Work, reason: &str) -> Option<String> {
-    const SNAPSHOT: &str = "If its disk is full, free space there; otherwise read its log and the leader's. The leader retries with backoff.";
+    const SNAPSHOT: &str = "Check that the member has free disk space, and read its server log and the \
+                            leader's. The leader retries with backoff.";
     let name =
         |one: &apply::Member| if one.name.is_empty() { format!("{:x}", one.id) } else { one.name.clone() };
     let (what, next_step) = match work {
-        Work::Apply => ("This member is stalled".to_owned(), "Check its disk. If that is sound, restart it."),
+        Work::Apply => (
+            "This member is stalled".to_owned(),
+            "Check its disk. If the disk is healthy, restart the member.",
+        ),
         Work::Repair => {
             ("This member's repair is blocked".to_owned(), "Remove that cause, or replace the member.")
         }
@@ -109,9 +113,10 @@ fn describe(cluster: &apply::Cluster, own: u64, work: Work, reason: &str) -> Opt
             "The automatic compaction fails, so the database grows".to_owned(),
             "Check that a quorum runs, and that no alarm is raised.",
         ),
-        Work::Scrub => {
-            ("The scrub cannot check the files".to_owned(), "Check the disk, and the limit of open files.")
-        }
+        Work::Scrub => (
+            "The scrub (a background check for damage) cannot read the files".to_owned(),
+            "Check the disk, and the limit of open files.",
+        ),
     };
     Some(format!("{what}: {}. {next_step}", reason.trim_end_matches('.')))
 }
@@ -154,8 +159,8 @@ mod tests {
         for (work, part) in [
             (Work::Apply, "stalled: why. Check its disk"),
             (Work::Repair, "blocked: why. Remove"),
-            (Work::Snapshot(1), "cannot receive a snapshot: why. If"),
-            (Work::Snapshot(2), "2 cannot be sent a snapshot: why. If"),
+            (Work::Snapshot(1), "cannot receive a snapshot: why. Check"),
+            (Work::Snapshot(2), "2 cannot be sent a snapshot: why. Check"),
             (Work::Promotion(10), "a cannot be promoted: why. Start"),
             (Work::Authentication, "no client is accepted: why. Check"),
             (Work::Compaction, "grows: why. Check"),

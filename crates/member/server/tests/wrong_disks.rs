@@ -78,7 +78,7 @@ fn an_image_from_the_time_of_a_single_voter_stops_whatever_its_term() {
             stop_all(alone.into());
         }
         let (other, outdated) = (restart(&b), restart(&a));
-        expect_damage(outdated, "it is an old image");
+        expect_damage(outdated, "the directory is an old image");
         other.stop();
         let error = refusal(&a);
         assert!(error.is_damage() && error.to_string().contains("member/outdated"), "{error}");
@@ -117,7 +117,7 @@ fn the_disk_of_an_earlier_cluster_stops_only_its_own_member() {
             [&foreign, &b].iter().all(|running| server::voting_obstacle(running.member()).is_some())
         });
         let majority = vec![b, restart(&setups[2])];
-        expect_damage(foreign, "a majority of the voters has another cluster history");
+        expect_damage(foreign, "a majority of the voting members has a different cluster history");
         for running in &majority {
             wait_until("it serves", || running.get("k").is_ok_and(|value| value.as_deref() == Some("new")));
             assert!(running.member().damage().is_none() && !running.member().raft().is_recovering());

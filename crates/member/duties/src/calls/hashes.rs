@@ -153,7 +153,7 @@ fn decode(status: StatusCode, body: &[u8]) -> Result<RemoteHash, HashError> {
     let text = String::from_utf8_lossy(body);
     match status {
         StatusCode::OK => {
-            let unreadable = || HashError::Failed(format!("unreadable hash: {text}"));
+            let unreadable = || HashError::Failed(format!("cannot parse the hash response: {text}"));
             let reply: HashResponseJson = serde_json::from_slice(body).map_err(|_| unreadable())?;
             Ok(RemoteHash {
                 hash: u32::try_from(reply.hash).map_err(|_| unreadable())?,

@@ -41,11 +41,12 @@ pub(crate) async fn request(
     Some(match response.status() {
         StatusCode::OK => match apply::from_json(response.body()) {
             Some(members) => Ok(members),
-            None => refused("the members are unreadable".to_owned()),
+            None => refused("the member list in the leader's response cannot be parsed".to_owned()),
         },
         StatusCode::MISDIRECTED_REQUEST => Err(AdmissionError::NotLeader),
         StatusCode::NOT_FOUND => refused(format!(
-            "{url} runs a version that takes no members by itself; add this one with `etcdctl`"
+            "{url} runs etcd or a release of Cairn that does not support --join; add this machine with \
+             `etcdctl member add`"
         )),
         _ => refused(String::from_utf8_lossy(response.body()).trim().to_owned()),
     })

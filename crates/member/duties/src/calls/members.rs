@@ -35,10 +35,10 @@ pub enum MemberListError {
     #[error("unexpected status {0}")]
     Status(StatusCode),
     /// The body is invalid.
-    #[error("unreadable members")]
+    #[error("the member list in the response cannot be parsed")]
     Body,
     /// The header with the cluster ID is missing or invalid.
-    #[error("no cluster id")]
+    #[error("the response has no cluster ID")]
     ClusterId,
 }
 

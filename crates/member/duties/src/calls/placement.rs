@@ -67,7 +67,8 @@ pub(crate) async fn appoint(host: &impl MembershipHost, leader: u64, patience: P
     if let Err(Obstacle::Silent(name)) = capabilities::probe(host, member, request, TIMEOUT).await {
         tracing::warn!(
             name,
-            "cannot ask the new leader to stay; it may move the leadership to a faster member"
+            "cannot ask the new leader to keep the leadership; it may transfer the leadership to a member \
+             with lower latency"
         );
     }
 }

@@ -84,8 +84,9 @@ pub(crate) async fn request(
 fn decode(status: StatusCode, body: &[u8]) -> Changed {
     let text = String::from_utf8_lossy(body);
     match status {
-        StatusCode::OK => serde_json::from_slice(body)
-            .map_err(|error| ChangeError::Unforeseen(format!("unreadable members: {error}"))),
+        StatusCode::OK => serde_json::from_slice(body).map_err(|error| {
+            ChangeError::Unforeseen(format!("cannot parse the member list in the response: {error}"))
+        }),
         StatusCode::NOT_FOUND => Err(ChangeError::Rejected(Rejection::MemberNotFound)),
         StatusCode::REQUEST_TIMEOUT => Err(ChangeError::Failed(Error::Timeout)),
         StatusCode::PRECONDITION_FAILED if text.contains(NOT_READY) => Err(ChangeError::LearnerNotReady),

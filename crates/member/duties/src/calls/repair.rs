@@ -41,11 +41,13 @@ pub(crate) async fn request_condition(transport: &impl Transport, url: &str) -> 
 
 pub(super) async fn respond_repair(host: &impl RepairHost, request: &Request<Bytes>) -> Response<Bytes> {
     let Some(asked) = apply::from_json(request.body()) else {
-        return error(StatusCode::BAD_REQUEST, "unreadable request");
+        return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
     match leader::grant(host, asked, peer::is_signed(request)).await {
         Ok(grant) => reply(StatusCode::OK, JSON, apply::to_json(&grant)),
-        Err(RepairError::NotLeader) => error(StatusCode::MISDIRECTED_REQUEST, "this member does not lead"),
+        Err(RepairError::NotLeader) => {
+            error(StatusCode::MISDIRECTED_REQUEST, "this member is not the leader")
+        }
         Err(RepairError::Blocked(reason)) => error(StatusCode::CONFLICT, &reason),
         Err(RepairError::Removed(reason)) => error(StatusCode::GONE, &reason),
     }
@@ -136,13 +138,20 @@ pub(crate) async fn report_suspicion(
 /// request must be signed.
 pub(super) async fn respond_repaired(host: &impl RepairHost, request: &Request<Bytes>) -> Response<Bytes> {
     if !host.settings().auto_repair || missing_signature(host, peer::is_signed(request)).is_some() {
-        return error(StatusCode::FORBIDDEN, "this member gives no votes to repaired ones");
+        return error(
+            StatusCode::FORBIDDEN,
+            "cannot promote the repaired member: the leader runs without --auto-repair, or the request is \
+             not signed with the cluster secret",
+        );
     }
     let Some(id) = std::str::from_utf8(request.body()).ok().and_then(|id| id.parse().ok()) else {
-        return error(StatusCode::BAD_REQUEST, "no id");
+        return error(StatusCode::BAD_REQUEST, "the request has no member ID");
     };
     if host.cluster().repair_that_added(id).is_some_and(|repair| repair.is_learner) {
-        return error(StatusCode::PRECONDITION_FAILED, "the member was a learner before its repair");
+        return error(
+            StatusCode::PRECONDITION_FAILED,
+            "the member was a learner before its repair, so it is not promoted",
+        );
     }
     match crate::membership::promote_as_leader(host, id).await {
         Ok(changed) => members::encode(&changed),

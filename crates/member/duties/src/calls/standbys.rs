@@ -35,7 +35,11 @@ pub(super) async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) 
     if incarnation == host.cluster().lineage.incarnation && note_standby(host, peer_urls).await {
         return reply(StatusCode::OK, TEXT, Bytes::new());
     }
-    error(StatusCode::CONFLICT, "this member has no leader, or belongs to another incarnation")
+    error(
+        StatusCode::CONFLICT,
+        "this member has no leader, or belongs to another incarnation: the cluster or the replica was \
+         restored, recreated or promoted",
+    )
 }
 
 /// Reports a replica to all members, whichever source it follows.

@@ -45,7 +45,7 @@ pub(crate) async fn follow_flags(host: &(impl CompactionHost + MembershipHost)) 
             // After a failure, the next turn tries again.
             if host.commit(StateChange::from(TenancyChange::KeepHistory(seconds)), None).await.is_ok() {
                 let time = go::show_duration(Duration::from_secs(seconds));
-                tracing::info!("keep-history" = time, "changed the time for which the cluster keeps history");
+                tracing::info!("keep-history" = time, "changed how long the cluster keeps history");
             }
         }
         Err(obstacle) if before.as_ref() != Some(&obstacle) => {
@@ -106,7 +106,11 @@ pub async fn monitor_space(host: &impl CompactionHost) {
             && host.commit(note, None).await.is_ok()
             && host.commit(compaction, None).await.is_ok()
         {
-            tracing::info!(revision = compaction.revision, reason, "removed kept history early");
+            tracing::info!(
+                revision = compaction.revision,
+                reason,
+                "compacted kept history earlier than --keep-history asks for, to free space"
+            );
         }
     }
 }

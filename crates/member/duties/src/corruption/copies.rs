@@ -32,8 +32,8 @@ pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
             return true;
         }
         host.sleep(4 * RETRY).await;
-        let error =
-            "members have different data, and the leader's may be the damaged ones; see `cairn status`";
+        let error = "members have different data, and the leader's data may be damaged, so the leader \
+                     sends no snapshot; see `cairn status`";
         crate::waits::report(host, crate::waits::Work::Snapshot(to), Some(&error));
         tracing::error!("to" = format!("{to:x}"), error, "failed to take a snapshot");
         false

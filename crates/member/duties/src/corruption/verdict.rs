@@ -56,7 +56,10 @@ impl Findings {
         let mut findings = Findings::default();
         for ((one, ours), (other, theirs)) in pairs(reports) {
             let checks = [
-                (compare_sums(&ours.marks, &theirs.marks), "members have applied entries in different ways"),
+                (
+                    compare_sums(&ours.marks, &theirs.marks),
+                    "members have applied entries in different ways, so their data differs",
+                ),
                 (
                     compare_states(&ours.states, &theirs.states),
                     "members differ in their revisions, users, roles, leases or member lists",

@@ -39,10 +39,11 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
         match judge(host, Evidence::Refusals) {
             Verdict::Stop(Stop::OtherDirectory) => {
                 return format!(
-                    "a majority of the voters has another cluster history than this data directory: member {:x} was started \
-                     with an emptied directory, or this disk is from an earlier cluster with the same IDs. If this is the right \
-                     disk and the others were emptied, start this member with --force-new-cluster. Otherwise remove it with \
-                     `cairn member remove`, and add it again with an empty data directory",
+                    "a majority of the voting members has a different cluster history from this data \
+                     directory: member {:x} was started with an emptied directory, or this disk is from an \
+                     earlier cluster with the same IDs. If this is the right disk and the other members \
+                     were emptied, start this member with --force-new-cluster. Otherwise remove this member \
+                     with `cairn member remove`, and add it again with an empty data directory",
                     host.id()
                 );
             }

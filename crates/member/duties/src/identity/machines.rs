@@ -106,13 +106,16 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
         match judge(host, Evidence::Machine(machine)) {
             Verdict::Admit | Verdict::Refuse(_) => {}
             Verdict::Wait => {
-                let reason =
-                    format!("{url} runs another cluster, which stops once it reaches a majority of this one");
+                let reason = format!(
+                    "{url} runs another cluster, which will stop by itself once it can reach a majority of \
+                     this cluster's members"
+                );
                 conflict = Some(Conflict::Undecided(reason));
             }
             Verdict::Exit => {
                 let reason = format!(
-                    "{url} serves another cluster, and this one has no quorum. Start all of its members"
+                    "{url} serves another cluster, and this member's cluster has no quorum. Start all \
+                     members of this member's cluster"
                 );
                 return Some(Conflict::Lost(reason));
             }
@@ -142,16 +145,19 @@ fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Descr
              and restore each with its --name, --initial-cluster and --initial-advertise-peer-urls"
         ),
         (ours, other) if ours == other => format!(
-            "this member was restored, and so was {url}. With --join, only one machine is restored: keep the data \
-             directory of one, move those of the others away, and start all machines. The others then join that one"
+            "this member was restored, and so was {url}. With --join, only one machine is restored: keep \
+             the data directory of one machine, move the other data directories away, and start all \
+             machines. The emptied machines then join the restored one"
         ),
         (_, Some(_)) if !is_new => format!(
-            "{url} runs a cluster that was restored from a backup, and this machine has its data from before. Move {dir} away, \
-             and it joins the restored cluster"
+            "{url} runs a cluster that was restored from a backup, but this machine still has its data \
+             from before the restore. Move {dir} away and restart this machine, so that it joins the \
+             restored cluster"
         ),
         _ => format!(
-            "this member was restored, but {url} still runs cluster {:x}. To use the restored data, stop all other machines of \
-             --join and move their data directories away. To keep that cluster, move this machine's data directory away",
+            "this member was restored, but {url} still runs cluster {:x}. To use the restored data, stop \
+             all other machines in --join and move their data directories away. To keep that cluster, move \
+             this machine's data directory away",
             theirs.known.cluster_id
         ),
     }
@@ -161,15 +167,18 @@ fn advice(host: &impl IdentityHost, url: &str, own: &Description, theirs: &Descr
 fn advice_after_running_alone(host: &impl IdentityHost, url: &str, theirs: &Description) -> String {
     let dir = host.shared_identity().dir.root().display();
     let revision = host.store().current_revision();
-    let other = theirs.standing.as_ref().map(|other| format!(", the other {}", other.revision));
+    let other = theirs
+        .standing
+        .as_ref()
+        .map(|other| format!(", and the other cluster has revision {}", other.revision));
     let (flag, then) = match host.settings().join.is_empty() {
-        true => ("--initial-cluster", "start all machines with --join in place of that flag"),
-        false => ("--join", "it joins the other one"),
+        true => ("--initial-cluster", "start all machines with --join in place of --initial-cluster"),
+        false => ("--join", "restart this machine, so that it joins the other cluster"),
     };
-    let loss = if revision > 1 { ". The other one may lack its writes" } else { "" };
+    let loss = if revision > 1 { ". The other cluster may lack this machine's writes" } else { "" };
     format!(
-        "this machine and {url} have run as separate clusters, and {flag} names both. This one has revision \
-         {revision}{}{loss}. To give up this machine's data, move {dir} away, and {then}",
+        "this machine and {url} have run as separate clusters, and {flag} names both. This machine has \
+         revision {revision}{}{loss}. To give up this machine's data, move {dir} away, and {then}",
         other.unwrap_or_default()
     )
 }

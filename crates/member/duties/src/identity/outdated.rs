@@ -60,9 +60,10 @@ impl UnknownPeers {
 /// What the operator has to do about an outdated directory.
 pub fn reason(dir: &DataDir) -> String {
     format!(
-        "the cluster has members that this data directory does not know: it is an old image, or was emptied. Writes that this \
-         member has accepted since are not in the cluster. Remove it with `cairn member remove` at another member, and add it \
-         again with an empty data directory. To keep this data instead, stop the other members for good and delete {}",
+        "the cluster has members that this data directory does not know: the directory is an old image, or \
+         was emptied. Writes that this member has accepted with this directory are not in the cluster. \
+         Remove this member with `cairn member remove` at another member, and add it again with an empty \
+         data directory. To keep this data instead, stop the other members for good and delete {}",
         dir.path(StateFile::Outdated).display()
     )
 }
@@ -73,11 +74,11 @@ pub(super) fn refuse_starts(host: &impl IdentityHost, reason: &str) -> String {
     let dir = &host.shared_identity().dir;
     let path = dir.path(StateFile::Outdated);
     let reason = format!(
-        "{reason}. To keep this data instead, stop that cluster for good and delete {}",
+        "{reason}. To keep this machine's data instead, stop the other cluster for good and delete {}",
         path.display()
     );
     if let Err(error) = dir.write_bytes(StateFile::Outdated, reason.as_bytes()) {
-        tracing::warn!(%error, "cannot create or remove the file");
+        tracing::warn!(%error, "cannot write the file that marks this data directory as outdated; check the disk");
     }
     reason
 }
@@ -94,7 +95,7 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
         pause = (2 * pause).min(MAX_INTERVAL);
     };
     if let Err(error) = host.shared_identity().dir.mark(StateFile::Outdated) {
-        tracing::warn!(%error, "cannot create or remove the file");
+        tracing::warn!(%error, "cannot write the file that marks this data directory as outdated; check the disk");
     }
     crate::repair::record_newer_members(host, &known);
     reason(&host.shared_identity().dir)

@@ -126,7 +126,9 @@ impl SharedStandbys {
                 shared.any.set();
             }
             Ok(None) => {}
-            Err(error) => tracing::warn!(%error, "ignoring a file; check the disk"),
+            Err(error) => {
+                tracing::warn!(%error, "ignoring the unreadable file that lists the standbys; check the disk")
+            }
         }
         shared
     }
@@ -245,18 +247,23 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
         let promoted =
             format!("the standby cluster at {url} was promoted while this member was down or had no leader");
         let advice = format!(
-            "move {} away, which may have writes that the standby lacks, and start with --replica-of {url}",
+            "move {} away (it may have writes that the standby lacks), and start this machine with --replica-of {url}",
             host.shared_identity().dir.root().display()
         );
         match judge(host, Evidence::Failover { predecessor, was_out: &was_out }) {
             Verdict::Admit => {}
             Verdict::Stop(_) => {
-                let reason = format!("{promoted}, so it has replaced this cluster. To follow it, {advice}");
+                let reason = format!(
+                    "{promoted}, so it has replaced this cluster. To make this machine a replica of the \
+                     new cluster, {advice}"
+                );
                 return Some(Conflict::Lost(outdated::refuse_starts(host, &reason)));
             }
             _ => {
-                let reason =
-                    format!("{promoted}. If that was a drill, start the other members. Otherwise {advice}");
+                let reason = format!(
+                    "{promoted}. If that promotion was only a test, start the other members of this \
+                     cluster. Otherwise {advice}"
+                );
                 conflict = Some(Conflict::Undecided(reason));
             }
         }

@@ -111,7 +111,7 @@ pub async fn admit(
                 "removed-member-id" = format!("{id:x}"),
                 name = request.name,
                 "peer-urls" = request.peer_urls.join(","),
-                "removing a dead member, whose machine has come back without data"
+                "removing a dead member, because its machine asks to join again with an empty data directory"
             );
             membership::remove(leader, id).await?;
         }
@@ -130,7 +130,7 @@ pub async fn admit(
         "added-member-id" = format!("{:x}", learner.id),
         name = request.name,
         "peer-urls" = request.peer_urls.join(","),
-        "added a learner that came by itself"
+        "added a machine that asked to join, as a learner"
     );
     Ok(members)
 }
@@ -154,7 +154,8 @@ pub async fn admit_expected(
         expected(&cluster, &request.peer_urls).ok_or_else(|| AdmissionError::Refused(why.to_owned()))?.id;
     if last.is_some_and(|last| last.id == id && last.process != request.process) {
         return Err(AdmissionError::Refused(format!(
-            "another machine, or an earlier process of this one, has joined as {id:x}; remove that member and add it anew"
+            "another machine, or an earlier process of this one, has joined as {id:x}; remove that member \
+             with `cairn member remove`, and add it again"
         )));
     }
     *last = Some(Admitted { process: request.process, id });
@@ -163,7 +164,7 @@ pub async fn admit_expected(
         "added-member-id" = format!("{id:x}"),
         name = request.name,
         "peer-urls" = request.peer_urls.join(","),
-        "a machine takes the place that was made for it"
+        "a machine joins as the member that was already added for it"
     );
     Ok(cluster.members.values().cloned().collect())
 }
@@ -212,7 +213,7 @@ fn judge(
         (None, _) => None,
         (Some(one), Some(other)) => {
             return Verdict::Refuse(format!(
-                "the name {:?} and the address {} are those of two members, {:x} and {:x}",
+                "the name {:?} and the address {} belong to two different members, {:x} and {:x}",
                 request.name,
                 request.peer_urls.join(","),
                 one.id,
@@ -229,7 +230,7 @@ fn judge(
         // Planted: replace-the-living.
         if connected_for(former.id).is_some() && !planted::is("replace-the-living") {
             return Verdict::Refuse(format!(
-                "the member {:?} runs at {}; another machine cannot have its name or address",
+                "the member {:?} runs at {}; a joining machine needs a different --name and peer URL",
                 former.name,
                 former.peer_urls.join(",")
             ));
@@ -248,7 +249,9 @@ fn judge(
     if !planted::is("two-join-at-once") {
         if let Some(id) = others().find(is_joining).map(|member| member.id).or(repaired) {
             let advice = about_dead(cluster, [id], &connected_for);
-            return Verdict::Refuse(format!("one at a time: {id:x} is joining{advice}"));
+            return Verdict::Refuse(format!(
+                "machines join one at a time, and member {id:x} is still joining{advice}"
+            ));
         }
         // Checked before the former member is removed.
         let standing = Vec::from_iter(others().filter(|member| member.is_learner).map(|member| member.id));
@@ -264,7 +267,8 @@ fn judge(
     let running = others().filter(|member| !member.is_learner).filter(is_healthy).count();
     if running < majority(voters) {
         return Verdict::Refuse(format!(
-            "{running} of {voters} members have been connected for some time: no quorum"
+            "only {running} of {voters} voting members have a stable connection, which is no quorum; start \
+             or reconnect the others"
         ));
     }
     former.map_or(Verdict::Add, |former| Verdict::Replace(former.id))
@@ -401,9 +405,11 @@ mod tests {
         assert_eq!(judged(&cluster("abC"), "c", "c", &[1, 2]), Verdict::Replace(3), "a learner that died");
 
         assert!(refusal(&three, &request("a", "a"), &[1, 2, 3]).contains("\"a\" runs at http://a:2380"));
-        assert!(refusal(&three, &request("a", "b"), &[3]).contains("those of two members, 2 and 1"));
-        assert!(refusal(&three, &request("a", "a"), &[2]).contains("1 of 3 members"));
-        assert!(refusal(&cluster("abcD"), &request("a", "a"), &[2, 3, 4]).contains("one at a time: 4"));
+        assert!(refusal(&three, &request("a", "b"), &[3]).contains("two different members, 2 and 1"));
+        assert!(refusal(&three, &request("a", "a"), &[2]).contains("1 of 3 voting members"));
+        assert!(
+            refusal(&cluster("abcD"), &request("a", "a"), &[2, 3, 4]).contains("one at a time, and member 4")
+        );
         let restarted = |id| Some(if id == 1 { Duration::from_millis(1) } else { LONG });
         let verdict = judge(&three, &request("a", "a"), None, PROMOTED, restarted);
         assert!(matches!(verdict, Verdict::Refuse(_)), "a member that has just started runs: {verdict:?}");

@@ -146,16 +146,19 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
             Probe::Misaddressed(why) => missing.push(format!("{url} ({why})")),
             Probe::Applicant(other) if other.settings() != own.settings() => {
                 return Err(format!(
-                    "{url} was started with another --join, --cluster-size or --initial-cluster-token"
+                    "{url} was started with another --join, --cluster-size or --initial-cluster-token; \
+                     give all machines the same values"
                 ));
             }
             Probe::Applicant(other) if other.restore_if_empty != own.restore_if_empty => {
                 return Err(format!(
-                    "either {url} or this machine lacks --restore-if-empty; give it to all or none"
+                    "either {url} or this machine lacks --restore-if-empty; set the flag on all machines or on none"
                 ));
             }
             Probe::Applicant(other) if processes.contains(&other.process) => {
-                return Err(format!("{url} leads to the same machine as another address of --join"));
+                return Err(format!(
+                    "{url} leads to the same machine as another address of --join; list each machine once"
+                ));
             }
             Probe::Applicant(other) => {
                 processes.push(other.process);
@@ -163,7 +166,7 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
             }
             Probe::Member(known) if known.cluster_id != cluster_id => {
                 return Err(format!(
-                    "{url} has data of the cluster {:x}, which has not served yet",
+                    "{url} already has the data of another cluster, {:x}, which has not served clients yet",
                     known.cluster_id
                 ));
             }
@@ -171,13 +174,14 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
                 // A member that has just started may not have read all founders from its log yet. Without their names this
                 // machine would write other first entries.
                 let founder = known.members.iter().find(|member| member.peer_urls.contains(url));
-                names.push(founder.ok_or_else(|| format!("{url} has just started"))?.name.clone());
+                let too_early = || format!("{url} has just started, and has not loaded its member list yet");
+                names.push(founder.ok_or_else(too_early)?.name.clone());
             }
         }
     }
     if !missing.is_empty() {
         return Err(format!(
-            "the first start needs all machines of --join; no answer from {}",
+            "the first start needs all machines of --join; no response from {}",
             missing.join(", ")
         ));
     }
@@ -187,12 +191,14 @@ fn founders(own: &Applicant, cluster_id: u64, probes: &[Probe]) -> Result<Vec<St
     }
     let is_founder = probes[..own.founders].iter().any(|probe| probe.is_from(own.process));
     if !is_founder {
-        return Err("this machine joins as soon as the founders, the first of --join, serve".to_owned());
+        return Err("this machine will join once the initial members, which are the first machines in \
+                    --join, serve clients"
+            .to_owned());
     }
     let is_its_turn = probes[0].is_from(own.process) || probes[0].member().is_some();
     if own.restore_if_empty && !is_its_turn && !planted::is("bootstrap-beside-restore") {
         return Err(format!(
-            "{}, the first of --join, is reading the backups; its log has the details",
+            "{}, the first machine in --join, is reading the backups; its server log has the details",
             own.addresses[0]
         ));
     }
@@ -375,7 +381,12 @@ mod tests {
         let first =
             Member { name: "m0".to_owned(), peer_urls: own.addresses[..1].to_vec(), ..Member::default() };
         assert_eq!(decide_with(vec![first]), Decision::Bootstrap(vec!["m0".to_owned(), "m1".to_owned()]));
-        assert_eq!(decide_with(Vec::new()), Decision::Wait("http://m0:2380 has just started".to_owned()));
+        assert_eq!(
+            decide_with(Vec::new()),
+            Decision::Wait(
+                "http://m0:2380 has just started, and has not loaded its member list yet".to_owned()
+            )
+        );
     }
 
     #[test]

@@ -167,7 +167,7 @@ impl<'a> Place<'a> {
             match cluster.members.get(&repair.successor) {
                 Some(successor) if successor.has_started() => {
                     return Err(format!(
-                        "member {former:x} has been repaired already, and is now {:x}; these data are an old copy",
+                        "member {former:x} has been repaired already, and is now {:x}; this data directory is an old copy",
                         successor.id
                     ));
                 }
@@ -181,8 +181,8 @@ impl<'a> Place<'a> {
         match expected(cluster, &request.peer_urls) {
             Some(added) => Ok(Place::Ready(added)),
             None => Err(format!(
-                "member {former:x} has been permanently removed from the cluster; to let this machine in again, run \
-                 `cairn member add NAME --peer-urls={}` and start it",
+                "member {former:x} has been permanently removed from the cluster; to let this machine in \
+                 again, run `cairn member add NAME --peer-urls={}`, and start the machine",
                 request.peer_urls.join(",")
             )),
         }
@@ -260,8 +260,8 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
     // Planted: copy-is-repaired.
     if !is_the_member && !planted::is("copy-is-repaired") {
         let reason = format!(
-            "this process does not answer at {}, the peer URL of member {id:x}: it runs on a copy of that member's data, or \
-             the URL needs `cairn member update`",
+            "this process does not respond at {}, the peer URL of member {id:x}: either it runs on a copy \
+             of that member's data, or the URL is outdated and needs `cairn member update`",
             urls.join(",")
         );
         // A member with an obstacle may exit as soon as it has reported that.
@@ -285,11 +285,14 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
 /// Checks that the cluster can do without `member`, and can add its successor.
 fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), String> {
     if view.of(view.leader).is_damaged || member.id == view.leader {
-        return Err("the leader is damaged, and has found no undamaged voter to take over".to_owned());
+        return Err(
+            "the leader is damaged, and has found no undamaged voting member to transfer the leadership to"
+                .to_owned(),
+        );
     }
     if let Some(other) = &view.other_member_list {
         return Err(format!(
-            "member {other} has another member list than the leader; `cairn status` shows what to do"
+            "member {other} and the leader have different member lists; `cairn status` shows what to do"
         ));
     }
     // Planted: two-repairs-at-once.
@@ -298,7 +301,7 @@ fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), Str
         && !planted::is("two-repairs-at-once")
     {
         return Err(format!(
-            "one repair at a time: member {former:x} is being repaired, and returns as {:x}",
+            "one repair at a time: member {former:x} is being repaired, and will rejoin as member {:x}",
             repair.successor
         ));
     }
@@ -307,8 +310,8 @@ fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), Str
     }
     if view.began_empty && member.client_urls.is_empty() {
         return Err(format!(
-            "member {:x} has never served in the cluster of the others, which may have been emptied: its data may be the only \
-             copy. If they are not needed, replace the member",
+            "member {:x} has never served clients in the other members' cluster, whose data directories \
+             may have been emptied, so its data may be the only copy. If that data is not needed, replace the member",
             member.id
         ));
     }
@@ -329,7 +332,7 @@ fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), Str
     let others = voters.iter().filter(|id| **id != member.id).filter(is_reliable).count();
     if others < majority(voters.len()) {
         return Err(format!(
-            "only {others} of {} voting members are healthy and have been connected for some time: no quorum",
+            "only {others} of {} voting members are healthy and have a stable connection, which is no quorum",
             voters.len()
         ));
     }
@@ -338,7 +341,9 @@ fn may_remove(cluster: &Cluster, member: &Member, view: &View) -> Result<(), Str
 
 /// The reason why a cluster with fewer than [`MIN_VOTERS`] repairs no voter.
 pub fn too_few_voters(voters: usize) -> String {
-    format!("the cluster has {voters} voting members, too few to lose one or to tell which one is right")
+    format!(
+        "the cluster has {voters} voting members, too few for an automatic repair, which needs at least {MIN_VOTERS}"
+    )
 }
 
 /// The place for the successor of `member`.
@@ -394,7 +399,7 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
                 tracing::warn!(
                     "removed-member-id" = format!("{id:x}"),
                     "successor-member-id" = format!("{:x}", repair.successor),
-                    "removed a damaged member, which returns without its data"
+                    "removed a damaged member, which will rejoin without its data"
                 );
             }
             Decision::Add(repair) => drop(add_successor(leader, &repair, learner_limit(leader)).await?),
@@ -413,7 +418,7 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
             Decision::Refuse(error) => return Err(error),
         }
     }
-    Err(RepairError::Blocked("an earlier change of the members is not applied yet".to_owned()))
+    Err(RepairError::Blocked("an earlier membership change is not applied yet".to_owned()))
 }
 
 /// The conditions of the process at the requested place and of all connected members, by peer URL.
@@ -491,7 +496,7 @@ pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
             }
         }
         Some(_) if uptime(leader, id).is_none() => {
-            let reason = "the member was removed for its repair, and has not returned";
+            let reason = "the member was removed for its repair, and has not rejoined; check that it runs";
             memory.block(leader, id, reason, ALARM_AFTER).await;
         }
         Some(successor) => {

@@ -74,12 +74,12 @@ pub async fn find_cluster(
                 if members.iter().any(|probe| probe.member().is_some()) {
                     return ClusterToJoin::Moved(urls);
                 }
-                format!("the cluster has moved to {}, where no member answers", urls.join(", "))
+                format!("the cluster has moved to {}, where no member responds", urls.join(", "))
             }
             Decision::Wait(reason) => reason,
         };
         if reason != logged {
-            tracing::info!(name = applicant.name, reason, "waiting for a place in a cluster");
+            tracing::info!(name = applicant.name, reason, "waiting to create or join a cluster");
             logged = reason;
         }
         network.sleep(PROBE_INTERVAL).await;

@@ -45,7 +45,10 @@ impl Fitness {
         let Stall { wal_hangs, database_hangs, refuses, .. } = stall(host);
         host.leadership().wal_wait.report(host.now(), wal_hangs);
         if !std::mem::replace(&mut self.database_hangs, database_hangs) && database_hangs {
-            tracing::error!("the disk of the database does not answer; the member declines the leadership");
+            tracing::error!(
+                "the disk of the database does not respond; the member declines the leadership until the \
+                 disk responds again"
+            );
         }
         if host.leadership().stalled.send_if_modified(|was| std::mem::replace(was, refuses) != refuses) {
             match refuses {

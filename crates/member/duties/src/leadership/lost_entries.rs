@@ -12,16 +12,18 @@ use raft::Recovery;
 
 use super::LeaderState;
 
-const LOST: &str = "this member lacks log entries that the leader believes it has: its disk was rolled back, or a copy of it \
-                    has run";
+const LOST: &str = "this member lacks log entries that it has acknowledged to the leader: its disk was \
+                    rolled back, or a copy of this member has run";
 
-const ADVICE: &str = "it catches up by itself once a quorum of the other members runs, or all members do; if the others \
-                      are lost for good, start the member with the newest data with --force-new-cluster";
+const ADVICE: &str = "this member catches up by itself once the other members have a quorum without it, or \
+                      all members run; if the others are lost for good, start the member with the newest \
+                      data with --force-new-cluster";
 
-const DIVERGED: &str = "this member has committed log entries that conflict with the leader's log, which a quorum shares: \
-                        this disk is from another cluster with the same IDs, or the others have lost these entries. This data \
-                        directory may have the only copy of acknowledged writes. Keep a copy of it, then remove the member \
-                        and add it with an empty data directory";
+const DIVERGED: &str = "this member has committed log entries that conflict with the Raft log of the \
+                        leader and its quorum: this disk is from another cluster with the same IDs, or the \
+                        other members have lost these entries. This data directory may have the only copy \
+                        of acknowledged writes. Keep a copy of the directory, then remove the member and \
+                        add it with an empty data directory";
 
 /// The reason why a member cannot recover its lost entries.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -37,7 +39,8 @@ pub enum RecoveryFailure {
     NotResent,
     /// The file cannot be written.
     #[error(
-        "{LOST}. That cannot be recorded: {0}. Remove the member and add it with an empty data directory"
+        "{LOST}. The member cannot record this loss on its disk: {0}. Remove the member and add it with an \
+         empty data directory"
     )]
     NotRecorded(Arc<datadir::Error>),
 }
@@ -78,7 +81,8 @@ impl LossRecord {
                 return tracing::info!("the member has recovered its lost entries, and votes again");
             }
             (None, Err(error)) => {
-                return tracing::warn!(%error, "cannot remove the file");
+                return tracing::warn!(%error, "cannot remove member/lost-entries after the member has caught up; \
+                                               check the disk");
             }
             (Some(Recovery::Diverged), _) => RecoveryFailure::Diverged,
             (Some(Recovery::InProgress), Ok(())) => {

@@ -28,7 +28,7 @@ impl WalWait {
         let waited = self.waits(now);
         self.since.store(0, Ordering::Relaxed);
         if self.is_reported.swap(false, Ordering::Relaxed) {
-            tracing::warn!(took = ?waited, "the disk of the write-ahead log answers again");
+            tracing::warn!(took = ?waited, "the disk of the write-ahead log responds again");
         }
     }
 
@@ -44,7 +44,7 @@ impl WalWait {
     pub(super) fn report(&self, now: Duration, hangs: bool) {
         let waited = self.waits(now);
         if hangs && !self.is_reported.swap(true, Ordering::Relaxed) {
-            tracing::error!(waited = ?waited, "the disk of the write-ahead log does not answer");
+            tracing::error!(waited = ?waited, "the disk of the write-ahead log does not respond");
         }
     }
 }

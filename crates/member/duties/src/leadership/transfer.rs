@@ -51,7 +51,9 @@ pub async fn hand_over(host: &(impl MembershipHost + engine::Host)) {
 async fn transfer_to_successor(host: &impl MembershipHost) {
     let (mut untried, limit) = (connected_voters(host), host.settings().election_timeout);
     let Some(mut to) = host.successor(&untried) else {
-        return tracing::warn!("no connected voter can take over the leadership");
+        return tracing::warn!(
+            "cannot transfer the leadership, because no suitable voting member is connected"
+        );
     };
     let began = host.now();
     let mut asked = began;

@@ -16,8 +16,8 @@ pub(crate) async fn admit(
 ) -> Result<Vec<Member>, AdmissionError> {
     let is_signed = peer::is_signed(request);
     let request: JoinRequest =
-        apply::from_json(request.body()).ok_or_else(|| refused("unreadable request"))?;
-    let peer_urls = checked_urls(&request.peer_urls).ok_or_else(|| refused("bad peer URLs"))?;
+        apply::from_json(request.body()).ok_or_else(|| refused("the request is malformed"))?;
+    let peer_urls = checked_urls(&request.peer_urls).ok_or_else(|| refused("the peer URLs are invalid"))?;
     if request.repairs != 0 {
         let request = RepairRequest { member: request.repairs, peer_urls, process: None, obstacle: None };
         return match repair::leader::grant(host, request, is_signed).await {
@@ -29,8 +29,8 @@ pub(crate) async fn admit(
     let refusal = match host.settings().auto_replace {
         true => missing_signature(host, is_signed),
         false => Some(
-            "the members of this cluster take no machines by themselves: they were started without --join and \
-                 --auto-replace, or with --auto-replace=false",
+            "this cluster does not add machines automatically, because its members were started without \
+             --join and --auto-replace, or with --auto-replace=false",
         ),
     };
     let request = JoinRequest { peer_urls, ..request };
@@ -42,7 +42,7 @@ pub(crate) async fn admit(
         return crate::joining::admit(host, &request).await;
     };
     let why = format!(
-        "{refusal}; or add this machine by `cairn member add {} --peer-urls={}`, and it joins",
+        "{refusal}. To add this machine manually, run `cairn member add {} --peer-urls={}`",
         request.name,
         request.peer_urls.join(",")
     );
@@ -57,12 +57,12 @@ pub(crate) fn missing_signature(host: &impl LocalMember, is_signed: bool) -> Opt
     let is_closed = host.engine().shared().auth.is_enabled();
     match host.settings().secret.is_set() {
         true if !is_signed => Some(
-            "the members of this cluster share a secret, which this machine does not know: give it the same \
-                 ETCD_CLUSTER_SECRET",
+            "the members of this cluster share a secret, which this machine does not have: give this \
+             machine the same ETCD_CLUSTER_SECRET",
         ),
         false if is_closed => Some(
-            "authentication is on, so machines join with a secret that all share: give the members and this machine \
-                 the same ETCD_CLUSTER_SECRET",
+            "authentication is on, so a machine needs the cluster secret to join: give the members and \
+             this machine the same ETCD_CLUSTER_SECRET",
         ),
         _ => None,
     }

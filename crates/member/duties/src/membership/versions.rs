@@ -111,8 +111,8 @@ pub(crate) async fn monitor(host: &impl MembershipHost) {
         if updated.is_none_or(|(in_term, _)| in_term != term) && is_kept(&host.cluster()) {
             tracing::info!(
                 "cluster-version" = host.cluster().version,
-                "the cluster keeps its version, so that its members can be those of etcd again; `cairn migrate finish` \
-                 raises it"
+                "the cluster version is not raised, so that a rollback to etcd stays possible; `cairn \
+                 migrate finish` raises it"
             );
         }
         updated = Some((term, host.now()));

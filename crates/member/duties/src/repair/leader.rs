@@ -52,7 +52,8 @@ pub(crate) async fn report_unrepaired(host: &impl RepairHost, id: u64) {
     }
     set_blocked(host, id, true).await;
     if blocked(host).contains(&id) {
-        let reason = "it reports damaged data, and is not being repaired; `cairn status` shows what to do";
+        let reason =
+            "the member reports damaged data, and is not being repaired; `cairn status` shows what to do";
         tracing::error!("member-id" = format!("{id:x}"), reason, "the repair of a member is blocked");
     }
 }

@@ -74,8 +74,8 @@ pub enum Stage {
 pub enum Obstacle {
     /// There is no record.
     #[error(
-        "it does not know its cluster, and no member that --join or --initial-cluster names responds and lists it; \
-         start it again when they run"
+        "the member does not know its cluster, and no other member in --join or --initial-cluster responds \
+         and lists it; start it again when the other members run"
     )]
     UnknownCluster,
     /// The cluster has this number of voters.
@@ -83,21 +83,25 @@ pub enum Obstacle {
     TooFewVoters(usize),
     /// The request would need a signature.
     #[error(
-        "authentication is on, so members know each other by a secret that all share: give them the same ETCD_CLUSTER_SECRET"
+        "authentication is on, so a repair needs the cluster secret: give all members the same ETCD_CLUSTER_SECRET"
     )]
     NoSecret,
     /// The last repair, which began at this time for this damage, is too recent.
     #[error(
-        "it has done so at {}, and does so once in a day at most: the disk may be failing, or the majority may be wrong ({})",
+        "the member was already repaired at {}, and only one repair a day is allowed: the disk may be \
+         failing, or the majority may have the wrong data (previous damage: {})",
         backup::time_text(*.0),
         .1
     )]
     RepairedToday(i64, String),
     /// The disk has the first number of free bytes, and needs the second.
-    #[error("its disk has {0} free bytes, and new data beside the old ones may take {1}; nothing is removed")]
+    #[error(
+        "the member's disk has {0} free bytes, but a repair may need {1}, because it keeps the damaged \
+         files; free some disk space"
+    )]
     NoRoom(u64, u64),
     /// The operator wants this member's data.
-    #[error("it runs with --force-new-cluster")]
+    #[error("the member runs with --force-new-cluster")]
     ForcedNewCluster,
     /// The record cannot be written, or the data cannot be set aside.
     #[error("{0}")]
@@ -198,7 +202,7 @@ mod tests {
         };
         let again = RepairRecord { last: Some(last), ..record(3) };
         for now in [0, 1_000_000, 1_000_000 + DAY - 1] {
-            assert!(refused(&again, now).contains("once in a day"), "{now}");
+            assert!(refused(&again, now).contains("one repair a day"), "{now}");
         }
         assert!(again.check(1_000_000 + DAY, false).is_ok());
     }

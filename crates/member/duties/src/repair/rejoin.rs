@@ -31,7 +31,7 @@ pub enum RejoinError {
     #[error("{0}")]
     Removed(String),
     /// The record has no repair any more.
-    #[error("repair.json is gone")]
+    #[error("cannot continue the repair, because repair.json is missing from the data directory")]
     NoRecord,
     /// The damaged files cannot be renamed.
     #[error("cannot set the damaged data aside: {0}")]
@@ -118,7 +118,7 @@ pub(super) fn record_damage(
     tracing::warn!(
         "local-member-id" = format!("{former:x}"),
         damage,
-        "the member repairs itself: it asks the leader to replace it with a member without the damaged data"
+        "the member repairs itself: it asks the leader to remove it and to add it again without the damaged data"
     );
     Ok(())
 }
@@ -129,7 +129,7 @@ pub fn log_refusal(damage: &str, reason: &str) {
 }
 
 pub(super) fn log_waiting(reason: &str) {
-    tracing::warn!(reason, "waiting until the cluster takes this member back");
+    tracing::warn!(reason, "waiting until the cluster takes this member back for its repair");
 }
 
 /// True if a start has to begin with [`rejoin`].
@@ -159,7 +159,7 @@ pub async fn rejoin(
     let way_out = match has_data {
         true => "",
         false => {
-            "; if the cluster was restored or founded anew, remove repair.json from the data directory and start again"
+            "; if the cluster was restored or created again, remove repair.json from the data directory and start again"
         }
     };
     let grant = loop {

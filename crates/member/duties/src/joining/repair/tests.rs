@@ -99,7 +99,7 @@ fn no_member_is_removed_while_the_member_lists_differ() {
     let (cluster, view) = cluster("VVD");
     assert!(matches!(decided(&cluster, &view, 3), Decision::Remove(3, _)));
     let view = View { other_member_list: Some("m3".to_owned()), ..view };
-    assert!(waits(&decided(&cluster, &view, 3), "m3 has another member list"));
+    assert!(waits(&decided(&cluster, &view, 3), "m3 and the leader have different member lists"));
 }
 
 #[test]
