@@ -12,36 +12,36 @@ groups:
     expr: cairn_problem{name="NoLeader"} == 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "A member has no leader, so it cannot write.", description: "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md." }
+    annotations: { summary: "A member has no leader, so it cannot serve writes.", description: "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md." }
   - alert: CairnMemberDown
     expr: up{job=~".*(cairn|etcd).*"} == 0
     for: 10m
     labels: { severity: error }
-    annotations: { summary: "A member or replica does not respond.", description: "Start it, or see whether its address can be reached from here." }
+    annotations: { summary: "A member or replica does not respond.", description: "Start it, or check that its address can be reached from here." }
   - alert: CairnMemberDisconnected
     expr: max by (job, subject) (cairn_problem{name="MemberDisconnected"}) == 1
     for: 10m
     labels: { severity: error }
-    annotations: { summary: "A member is not connected to another one.", description: "Start it, or make it reachable at its peer URL." }
+    annotations: { summary: "A member is down, or another member cannot reach it.", description: "Start it, or make it reachable at its peer URL." }
   - alert: CairnVoteWithheld
     expr: cairn_problem{name="VoteWithheld"} == 1
     for: 10m
     labels: { severity: error }
-    annotations: { summary: "A member does not vote, for example because it has lost entries.", description: "Start all other members, or take the step that `cairn status` names." }
+    annotations: { summary: "A member does not vote in elections, for example because it has lost Raft log entries.", description: "Start all other members. `cairn status` shows the cause and any other step." }
   - alert: CairnMachinesMissing
     expr: max by (job) (cairn_problem{name="MachinesMissing"}) == 1
     for: 30m
     labels: { severity: error }
-    annotations: { summary: "The cluster tolerates no failure, although `--join` names more machines.", description: "Start the other machines, or take them out of `--join` (`cairn init --remove HOST`)." }
+    annotations: { summary: "The cluster has fewer members than `--join` lists, and would not survive the loss of one member.", description: "Start the other machines, or remove them from `--join` (`cairn init --remove HOST`)." }
   - alert: CairnForceFlagSet
     expr: cairn_problem{name="ForceFlagSet"} == 1
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "A member of a cluster with several members runs with `--force-new-cluster`.", description: "Remove that setting, and restart the member." }
+    annotations: { summary: "A member still runs with `--force-new-cluster`, so a restart could remove the other members from the cluster.", description: "Remove `--force-new-cluster` from the member's settings, and restart the member." }
   - alert: CairnElectionsRepeat
     expr: max by (job) (cairn_problem{name="ElectionsRepeat"}) == 1
     labels: { severity: warning }
-    annotations: { summary: "Within an hour, the leader has changed more than twice per member.", description: "Check the disks, the processors and the round trips." }
+    annotations: { summary: "The leader changes too often: within an hour, more than twice as many times as there are members.", description: "Check the members' disk latency, CPU load and network latency." }
   - alert: CairnBadLink
     expr: cairn_problem{name="BadLink"} == 1
     for: 15m
@@ -51,29 +51,29 @@ groups:
     expr: max by (job) (etcd_server_proposals_committed_total offset 1m) - on (job) group_right etcd_server_proposals_committed_total > 5000
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "A member lacks more than 5,000 entries.", description: "Check its disk and its network." }
+    annotations: { summary: "A member is more than 5,000 Raft log entries behind the others.", description: "Check its disk and its network." }
 - name: cairn-storage
   rules:
   - alert: CairnQuotaReached
     expr: max by (job) (cairn_problem{name="QuotaReached"}) == 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "The alarm `NOSPACE` stops writes.", description: "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`." }
+    annotations: { summary: "The database has reached its quota, so the `NOSPACE` alarm blocks writes.", description: "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`." }
   - alert: CairnDataDiffers
     expr: max by (job) (cairn_problem{name="DataDiffers"}) == 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "The alarm `CORRUPT` stops writes.", description: "Start all members with `--auto-repair`, or replace the one that the alarm names." }
+    annotations: { summary: "Members have different data, so the `CORRUPT` alarm blocks writes.", description: "Restart all members with `--auto-repair`, or replace the member that the alarm names." }
   - alert: CairnMemberListsDiffer
     expr: max by (job) (cairn_problem{name="MemberListsDiffer"}) == 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "Members have different member lists after the same entries.", description: "Replace no member yet, and follow 'Members have different member lists' in docs/reference/corruption.md." }
+    annotations: { summary: "Members have different member lists, although they have applied the same Raft log entries.", description: "Do not replace any member yet. Follow 'Members have different member lists' in docs/reference/corruption.md." }
   - alert: CairnDiskStalled
     expr: cairn_problem{name="DiskStalled"} == 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "The WAL has waited for its disk for longer than an election timeout.", description: "Check the disk, or stop the member." }
+    annotations: { summary: "A write to the WAL has waited for the disk for longer than an election timeout.", description: "Check the disk, or stop the member." }
   - alert: CairnDiskNearlyFull
     expr: cairn_problem{name="DiskNearlyFull"} == 1
     for: 1m
@@ -83,7 +83,7 @@ groups:
     expr: max by (job, subject) (cairn_problem{name="DataDamaged"}) == 1
     for: 5m
     labels: { severity: error }
-    annotations: { summary: "A member has a damaged file, or its repair is blocked.", description: "Check its disk, and replace the member unless it repairs itself." }
+    annotations: { summary: "A member has a damaged file, or its repair is blocked.", description: "Check the member's disk. Replace the member unless `--auto-repair` repairs it." }
   - alert: CairnQuotaNearlyReached
     expr: max by (job) (cairn_problem{name="QuotaNearlyReached"}) == 1
     for: 10m
@@ -98,7 +98,7 @@ groups:
     expr: cairn_problem{name="NoVolume"} == 1
     for: 5m
     labels: { severity: error }
-    annotations: { summary: "The data would be deleted with the container.", description: "Move the data directory onto a volume." }
+    annotations: { summary: "The data directory is not on a volume, so it would be deleted with the container.", description: "Move the data directory onto a persistent volume." }
   - alert: CairnDataElsewhere
     expr: cairn_problem{name="DataElsewhere"} == 1
     for: 5m
@@ -108,17 +108,17 @@ groups:
     expr: cairn_problem{name="DiskSpaceLow"} == 1
     for: 30m
     labels: { severity: warning }
-    annotations: { summary: "The disk has no room for a copy of the database and 1 GiB more.", description: "Free or add disk space." }
+    annotations: { summary: "The disk has less free space than a copy of the database plus 1 GiB, which a defragmentation and the WAL may need.", description: "Free or add disk space." }
   - alert: CairnRepair
     expr: cairn_problem{name="Repair"} == 1
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "A member repairs itself, or has kept the damaged files of its last repair.", description: "Check its disk. After the repair, remove the folder that `cairn status` names." }
+    annotations: { summary: "A damaged member is being repaired automatically, or still has the damaged files from its last repair.", description: "Check the member's disk. After the repair, delete the directory with the damaged files, which `cairn status` shows." }
   - alert: CairnNotCompacted
     expr: max by (job) (cairn_problem{name="NotCompacted"}) == 1
     for: 1h
     labels: { severity: warning }
-    annotations: { summary: "Nothing compacts, and old versions occupy over 64 MiB and four times as much as the current ones.", description: "Compact, or set `--auto-compaction-retention`." }
+    annotations: { summary: "Automatic compaction is off, and old versions occupy over 64 MiB and over four times as much as the current keys.", description: "Compact, or set `--auto-compaction-retention`." }
   - alert: CairnStillCompressed
     expr: cairn_problem{name="StillCompressed"} == 1
     for: 1h
@@ -130,37 +130,37 @@ groups:
     expr: cairn_problem{name="CertificateExpires"} == 1
     for: 1h
     labels: { severity: error }
-    annotations: { summary: "A certificate in use expires within 30 days.", description: "Replace the files in time (`cairn init`, then `cairn apply`): members read new ones without a restart." }
+    annotations: { summary: "A certificate in use expires within 30 days.", description: "Renew the certificates before they expire (`cairn init`, then `cairn apply`). Members reload the files without a restart." }
   - alert: CairnCertificateReloadFails
     expr: cairn_problem{name="CertificateReloadFails"} == 1
     for: 5m
     labels: { severity: error }
-    annotations: { summary: "A TLS file cannot be loaded, so the former one stays in use.", description: "Correct the file before the next restart." }
+    annotations: { summary: "A changed TLS file cannot be loaded, so its previous contents stay in use.", description: "Correct the file before the next restart." }
   - alert: CairnSecretDiffers
     expr: max by (job, subject) (cairn_problem{name="SecretDiffers"}) == 1
     for: 30m
     labels: { severity: error }
-    annotations: { summary: "A member lacks the cluster secret of another.", description: "Give all members the same cluster secret (`cairn apply`)." }
+    annotations: { summary: "A member has no cluster secret, or a different one from another member.", description: "Give all members the same cluster secret (`cairn apply`)." }
   - alert: CairnPasswordIgnored
     expr: max by (job) (cairn_problem{name="PasswordIgnored"}) == 1
     for: 5m
     labels: { severity: error }
-    annotations: { summary: "`ETCD_ROOT_PASSWORD` is set, but clients need no password.", description: "Run `cairn user add root` and `cairn auth enable`, or remove the variable." }
+    annotations: { summary: "`ETCD_ROOT_PASSWORD` is set, but authentication is off, so clients need no password.", description: "Run `cairn user add root` and `cairn auth enable`, or remove the variable." }
   - alert: CairnRevocationsDiffer
     expr: cairn_tls_revoked_certificates < on (job) group_left max by (job) (cairn_tls_revoked_certificates)
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "A process admits certificates that another one has revoked.", description: "Give all members and replicas the same revocation lists (`cairn apply`)." }
+    annotations: { summary: "A member or replica accepts certificates that the revocation list of another member or replica rejects.", description: "Give all members and replicas the same revocation lists (`cairn apply`)." }
   - alert: CairnAuthenticationOff
     expr: max by (job) (cairn_problem{name="AuthenticationOff"}) == 1
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "Users exist, but every client has full access.", description: "Run `cairn auth enable`, or delete the users." }
+    annotations: { summary: "Users exist, but authentication is off, so every client has full access.", description: "Run `cairn auth enable`, or delete the users." }
   - alert: CairnTaskBlocked
     expr: cairn_problem{name="TaskBlocked"} == 1
     for: 15m
     labels: { severity: error }
-    annotations: { summary: "Work such as a snapshot or a repair keeps failing, or waits for an operator.", description: "Take the step that `cairn status` names." }
+    annotations: { summary: "A background task, such as sending a snapshot or a repair, keeps failing or needs an operator.", description: "Run `cairn status`, which shows the cause and the next step." }
   - alert: CairnTaskPanicked
     expr: cairn_problem{name="TaskPanicked"} == 1
     labels: { severity: error }
@@ -168,36 +168,36 @@ groups:
   - alert: CairnAccessLogLosesLines
     expr: cairn_problem{name="AccessLogLosesLines"} == 1
     labels: { severity: error }
-    annotations: { summary: "The access log has lost lines in the last 15 minutes.", description: "Check the free space and the speed of its disk." }
+    annotations: { summary: "The access log has lost lines in the last 15 minutes.", description: "Check the free space and the speed of the disk that holds the access log." }
   - alert: CairnClocksDiffer
     expr: >-
       max by (job) (cairn_server_clock_seconds - timestamp(cairn_server_clock_seconds))
       - min by (job) (cairn_server_clock_seconds - timestamp(cairn_server_clock_seconds)) > 0.5
     for: 15m
     labels: { severity: error }
-    annotations: { summary: "The clocks of two members differ by more than 500 ms.", description: "Let the machines keep time by NTP, or times in logs and backups mislead." }
+    annotations: { summary: "The clocks of two members differ by more than 500 ms.", description: "Synchronize the machines' clocks with NTP. Otherwise the times in logs and backups are misleading." }
   - alert: CairnMemoryShort
     expr: cairn_problem{name="MemoryShort"} == 1
     for: 10m
     labels: { severity: warning }
-    annotations: { summary: "A member has nearly reached its memory limit, and admits less work.", description: "Find the heavy client with `cairn top`, or add memory." }
+    annotations: { summary: "A member has nearly reached its memory limit, and admits fewer requests.", description: "Find the heavy client with `cairn top`, or add memory." }
   - alert: CairnOverloaded
     expr: cairn_problem{name="Overloaded"} == 1
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "Requests were refused for lack of memory in the last ten minutes, or at least ten wait.", description: "Find the heavy client with `cairn top`, or add memory." }
+    annotations: { summary: "Requests were refused for lack of memory in the last ten minutes, or at least ten requests are queued.", description: "Find the heavy client with `cairn top`, or add memory." }
   - alert: CairnJobSkipped
     expr: cairn_problem{name="JobSkipped"} == 1
     for: 1h
     labels: { severity: warning }
-    annotations: { summary: "A background job is due, and is skipped.", description: "Add the memory or disk space that `cairn status` asks for." }
+    annotations: { summary: "A background job, such as a defragmentation or a restore drill, is due, but is being skipped.", description: "Run `cairn status`, which shows the cause. Usually the job needs more memory or disk space." }
 - name: cairn-backups
   rules:
   - alert: CairnBackupMissing
     expr: max by (job) (cairn_server_backups_configured) == 1 unless on (job) cairn_backup_newest_timestamp_seconds
     for: 10m
     labels: { severity: error }
-    annotations: { summary: "A member has `--backup-url`, but no leader reports backups.", description: "Move the leadership, or run Cairn with that flag on every member." }
+    annotations: { summary: "A member has `--backup-url`, but no leader reports backups.", description: "Run Cairn with `--backup-url` on every member, or move the leadership to a member that has the flag." }
   - alert: CairnBackupFails
     expr: max by (job) (cairn_problem{name="BackupFails"}) == 1
     for: 15m
@@ -212,12 +212,12 @@ groups:
     expr: max by (job) (cairn_problem{name="BackupDrillFails"}) == 1
     for: 5m
     labels: { severity: error }
-    annotations: { summary: "The last drill, which is the leader's test restore, has failed.", description: "Read the leader's server log, and run `cairn backup verify URL`." }
+    annotations: { summary: "The last restore drill, in which the leader test-restores its backups, has failed.", description: "Read the leader's server log, and run `cairn backup verify URL`." }
   - alert: CairnBackupConflict
     expr: max by (job) (cairn_problem{name="BackupConflict"}) == 1
     for: 5m
     labels: { severity: error }
-    annotations: { summary: "Another cluster writes backups to the same URL.", description: "Stop the copy, and retire its backups." }
+    annotations: { summary: "Another cluster writes backups to the same URL.", description: "Stop the cluster that is a copy, or give it another `--backup-url`. Then run `cairn backup retire` with the ID of its timeline." }
   - alert: CairnOldClusterRuns
     expr: max by (job) (cairn_problem{name="OldClusterRuns"}) == 1
     for: 1m
@@ -227,43 +227,43 @@ groups:
     expr: max by (job) (cairn_problem{name="BackupUnverified"}) == 1
     for: 1h
     labels: { severity: warning }
-    annotations: { summary: "The next successful drill is two hours overdue.", description: "If the drill is skipped, add memory or disk space." }
+    annotations: { summary: "A successful restore drill, in which the leader test-restores its backups, is two hours overdue.", description: "Read the leader's server log. If the restore drill was skipped, add memory or disk space." }
   - alert: CairnBackupGap
     expr: max by (job) (cairn_problem{name="BackupGap"}) == 1
     labels: { severity: warning }
-    annotations: { summary: "In the last hour, the backups have skipped a period; `cairn backup list` shows which.", description: "To bridge longer outages of `--backup-url`, raise `--backup-log-bytes`." }
+    annotations: { summary: "In the last hour, the backups have missed a period, which cannot be restored; `cairn backup list` shows it.", description: "To avoid gaps during longer outages of the backup location, raise `--backup-log-bytes`." }
   - alert: CairnBackupRetentionFails
     expr: max by (job) (cairn_problem{name="BackupRetentionFails"}) == 1
     for: 2h
     labels: { severity: warning }
-    annotations: { summary: "Old backups cannot be deleted.", description: "Allow the members to delete at `--backup-url`." }
+    annotations: { summary: "Old backups cannot be deleted.", description: "Give the members permission to delete files at `--backup-url`." }
   - alert: CairnBackupNotRestored
     expr: max by (job) (cairn_problem{name="BackupNotRestored"}) == 1
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "The cluster began without the data of older backups.", description: "Restore or retire the timeline that `cairn status` names." }
+    annotations: { summary: "The cluster started empty, although the backup location has older backups with data.", description: "Restore the older backups that `cairn status` shows. If you meant to start empty, run `cairn backup retire` with the ID of their timeline." }
   - alert: CairnRestoreWouldFail
     expr: max by (job) (cairn_problem{name="RestoreWouldFail"}) == 1
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "After a loss of all disks, the cluster would not restore itself.", description: "Take the step that `cairn status` names." }
+    annotations: { summary: "If all disks were lost, the cluster would not restore itself automatically from its backups.", description: "Run `cairn status`, which shows the cause and the next step." }
 - name: cairn-replicas
   rules:
   - alert: CairnTwoWritableSides
     expr: count by (job) (etcd_server_is_leader == 1 unless on (job, instance) cairn_server_fenced == 1) > 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "Two leaders accept writes, as after a promotion.", description: "Stop the members of the old cluster at once." }
+    annotations: { summary: "Two leaders accept writes, for example because a replica was promoted while the old cluster still runs.", description: "Stop the members of the old cluster at once." }
   - alert: CairnFenced
     expr: max by (job) (cairn_problem{name="Fenced"}) == 1
     for: 5m
     labels: { severity: critical }
-    annotations: { summary: "The promotion of a replica stops writes.", description: "Finish the promotion at the replica, or run `cairn replica promote --revert`." }
+    annotations: { summary: "The cluster refuses writes, because a replica is being promoted to replace it.", description: "Finish the promotion with `cairn replica promote --planned` at the replica, or cancel it with `cairn replica promote --revert`." }
   - alert: CairnReplicaBehind
     expr: max by (job, replica) (cairn_replica_current) == 0
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "A replica is not current.", description: "Resolve the reason that `cairn status` names at the replica." }
+    annotations: { summary: "A replica lags behind the cluster, or is disconnected from it.", description: "Run `cairn status` with the replica's endpoint, which shows the cause." }
   - alert: CairnReplicaGone
     expr: >-
       count by (job, replica) (max_over_time(cairn_replica_current[1d]))
@@ -271,17 +271,17 @@ groups:
       unless on (job, replica) label_replace(cairn_server_member, "replica", "$1", "name", "(.*)")
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "A replica has stopped following.", description: "Start it. If you have removed it, the alert ends after a day." }
+    annotations: { summary: "A replica has stopped following the cluster.", description: "Start the replica. If you have removed it, the alert clears after a day." }
   - alert: CairnStandbyUnreachable
     expr: cairn_problem{name="StandbyUnreachable"} == 1
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "The members would not notice the promotion of a replica.", description: "Set its `--listen-peer-urls` to an address that the members reach." }
+    annotations: { summary: "The members cannot reach a replica's peer URL, so they would not notice if it were promoted.", description: "Set the replica's `--listen-peer-urls` to an address that the members can reach." }
   - alert: CairnStandbyUnusable
     expr: cairn_problem{name="StandbyUnusable"} == 1
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "A standby has a member's name or URL, or clients cannot reach it.", description: "Give it a name and URLs of its own (`cairn init --standby HOST`), and make it reachable there." }
+    annotations: { summary: "A standby has a member's name or URL, or clients cannot reach it.", description: "Give the standby a name and URLs of its own (`cairn init --standby HOST`), and make it reachable at those URLs." }
 - name: cairn-tenants
   rules:
   - alert: CairnTenantRulesDiffer
@@ -290,28 +290,28 @@ groups:
       or count by (job, tenant) (cairn_tenant_quota_bytes) < on (job) group_left count by (job) (etcd_server_has_leader)
     for: 15m
     labels: { severity: error }
-    annotations: { summary: "A member lacks another member's rule for a tenant.", description: "Upgrade that member, and run `cairn tenant set NAME` with all of its flags." }
+    annotations: { summary: "Members have different settings for a tenant.", description: "Upgrade any member that runs an earlier release. Then run `cairn tenant set NAME` again with all of the tenant's flags." }
   - alert: CairnTenantNearlyFull
     expr: max by (job, subject) (cairn_problem{name="TenantNearlyFull"}) == 1
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "A tenant has used 80% of its quota.", description: "Delete some of its keys, or run `cairn tenant set NAME --quota SIZE`." }
+    annotations: { summary: "A tenant has used 80% of its quota.", description: "Delete some of the tenant's keys, or raise its quota with `cairn tenant set NAME --quota SIZE`." }
   - alert: CairnTenantShortOfSpace
     expr: max by (job) (max_over_time(cairn_problem{name="TenantShortOfSpace"}[10m])) == 1
     labels: { severity: warning }
-    annotations: { summary: "A tenant is slowed, because the database is nearly full.", description: "Stop its update loop, and compact." }
+    annotations: { summary: "A tenant's writes are slowed, because the database is nearly full.", description: "Find the client that keeps rewriting keys with `cairn top`, stop that client, and compact." }
   - alert: CairnTenantShortensHistory
     expr: max by (job) (cairn_problem{name="TenantShortensHistory"}) == 1
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "A tenant's writes displace the kept history of all.", description: "Run `cairn tenant set NAME --write-rate SIZE`." }
+    annotations: { summary: "A tenant writes so much that the kept history of all tenants is shortened.", description: "Limit the tenant's writes with `cairn tenant set NAME --write-rate SIZE`." }
   - alert: CairnTenantQuotasExceedDatabase
     expr: max by (job) (cairn_problem{name="TenantQuotasExceedDatabase"}) == 1
     for: 15m
     labels: { severity: warning }
-    annotations: { summary: "The tenants' quotas together exceed the database's.", description: "Lower them, or raise `--quota-backend-bytes`." }
+    annotations: { summary: "The tenants' quotas add up to more than the database's quota.", description: "Lower the tenants' quotas, or raise `--quota-backend-bytes`." }
   - alert: CairnHistoryNotKept
     expr: max by (job) (cairn_problem{name="HistoryNotKept"}) == 1
     for: 1h
     labels: { severity: warning }
-    annotations: { summary: "`--keep-history` is not in effect.", description: "Resolve the reason that `cairn status` names." }
+    annotations: { summary: "`--keep-history` is not in effect.", description: "Run `cairn status`, which shows the cause." }

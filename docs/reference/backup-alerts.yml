@@ -8,11 +8,11 @@ groups:
       (count without (instance, pod) (etcd_server_is_leader) unless count without (instance, pod) (cairn_backup_newest_timestamp_seconds))
       or absent(cairn_backup_newest_timestamp_seconds)
     for: 10m
-    annotations: { summary: "No member reports backups: there is no leader, it has no --backup-url, or it is not scraped." }
+    annotations: { summary: "No member reports backups: there is no leader, the leader has no --backup-url, or the leader is not scraped." }
   - alert: CairnBackupOld
     expr: time() - max without (instance, pod) (cairn_backup_newest_timestamp_seconds) > 600
     for: 5m
-    annotations: { summary: "The writes of the last ten minutes cannot be restored." }
+    annotations: { summary: "No backup has been written for ten minutes. Run `cairn backup now`, and read its error." }
   - alert: CairnBackupFails
     expr: max without (instance, pod) (cairn_backup_failures) > 0
     for: 15m
@@ -25,7 +25,7 @@ groups:
       count without (instance, pod) (cairn_backup_newest_timestamp_seconds)
       unless time() - max without (instance, pod) (cairn_backup_drill_timestamp_seconds) < 26 * 3600
     for: 1h
-    annotations: { summary: "No restore drill has succeeded for more than a day." }
+    annotations: { summary: "No restore drill has succeeded for more than a day. Read the leader's server log." }
   - alert: CairnBackupDrillFails
     expr: max without (instance, pod) (cairn_backup_drill_failures) > 0
     for: 5m
@@ -33,7 +33,7 @@ groups:
   - alert: CairnBackupConflict
     expr: max without (instance, pod) (cairn_backup_conflicts) > 0
     for: 5m
-    annotations: { summary: "Another cluster writes backups to the same URL." }
+    annotations: { summary: "Another cluster writes backups to the same URL. Stop the cluster that is a copy, or give it another --backup-url." }
   - alert: CairnBackupRetentionFails
     expr: max without (instance, pod) (cairn_backup_retention_failing) > 0
     for: 2h

@@ -13,4 +13,4 @@ groups:
   - alert: CairnTaskBlocked
     expr: cairn_server_blocked_tasks > 0
     for: 15m
-    annotations: { summary: "A task of {{ $labels.instance }} is blocked. Run cairn status." }
+    annotations: { summary: "A background task of {{ $labels.instance }} is blocked. `cairn status` shows the cause and the next step." }

@@ -124,7 +124,7 @@ async fn a_lost_quorum_returns_with_a_member_or_without_the_lost_machines() -> R
 async fn the_removal_of_a_member_with_other_data_ends_the_alarm() -> Result<()> {
     let mut cluster = crate::repair::with_other_data_at_2().await?;
     refuses_writes(&cluster, 0, "corrupt").await?;
-    let problem = raised(&cluster, 0, Kind::DataDiffers, "Member m2 has other data").await?;
+    let problem = raised(&cluster, 0, Kind::DataDiffers, "Member m2 has different data").await?;
     assert_eq!(problem.command, "cairn member remove m2");
     retry("it is removed", async || paste(&cluster, 0, &problem.command)?.ok()).await?;
     cluster.ended(2).await?;

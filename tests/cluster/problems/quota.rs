@@ -63,7 +63,7 @@ async fn kept_history_and_the_floor_of_a_tenant_give_way_to_the_printed_command(
     tests::wait_for("history is kept", is_kept).await?;
     fill(&cluster, 1).await?;
     raised(&cluster, 0, Kind::TenantShortOfSpace, "tenant shop").await?;
-    compact(&mut cluster, "give way as far as needed").await
+    compact(&mut cluster, "as much kept history and tenant history as needed").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -82,13 +82,20 @@ pub fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
         } else if one.is(Kind::NoLeader)
             && let Some((name, _)) = leader
         {
-            let fact = format!("It does not hear the leader {name}, so its clients cannot write.");
-            reword(one, &fact, "Repair the link, or let a member lead that reaches all others.".to_owned());
+            let fact = format!(
+                "This member receives no messages from the leader {name}, so its clients cannot write."
+            );
+            reword(
+                one,
+                &fact,
+                "Repair the network between the two, or move the leadership to a member that reaches all others."
+                    .to_owned(),
+            );
         }
     }
     let is_scheduled = own.backup.is_some() && !own.is_replica;
     if let Some((name, _)) = leader.filter(|(_, leader)| is_scheduled && leader.backup.is_none()) {
-        let fact = format!("It has --backup-url, but the leader {name} writes no backups.");
+        let fact = format!("This member has --backup-url, but the leader {name} writes no backups.");
         found.push(Kind::BackupMissing.advise(fact));
     }
     let revoked = own.certificates.as_ref().and_then(|all| all.revoked);
@@ -118,7 +125,9 @@ pub fn most_revoked(reports: &[Report]) -> u64 {
 /// Judges a revocation list of `count` entries against the longest one.
 pub fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
     let count = count.filter(|count| *count < most)?;
-    Some(Kind::RevocationsDiffer.advise(format!("It rejects only {count} of {most} revoked certificates.")))
+    Some(Kind::RevocationsDiffer.advise(format!(
+        "It rejects only {count} of {most} revoked certificates, because its revocation list is incomplete."
+    )))
 }
 
 /// Describes a member that does not enforce the tenants' rules of the others, after a rollback with them switched on.
@@ -128,7 +137,9 @@ fn disagreement<'a>(
 ) -> Option<String> {
     if own.cairn_version.is_empty() || own.cairn_version.starts_with("0.1.") {
         return all.any(OverviewResponse::has_tenancy).then(|| {
-            "It ignores tenants and --keep-history, which are on. Upgrade it, or switch them off.".to_owned()
+            "This member runs etcd or Cairn 0.1, so it ignores tenants and --keep-history, which the \
+             cluster uses. Upgrade the member, or stop using these features."
+                .to_owned()
         });
     }
     let has_rule = |one: &Tenant| {
@@ -140,7 +151,9 @@ fn disagreement<'a>(
     let peers = all.filter(|other| other.applied_index == own.applied_index);
     let Tenant { name, .. } = peers.flat_map(|other| &other.tenants).find(|one| !has_rule(one))?;
     Some(format!(
-        "It lacks another member's rule for tenant {name}, since one of them has missed a change. Run `cairn tenant set {name}` with all of its flags, or `remove` through a member that has the rule."
+        "This member and another member have different settings for tenant {name}, because one of them has \
+         missed a change. Run `cairn tenant set {name}` again with all of the tenant's flags. To remove the \
+         tenant instead, run `cairn tenant remove {name}` through a member that has it."
     ))
 }
 

@@ -53,69 +53,69 @@ macro_rules! problems {
 problems! {
     ClusterDown: Critical, "journalctl -u cairn -n 100", "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md.";
     NoLeader: Critical, "cairn status", "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md.";
-    MemberDown: Error, "cairn status", "Start it, or see whether its address can be reached from here.";
+    MemberDown: Error, "cairn status", "Start it, or check that its address can be reached from here.";
     MemberDisconnected: Error, "cairn status", "Start it, or make it reachable at its peer URL.";
-    VoteWithheld: Error, "cairn status", "Start all other members, or take the step that `cairn status` names.";
-    MachinesMissing: Error, "cairn member list", "Start the other machines, or take them out of `--join` (`cairn init --remove HOST`).";
-    ForceFlagSet: Warning, "sudo grep -ri force.new.cluster /etc/cairn", "Remove that setting, and restart the member.";
-    ElectionsRepeat: Warning, "cairn check cluster", "Check the disks, the processors and the round trips.";
+    VoteWithheld: Error, "cairn status", "Start all other members. `cairn status` shows the cause and any other step.";
+    MachinesMissing: Error, "cairn member list", "Start the other machines, or remove them from `--join` (`cairn init --remove HOST`).";
+    ForceFlagSet: Warning, "sudo grep -ri force.new.cluster /etc/cairn", "Remove `--force-new-cluster` from the member's settings, and restart the member.";
+    ElectionsRepeat: Warning, "cairn check cluster", "Check the members' disk latency, CPU load and network latency.";
     BadLink: Warning, "cairn check cluster", "Check the network, its MTU, and the load of both machines.";
     MemberBehind: Warning, "cairn check cluster", "Check its disk and its network.";
 
     QuotaReached: Critical, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
-    DataDiffers: Critical, "cairn alarm list", "Start all members with `--auto-repair`, or replace the one that the alarm names.";
-    MemberListsDiffer: Critical, "cairn status", "Replace no member yet, and follow 'Members have different member lists' in docs/reference/corruption.md.";
+    DataDiffers: Critical, "cairn alarm list", "Restart all members with `--auto-repair`, or replace the member that the alarm names.";
+    MemberListsDiffer: Critical, "cairn status", "Do not replace any member yet. Follow 'Members have different member lists' in docs/reference/corruption.md.";
     DiskStalled: Critical, "journalctl -k -n 100", "Check the disk, or stop the member.";
     DiskNearlyFull: Critical, "df -h", "Free or add disk space: a member exits when its disk is full.";
-    DataDamaged: Error, "journalctl -u cairn -n 100", "Check its disk, and replace the member unless it repairs itself.";
+    DataDamaged: Error, "journalctl -u cairn -n 100", "Check the member's disk. Replace the member unless `--auto-repair` repairs it.";
     QuotaNearlyReached: Error, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
     DiskSlow: Error, "cairn check cluster", "Give the member a faster disk, or its WAL a disk of its own (`--wal-dir`).";
-    NoVolume: Error, "docker ps", "Move the data directory onto a volume.";
+    NoVolume: Error, "docker ps", "Move the data directory onto a persistent volume.";
     DataElsewhere: Warning, "journalctl -u cairn -n 100", "Stop the member, and move its files or correct its settings.";
     DiskSpaceLow: Warning, "df -h", "Free or add disk space.";
-    Repair: Warning, "journalctl -k -n 100", "Check its disk. After the repair, remove the folder that `cairn status` names.";
+    Repair: Warning, "journalctl -k -n 100", "Check the member's disk. After the repair, delete the directory with the damaged files, which `cairn status` shows.";
     NotCompacted: Warning, "cairn du", "Compact, or set `--auto-compaction-retention`.";
     StillCompressed: Warning, "cairn ctl defrag --command-timeout 1h", "Run `cairn ctl defrag --command-timeout 1h`.";
 
-    CertificateExpires: Error, "cairn check cluster", "Replace the files in time (`cairn init`, then `cairn apply`): members read new ones without a restart.";
+    CertificateExpires: Error, "cairn check cluster", "Renew the certificates before they expire (`cairn init`, then `cairn apply`). Members reload the files without a restart.";
     CertificateReloadFails: Error, "journalctl -u cairn -n 100", "Correct the file before the next restart.";
     SecretDiffers: Error, "cairn status", "Give all members the same cluster secret (`cairn apply`).";
     PasswordIgnored: Error, "cairn auth status", "Run `cairn user add root` and `cairn auth enable`, or remove the variable.";
     RevocationsDiffer: Warning, "cairn status", "Give all members and replicas the same revocation lists (`cairn apply`).";
     AuthenticationOff: Warning, "cairn user list", "Run `cairn auth enable`, or delete the users.";
-    TaskBlocked: Error, "journalctl -u cairn -n 100", "Take the step that `cairn status` names.";
+    TaskBlocked: Error, "journalctl -u cairn -n 100", "Run `cairn status`, which shows the cause and the next step.";
     TaskPanicked: Error, "journalctl -u cairn --grep panic", "Report this bug with the server log.";
-    AccessLogLosesLines: Error, "df -h", "Check the free space and the speed of its disk.";
-    ClocksDiffer: Error, "timedatectl status", "Let the machines keep time by NTP, or times in logs and backups mislead.";
+    AccessLogLosesLines: Error, "df -h", "Check the free space and the speed of the disk that holds the access log.";
+    ClocksDiffer: Error, "timedatectl status", "Synchronize the machines' clocks with NTP. Otherwise the times in logs and backups are misleading.";
     MemoryShort: Warning, "cairn top --once", "Find the heavy client with `cairn top`, or add memory.";
     Overloaded: Warning, "cairn top --once", "Find the heavy client with `cairn top`, or add memory.";
-    JobSkipped: Warning, "cairn status", "Add the memory or disk space that `cairn status` asks for.";
+    JobSkipped: Warning, "cairn status", "Run `cairn status`, which shows the cause. Usually the job needs more memory or disk space.";
 
-    BackupMissing: Error, "cairn status", "Move the leadership, or run Cairn with that flag on every member.";
+    BackupMissing: Error, "cairn status", "Run Cairn with `--backup-url` on every member, or move the leadership to a member that has the flag.";
     BackupFails: Error, "cairn backup now", "Read the leader's server log. Check that it can write to `--backup-url`, and that there is space.";
     BackupOld: Error, "cairn backup now", "Run `cairn backup now`, and read its error.";
     BackupDrillFails: Error, "journalctl -u cairn --grep drill", "Read the leader's server log, and run `cairn backup verify URL`.";
-    BackupConflict: Error, "cairn status", "Stop the copy, and retire its backups.";
+    BackupConflict: Error, "cairn status", "Stop the cluster that is a copy, or give it another `--backup-url`. Then run `cairn backup retire` with the ID of its timeline.";
     OldClusterRuns: Error, "cairn status", "Stop the old cluster, and follow 'The old machines return' in docs/recover.md.";
-    BackupUnverified: Warning, "journalctl -u cairn --grep drill", "If the drill is skipped, add memory or disk space.";
-    BackupGap: Warning, "journalctl -u cairn --grep backup", "To bridge longer outages of `--backup-url`, raise `--backup-log-bytes`.";
-    BackupRetentionFails: Warning, "journalctl -u cairn --grep backup", "Allow the members to delete at `--backup-url`.";
-    BackupNotRestored: Warning, "cairn status", "Restore or retire the timeline that `cairn status` names.";
-    RestoreWouldFail: Warning, "cairn status", "Take the step that `cairn status` names.";
+    BackupUnverified: Warning, "journalctl -u cairn --grep drill", "Read the leader's server log. If the restore drill was skipped, add memory or disk space.";
+    BackupGap: Warning, "journalctl -u cairn --grep backup", "To avoid gaps during longer outages of the backup location, raise `--backup-log-bytes`.";
+    BackupRetentionFails: Warning, "journalctl -u cairn --grep backup", "Give the members permission to delete files at `--backup-url`.";
+    BackupNotRestored: Warning, "cairn status", "Restore the older backups that `cairn status` shows. If you meant to start empty, run `cairn backup retire` with the ID of their timeline.";
+    RestoreWouldFail: Warning, "cairn status", "Run `cairn status`, which shows the cause and the next step.";
 
     TwoWritableSides: Critical, "cairn status", "Stop the members of the old cluster at once.";
-    Fenced: Critical, "cairn replica promote --revert", "Finish the promotion at the replica, or run `cairn replica promote --revert`.";
-    ReplicaBehind: Warning, "cairn status", "Resolve the reason that `cairn status` names at the replica.";
-    ReplicaGone: Warning, "cairn status", "Start it. If you have removed it, the alert ends after a day.";
-    StandbyUnreachable: Warning, "journalctl -u cairn -n 100", "Set its `--listen-peer-urls` to an address that the members reach.";
-    StandbyUnusable: Warning, "cairn status", "Give it a name and URLs of its own (`cairn init --standby HOST`), and make it reachable there.";
+    Fenced: Critical, "cairn replica promote --revert", "Finish the promotion with `cairn replica promote --planned` at the replica, or cancel it with `cairn replica promote --revert`.";
+    ReplicaBehind: Warning, "cairn status", "Run `cairn status` with the replica's endpoint, which shows the cause.";
+    ReplicaGone: Warning, "cairn status", "Start the replica. If you have removed it, the alert clears after a day.";
+    StandbyUnreachable: Warning, "journalctl -u cairn -n 100", "Set the replica's `--listen-peer-urls` to an address that the members can reach.";
+    StandbyUnusable: Warning, "cairn status", "Give the standby a name and URLs of its own (`cairn init --standby HOST`), and make it reachable at those URLs.";
 
-    TenantRulesDiffer: Error, "cairn tenant list", "Upgrade that member, and run `cairn tenant set NAME` with all of its flags.";
-    TenantNearlyFull: Warning, "cairn tenant list", "Delete some of its keys, or run `cairn tenant set NAME --quota SIZE`.";
-    TenantShortOfSpace: Warning, "cairn top --once", "Stop its update loop, and compact.";
-    TenantShortensHistory: Warning, "cairn tenant list", "Run `cairn tenant set NAME --write-rate SIZE`.";
-    TenantQuotasExceedDatabase: Warning, "cairn tenant list", "Lower them, or raise `--quota-backend-bytes`.";
-    HistoryNotKept: Warning, "cairn status", "Resolve the reason that `cairn status` names.";
+    TenantRulesDiffer: Error, "cairn tenant list", "Upgrade any member that runs an earlier release. Then run `cairn tenant set NAME` again with all of the tenant's flags.";
+    TenantNearlyFull: Warning, "cairn tenant list", "Delete some of the tenant's keys, or raise its quota with `cairn tenant set NAME --quota SIZE`.";
+    TenantShortOfSpace: Warning, "cairn top --once", "Find the client that keeps rewriting keys with `cairn top`, stop that client, and compact.";
+    TenantShortensHistory: Warning, "cairn tenant list", "Limit the tenant's writes with `cairn tenant set NAME --write-rate SIZE`.";
+    TenantQuotasExceedDatabase: Warning, "cairn tenant list", "Lower the tenants' quotas, or raise `--quota-backend-bytes`.";
+    HistoryNotKept: Warning, "cairn status", "Run `cairn status`, which shows the cause.";
 }
 
 impl Kind {
@@ -193,7 +193,7 @@ impl Problem {
     /// Adds where the setting is that the next step changes. An edit on the machine would stop the next `cairn apply`.
     #[must_use]
     pub fn by_setting(self) -> Problem {
-        let place = "With `cairn init`, set flags in its `cluster.env`, and run `cairn apply`.";
+        let place = "If you set up the cluster with `cairn init`, set flags in its `cluster.env`, and run `cairn apply`.";
         Problem {
             text: format!("{} {place}", self.text),
             next_step: format!("{} {place}", self.next_step),
@@ -233,8 +233,9 @@ pub fn advise_no_replacement(problems: &mut [Problem]) {
 pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
     (used.saturating_mul(100).checked_div(quota)? >= WARN_PERCENT.unsigned_abs()).then(|| {
         let (used, quota) = (binary_size(used), binary_size(quota));
-        Kind::QuotaNearlyReached
-            .advise(format!("The store takes {used} of its quota of {quota}. At the quota all writes stop."))
+        Kind::QuotaNearlyReached.advise(format!(
+            "The database uses {used} of its quota of {quota}. When it reaches the quota, all writes are refused."
+        ))
     })
 }
 
@@ -242,7 +243,8 @@ pub fn of_quota(used: u64, quota: u64) -> Option<Problem> {
 pub fn of_certificates(certificates: &Certificates, now: i64) -> Vec<Problem> {
     let failures = certificates.failures.iter().map(|error| {
         Kind::CertificateReloadFails.with(format!(
-            "A TLS file cannot be reloaded: {error}. Correct it before the next restart. Until then the former certificates stay in use."
+            "A TLS file cannot be reloaded: {error}. Correct the file before the next restart. Until then \
+             the former certificates stay in use."
         ))
     });
     let expiries = certificates.expiries.iter().filter_map(|CertificateExpiry { description, time }| {
@@ -252,10 +254,10 @@ pub fn of_certificates(certificates: &Certificates, now: i64) -> Vec<Problem> {
             0..86_400 => "expires within a day".to_owned(),
             left => format!("expires within {} days", left / 86_400 + 1),
         };
-        Some(
-            Kind::CertificateExpires
-                .with(format!("The {description} {when}. Replace the file: that needs no restart. `cairn init` renews its own, and `cairn apply` installs them.")),
-        )
+        Some(Kind::CertificateExpires.with(format!(
+            "The {description} {when}. Replace the file; no restart is needed. If `cairn init` issued the \
+             certificate, run `cairn init` again to renew it, and `cairn apply` to install it."
+        )))
     });
     failures.chain(expiries).collect()
 }

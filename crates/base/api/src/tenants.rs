@@ -45,8 +45,8 @@ impl OverviewResponse {
         let total = total_quota(&self.tenants);
         (1..total).contains(&self.quota).then(|| {
             format!(
-                "The quotas of the tenants add up to {}, and the database may have {}. Lower them, or raise \
-                 --quota-backend-bytes.",
+                "The quotas of the tenants add up to {}, but the database's quota is only {}. Lower the \
+                 tenants' quotas, or raise --quota-backend-bytes.",
                 binary_size(total.unsigned_abs()),
                 binary_size(self.quota.unsigned_abs())
             )
@@ -58,7 +58,7 @@ impl OverviewResponse {
         let name = &self.history.as_ref()?.shortened_by;
         (!name.is_empty()).then(|| {
             format!(
-                "The writes of tenant {name} shorten everybody's history. Limit them with \
+                "The writes of tenant {name} shorten the kept history of all tenants. Limit them with \
                  `cairn tenant set {name} --write-rate SIZE`."
             )
         })

@@ -112,5 +112,5 @@ fn merge_field(
 fn too_deep() -> DecodeError {
     // prost offers no other way to create an error.
     #[allow(deprecated)]
-    DecodeError::new("too many transactions inside of one another")
+    DecodeError::new("transactions are nested too deeply")
 }

@@ -46,7 +46,7 @@ fn admitted_transactions_are_decoded_in_requests_and_in_the_log() {
         assert_eq!(read.header.unwrap().id, 7);
     }
     let error = TxnRequest::decode(&*nested_bytes(TXN_DEPTH + 1)).unwrap_err();
-    assert!(error.to_string().contains("too many transactions inside of one another"), "{error}");
+    assert!(error.to_string().contains("transactions are nested too deeply"), "{error}");
 }
 
 #[test]

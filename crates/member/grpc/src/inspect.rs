@@ -216,7 +216,7 @@ pub(crate) async fn moment(
             })?;
             Ok(MomentResponse { header, revision, time, rounded_to: 0 })
         }
-        _ => Err(Status::invalid_argument("a time or a revision is wanted, and not both")),
+        _ => Err(Status::invalid_argument("specify either a time or a revision, not both")),
     }
 }
 

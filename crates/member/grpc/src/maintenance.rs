@@ -130,7 +130,7 @@ pub(crate) async fn defragment(
             let done = done.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
             done.map_err(|error| failed(&error))?;
         }
-        Err(_) => tracing::info!("the defragmentation takes longer than its client waits, and goes on"),
+        Err(_) => tracing::info!("the client's request has timed out, but the defragmentation continues"),
     }
     // Up to version 3.7 etcd sends no header here, and the Rust client's tests expect none.
     Ok(DefragmentResponse { header: None })

@@ -47,7 +47,7 @@ impl RequestMessages {
     pub(crate) fn into_one<M: Message + Default>(self) -> Result<M, Status> {
         match self {
             Self::One(bytes) => decode(bytes),
-            Self::Stream(_) => Err(Status::internal("the method takes one request")),
+            Self::Stream(_) => Err(Status::internal("the method accepts one request, not a stream")),
         }
     }
 

@@ -104,7 +104,9 @@ impl Exporter {
         let resource = Some(Resource { attributes: self.resource.clone() });
         let message = Export { resource_spans: vec![ResourceSpans { resource, scope_spans: vec![spans] }] };
         let sent = timeout(LIMIT, self.export(message)).await;
-        let failure = sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("it took too long"))).err();
+        let failure = sent
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("the collector did not respond in time")))
+            .err();
         // Any failure after connecting may be caused by this batch, so it counts.
         self.refusals += u32::from(failure.as_ref().is_some_and(|status| !is_unreachable(status)));
         let again = failure.as_ref().is_some_and(may_succeed_later) && self.refusals < TRIES;
@@ -117,7 +119,7 @@ impl Exporter {
             Some(status) if self.is_away && !was_away => {
                 tracing::warn!(
                     error = status.message(),
-                    "failed to send traces; they wait for the collector"
+                    "failed to send traces; keeping them until the collector is reachable"
                 );
             }
             Some(status) if !self.is_away => {

@@ -100,7 +100,7 @@ enum Pause {
 }
 
 fn unreadable(error: HistoryError) -> Status {
-    tracing::error!(%error, "a watch stream ends, because history cannot be read");
+    tracing::error!(%error, "closing a watch stream, because past revisions cannot be read from the database");
     Status::unavailable(error.to_string())
 }
 

@@ -57,7 +57,7 @@ pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(),
     if !serializable {
         // Reads may succeed with the quorum of other members, while writes through this one would hang.
         if let Some(waited) = member.disk_silence() {
-            return Err(format!("the disk of the write-ahead log has not answered for {waited:.1?}"));
+            return Err(format!("the disk of the write-ahead log has not responded for {waited:.1?}"));
         }
         member
             .linearize()

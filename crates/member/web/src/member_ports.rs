@@ -178,8 +178,9 @@ async fn log_wait(member: &Member) -> Infallible {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let obstacle = server::replica_obstacle(member).or_else(|| server::voting_obstacle(member));
         let reason = obstacle.unwrap_or_else(|| match member.raft().leader() {
-            0 => "there is no leader; most of the voting members must run and reach each other".to_owned(),
-            _ => "it is catching up, or checking its data".to_owned(),
+            0 => "there is no leader; a majority of the voting members must run and reach each other"
+                .to_owned(),
+            _ => "this member is catching up with the leader, or checking its data".to_owned(),
         });
         if reason != logged {
             tracing::info!(reason, "waiting for its cluster");

@@ -144,7 +144,7 @@ pub(crate) async fn run(
             server::BackupHealth::Unknown(words) => writeln!(found.lines, "[?]backup unknown: {words}"),
             // A member without backups serves as well as others.
             server::BackupHealth::Bad(words) => {
-                writeln!(found.lines, "[-]backup failed, and the member is ready all the same: {words}")
+                writeln!(found.lines, "[-]backup failed, which does not affect readiness: {words}")
             }
         };
     }

@@ -346,7 +346,7 @@ fn a_revision_is_found_by_its_time() {
                 MomentRequest { time: 0, revision: 9 },
                 "etcdserver: mvcc: required revision is a future revision",
             ),
-            (MomentRequest { time: 5, revision: 2 }, "a time or a revision is wanted"),
+            (MomentRequest { time: 5, revision: 2 }, "specify either a time or a revision"),
         ] {
             let refused = inspect.moment(request).await.unwrap_err();
             assert!(refused.message().starts_with(words), "{refused}");

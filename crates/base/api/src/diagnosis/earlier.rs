@@ -30,6 +30,10 @@ pub(super) fn problems(own: &OverviewResponse) -> Vec<Problem> {
         found.push(Kind::DiskSlow.advise(fact));
     }
     for text in &own.advice {
+        // `of_quota` has reported the same in other words.
+        if text.starts_with("The store takes ") && found.iter().any(|one| one.is(Kind::QuotaNearlyReached)) {
+            continue;
+        }
         // The beginning of a sentence that has been reworded since.
         let fact = text.split_inclusive(". ").next().unwrap_or(text);
         if !found.iter().any(|known| known.text.starts_with(fact)) {

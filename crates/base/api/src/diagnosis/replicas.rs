@@ -40,7 +40,10 @@ pub(super) fn problems<'a>(overviews: &[&'a OverviewResponse]) -> Vec<(&'a str, 
         let late =
             (!replica.is_current).then(|| match replica.applied_index == 0 && replica.silence < SILENT {
                 true => "This replica is fetching its data.".to_owned(),
-                false => format!("This replica is stopped, cut off or behind, by {}.", lag(replica)),
+                false => format!(
+                    "This replica is {} behind the cluster. It is stopped, disconnected or slow.",
+                    lag(replica)
+                ),
             });
         let late = late.map(|text| Kind::ReplicaBehind.with(text));
         late.into_iter().chain(replica.problems.clone()).map(|one| (replica.name.as_str(), one))

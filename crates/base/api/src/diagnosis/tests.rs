@@ -125,7 +125,13 @@ fn an_earlier_release_is_judged_by_its_figures_and_keeps_its_sentences() {
         db_size_in_use: 95,
         quota: 100,
         backup: Some(Backup { error: "refused".to_owned(), ..Default::default() }),
-        advice: ["The backups have a problem: refused", "Something else."].map(str::to_owned).to_vec(),
+        advice: [
+            "The store takes 95 B of its quota of 100 B.",
+            "The backups have a problem: refused",
+            "Something else.",
+        ]
+        .map(str::to_owned)
+        .to_vec(),
         ..OverviewResponse::default()
     };
     let names = Vec::from_iter(earlier::problems(&own).into_iter().map(|one| one.name));

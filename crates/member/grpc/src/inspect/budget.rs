@@ -67,7 +67,7 @@ pub(super) fn advice(budget: &MemoryBudget) -> impl Iterator<Item = String> {
     });
     let waiting = most(|client| client.waiting).filter(|_| budget.waiting >= MANY_WAITING).map(|client| {
         let (all, own) = (budget.waiting, client.waiting);
-        format!("{all} long requests wait for memory or for their turn, {own} of them from {}.", name(client))
+        format!("{all} requests wait for memory or for their turn, {own} of them from {}.", name(client))
     });
     refused.into_iter().chain(waiting)
 }

@@ -49,7 +49,7 @@ pub(crate) async fn log(
         .is_some_and(|filter| filter.excluded.len() + filter.kinds.len() > MAX_CONDITIONS)
     {
         return Err(Status::invalid_argument(format!(
-            "a filter has at most {MAX_CONDITIONS} prefixes and kinds"
+            "a filter may have at most {MAX_CONDITIONS} excluded prefixes and kinds together"
         )));
     }
     if request.to_revision > current {

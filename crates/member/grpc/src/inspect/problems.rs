@@ -53,7 +53,7 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     if let Some(other) = duties::RepairHost::repairs(member).other_member_list() {
         problems::advise_no_replacement(&mut found.0);
         let fact = format!(
-            "Member {other} has another member list than this one, so they may count different quorums."
+            "Member {other} and this member have different member lists, so they may disagree about the quorum."
         );
         found.0.push(Kind::MemberListsDiffer.advise(fact));
     }
@@ -87,7 +87,7 @@ fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found)
     for peer in &overview.peers {
         let name = name(member, peer.id);
         let secret = peer.lacks_secret.then(|| {
-            Kind::SecretDiffers.advise(format!("Member {name} lacks the cluster secret of this one."))
+            Kind::SecretDiffers.advise(format!("Member {name} lacks this member's cluster secret."))
         });
         found
             .0
@@ -97,7 +97,8 @@ fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found)
         let members = member.cluster().members.len();
         found.add(Kind::MachinesMissing, about_missing_machines(members, member.config().duties.join.len()));
         if members > 1 && member.config().duties.has_force_flag() {
-            let fact = "This member runs with --force-new-cluster, so a restart while the others are down removes them.";
+            let fact = "This member runs with --force-new-cluster, so it would remove the other members \
+                        from the cluster if it restarted while they are down.";
             found.0.push(Kind::ForceFlagSet.advise(fact));
         }
         found.0.extend(member.recent.repeated_elections(members, member.now()));
@@ -114,15 +115,17 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     found.add(Kind::NoVolume, &member.config().volume_warning);
     found.add(Kind::DataElsewhere, &member.config().directory_warning);
     if let Some(seconds) = member.disk_silence().map(|silent| silent.as_secs()) {
-        let text =
-            format!("The disk of the log has not answered for {seconds} s. Check it, or stop this member.");
+        let text = format!(
+            "The disk of the WAL has not responded for {seconds} s. Check the disk, or stop this member."
+        );
         found.add(Kind::DiskStalled, [text]);
     }
     found.0.extend(member.recent.slow_disk(member.now()));
     found.0.extend(quota::nearly_reached(member));
     if crate::maintenance::is_still_compressed(member) {
-        let what = "Its database is still compressed, which 0.2.0 cannot read.";
-        let remedy = "Run `cairn ctl defrag --command-timeout 1h`, or set --compression zstd again.";
+        let what = "Compression is off, but the database is still compressed, which Cairn 0.2.0 cannot read.";
+        let remedy = "To decompress it, run `cairn ctl defrag --command-timeout 1h`. To keep it \
+                      compressed, set --compression zstd again.";
         found.add(Kind::StillCompressed, [format!("{what} {remedy}")]);
     }
     let copy = member.backend().file().copy_bytes();
@@ -131,7 +134,8 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
         found.0.push(Kind::DiskNearlyFull.advise(fact));
     } else if let Some(free) = server::disk_free(member).filter(|free| *free < copy / 4 * 5 + SPARE) {
         found.0.push(Kind::DiskSpaceLow.advise(format!(
-            "The disk has {} left. The WAL and a copy of the store, which defragmentation makes, may need more.",
+            "The disk has {} left. That may be too little for the WAL and for the copy of the database \
+             that a defragmentation writes.",
             binary_size(free)
         )));
     }
@@ -149,7 +153,8 @@ fn authentication(member: &Member, _: &OverviewResponse, found: &mut Found) {
 fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     found.0.extend(server::waits(member));
     if member.memory().budget().is_short() {
-        let text = "The process has nearly reached its --memory-limit, or exceeds it, so it admits less work. If that lasts, raise the limit.";
+        let text = "The process has nearly reached its --memory-limit, or exceeds it, so it admits fewer \
+                    requests. If this persists, raise the limit.";
         found.add_setting(Kind::MemoryShort, [text]);
     }
     found.0.extend(
@@ -190,7 +195,7 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
         && sizes.old_bytes() > OLD.max(4 * sizes.bytes)
     {
         let problem = Kind::NotCompacted.with(format!(
-            "Old versions take {}, and what exists now {}. Compact them, or set --auto-compaction-retention.",
+            "Old versions of keys occupy {}, and the current keys only {}. Compact, or set --auto-compaction-retention.",
             binary_size(sizes.old_bytes()),
             binary_size(sizes.bytes)
         ));
@@ -205,18 +210,27 @@ fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
     Some(match alarm.alarm() {
         AlarmType::Nospace => quota::reached(member, alarm.member_id, &who),
         AlarmType::Corrupt if alarm.member_id == 0 => Kind::DataDiffers.with(
-            "Members have different data, and writes are refused. No majority shows which one is damaged: start all members, and remove no data before the alarm names one. If they agree again and the alarm stays, run `cairn alarm disarm`.",
+            "Members have different data, and writes are refused. No majority of the members agrees, so \
+             the damaged member is unknown. Start all members, and remove no data until the CORRUPT alarm \
+             names a member. If the members agree again and the alarm stays, run `cairn alarm disarm`.",
         ),
         AlarmType::Corrupt if !member.cluster().members.contains_key(&alarm.member_id) => {
-            about_restored_alarm(&who, "The cluster has no such member, as after a restore.")
+            about_restored_alarm(
+                &who,
+                "The cluster has no such member, so the alarm probably came with restored data.",
+            )
         }
-        AlarmType::Corrupt if member.is_unchanged_since_restore() => {
-            about_restored_alarm(&who, "Nothing was written since the restore, so the alarm may have come with the restored state.")
-        }
+        AlarmType::Corrupt if member.is_unchanged_since_restore() => about_restored_alarm(
+            &who,
+            "Nothing was written since the restore, so the alarm may have come with the restored data.",
+        ),
         AlarmType::Corrupt => about_other_data(member, alarm.member_id),
-        AlarmType::None if alarm.alarm == apply::REPAIR_BLOCKED => Kind::DataDamaged.with(format!(
-            "Member {who} is damaged, and its repair is blocked or --auto-repair is not set. Its log and the leader's have the reason."
-        )).about(who),
+        AlarmType::None if alarm.alarm == apply::REPAIR_BLOCKED => Kind::DataDamaged
+            .with(format!(
+                "Member {who} is damaged, and its repair is blocked or --auto-repair is not set. The \
+                 server logs of that member and of the leader have the reason."
+            ))
+            .about(who),
         AlarmType::None => return None,
     })
 }
@@ -231,16 +245,21 @@ fn about_restored_alarm(who: &str, origin: &str) -> Problem {
 
 /// A majority has outvoted this member, so its removal loses nothing. But that would keep it from repairing itself.
 fn about_other_data(member: &Member, id: u64) -> Problem {
-    let fact = format!("Member {} has other data than the rest, and writes are refused.", name(member, id));
+    let fact = format!(
+        "Member {} has different data from the other members, and writes are refused.",
+        name(member, id)
+    );
     let removal = duties::joining::removal(&member.cluster(), id);
-    let by_hand = format!("run {removal}, which ends the alarm, and add it anew without its data");
+    let by_hand = format!(
+        "run {removal}, which clears the alarm, and add the member again with an empty data directory"
+    );
     let problem = Kind::DataDiffers.with(fact);
     match member.config().duties.auto_repair {
         true => problem.instead(format!(
-            "If all members have --auto-repair, it repairs itself, and the alarm ends. Otherwise {by_hand}."
+            "If all members have --auto-repair, the member repairs itself, and the alarm is cleared. Otherwise {by_hand}."
         )),
         false => problem
-            .instead(format!("Start all members with --auto-repair; or {by_hand}."))
+            .instead(format!("Restart all members with --auto-repair; or {by_hand}."))
             .run(removal.trim_matches('`')),
     }
 }
@@ -249,7 +268,8 @@ fn about_tenant(tenant: &Tenant) -> Option<String> {
     let (name, quota) = (&tenant.name, binary_size(tenant.quota.unsigned_abs()));
     (tenant.percent() >= WARN_PERCENT).then(|| {
         format!(
-            "Tenant {name} has used {}% of its quota of {quota}. At the quota its new keys are refused. Delete keys, or run `cairn tenant set {name} --quota SIZE`.",
+            "Tenant {name} has used {}% of its quota of {quota}. When it reaches the quota, its new keys \
+             are refused. Delete keys, or run `cairn tenant set {name} --quota SIZE`.",
             tenant.percent()
         )
     })
@@ -260,19 +280,25 @@ fn about_slowed_tenants(tenants: &[Tenant]) -> Option<String> {
     let name = &slowed.iter().max_by_key(|tenant| tenant.old_bytes)?.name;
     let others = if slowed.len() > 1 { " and others" } else { "" };
     Some(format!(
-        "The database is nearly full, so large writes of tenant {name}{others} are slowed or refused until a \
-         compaction makes room. `cairn top` shows who writes."
+        "The database is nearly full, so large writes of tenant {name}{others} are slowed or refused until \
+         a compaction makes room. `cairn top` shows which clients write the most."
     ))
 }
 
 fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> Problem {
     match is_final {
         true => Kind::Fenced
-            .with(format!("The cluster has handed over to replica {name}, and accepts no writes again."))
-            .instead("Members and replicas follow that replica as soon as it serves. If it is stopped, start it.")
+            .with(format!(
+                "The promoted replica {name} has replaced this cluster, which will never accept writes again."
+            ))
+            .instead(
+                "The members and replicas will follow that replica as soon as it serves clients. If that \
+                 replica is stopped, start it.",
+            )
             .run("cairn status"),
         false => Kind::Fenced.with(format!(
-            "Writes are refused for the promotion of replica {name}. Finish with `cairn replica promote --planned` there, or run `cairn replica promote --revert`."
+            "Writes are refused for the promotion of replica {name}. Finish the promotion with `cairn \
+             replica promote --planned` at that replica, or cancel it with `cairn replica promote --revert`."
         )),
     }
 }
@@ -287,7 +313,9 @@ fn about_missing_machines(members: usize, machines: usize) -> Option<String> {
     };
     (machines > members).then(|| {
         format!(
-            "{state}, but --join names {machines} machines. Start the others, or read in their logs why they have not joined. If you have removed them, take them out of --join (`cairn init --remove HOST`)."
+            "{state}, but --join names {machines} machines. Start the other machines, or read in their \
+             server logs why they have not joined. If you have removed them, delete them from --join \
+             (`cairn init --remove HOST`)."
         )
     })
 }
@@ -302,7 +330,8 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
         let removal = match overview.leader {
             0 => String::new(),
             _ => format!(
-                " If it is gone for good, run {}, so that a new machine can join. With `cairn init`, pass it in `--remove` instead, and run `cairn apply`.",
+                " If it is gone for good, run {}, so that a new machine can join. If you set up the \
+                 cluster with `cairn init`, run `cairn init --remove HOST` and `cairn apply` instead.",
                 duties::joining::removal(&member.cluster(), peer.id)
             ),
         };
@@ -318,8 +347,9 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
         )));
     }
     let behind = overview.committed_index.saturating_sub(peer.matched_index);
-    (peer.matched_index > 0 && behind > BEHIND)
-        .then(|| Kind::MemberBehind.advise(format!("Member {who} is {behind} entries behind.")))
+    (peer.matched_index > 0 && behind > BEHIND).then(|| {
+        Kind::MemberBehind.advise(format!("Member {who} is {behind} Raft log entries behind the leader."))
+    })
 }
 
 /// A member that was never started has only its ID.

@@ -74,7 +74,7 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
     if is_write && !context.writes {
         return Some(error(
             StatusCode::FORBIDDEN,
-            "the console is read-only without --enable-console-writes",
+            "the console is read-only; to allow changes, start the member with --enable-console-writes",
         ));
     }
     let is_served = is_write

@@ -51,7 +51,8 @@ pub(super) async fn parse(
     }
     if parsed > budget.largest_request() {
         return Err(Status::resource_exhausted(format!(
-            "the request needs about {} MiB of memory to be parsed, which is too much for the --memory-limit; split it",
+            "the request needs about {} MiB of memory to be parsed, which is too much for the \
+             --memory-limit; split the request, or raise the limit",
             parsed >> 20
         )));
     }

@@ -129,7 +129,7 @@ impl Json {
             return refusal::whole(&Status::unimplemented("Method Not Allowed"));
         }
         let Some(body) = body.take() else {
-            return refusal::whole(&Status::internal("the request has been read"));
+            return refusal::whole(&Status::internal("the request body was already consumed"));
         };
         // A client that has gone must not get a lock.
         if let Some(open) = request.extensions().get::<Arc<OpenRequest>>().filter(|_| route.method.blocks()) {
@@ -185,7 +185,7 @@ async fn one(mut responses: JsonResponses) -> Response<Body> {
         Some(Ok(Piece { text, is_last: true, .. })) => success(Body::new(Full::new(Bytes::from(text)))),
         Some(Ok(first)) => success(Body::new(Results::new(Some(first), responses, false))),
         Some(Err(status)) => refusal::whole(&status),
-        None => refusal::whole(&Status::internal("a call ended without an answer")),
+        None => refusal::whole(&Status::internal("the RPC finished without a response")),
     }
 }
 

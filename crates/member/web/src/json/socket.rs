@@ -102,7 +102,7 @@ impl WebSocket {
                 TokioIo::new(upgraded),
                 StreamBuffer::new(&json.budget, self.call.extensions().get()),
             ),
-            Err(error) => return tracing::debug!(%error, "no WebSocket came of a connection"),
+            Err(error) => return tracing::debug!(%error, "failed to upgrade a connection to a WebSocket"),
         };
         let limits = Limits::default().max_payload_len(Some(json.limit));
         let socket = Duplex::new(ServerBuilder::new().limits(limits).serve(upgraded));

@@ -33,7 +33,11 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, St
         .or_else(|error| reread(kind, text).unwrap_or(Err(error)));
     read.map_err(|error| {
         // In UTF-16 every second byte of Latin letters is zero.
-        let hint = if text.contains(&0) { "; a request is UTF-8, and this is not" } else { "" };
+        let hint = if text.contains(&0) {
+            "; the request contains zero bytes, as UTF-16 does, but must be UTF-8"
+        } else {
+            ""
+        };
         let field = wrong_field(kind, text).unwrap_or_default();
         Status::invalid_argument(format!("{field}{error}{hint}"))
     })
@@ -78,11 +82,11 @@ fn reread(kind: &MessageDescriptor, text: &[u8]) -> Option<Result<DynamicMessage
 /// `Internal` if it is malformed.
 pub(super) fn to_json(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let message = DynamicMessage::decode(kind.clone(), message)
-        .map_err(|error| Status::internal(format!("cannot read an answer: {error}")))?;
+        .map_err(|error| Status::internal(format!("cannot decode the response: {error}")))?;
     let mut text = Vec::with_capacity(2 * message.encoded_len());
     message
         .serialize_with_options(&mut Serializer::new(&mut text), &WRITE)
-        .map_err(|error| Status::internal(format!("cannot write an answer: {error}")))?;
+        .map_err(|error| Status::internal(format!("cannot encode the response as JSON: {error}")))?;
     Ok(text)
 }
 

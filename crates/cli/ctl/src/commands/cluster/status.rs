@@ -458,7 +458,7 @@ mod tests {
             let asked = [member(1, version, on_leader), member(2, "1", on_follower)];
             assert!(backups(&asked).contains(line), "{line}");
             assert_eq!(
-                problems(&asked, &[], None, "").contains("- m2: It has --backup-url"),
+                problems(&asked, &[], None, "").contains("- m2: This member has --backup-url"),
                 on_follower && !on_leader
             );
         }

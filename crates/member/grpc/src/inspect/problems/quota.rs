@@ -55,15 +55,15 @@ fn make_room(member: &Member, problem: Problem, goal: u64) -> Problem {
         let (old, command) = (binary_size(sizes.old_bytes()), format!("cairn compact {revision}"));
         let effect = match cluster.tenancy.defers_compaction() {
             true => format!(
-                "frees up to {old} of old versions: kept history and that of tenants give way as far as needed"
+                "frees up to {old} of old versions, including as much kept history and tenant history as needed"
             ),
             false => format!("frees {old} by removing all old versions"),
         };
         return problem.instead(format!("Run `{command}`, which {effect}.")).run(command);
     }
     let step = format!(
-        "A compaction alone would not bring it below {goal}%. Find large prefixes with `cairn du`, delete keys and compact; or \
-         raise --quota-backend-bytes."
+        "A compaction alone would not bring the database below {goal}% of its quota. Find large prefixes \
+         with `cairn du`, delete keys and compact; or raise --quota-backend-bytes."
     );
     problem.instead(step).by_setting()
 }
