@@ -1,7 +1,11 @@
 //! The advice for a full quota, at each step of the way out.
 
 use anyhow::{Result, ensure};
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::maintenance_client::MaintenanceClient;
+use api::etcdserverpb::{AlarmRequest, AlarmType};
 use api::problems::Kind;
+use tests::support::retry;
 use tests::{Cluster, Plan, wait_for_problem, wait_for_within};
 
 use super::{ended, paste, raised, refuses_writes};
@@ -43,6 +47,8 @@ async fn compact(cluster: &mut Cluster, effect: &str) -> Result<()> {
 async fn resume(cluster: &mut Cluster) -> Result<()> {
     let problem = raised(cluster, 0, Kind::QuotaReached, "writes resume within a minute").await?;
     ensure!(!problem.text.contains("elete") && !problem.text.contains("raise"), "{problem:?}");
+    // No member is down or runs etcd, so the advice has no conditions.
+    ensure!(![" if ", "that member", "etcd"].iter().any(|words| problem.text.contains(words)), "{problem:?}");
     refuses_writes(cluster, 0, FULL).await?;
     paste(cluster, 0, &problem.command)?.ok()?;
     ended(cluster, Kind::QuotaReached).await
@@ -73,6 +79,23 @@ async fn current_keys_are_found_and_deleted_before_the_compaction() -> Result<()
     ensure!(paste(&cluster, 0, &problem.command)?.ok()?.contains("/big/"));
     paste(&cluster, 0, "cairn del --prefix /big/")?.ok()?;
     compact(&mut cluster, "by removing all old versions").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_is_down_is_named_as_the_reason_why_writes_do_not_resume() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
+    let member_id = cluster.id(2);
+    cluster.kill(2)?;
+    let channel = tonic::transport::Channel::from_shared(cluster.endpoint(0))?.connect().await?;
+    retry("the alarm is raised", async || {
+        let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+        MaintenanceClient::new(channel.clone()).alarm(AlarmRequest { action, member_id, alarm }).await
+    })
+    .await?;
+    let problem = raised(&cluster, 0, Kind::QuotaReached, "member m2 is down").await?;
+    ensure!(!problem.text.contains("within a minute"), "{problem:?}");
+    paste(&cluster, 0, &problem.command)?.ok()?;
+    ended(&mut cluster, Kind::QuotaReached).await
 }
 
 async fn restart_each(cluster: &mut Cluster, flag: &str) -> Result<()> {

@@ -360,6 +360,11 @@ impl Peers {
         hub.member(id).map_or(Quality::Doubtful, |link| link.health.lock().quality(hub.now()))
     }
 
+    /// Whether a member is known to run etcd.
+    pub fn runs_etcd(&self, id: u64) -> bool {
+        self.0.hub.member(id).is_some_and(|link| link.program.lock().etcd_version().is_some())
+    }
+
     /// The oldest release among the peers that are known to run etcd.
     pub fn oldest_etcd(&self) -> Option<EtcdVersion> {
         self.0.hub.oldest_etcd()

@@ -208,7 +208,7 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
 fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
     let who = name(member, alarm.member_id);
     Some(match alarm.alarm() {
-        AlarmType::Nospace => quota::reached(member, alarm.member_id, &who),
+        AlarmType::Nospace => quota::reached(member, &who),
         AlarmType::Corrupt if alarm.member_id == 0 => Kind::DataDiffers.with(
             "Members have different data, and writes are refused. No majority of the members agrees, so \
              the damaged member is unknown. Start all members, and remove no data until the CORRUPT alarm \

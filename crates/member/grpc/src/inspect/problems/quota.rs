@@ -2,31 +2,55 @@
 
 use api::binary_size;
 use api::cairnpb::Problem;
+use api::etcdserverpb::AlarmType;
 use api::problems::{self, Kind};
 use duties::CompactionHost;
 use duties::compaction::quota::{ROOM, WARN, percent};
 use mvcc::KeyRange;
 use server::Member;
 
+use super::name;
+
 /// More than a row occupies in the database beside its record.
 const ROW_OVERHEAD: u64 = 64;
 
-/// The alarm `NOSPACE` of the member `id`, named `who`. Members have the same data, so this one judges by its own.
-pub(super) fn reached(member: &Member, id: u64, who: &str) -> Problem {
+/// The alarm `NOSPACE` of the member `who`. Members have the same data, so this one judges by its own.
+pub(super) fn reached(member: &Member, who: &str) -> Problem {
     let problem =
         Kind::QuotaReached.advise(format!("Member {who} has reached its quota, and writes are refused."));
     let has_room = member.quota() == 0 || percent(member.backend().size_in_use(), member.quota()) < ROOM;
     if member.counts_as_full() {
         problem
-    } else if has_room && !member.cluster().members.contains_key(&id) {
-        let step = "That member is not in the cluster, and this one has room. Writes resume within a minute, or at once after `cairn alarm disarm`.";
-        problem.instead(step).run("cairn alarm disarm")
     } else if has_room {
-        let step = "This member has room, so writes resume within a minute if that member runs and has room too, or at once \
-                    after `cairn alarm disarm`. A member of etcd needs that command, after a compaction and a defragmentation.";
-        problem.instead(step).run("cairn alarm disarm")
+        problem.instead(resumption(member)).run("cairn alarm disarm")
     } else {
         make_room(member, problem, ROOM)
+    }
+}
+
+/// How writes resume once there is room. Each member clears its own alarm, and any alarm stops all writes, so all alarms count.
+fn resumption(member: &Member) -> String {
+    let (cluster, alarms) = (member.cluster(), member.alarms());
+    // Any member clears the alarm of one that has left. A replica has no links by which to judge the members.
+    let is_peer =
+        |id: &u64| *id != member.id() && cluster.members.contains_key(id) && !member.replication.is_replica();
+    let peers: Vec<u64> =
+        alarms.get(AlarmType::Nospace.into()).map(|alarm| alarm.member_id).filter(is_peer).collect();
+    if let Some(id) = peers.iter().copied().find(|id| member.peers().runs_etcd(*id)) {
+        let who = name(member, id);
+        format!(
+            "Member {who} runs etcd, which never clears its alarm by itself. After a compaction, defragment {who}, \
+             and run `cairn alarm disarm`."
+        )
+    } else if let Some(id) = peers.iter().copied().find(|id| member.active_since(*id).is_none()) {
+        let who = name(member, id);
+        format!(
+            "The database has free space again, but member {who} is down or unreachable, so it cannot clear its \
+             alarm. Start or reconnect {who}, or run `cairn alarm disarm`."
+        )
+    } else {
+        "The database has free space again, so writes resume within a minute, or at once after `cairn alarm disarm`."
+            .to_owned()
     }
 }
 
