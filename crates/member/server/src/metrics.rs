@@ -88,43 +88,43 @@ macro_rules! metrics {
 metrics! {
     // The log and the store.
     wal_fsync = histogram("etcd_disk_wal_fsync_duration_seconds",
-        "Time of a sync of the write-ahead log.", 0.001, 14);
+        "Duration of WAL syncs.", 0.001, 14);
     wal_write = histogram("etcd_disk_wal_write_duration_seconds",
         "Time to encode a group of records for the write-ahead log.", 0.001, 14);
     // A gauge, as etcd's.
     wal_bytes = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.");
     scrub_finished = gauge("cairn_scrub_last_success_timestamp_seconds",
-        "Unix time at which a scrub of the database and the WAL last found no damage; 0 before the first one.");
+        "Unix time at which a scrub last found no damage in the database and the WAL; 0 before the first.");
     // See [`Metrics::committed`]. A commit to redb has no phases, as bbolt's has, so both are the same.
     backend_commit = histogram("etcd_disk_backend_commit_duration_seconds",
-        "Time of a commit of applied changes to the backend.", 0.001, 14);
+        "Duration of commits of applied changes to the database.", 0.001, 14);
     commit_write = histogram("etcd_debugging_disk_backend_commit_write_duration_seconds",
-        "Time to write and sync what a commit changes.", 0.001, 14);
+        "Time to write and sync the changes of a database commit.", 0.001, 14);
     backend_defrag = histogram("etcd_disk_backend_defrag_duration_seconds",
-        "Time of a defragmentation of the backend.", 0.1, 13);
+        "Duration of database defragmentations.", 0.1, 13);
     // New in etcd 3.8.
     defrag_blocking = histogram("etcd_disk_backend_defrag_blocking_duration_seconds",
         "Time for which a defragmentation blocked commits.", 0.001, 14);
     backend_snapshot = histogram("etcd_disk_backend_snapshot_duration_seconds",
-        "Time to write a snapshot of the backend.", 0.01, 17);
+        "Time to write a snapshot of the database.", 0.01, 17);
     snap_encoding = histogram("etcd_debugging_snap_save_marshalling_duration_seconds",
         "Time to encode a snapshot record for the WAL.", 0.001, 14);
     snap_save = histogram("etcd_debugging_snap_save_total_duration_seconds",
         "Time to save a snapshot record in the WAL.", 0.001, 14);
     snap_fsync = histogram("etcd_snap_fsync_duration_seconds",
         "Time to sync a snapshot record in the WAL.", 0.001, 14);
-    hash = histogram("etcd_mvcc_hash_duration_seconds", "Time of a hash over the backend.", 0.01, 15);
+    hash = histogram("etcd_mvcc_hash_duration_seconds", "Time to hash the whole database.", 0.01, 15);
     hash_rev = histogram("etcd_mvcc_hash_rev_duration_seconds",
-        "Time of a hash over keys and values up to a revision.", 0.01, 15);
+        "Time to hash the keys and values up to a revision.", 0.01, 15);
 
     // Compactions.
     compaction_total = histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-        "Time of whole compactions.", 100.0, 14);
+        "Total duration of compactions.", 100.0, 14);
     compaction_step = histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-        "Time of a step of a compaction.", 1.0, 13);
+        "Duration of one batch of a compaction.", 1.0, 13);
     // The same, under etcd's name for the index alone: here both are one step.
     index_step = histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
-        "Time of a step of a compaction.", 0.5, 14);
+        "Duration of one batch of a compaction.", 0.5, 14);
     compaction_last = gauge("etcd_debugging_mvcc_db_compaction_last",
         "Unix time at which the last compaction finished.");
     compacted_keys = counter("etcd_debugging_mvcc_db_compaction_keys_total", "Key versions removed by compaction.");
@@ -156,7 +156,7 @@ metrics! {
     leases_renewed = counter("etcd_debugging_lease_renewed_total", "Leases renewed by this leader.");
     leases_expired = counter("etcd_debugging_server_lease_expired_total", "Leases that expired.");
     lease_ttl = histogram("etcd_debugging_lease_ttl_total",
-        "Times to live that leases were granted, in seconds.", 1.0, 24);
+        "TTLs of granted leases, in seconds.", 1.0, 24);
 
     // Watches.
     watch_streams = gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams.");

@@ -46,7 +46,11 @@ pub(crate) fn read(member: &Member, registry: &Registry) {
     };
     let between = ["Local", "Remote"];
     // As in etcd, this has the member itself, and removed members.
-    let known = gauge("etcd_network_known_peers", "Members of the cluster: 1, and 0 once removed.", &between);
+    let known = gauge(
+        "etcd_network_known_peers",
+        "1 for each member of the cluster; 0 once the member is removed.",
+        &between,
+    );
     let cluster = member.cluster();
     let removed = cluster.removed.iter().map(|id| (id, 0.0));
     for (id, is_member) in cluster.members.keys().map(|id| (id, 1.0)).chain(removed) {

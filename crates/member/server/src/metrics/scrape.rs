@@ -97,7 +97,7 @@ fn memory(memory: &Memory) -> Registry {
     let stalled = memory.stalled_readers() as f64;
     to.counter(
         "cairn_budget_stalled_readers_total",
-        "Calls that were canceled because the client did not read.",
+        "Requests that were canceled because the client did not read the response.",
         stalled,
     );
     let usages = Resource::ALL.map(|resource| (resource.name(), memory.budget().usage(resource)));
@@ -108,14 +108,22 @@ fn memory(memory: &Memory) -> Registry {
             .for_each(|(resource, usage)| gauge.with_label_values(&[resource]).set(value(usage) as f64));
         to.0.register(Box::new(gauge)).expect("a metric name used once");
     };
-    gauge("cairn_budget_capacity", "The size of a resource of the budget.", |usage| usage.capacity);
+    gauge(
+        "cairn_budget_capacity",
+        "The capacity of a resource in the memory budget for requests.",
+        |usage| usage.capacity,
+    );
     gauge(
         "cairn_budget_withheld",
-        "The part of a resource that is not granted, because the process is short of memory.",
+        "The part of a budget resource that is withheld, because the process is short of memory.",
         |usage| usage.withheld,
     );
-    gauge("cairn_budget_used", "The part of a resource that is reserved.", |usage| usage.used);
-    gauge("cairn_budget_waiting_requests", "Requests that wait for a resource.", |usage| usage.waiting);
+    gauge("cairn_budget_used", "The part of a budget resource that requests have reserved.", |usage| {
+        usage.used
+    });
+    gauge("cairn_budget_waiting_requests", "Requests that are waiting for a budget resource.", |usage| {
+        usage.waiting
+    });
     let counter = |name: &str, help: &str, value: fn(&Usage) -> u64| {
         let counter = IntCounterVec::new(Opts::new(name, help), &["resource"]).expect("a valid metric name");
         usages
@@ -123,7 +131,7 @@ fn memory(memory: &Memory) -> Registry {
             .for_each(|(resource, usage)| counter.with_label_values(&[resource]).inc_by(value(usage)));
         to.0.register(Box::new(counter)).expect("a metric name used once");
     };
-    counter("cairn_budget_delayed_total", "Reservations that had to wait for a resource.", |usage| {
+    counter("cairn_budget_delayed_total", "Reservations that had to wait for a budget resource.", |usage| {
         usage.delayed
     });
     counter("cairn_budget_refused_total", "Requests that were refused because memory was short.", |usage| {
@@ -175,7 +183,7 @@ fn health(member: &Member, to: &Readings) {
     );
     to.gauge(
         "cairn_server_vote_withheld",
-        "Whether this member withholds its vote: it has lost entries, is a copy, or has another history than a peer.",
+        "Whether this member does not vote: it has lost entries, is a clone, or has another cluster's data.",
         flag(crate::voting_obstacle(member).is_some()),
     );
     to.gauge(
@@ -208,18 +216,18 @@ fn certificates(member: &Member, to: &Readings) {
     let Some(first) = certificates.expiries.iter().map(|one| one.time).min() else { return };
     to.gauge(
         "cairn_tls_expiry_timestamp_seconds",
-        "When the first of the certificates and CAs in use expires.",
+        "Unix time of the earliest expiry among the certificates and CAs in use.",
         first as f64,
     );
     to.gauge(
         "cairn_tls_reload_failing",
-        "Whether a TLS file cannot be loaded as it is now.",
+        "Whether reloading a TLS certificate, key or CA file fails.",
         flag(!certificates.failures.is_empty()),
     );
     if let Some(count) = certificates.revoked {
         to.gauge(
             "cairn_tls_revoked_certificates",
-            "The certificates that --client-crl-file revokes.",
+            "The number of certificates that --client-crl-file revokes.",
             count as f64,
         );
     }
@@ -239,7 +247,7 @@ fn store(member: &Member, to: &Readings) {
     );
     to.gauge(
         "etcd_debugging_mvcc_compact_revision",
-        "The revision compacted to.",
+        "The revision of the last compaction.",
         member.cluster().tenancy.floor(store, "") as f64,
     );
     let auth = member.auth();
@@ -278,7 +286,7 @@ fn tenancy(member: &Member, to: &Readings) {
     if let Some(history) = &history {
         to.gauge(
             "cairn_history_keep_seconds",
-            "How long the cluster keeps compacted versions.",
+            "How long the cluster keeps history that clients have compacted (--keep-history).",
             history.seconds as f64,
         );
         to.gauge(
@@ -289,7 +297,7 @@ fn tenancy(member: &Member, to: &Readings) {
         let is_short = flag(!history.shortfall.is_empty());
         to.gauge(
             "cairn_history_short",
-            "Whether history reaches less far than --keep-history asks.",
+            "Whether less history is kept than --keep-history specifies.",
             is_short,
         );
     }
@@ -309,19 +317,19 @@ fn tenancy(member: &Member, to: &Readings) {
     });
     gauge(
         "cairn_tenant_short_of_space",
-        "Whether a tenant is slowed because the database is nearly full.",
+        "Whether a tenant's writes are throttled because the database is nearly full.",
         &|tenant| flag(tenant.is_short_of_space),
     );
     gauge(
         "cairn_tenant_shortens_history",
-        "Whether a tenant is the main cause of a short history.",
+        "Whether a tenant is the main reason why less history is kept than --keep-history specifies.",
         &|tenant| flag(history.as_ref().is_some_and(|history| history.shortened_by == tenant.name)),
     );
     if !tenants.is_empty() {
         let total = api::tenants::total_quota(&tenants);
         to.gauge(
             "cairn_tenants_quota_bytes",
-            "The sum of the quotas of the outermost tenants.",
+            "The sum of the quotas of all tenants that are not nested in another tenant.",
             total as f64,
         );
     }
@@ -335,7 +343,7 @@ fn tenancy(member: &Member, to: &Readings) {
     counter("cairn_tenant_refusals_total", "Writes of a tenant that this member has refused.", |tenant| {
         tenant.refusals
     });
-    counter("cairn_tenant_delays_total", "Writes of a tenant that this member has slowed.", |tenant| {
+    counter("cairn_tenant_delays_total", "Writes of a tenant that this member has throttled.", |tenant| {
         tenant.delays
     });
 }
@@ -378,7 +386,7 @@ fn optional_features(member: &Member, to: &Readings) {
     }
     to.gauge(
         "cairn_server_backups_configured",
-        "Whether this member writes backups when it leads.",
+        "Whether this member writes backups while it is the leader.",
         flag(member.config().backup.is_some() && !member.replication.is_replica()),
     );
     if member.config().backup.is_some() && member.raft().is_leader() {
@@ -389,7 +397,7 @@ fn optional_features(member: &Member, to: &Readings) {
             member.repairs.last().map_or((0, true), |last| (last.since, last.stage == Stage::Done));
         to.gauge(
             "cairn_repair_active",
-            "Whether this member repairs itself, and has no vote yet.",
+            "Whether this member is being repaired automatically, and cannot vote yet.",
             flag(!is_over),
         );
         to.gauge(
@@ -421,7 +429,7 @@ fn replicas(member: &Member, to: &Readings) {
     if !is_replica {
         to.labelled(
             "cairn_server_member",
-            "Is 1 on a member, and has its name in the label `name`.",
+            "Always 1 on a member. The label `name` holds the member's name.",
             "name",
             &member.config().duties.name,
         );
@@ -432,7 +440,7 @@ fn replicas(member: &Member, to: &Readings) {
     to.gauge("cairn_server_is_replica", "Whether this process is a replica.", flag(is_replica));
     to.gauge(
         "cairn_server_fenced",
-        "Whether the promotion of a replica keeps the cluster from writing.",
+        "Whether the cluster refuses writes because of the planned promotion of a replica.",
         flag(is_fenced),
     );
     let mut replicas = crate::replicas(member);
@@ -465,7 +473,7 @@ fn backups(member: &Member, to: &Readings) {
     let (full_time, full_size) = full.unwrap_or_default();
     to.gauge(
         "cairn_backup_newest_timestamp_seconds",
-        "The newest moment that can be restored.",
+        "The newest point in time that can be restored.",
         newest.0 as f64,
     );
     to.gauge("cairn_backup_newest_revision", "The newest revision that can be restored.", newest.1 as f64);
@@ -473,12 +481,12 @@ fn backups(member: &Member, to: &Readings) {
     to.gauge("cairn_backup_full_size_bytes", "The size of the last full backup.", full_size as f64);
     to.gauge(
         "cairn_backup_failures",
-        "Attempts to write a backup that failed since a good one.",
+        "Failed backup attempts since the last successful one.",
         failures as f64,
     );
     to.counter(
         "cairn_backup_gaps_total",
-        "Spans of time that were lost, since their log was gone.",
+        "Gaps in the backups, because WAL entries were deleted before they were backed up.",
         gaps as f64,
     );
     to.gauge(
@@ -488,7 +496,7 @@ fn backups(member: &Member, to: &Readings) {
     );
     to.gauge(
         "cairn_backup_conflicts",
-        "Other clusters with this id that have written to the same backup folder.",
+        "Other clusters with the same cluster ID that have written to the same backup location.",
         status.conflicts.len() as f64,
     );
     if member.config().backup.as_ref().is_some_and(|backups| backups.plan.drills.is_some()) {
