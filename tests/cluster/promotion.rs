@@ -78,7 +78,7 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
     );
     assert!(client.lease_time_to_live(lease, None).await?.ttl() > 300);
     assert_eq!(value(&cluster, standby, "key").await?.as_deref(), Some("1"));
-    until_unready(&cluster, lower, "another incarnation").await?;
+    until_unready(&cluster, lower, "no longer shares this replica's history").await?;
     promote(&cluster, lower, "", (false, "has been promoted from this one"))?;
 
     // Its old flags keep it a member; other sources must not look like a way back.
@@ -257,9 +257,9 @@ async fn a_dry_run_prints_the_checks_and_an_alarm_stops_the_move() -> Result<()>
     cluster.flags_mut().push("--max-txn-ops=7".to_owned());
     let standby = cluster.add_replica(&[0]).await?;
     for words in [
-        "equal those of a majority",
-        "leads to this replica from the cluster",
-        "--max-txn-ops is 7 here, and 128",
+        "hash matches a majority",
+        "this replica is reachable from the cluster at",
+        "--max-txn-ops is 7 on this replica, but 128",
     ] {
         promote(&cluster, standby, "--planned --dry-run", (true, words))?;
     }
@@ -538,7 +538,7 @@ async fn no_fence_is_raised_for_a_replica_that_could_not_serve() -> Result<()> {
     let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
     let damaged = cluster.add_replica(&[0]).await?;
     std::fs::remove_file(cluster.data_directory(damaged).join("member/cairn.redb"))?;
-    promote(&cluster, damaged, "--planned", (false, "the check of its files has failed"))?;
+    promote(&cluster, damaged, "--planned", (false, "the check of its database and WAL has failed"))?;
     cluster.kill(damaged)?;
     cluster.flags_mut().push("--quota-backend-bytes=1".to_owned());
     let small = cluster.add_replica(&[0]).await?;
@@ -558,7 +558,7 @@ async fn no_fence_is_raised_while_a_member_might_not_honour_it() -> Result<()> {
         &cluster,
         standby,
         "--planned",
-        (false, &format!("cannot verify that member m{down} would honour a fence")),
+        (false, &format!("cannot verify that member m{down} supports a planned promotion")),
     )?;
     assert!(!is_fenced(&cluster, leader).await?);
     Ok(())

@@ -150,7 +150,7 @@ async fn a_standby_is_not_promoted_beside_its_restored_source() -> Result<()> {
     crate::join::restore_on(regions.directory.path(), &["a"]).await?;
     let restored = regions.start(0, None).await?;
     let refusal = promote(&standby, &[]).unwrap_err().to_string();
-    ensure!(refusal.contains("it was restored"), "{refusal}");
+    ensure!(refusal.contains("its cluster was restored"), "{refusal}");
     drop(restored);
     promote(&standby, &[])
 }

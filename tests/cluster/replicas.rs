@@ -371,7 +371,7 @@ async fn another_incarnation_another_history_and_a_circle_are_refused() -> Resul
     assert!(cairn(&cluster, 0, &format!("ctl snapshot save {}", backup.display()))?.0);
 
     for (words, change) in
-        [("another history", "image"), ("another incarnation", "force"), ("another incarnation", "restore")]
+        [("a different history", "image"), ("no longer shares", "force"), ("no longer shares", "restore")]
     {
         cluster.kill(0)?;
         cluster.kill(replica)?;
@@ -389,7 +389,7 @@ async fn another_incarnation_another_history_and_a_circle_are_refused() -> Resul
         cluster.start_member(replica)?;
         wait_for(words, async || cluster.log(replica)[logged..].contains(words).then_some(())).await?;
     }
-    until_unready(&cluster, replica, "another incarnation").await?;
+    until_unready(&cluster, replica, "no longer shares").await?;
     let read =
         cluster.client(&[replica]).await?.get("key", Some(GetOptions::new().with_serializable())).await?;
     assert_eq!(read.kvs()[0].value(), b"kept");
@@ -403,7 +403,10 @@ async fn another_incarnation_another_history_and_a_circle_are_refused() -> Resul
     cluster.set_sources(upper, &[lower]);
     cluster.start_member(upper)?;
     let is_refused = async || {
-        [upper, lower].iter().any(|at| cluster.log(*at).contains("must not form a circle")).then_some(())
+        [upper, lower]
+            .iter()
+            .any(|at| cluster.log(*at).contains("must not follow each other in a circle"))
+            .then_some(())
     };
     wait_for("the circle is refused", is_refused).await
 }
@@ -518,7 +521,7 @@ async fn a_replica_whose_data_differ_fetches_them_again() -> Result<()> {
     })
     .await
     .with_context(|| cluster.log_tails())?;
-    assert!(cluster.log(replica).contains("differ from the cluster's"));
+    assert!(cluster.log(replica).contains("differs from the cluster's"));
     Ok(())
 }
 

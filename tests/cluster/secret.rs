@@ -60,7 +60,7 @@ async fn a_secret_is_introduced_changed_and_taken_away_while_clients_are_served(
     restart_all(&mut cluster, &format!("{NEW},{OLD}")).await?;
     restart_all(&mut cluster, NEW).await?;
     ensure!(stranger(&cluster)? == 401);
-    let streams = |index| cluster.log(index).contains("the signature is wrong");
+    let streams = |index| cluster.log(index).contains("the request's signature is invalid");
     ensure!(!cluster.indexes().any(streams), "a member was refused");
 
     restart_all(&mut cluster, &format!("{NEW},unsigned")).await?;

@@ -166,7 +166,8 @@ async fn a_process_says_why_it_waits_and_keeps_its_early_clients() -> Result<()>
     let files = directory.path().display();
     let status = format!("status --command-timeout 200ms --dial-timeout 200ms --cacert {files}/ca.crt");
     let as_root = format!("{status} --cert {files}/root.crt --key {files}/root.key");
-    let reason = "does not serve yet. It is waiting for a source of --replica-of that has data: http";
+    let reason =
+        "does not serve yet. It is waiting for a source of --replica-of that can send its data: http";
     says(&status, &[cluster.endpoint(standby)], 1, reason).await?;
     says(&as_root, &[cluster.secure_endpoint(standby)], 2, reason).await?;
     let anonymous = run(&format!("cairn {status} --endpoints {}", cluster.secure_endpoint(standby)))?;
@@ -245,13 +246,13 @@ async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_ch
         add(reader, &["--name=m0", &url, &list, &format!("--trusted-ca-file={files}/ca.crt")]).await?;
     for words in [
         "[error: CertificateExpires]",
-        "the --name of member m0",
+        "the same --name as member m0",
         "cannot be reached from here",
         "m1: It rejects only 0 of 1",
     ] {
         says("status", &at, 0, words).await?;
     }
-    let page = says("status", &cluster.endpoints(&[0, standby]), 0, "the --name of member m0").await?;
+    let page = says("status", &cluster.endpoints(&[0, standby]), 0, "the same --name as member m0").await?;
     ensure!(page.matches("cannot be reached from here").count() == 1, "{page}");
     says("status -w json", &at, 0, "cannot be reached from here").await?;
     let tunnel = says("status", &[at[0].replace("127.0.0.1", "localhost")], 0, "the --name").await?;
@@ -288,7 +289,7 @@ async fn a_silent_standby_is_no_problem_and_a_promoted_one_reports_its_backups()
     let at = cluster.endpoints(&[standby]);
     says("replica promote --planned", &at, 0, "Promoted").await?;
     let page = says("status", &at, 0, "\n  encrypted\n").await?;
-    ensure!(page.contains("Remove --replica-of") && !page.contains("of member"), "{page}");
+    ensure!(page.contains("Remove --replica-of") && !page.contains("as member"), "{page}");
     Ok(())
 }
 

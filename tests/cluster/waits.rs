@@ -104,9 +104,12 @@ async fn a_member_with_its_own_backup_folder_is_reported() -> Result<()> {
     let status = status_at(&cluster, "cairn_server_blocked_tasks 1").await?;
     tests::wait_for_problem(&cluster.endpoint(0), "TaskBlocked", true).await?;
     ensure!(!status.contains("bucket"), "{status}");
-    ensure!(status.contains("m2 has not registered") && !status.contains("m1 has not"), "{status}");
+    ensure!(status.contains("m2 does not seem to use") && !status.contains("m1 does not"), "{status}");
     let check = cairn(&cluster, "check cluster")?;
-    ensure!(check.contains("WRONG  survey: m0: Member m2 has not registered"), "{check}");
+    ensure!(
+        check.contains("WRONG  survey: m0: Member m2 does not seem to use the same backup location"),
+        "{check}"
+    );
     Ok(())
 }
 

@@ -81,7 +81,8 @@ impl fmt::Display for Stranger {
         let Stranger { id, address } = self;
         write!(
             f,
-            "member {id} at {address} is refused: it was started with a different list of founders, or has a different ID"
+            "refused member {id} at {address}: it was started with a different list of initial members, or \
+             has a different ID"
         )
     }
 }

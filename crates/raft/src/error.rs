@@ -50,8 +50,8 @@ impl fmt::Display for Error {
                 "the configuration has no voter, although entries are applied: start with the configuration at the \
                  applied index, which `raft::Stored::restore_at` takes"
             ),
-            Error::Membership(error) => write!(f, "unusable configuration: {error}"),
-            Error::Config(what) => write!(f, "unusable settings: {what}"),
+            Error::Membership(error) => write!(f, "invalid membership configuration: {error}"),
+            Error::Config(what) => write!(f, "invalid settings: {what}"),
             Error::VotersAtZero => write!(
                 f,
                 "the configuration at index 0 has members, with whom this one could elect itself: start a member that \
@@ -60,26 +60,26 @@ impl fmt::Display for Error {
             ),
             Error::Gap { index: Index(1), found } => write!(
                 f,
-                "the log has entry {found} where 1 is expected: either the first entries, which name the first members, \
-                 were never written, or the snapshot is missing that took their place"
+                "the Raft log starts at entry {found} instead of 1: either the first entries, which list the \
+                 initial members, were never written, or the snapshot that replaced them is missing"
             ),
             Error::Gap { index, found } => {
-                write!(f, "the log has entry {found} where {index} is expected")
+                write!(f, "the Raft log has a gap: expected entry {index}, but found entry {found}")
             }
             Error::TermsFall { index } => write!(
                 f,
-                "terms go down at entry {index} of the log: a write has replaced the entries from there on, and the \
-                 disk still has them"
+                "the term decreases at entry {index} of the Raft log: a write has replaced the entries from \
+                 there on, but the old entries are still on disk"
             ),
             Error::LogTooShort { last, needed } => write!(
                 f,
-                "the log ends at entry {last}, but entry {needed} is known to be committed: the data of \
+                "the Raft log ends at entry {last}, but entry {needed} is known to be committed: the data of \
                  this member was lost or rolled back; remove the member and add it again"
             ),
             Error::Missing { begin, applied } => write!(
                 f,
-                "the log begins after entry {begin}, but only {applied} is applied: what lies between \
-                 is missing"
+                "the Raft log begins after entry {begin}, but entries are applied only up to {applied}: the \
+                 entries in between are missing"
             ),
         }
     }
@@ -96,15 +96,15 @@ impl From<MembershipError> for Error {
 pub(crate) fn check_config(config: &Config) -> Result<(), Error> {
     let wrong = |what| Err(Error::Config(what));
     match config {
-        Config { id: NodeId(0), .. } => wrong("member id 0 is nobody"),
-        Config { heartbeat_ticks: 0, .. } => wrong("a heartbeat needs at least one tick"),
+        Config { id: NodeId(0), .. } => wrong("the member ID must not be 0"),
+        Config { heartbeat_ticks: 0, .. } => wrong("the heartbeat interval must be at least one tick"),
         c if c.election_ticks <= c.heartbeat_ticks => {
-            wrong("an election timeout must be longer than a heartbeat interval")
+            wrong("the election timeout must be longer than the heartbeat interval")
         }
         c if c.limits.window_messages == 0 || c.limits.window_bytes == 0 => {
-            wrong("an empty window lets nothing through")
+            wrong("`window_messages` and `window_bytes` must be positive")
         }
-        c if c.limits.applying_bytes == 0 => wrong("nothing could be applied"),
+        c if c.limits.applying_bytes == 0 => wrong("`applying_bytes` must be positive"),
         _ => Ok(()),
     }
 }

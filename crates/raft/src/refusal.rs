@@ -42,15 +42,19 @@ pub enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Refusal::UnknownSender => "its sender is no member of the cluster",
-            Refusal::Number => "an index or a term that cannot have come about",
-            Refusal::DistantTerm => "a term that is too far ahead",
-            Refusal::Entries => "entries that do not follow each other",
-            Refusal::SecondLeader => "another member leads this term, or has committed other entries",
-            Refusal::NeverSent => "an answer to what was never sent",
+            Refusal::UnknownSender => "the sender is not a member of the cluster",
+            Refusal::Number => "the message has an index or term that is out of range",
+            Refusal::DistantTerm => "the message's term is implausibly far ahead of this member's",
+            Refusal::Entries => "the message's entries are not consecutive",
+            Refusal::SecondLeader => {
+                "the sender claims to be the leader, but another member leads this term, or different \
+                 entries are already committed"
+            }
+            Refusal::NeverSent => "the message acknowledges something that this member never sent",
             Refusal::LostEntries => {
-                "more is committed than this member's log holds: if the sender leads the cluster, the disk of this \
-                 member was lost or rolled back, or a copy of it has run; it does not vote until it has caught up"
+                "the sender has committed entries that this member acknowledged but no longer has: the disk \
+                 of this member was lost or rolled back, or a copy of this member has run; it does not vote \
+                 until it has caught up"
             }
         })
     }

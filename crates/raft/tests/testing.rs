@@ -117,7 +117,7 @@ fn found<const WRONG: u8>() -> String {
 #[test]
 fn first_entries_that_are_not_written_are_missed() {
     let what = found::<FIRST_ENTRIES>();
-    assert!(what.contains("the log ends at entry 0, but entry 3 is known to be committed"), "{what}");
+    assert!(what.contains("the Raft log ends at entry 0, but entry 3 is known to be committed"), "{what}");
 }
 
 #[test]

@@ -189,7 +189,7 @@ struct FailOnPanic<'a>(&'a ApplyQueue);
 impl Drop for FailOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.fail("a panic while a put was applied".to_owned());
+            self.0.fail("a thread panicked while applying a put".to_owned());
         }
     }
 }

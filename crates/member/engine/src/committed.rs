@@ -20,7 +20,11 @@ pub fn commit<H: Host>(host: &H, entries: Vec<Entry>) {
     let engine = host.engine();
     let Some(first) = entries.first() else { return };
     let before = engine.status.committed();
-    assert_eq!(first.index.0, before + 1, "each entry comes once and in order, and {before} was the last");
+    assert_eq!(
+        first.index.0,
+        before + 1,
+        "committed entries must arrive once and in order; the last one was {before}"
+    );
     engine.status.set_committed(before + entries.len() as u64);
     engine.apply_queue.push(ApplyJob::Committed(entries));
 }

@@ -111,8 +111,11 @@ impl Engine {
     /// committed entries through [`crate::commit`]. `election_ticks` is the cluster's election timeout.
     pub fn without_raft(parts: Parts<()>, election_ticks: u64) -> Engine {
         let Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings } = parts;
-        assert!(shards <= MAX_SHARDS, "{shards} shards, and request ids name {MAX_SHARDS} at most");
-        assert!(settings.run > 0 && settings.checkpoints_per_entry > 0, "nothing would go on: {settings:?}");
+        assert!(shards <= MAX_SHARDS, "{shards} shards, but request IDs support at most {MAX_SHARDS}");
+        assert!(
+            settings.run > 0 && settings.checkpoints_per_entry > 0,
+            "`run` and `checkpoints_per_entry` must be positive: {settings:?}"
+        );
         let applied = machine.applied().0;
         let status = RaftStatus::default();
         status.set_committed(applied.0);

@@ -55,7 +55,10 @@ impl Flusher {
         let flushed = backend.flush()?;
         self.flushed_at = host.now();
         let (index, last) = (flushed.index, self.last_record);
-        assert!(index >= last, "the store falls back to entry {index}, and the log has a record of {last}");
+        assert!(
+            index >= last,
+            "the database was flushed at entry {index}, before the WAL's last snapshot record at entry {last}"
+        );
         let is_log_too_large = host.engine().is_log_too_large.load(Ordering::Relaxed);
         if index - last >= if is_log_too_large { 1 } else { policy.entries_per_record } {
             self.last_record = flushed.index;

@@ -16,7 +16,11 @@ pub fn read_log<H: Host>(host: &H, reader: &LogReader, read: LogRead) -> Result<
     let found = match reader.read(read.after, read.upto, read.bytes) {
         // If the file cannot be opened, raft sends a snapshot, or asks again.
         Err(error) if error.is_temporary() => {
-            tracing::warn!(%error, "cannot read the log for a member that is behind");
+            tracing::warn!(
+                %error,
+                "cannot read the WAL for a member that is behind; Raft will retry, or send that member a \
+                 snapshot"
+            );
             None
         }
         found => found?,

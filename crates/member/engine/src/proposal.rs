@@ -25,7 +25,7 @@ const COUNT: u64 = (1 << 40) - 1;
 impl RequestId {
     /// The id of a shard's request number `count`.
     pub fn new(count: u64, shard: usize) -> Self {
-        assert!(shard < MAX_SHARDS, "shard {shard} has no name");
+        assert!(shard < MAX_SHARDS, "shard {shard} does not fit in a request ID");
         Self(count << 8 | shard as u64)
     }
 

@@ -110,7 +110,11 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     /// woken when there is more to do. True if [`Shard::begin_turn`] is due once all ready tasks and sockets of this
     /// thread were served: a read round waits for more reads, or a stream reads history.
     pub fn poll<H: Host>(&self, host: &H, mail: &mut Mail, waker: &Waker) -> bool {
-        assert!(mail.is_empty(), "{} answers of the last call were not given out", mail.answers.len());
+        assert!(
+            mail.is_empty(),
+            "{} responses from the previous poll were not delivered",
+            mail.answers.len()
+        );
         self.local.borrow_mut().dispatcher = Some(waker.clone());
         let mut defers_round = None;
         for _ in 0..MAX_RUNS {
@@ -359,7 +363,10 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         match next {
             Ok(Some(frame)) => Poll::Ready(Some(frame)),
             Err(error) => {
-                tracing::error!(%error, "a watch stream ends, because history cannot be read");
+                tracing::error!(
+                    %error,
+                    "closing a watch stream, because past events cannot be read from the database"
+                );
                 Poll::Ready(None)
             }
             Ok(None) => {

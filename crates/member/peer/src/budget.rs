@@ -6,7 +6,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The answer to a refused request.
-pub(crate) const TOO_MUCH: &str = "too many bytes are on their way to this member";
+pub(crate) const TOO_MUCH: &str =
+    "the receiving member has reached its memory limit for incoming peer requests";
 
 /// The bytes that all bodies may take. A body that is alone may be longer, or it could never be received.
 pub(crate) struct Budget {

@@ -108,7 +108,7 @@ pub enum ClientError {
 impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ClientError::Url(what) => write!(f, "no URL of a peer: {what}"),
+            ClientError::Url(what) => write!(f, "invalid peer URL: {what}"),
             ClientError::TimedOut => write!(f, "timed out"),
             ClientError::Io(error) => write!(f, "{error}"),
             ClientError::Malformed(what) => write!(f, "{what}"),

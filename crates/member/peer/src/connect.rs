@@ -68,10 +68,10 @@ impl fmt::Debug for Address {
 impl Address {
     /// Of a URL `http://host:port` or `https://host:port`, whatever its path, or `unix://path` or `unixs://path`.
     pub(crate) fn of(url: &str) -> Result<Address, String> {
-        let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("{url}: no scheme"))?;
+        let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("{url}: the URL has no scheme"))?;
         if let "unix" | "unixs" = scheme {
             return match rest {
-                "" => Err(format!("{url}: no path")),
+                "" => Err(format!("{url}: the URL has no socket path")),
                 path => Ok(Address { is_secure: scheme == "unixs", place: Place::File(path.into()) }),
             };
         }
@@ -79,10 +79,10 @@ impl Address {
         let (is_secure, usual) = match uri.scheme_str() {
             Some("http") => (false, 80),
             Some("https") => (true, 443),
-            _ => return Err(format!("{url}: only http, https, unix and unixs are spoken")),
+            _ => return Err(format!("{url}: the scheme must be http, https, unix or unixs")),
         };
         let authority = uri.authority().map(Authority::host).filter(|host| !host.is_empty());
-        let host = authority.ok_or_else(|| format!("{url}: no host"))?;
+        let host = authority.ok_or_else(|| format!("{url}: the URL has no host"))?;
         // An IPv6 address stands in brackets in a URL, but not in what is resolved.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(Address { is_secure, place: Place::Network(host, uri.port_u16().unwrap_or(usual)) })

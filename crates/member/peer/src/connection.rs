@@ -156,7 +156,9 @@ impl Requests {
             };
         };
         if let Some(expected) = self.expected.filter(|expected| expected != id) {
-            return Err(denied(format!("the peer is member {id:x}, not {expected:x}")));
+            return Err(denied(format!(
+                "this peer URL is served by member {id:x}, not by the expected member {expected:x}"
+            )));
         }
         let whole = match request.body() {
             Content::Whole(bytes) => Some(bytes.clone()),
@@ -204,7 +206,11 @@ impl Requests {
         let (head, body) = self.exchange(request).await?.into_parts();
         if head.status != StatusCode::OK {
             // Most likely a machine that looks for a place in a cluster.
-            return Err(denied(format!("the peer answered {} to a greeting", head.status)));
+            return Err(denied(format!(
+                "the peer returned {} to the cluster secret handshake; it may not have joined the cluster \
+                 yet",
+                head.status
+            )));
         }
         // The connection is free once the body is read.
         Limited::new(body, LONGEST_GREETING).collect().await.map_err(io::Error::other)?;
@@ -221,12 +227,13 @@ impl Requests {
 }
 
 /// Why a peer is not spoken to.
-pub(crate) const STRANGER: &str = "the peer does not prove that it knows the secret of this cluster's members; it needs the same \
-                        ETCD_CLUSTER_SECRET";
+pub(crate) const STRANGER: &str =
+    "the peer has a different cluster secret, or none; give all members the same ETCD_CLUSTER_SECRET";
 
 /// Why a response is not believed.
-pub(crate) const UNSIGNED_RESPONSE: &str = "the response lacks a valid signature; a proxy between members must pass each \
-                                            connection through unchanged, and must not pool connections";
+pub(crate) const UNSIGNED_RESPONSE: &str = "the peer's response is not validly signed with the cluster \
+    secret; if there is a proxy between the members, it must forward each connection unchanged, and must not \
+    pool connections";
 
 /// The peer is there, and this member does not speak with it.
 fn denied(why: String) -> io::Error {

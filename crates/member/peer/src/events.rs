@@ -47,7 +47,7 @@ pub trait Events: Send + Sync + 'static {
     /// As [`Events::receive_snapshot`], for a database in Cairn's own format, which is not saved. The message
     /// must not be used before `body` was read to its end, since one signature covers both.
     fn receive_pairs(&self, _message: Message, _body: Arriving, receipt: Receipt) {
-        receipt.refused("this format is not supported");
+        receipt.refused("this snapshot format is not supported");
     }
 
     /// Reports the end of a database's transfer to the member `to`, which may be this one.

@@ -249,7 +249,9 @@ impl Hub {
                 continue;
             }
             if matches!(message.body, Body::Snapshot(_)) {
-                tracing::error!("a snapshot message without a database cannot be sent");
+                tracing::error!(
+                    "internal error: dropped a Raft snapshot message that has no database attached"
+                );
                 link.lose();
                 lost = true;
                 continue;
@@ -370,7 +372,9 @@ impl Hub {
 fn addresses(id: u64, urls: &[String]) -> Vec<Address> {
     let usable = |url: &String| {
         Address::of(url)
-            .inspect_err(|error| tracing::warn!("remote-peer-id" = format!("{id:x}"), error, "unusable URL"))
+            .inspect_err(|error| {
+                tracing::warn!("remote-peer-id" = format!("{id:x}"), error, "ignoring an invalid peer URL")
+            })
             .ok()
     };
     urls.iter().filter_map(usable).collect()

@@ -122,7 +122,9 @@ impl Refusal {
 }
 
 /// The text of a 412 for a member that one end knows with another data directory.
-pub(crate) const OTHER_DIRECTORY: &str = "one of the two members had another data directory when they last met: it was emptied, or is from another cluster with the same IDs";
+pub(crate) const OTHER_DIRECTORY: &str = "the data directory of one of the two members has changed since \
+    they last connected: it was emptied, or comes from another cluster with the same IDs. Run `cairn status` \
+    to see which member to replace";
 /// The text of a 409 for a copy of a member.
 pub(crate) const COPY: &str = "another process with this member ID is running at the member's peer URL; this one was \
                                probably started from a copy of its data directory, and should be stopped";
@@ -131,7 +133,9 @@ pub(crate) const INCOMPATIBLE: &str = "incompatible version";
 /// The text of a 412 for a member of another cluster.
 pub(crate) const OTHER_CLUSTER: &str = "cluster ID mismatch";
 /// The text of a 412 for a member that has the same ids, but began with other data.
-pub(crate) const OTHER_STATE: &str = "the members were restored from different states, or one was not restored; restore them again with the flags that the first restore prints";
+pub(crate) const OTHER_STATE: &str = "the two members were restored from different states, or one was not \
+    restored; restore all members again from the same snapshot or backup, with the flags that the first \
+    restore prints";
 
 /// An id as it is written everywhere: hexadecimal without leading zeros.
 pub(crate) fn id_text(id: u64) -> String {

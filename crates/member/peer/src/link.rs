@@ -307,7 +307,7 @@ impl Link {
         if reading {
             connectivity.reading += 1;
             let (open, most) = (connectivity.reading, Kind::ALL.len());
-            assert!(open <= most, "{open} streams from peer {:x}, one of each kind makes {most}", self.id);
+            assert!(open <= most, "{open} streams from peer {:x} are open, but the limit is {most}", self.id);
             if connectivity.reading == Kind::ALL.len() {
                 connectivity.both_since = Some(Instant::now());
             }
@@ -368,7 +368,7 @@ impl Link {
     /// Notes the end of a stream from the peer.
     pub(crate) fn closed(&self, why: &str) {
         let mut connectivity = self.connectivity.lock();
-        assert!(connectivity.reading > 0, "a stream from peer {:x} ended that was not open", self.id);
+        assert!(connectivity.reading > 0, "closed a stream from peer {:x} that was not open", self.id);
         connectivity.reading -= 1;
         connectivity.both_since = None;
         if connectivity.reading == 0 && connectivity.since.take().is_some() {

@@ -78,7 +78,11 @@ async fn send(hub: &Arc<Hub>, link: &Link, idle: &Idle, message: Message) {
             hub.events.removed_here();
         }
         Ok(Verdict::Declined(why)) | Err(why) => {
-            tracing::debug!("remote-peer-id" = format!("{:x}", link.id), error = why, "message not sent");
+            tracing::debug!(
+                "remote-peer-id" = format!("{:x}", link.id),
+                error = why,
+                "failed to send a Raft message"
+            );
             hub.lost(link);
         }
     }
@@ -95,7 +99,7 @@ async fn post(
     if !hub.events.accepts(link.id, None) {
         return Err(identity::OTHER_STATE.to_owned());
     }
-    let address = link.address().ok_or("no address")?;
+    let address = link.address().ok_or("the peer has no valid peer URL")?;
     let mut headers = hub.introduction(link.id);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
     let exchange = async {

@@ -177,7 +177,10 @@ impl Line {
             let health: serde_json::Value =
                 serde_json::from_slice(&text).map_err(|error| error.to_string())?;
             let now = health["Now"].as_str().and_then(|now| DateTime::parse_from_rfc3339(now).ok());
-            let clock = now.filter(|_| health["OK"] == true).ok_or("not a healthy answer")?.to_utc();
+            let clock = now
+                .filter(|_| health["OK"] == true)
+                .ok_or("the peer's response to the health probe is invalid")?
+                .to_utc();
             Ok(Answer { took, clock, received })
         };
         Ok((drive_with(driver.as_mut(), answer).await?, self))

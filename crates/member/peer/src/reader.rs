@@ -66,7 +66,7 @@ impl fmt::Display for Failure {
             Failure::Silent => write!(f, "timed out"),
             Failure::RemovedHere => write!(f, "the member has been permanently removed from the cluster"),
             Failure::Broken(broken) => write!(f, "{broken}"),
-            Failure::Ended => write!(f, "the peer ended the stream"),
+            Failure::Ended => write!(f, "the peer closed the stream"),
         }
     }
 }
@@ -220,8 +220,10 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
                 if status == StatusCode::CONFLICT && is_copy && hub.standing.refused() {
                     tracing::warn!(
                         reason = "another process with this member ID was running at the member's peer URL",
-                        advice = "stop this process if its data directory is a copy; if the member has moved here, run `cairn member update`",
-                        "this process takes no part in the cluster until a peer connects to it"
+                        advice = "stop this process if its data directory is a copy; if you have moved the \
+                            member to this machine, run `cairn member update` with its new peer URL",
+                        "this process takes no part in the cluster until a peer connects to it, because a \
+                         peer has refused it as a duplicate of a running member"
                     );
                 }
                 Err(failure)
@@ -265,7 +267,9 @@ fn check_version(ours: &str, headers: &HeaderMap) -> Result<(), Failure> {
     let number = if theirs.is_empty() { Some((2, 0)) } else { major_minor(theirs) };
     match number {
         Some(number) if number >= (2, 1) || Some(number) >= major_minor(ours) => Ok(()),
-        _ => Err(Failure::Declined(format!("the peer's version {theirs:?} has no such stream"))),
+        _ => Err(Failure::Declined(format!(
+            "the peer runs version {theirs:?}, which does not support this stream type"
+        ))),
     }
 }
 
@@ -279,8 +283,8 @@ async fn declined(response: Response<Incoming>) -> Failure {
         Err(_) => String::new(),
     };
     Failure::Declined(match text.as_str() {
-        identity::OTHER_CLUSTER => format!("{text}: the peer's is {cluster}"),
-        _ => format!("the peer answered {status}: {text}"),
+        identity::OTHER_CLUSTER => format!("{text}: the peer's cluster ID is {cluster}"),
+        _ => format!("the peer returned {status}: {text}"),
     })
 }
 
@@ -361,16 +365,16 @@ impl Batch<'_> {
         let why = match said {
             Received::Heartbeat => return,
             Received::Message(message) if message.to.0 != self.hub.settings.id => {
-                "it is for another member".into()
+                "the message is addressed to another member".into()
             }
             // A forwarded message has the id of its first sender.
             Received::Message(message)
                 if message.from.0 != self.link.id && self.hub.events.is_removed(message.from.0) =>
             {
-                "it is from a removed member".into()
+                "the message is from a removed member".into()
             }
             Received::Message(Message { body: Body::Snapshot(_), .. }) => {
-                "a snapshot without its database".into()
+                "a snapshot message arrived without its database".into()
             }
             Received::Message(message) => {
                 if matches!(message.body, Body::Propose { .. }) {

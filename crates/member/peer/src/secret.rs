@@ -60,7 +60,7 @@ impl Secret {
     /// # Errors
     /// Why the text is no secret. The message does not contain it.
     pub fn parse(text: &str) -> Result<Secret, String> {
-        const ADVICE: &str = "`openssl rand -hex 32` prints a good one";
+        const ADVICE: &str = "generate a secret with `openssl rand -hex 32`";
         let text = text.trim_start_matches('\u{feff}').trim();
         // Some programs hand on the quotes of an environment file.
         let unquoted = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
@@ -75,11 +75,11 @@ impl Secret {
             if word == UNSIGNED {
                 secret.takes_unsigned = true;
             } else if !word.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
-                return Err(format!("it has bytes that are no letters, digits or signs; {ADVICE}"));
+                return Err(format!("it contains characters other than printable ASCII; {ADVICE}"));
             } else if word.len() < SHORTEST {
                 let is_list = text.contains([',', ' ', '\t', '\n']);
-                let what = if is_list { "it is read as a list of secrets, and one" } else { "it" };
-                return Err(format!("{what} has less than {SHORTEST} characters; {ADVICE}"));
+                let what = if is_list { "it is read as a list of secrets, and one of them" } else { "it" };
+                return Err(format!("{what} has fewer than {SHORTEST} characters; {ADVICE}"));
             } else {
                 secret.keys.push(hmac::Key::new(hmac::HMAC_SHA256, word.as_bytes()));
             }

@@ -48,9 +48,9 @@ pub(crate) const LONGEST_MESSAGE: usize = 64 << 20;
 const LONGEST_OTHER: usize = 16 << 20;
 
 /// The answers to requests that are not signed as they should be.
-const UNSIGNED: &str = "the members of this cluster share a secret, which this machine does not know: give it the same \
-                        ETCD_CLUSTER_SECRET";
-const FORGED: &str = "the signature is wrong";
+const UNSIGNED: &str = "this cluster requires peer requests to be signed with its cluster secret, which the \
+    sending machine lacks; give it the same ETCD_CLUSTER_SECRET as the members";
+const FORGED: &str = "the request's signature is invalid";
 
 /// The extension of a request whose sender has presented a trusted certificate.
 #[derive(Clone, Copy)]
@@ -94,7 +94,7 @@ type PeerResponse = Response<Reply>;
 pub(crate) async fn accept(hub: Arc<Hub>, listener: Listener, other: mpsc::Sender<Other>) {
     let listener = match listener.listen() {
         Ok(listener) => listener,
-        Err(error) => return hub.events.failed(&format!("cannot accept peers: {error}")),
+        Err(error) => return hub.events.failed(&format!("cannot accept peer connections: {error}")),
     };
     let serve = |incoming| accept_connection(&hub, incoming, &other);
     listener.accept_each(std::future::pending(), serve).await;
@@ -104,7 +104,7 @@ pub(crate) async fn accept(hub: Arc<Hub>, listener: Listener, other: mpsc::Sende
 fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Sender<Other>) {
     let (socket, acceptor) = match incoming.into_tokio() {
         Ok(settled) => settled,
-        Err(error) => return tracing::warn!(%error, "failed to take in a peer"),
+        Err(error) => return tracing::warn!(%error, "failed to accept a peer connection"),
     };
     let (hub, other) = (Arc::clone(hub), other.clone());
     let from = socket.remote().map_or_else(|| "@".to_owned(), |remote| remote.to_string());
@@ -256,7 +256,8 @@ fn judge(hub: &Hub, headers: &HeaderMap, from: u64, to: Option<u64>) -> Result<(
     if verdict == Err(Refusal::Clone) {
         hub.refused(
             from,
-            &"two processes use this member ID; only the one at the member's peer URL is accepted",
+            &"two processes use this member ID; only the process at the member's peer URL is accepted. Stop \
+                the other one, which probably runs on a copy of the data directory",
         );
     }
     verdict
@@ -301,7 +302,10 @@ fn attach(hub: &Arc<Hub>, headers: &HeaderMap, path: &str) -> PeerResponse {
         return refuse(StatusCode::NOT_FOUND, "error sender not found");
     };
     if hub.standing.reached() {
-        tracing::info!("a peer has connected at the member's peer URL; this process takes part again");
+        tracing::info!(
+            "a peer has connected to this process at the member's peer URL, so it is no longer treated as a \
+             duplicate, and takes part in the cluster again"
+        );
     }
     *link.program.lock() = identity::Program::of(headers);
     match StreamBody::attach(Arc::clone(hub), link, kind) {
@@ -328,9 +332,10 @@ fn log_rejection(headers: &HeaderMap, why: &str) {
         if why == OTHER_CLUSTER {
             "request cluster ID mismatch"
         } else if why == identity::OTHER_STATE {
-            "refused a member that was restored from another state"
+            "refused a member that was restored from another state than this member"
         } else if why == identity::OTHER_DIRECTORY {
-            "refused a member because a data directory has changed"
+            "refused a member because a data directory has changed: either that member's or this member's \
+             was emptied or replaced"
         } else {
             "failed version compatibility check"
         }
@@ -371,7 +376,7 @@ async fn take_message(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), 
     })?;
     snapshot::check_parties(hub, &message)?;
     if matches!(message.body, Body::Snapshot(_)) {
-        return Err(bad("a snapshot comes with its database".to_owned()));
+        return Err(bad("a snapshot message must be sent together with its database".to_owned()));
     }
     if let Err(why) = check_posted(hub, &message) {
         hub.refused(message.from.0, &why);
@@ -386,14 +391,17 @@ async fn take_message(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), 
 fn check_posted(hub: &Hub, message: &Message) -> Result<(), String> {
     // Where a transfer is requested, this is the member that is to lead.
     if message.from.0 == hub.settings.id && message.body != Body::TransferLeader {
-        return Err("it names its receiver as its sender".to_owned());
+        return Err("the message claims to come from the member that received it".to_owned());
     }
     let acts = matches!(
         message.body,
         Body::Append { .. } | Body::Heartbeat { .. } | Body::TimeoutNow | Body::Propose { .. }
     );
     if acts && hub.member(message.from.0).is_some_and(|link| link.has_both_streams()) {
-        return Err("its sender has streams, and this was posted".to_owned());
+        return Err(
+            "the message came by HTTP POST although its claimed sender has open streams, so it may be forged"
+                .to_owned(),
+        );
     }
     hub.events.check_posted(message)
 }

@@ -21,7 +21,7 @@ pub(crate) fn verdict(status: StatusCode, text: &[u8]) -> Verdict {
         StatusCode::NO_CONTENT => Verdict::Taken,
         StatusCode::GONE => Verdict::RemovedHere,
         StatusCode::FORBIDDEN if !text.contains("mismatch") => Verdict::RemovedHere,
-        _ => Verdict::Declined(format!("the peer answered {status}: {}", text.trim_end())),
+        _ => Verdict::Declined(format!("the peer returned {status}: {}", text.trim_end())),
     }
 }
 

@@ -186,7 +186,10 @@ fn a_database_is_refused_if_its_named_sender_does_not_confirm_it() {
     wait_until("it knows the other", || two.peers.status().len() == 1);
     // `snapshot` names member 2 as the sender, and member 1 as the receiver.
     let answer = ask(&one, "POST", "/raft/snapshot", &headers(2, 1), &snapshot(7, b"forged"));
-    assert_eq!((answer.status, answer.text()), (400, "its sender is not sending it\n"));
+    assert_eq!(
+        (answer.status, answer.text()),
+        (400, "refused a snapshot, because the member named as its sender denies sending it\n")
+    );
     assert_eq!(one.files(), [""; 0]);
     assert!(one.record.seen().snapshots.is_empty());
     two.peers.stop();

@@ -44,7 +44,7 @@ fn members_that_share_a_secret_hear_nobody_else() {
     ] {
         let answer = ask(&one, method, path, &headers(2, 1), body);
         assert_eq!(answer.status, 401, "{path}");
-        assert!(answer.text().contains("share a secret"), "{}", answer.text());
+        assert!(answer.text().contains("signed with its cluster secret"), "{}", answer.text());
     }
     assert_eq!(ask(&one, "GET", "/raft/probing", &[], b"").status, 200);
     assert!(one.record.seen().messages.is_empty());
@@ -91,7 +91,7 @@ fn members_with_different_secrets_do_not_trust_each_other() {
         let question = client::post("/leases", "text/plain", "x");
         let answer = client::send(ours, &two.url, question, TIMEOUT).await;
         let Err(ClientError::Io(error)) = answer else { panic!("{answer:?}") };
-        assert!(error.to_string().contains("does not prove that it knows the secret"), "{error}");
+        assert!(error.to_string().contains("has a different cluster secret, or none"), "{error}");
         assert!(client::send(&tls, &two.url, client::get("/raft/probing"), TIMEOUT).await.is_ok());
     });
 }

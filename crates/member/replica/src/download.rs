@@ -53,7 +53,7 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
         {
             return Err(Error::Refused(Refusal::new(
                 Reason::Unavailable,
-                "has a snapshot that is behind this replica",
+                "offered a snapshot that is older than this replica's data",
             )));
         }
         next.offset += piece.bytes.len() as u64;

@@ -15,28 +15,31 @@ pub type Claim = Option<(u64, u64)>;
 #[allow(missing_docs)]
 pub enum FenceError {
     #[error(
-        "the cluster is fenced for the promotion of replica {0}. Finish that there, or run `cairn replica promote --revert`"
+        "the cluster refuses writes, because it is fenced for the promotion of replica {0}. Finish the \
+         promotion on that replica, or cancel it with `cairn replica promote --revert`"
     )]
     FencedForOther(String),
     #[error(
-        "the cluster has handed over to replica {0}, which cannot be reverted. Start that replica, and it finishes the promotion. \
-         A replica of that name with a new or an older data directory does not count. Only if that replica is lost for good, \
-         promote another one with --force"
+        "the cluster has already handed over to replica {0} in a planned promotion, which cannot be \
+         reverted. Start that replica with the data directory that it had at the handover (not a new or \
+         older one), and it finishes the promotion. Only if that replica is permanently lost, promote \
+         another replica with --force"
     )]
     HandedOver(String),
     #[error(
-        "the cluster is not fenced: the promotion was reverted, or the members have changed. Run the command again, \
-         unless `cairn status` shows that another replica was promoted"
+        "the planned promotion did not complete: it was reverted, or the cluster's members changed \
+         meanwhile. Run the command again, unless `cairn status` shows that another replica was promoted"
     )]
     Overtaken,
     #[error(
-        "the cluster may be fenced, because it has not responded ({0}). Run the command again, or \
-         `cairn replica promote --revert`"
+        "the cluster did not respond during the promotion ({0}), and may now be fenced (refusing writes). \
+         Run the command again, or cancel the promotion with `cairn replica promote --revert`"
     )]
     Unknown(String),
     #[error(
-        "the cluster is fenced, and this replica cannot write to its disk ({0}). Correct that and run the command again; \
-         `cairn status` shows whether the fence can be reverted"
+        "the cluster is fenced (refuses writes) for this promotion, but this replica cannot write to its \
+         disk ({0}). Fix the disk, and run the command again. `cairn status` shows whether the promotion can \
+         still be reverted"
     )]
     Disk(io::Error),
 }

@@ -130,7 +130,7 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
             Err(error) => return error,
         };
         let Some(entries) = decode(&response, received) else {
-            return Error::Failed("its entries do not continue this replica's log".to_owned());
+            return Error::Failed("it sent entries that do not continue this replica's Raft log".to_owned());
         };
         let is_stuck = response.source.applied <= received.index && needed > received.index;
         received = entries.last().map_or(received, Position::of);
@@ -161,7 +161,10 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
             }
         }
         if host.lineage().successor().is_some() {
-            return Error::Refused(Refusal::new(Reason::Unavailable, "has handed over"));
+            return Error::Refused(Refusal::new(
+                Reason::Unavailable,
+                "has been replaced by a promoted replica",
+            ));
         }
         if is_stuck {
             return Error::Refused(Refusal::new(Reason::Unavailable, "is behind the cluster"));
@@ -221,7 +224,10 @@ async fn catch_up(
     succession: Option<Succession>,
 ) -> Result<(), Error> {
     if upstream.state.lock().diverged.contains(url) {
-        let text = format!("has shown another history. {}", crate::source::CHOICE);
+        let text = format!(
+            "was found earlier to have a different history than this replica. {}",
+            crate::source::CHOICE
+        );
         return Err(Error::Refused(Refusal::new(Reason::Diverged, text)));
     }
     // Renewals and writes are forwarded meanwhile.

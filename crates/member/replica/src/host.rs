@@ -20,7 +20,7 @@ pub enum Error {
     #[error("cannot be reached: {0}")]
     Unreachable(String),
     /// The connection broke, or the response makes no sense.
-    #[error("has failed: {0}")]
+    #[error("cannot be used: {0}")]
     Failed(String),
     /// There was no response in time.
     #[error("does not respond")]

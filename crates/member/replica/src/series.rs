@@ -171,7 +171,10 @@ impl Turns {
         };
         match clock::timeout(link, LONGEST_LIMIT, reached).await.flatten() {
             Some((number, outcome)) if number == previous => outcome,
-            _ => Err(Refusal::new(Reason::Unavailable, "has missed a request")),
+            _ => Err(Refusal::new(
+                Reason::Unavailable,
+                "did not receive the previous request of this replica in time",
+            )),
         }
     }
 

@@ -19,8 +19,9 @@ const MAX_BYTES: usize = 1 << 20;
 const MAX_HOPS: u32 = 64;
 
 /// The advice for a replica whose data differ from those of its source.
-pub(crate) const CHOICE: &str = "This replica may have newer data: to go on with those, stop the source's cluster and promote it. \
-    To follow the source instead, start this replica with an empty data directory";
+pub(crate) const CHOICE: &str = "This replica may have newer data than the source. To keep that data, stop \
+    the source's cluster and promote this replica. To follow the source instead, start this replica with an \
+    empty data directory";
 
 /// Responds to a request whose sender has a peer's credentials.
 pub async fn respond(host: &impl Host, request: Request) -> Response {
@@ -83,7 +84,7 @@ async fn serve(host: &impl Host, mut request: Request, cursor: &mut Cursor) -> R
             relay(host, upstream, call, request.hops + 1).await.map_err(|error| match error {
                 Error::Refused(refusal) => refusal,
                 Error::Unreachable(_) => cut_off(),
-                error => Refusal::new(Reason::Unknown, format!("has a source that {error}")),
+                error => Refusal::new(Reason::Unknown, format!("is a replica whose own source {error}")),
             })
         }
         (call @ Call::ReadIndex(()), None) => {
@@ -104,7 +105,8 @@ fn cut_off() -> Refusal {
 
 fn diverged(position: Position) -> Refusal {
     let text = format!(
-        "has another history: it lacks entry {} of this replica, so its data was put back to an older state. {CHOICE}",
+        "has a different history: it lacks Raft log entry {} of this replica, so its data was rolled back to \
+         an older state. {CHOICE}",
         position.index
     );
     Refusal::new(Reason::Diverged, text)
@@ -116,7 +118,9 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
     let incompatible = |text: String| Err(Refusal::new(Reason::Incompatible, text));
     if own.path.contains(&request.replica) || request.hops > MAX_HOPS {
         return incompatible(
-            "is this replica, a copy of its data directory, or one of its followers: replicas must not form a circle".to_owned(),
+            "is this replica itself, a copy of its data directory, or a replica that follows it; replicas \
+             must not follow each other in a circle. Correct --replica-of"
+                .to_owned(),
         );
     }
     let is_snapshot = matches!(call, Call::Snapshot(_));
@@ -125,7 +129,8 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
     }
     if request.cluster_id != own.cluster_id {
         return incompatible(format!(
-            "belongs to cluster {:x}, and this replica to cluster {:x}. Correct --replica-of, or start with an empty data directory",
+            "belongs to cluster {:x}, but this replica's data belongs to cluster {:x}. Correct --replica-of, \
+             or start this replica with an empty data directory",
             own.cluster_id, request.cluster_id
         ));
     }
@@ -140,8 +145,8 @@ fn check(host: &impl Host, request: &Request, call: &Call) -> Result<(), Refusal
         Err(Refusal::new(Reason::Unavailable, "has no leader"))
     } else {
         incompatible(format!(
-            "belongs to another incarnation of the cluster: one of the two sides was restored, recreated, promoted or started \
-             with --force-new-cluster. {CHOICE}"
+            "no longer shares this replica's history: one of the two was restored, recreated, promoted or \
+             started with --force-new-cluster. {CHOICE}"
         ))
     }
 }
@@ -240,9 +245,11 @@ async fn entries_after(
     match found {
         Some((own, _)) if !own.matches(position) => Err(diverged(position)),
         Some((_, entries)) if bytes > 0 => Ok(entries),
-        None if !is_level => {
-            Err(Refusal::new(Reason::NeedsSnapshot, "no longer has the entries that this replica needs"))
-        }
+        None if !is_level => Err(Refusal::new(
+            Reason::NeedsSnapshot,
+            "no longer has the Raft log entries that this replica needs, so the replica must fetch a \
+             snapshot",
+        )),
         _ => Ok(Vec::new()),
     }
 }

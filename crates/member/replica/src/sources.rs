@@ -158,7 +158,7 @@ pub async fn find_successor(
     if searches.is_empty() { std::future::pending().await } else { select_all(searches).await.0 }
 }
 
-const NO_SUCCESSOR: &str = "does not yet serve the cluster to which the fenced one has handed over";
+const NO_SUCCESSOR: &str = "does not yet serve the promoted cluster that has replaced the old one";
 
 /// Greets all sources regularly. Learns the siblings, and returns to a better source once it works again, so that failures do not
 /// flatten the tree for good.

@@ -257,7 +257,7 @@ impl Upstream {
             None
         };
         let at = clock::race(waiting, patience).await;
-        at.ok_or_else(|| Error::Unreachable("this replica has no source".to_owned()))
+        at.ok_or_else(|| Error::Unreachable("this replica is not connected to any source".to_owned()))
     }
 
     /// Sends a request to the source `url`, and ends it if the replica turns to another one. Commands get more time then,
@@ -286,7 +286,10 @@ impl Upstream {
         let mut response = clock::race(host.send(url, request, limit), abandoned).await?;
         // Such a source cannot tell its successor from a rival, and would advise accordingly.
         if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {
-            return Err(Error::Refused(Refusal::new(Reason::Unavailable, "has handed over")));
+            return Err(Error::Refused(Refusal::new(
+                Reason::Unavailable,
+                "has been replaced by a promoted replica",
+            )));
         }
         response.refusal.take().map_or(Ok(response), |refusal| Err(Error::Refused(refusal)))
     }

@@ -34,7 +34,10 @@ pub(crate) fn free(pace: Pace, files: Vec<Box<dyn DiskFile>>) {
     };
     // Without a thread the files are freed here, as the closure is dropped.
     if let Err(error) = spawn::thread("sweeper", sweep) {
-        tracing::warn!(%error, "no thread for giving back the space of old files");
+        tracing::warn!(
+            %error,
+            "cannot start a thread to free the space of old files gradually; freeing it at once instead"
+        );
     }
 }
 
@@ -47,7 +50,7 @@ pub async fn run<T: Send + 'static>(
     pace: Pace,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    let interrupted = || io::Error::other("the work was interrupted");
+    let interrupted = || io::Error::other("the background job was interrupted");
     let turn = TURNS.acquire().await.map_err(|_| interrupted())?;
     let (done, result) = oneshot::channel();
     spawn::thread(name, move || {

@@ -47,8 +47,9 @@ use crate::membership::shared_secret;
 use crate::repair::{check_forced_start, move_record};
 use crate::snapshots;
 
-const DAMAGED_FILE: &str = "this file is damaged. Check the disk. Then replace the member, or start all members with \
-                            --auto-repair; if it is the only member, restore a backup";
+const DAMAGED_FILE: &str = "this file is damaged, so the member cannot start. Check the disk. Then replace \
+    the member, or start all members with --auto-repair. In a single-member cluster, restore a backup \
+    instead";
 
 /// The reason why a member could not start. Nothing on disk was changed, unless the text says so.
 #[derive(Debug)]
@@ -107,7 +108,7 @@ impl fmt::Display for StartError {
             Self::Takeover(error) => write!(f, "{error}"),
             Self::Wal(error) => write!(f, "write-ahead log: {error}"),
             Self::Backend(error) => write!(f, "backend: {error}"),
-            Self::Machine(error) => write!(f, "stored state: {error}"),
+            Self::Machine(error) => write!(f, "cannot load the state from the database: {error}"),
             Self::Raft(error) => write!(f, "raft: {error}"),
             Self::Cluster(words) => f.write_str(words),
             // Start scripts wait for etcd's words.
@@ -134,7 +135,15 @@ impl From<datadir::Error> for StartError {
 
 /// The contents of a file without which a member can run. If it is damaged or unreadable, that is logged.
 pub(crate) fn or_warn<T>(read: Result<Option<T>, datadir::Error>) -> Option<T> {
-    read.inspect_err(|error| tracing::warn!(%error, "ignoring a file; check the disk")).ok().flatten()
+    read.inspect_err(|error| {
+        tracing::warn!(
+            %error,
+            "cannot read or write an optional file in the data directory; continuing without it. Check the \
+             disk"
+        )
+    })
+    .ok()
+    .flatten()
 }
 
 /// Where a process gets the order of its entries from.
@@ -232,8 +241,9 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
 fn open_backend(config: &Config, new: bool) -> Result<Backend, StartError> {
     let storage = Storage::File(config.backend_path());
     let opened = catch_unwind(AssertUnwindSafe(|| Backend::open(storage, backend_options(config))));
-    let opened =
-        opened.unwrap_or_else(|_| Err(backend::Error::Corrupt("redb cannot make sense of it".into())));
+    let opened = opened.unwrap_or_else(|_| {
+        Err(backend::Error::Corrupt("the storage engine (redb) cannot parse the file".into()))
+    });
     let opened = opened.map_err(|error| if new { error } else { error.for_known_store() });
     opened.map_err(StartError::Backend)
 }
@@ -342,8 +352,9 @@ impl DataDirectory for MemberFiles<'_> {
 
 /// Tells an operator who looks for etcd's `member/snap/db` how to make a backup. The member does without it on a full disk.
 fn leave_note(dir: &DataDir) {
-    const NOTE: &str = "These are the files of a Cairn member. A copy of them is no backup, and there is no snap/db.\n\
-                        Use `etcdctl snapshot save FILE` while the member runs: etcd and Cairn can restore that file.\n";
+    const NOTE: &str = "These are the files of a Cairn member. A copy of them is not a backup, and there is \
+        no snap/db.\n\
+        Use `etcdctl snapshot save FILE` while the member runs: etcd and Cairn can restore that file.\n";
     if let Ok(file) = dir.disk().create(&dir.member().join("README.txt")) {
         let _ = file.write_at(NOTE.as_bytes(), 0);
     }
@@ -365,11 +376,16 @@ fn finish_install(
         let body = File::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StartError::Damaged(
                 path.clone(),
-                "this snapshot, which the WAL refers to, is missing".to_owned(),
+                "this snapshot file is missing, but the WAL refers to it, so the member cannot start. \
+                 Replace the member, or start all members with --auto-repair"
+                    .to_owned(),
             ),
             _ => StartError::Io(path.clone(), error),
         })?;
-        tracing::info!(path = %path.display(), index = meta.index.0, "finishing the install of a snapshot");
+        tracing::info!(
+            path = %path.display(), index = meta.index.0,
+            "finishing the interrupted installation of a snapshot"
+        );
         let members =
             snapshots::incoming_members(&dir, meta.index).map_err(|error| StartError::Io(path, error))?;
         let arrived = apply::snapshot::Received { meta, members: &members };

@@ -52,11 +52,16 @@ impl backup::EmptyMachine for EmptyMachine<'_> {
             let objection = match probe(&self.peers, url).await {
                 Probe::Applicant(other) => other.objection,
                 Probe::Member(known) if !known.has_served() => None,
-                _ => Some("no longer responds as a machine without data".to_owned()),
+                _ => Some(
+                    "is no longer waiting with an empty data directory (it may have stopped, or started a \
+                     cluster)"
+                        .to_owned(),
+                ),
             };
             if let Some(why) = objection {
                 return Some(format!(
-                    "this machine sees no backups, but {url} {why}. Check --backup-url and its mount on both"
+                    "this machine finds no backups to restore, but does not start an empty cluster, because \
+                     {url} {why}. Check --backup-url, and any file system mounted there, on both machines"
                 ));
             }
         }
@@ -79,8 +84,10 @@ impl backup::EmptyMachine for EmptyMachine<'_> {
             Err(error) => error.to_string(),
         };
         Err(Error::Local(format!(
-            "{reason}. A restore here could make a second cluster. Join or follow that one, use an empty --backup-url, or make a \
-             copy with `cairn restore`. Only if that cluster is lost for good, delete {}",
+            "{reason}. --restore-if-empty is blocked, because a restore here could make a second cluster. To \
+             use the existing cluster, start with --join or --replica-of. For a separate cluster, set \
+             --backup-url to a location without backups, or make a copy with `cairn restore`. Only if the \
+             existing cluster is permanently lost, delete {}",
             dir.path(StateFile::RestoreHeld).display()
         )))
     }

@@ -120,7 +120,7 @@ impl Needs {
     fn check(self, memory: Option<usize>, disk: Option<u64>) -> Result<(), String> {
         if let Some(spare) = memory.filter(|spare| *spare < self.memory) {
             return Err(format!(
-                "it needs {} of memory, and --memory-limit leaves {}",
+                "it needs {} of memory, but only {} is available within --memory-limit",
                 binary_size(self.memory as u64),
                 binary_size(spare as u64)
             ));
@@ -128,7 +128,7 @@ impl Needs {
         let needed = self.disk + DISK_RESERVE;
         match disk.filter(|free| *free < needed) {
             Some(free) => Err(format!(
-                "it needs {} in the data directory, where {} are free",
+                "it needs {} of disk space in the data directory, but only {} is free",
                 binary_size(needed),
                 binary_size(free)
             )),

@@ -88,7 +88,8 @@ pub async fn find_cluster(config: &JoinConfig, listeners: Vec<Listener>) -> Resu
 /// There is no random number.
 pub fn answer_probes(config: &JoinConfig, listeners: Vec<Listener>) -> Result<Applicant, String> {
     let applicant = Applicant {
-        process: getrandom::u64().map_err(|error| format!("no random number: {error}"))?,
+        process: getrandom::u64()
+            .map_err(|error| format!("cannot get a random number from the operating system: {error}"))?,
         name: config.name.clone(),
         addresses: config.addresses.clone(),
         founders: config.founders,
@@ -134,12 +135,14 @@ pub(crate) fn by_name(own: &str, peer_urls: &[String], members: &[Other]) -> BTr
 pub(crate) async fn diagnose(url: &str) -> Probe {
     let Some((host, port)) = host_and_port(url) else { return Probe::Unreachable };
     match dns::lookup(host, port).await {
-        Err(_) => Probe::Misaddressed("the name cannot be resolved".to_owned()),
+        Err(_) => Probe::Misaddressed("the host name cannot be resolved".to_owned()),
         Ok(addresses) => {
             // Only addresses of this machine can be bound.
             let is_here = |at: SocketAddr| UdpSocket::bind((at.ip(), 0)).is_ok();
             match addresses.into_iter().any(is_here) {
-                true => Probe::Misaddressed("on this machine, where nothing listens at that port".to_owned()),
+                true => Probe::Misaddressed(
+                    "an address of this machine, but nothing listens on that port".to_owned(),
+                ),
                 false => Probe::Unreachable,
             }
         }

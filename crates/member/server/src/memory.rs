@@ -107,7 +107,8 @@ impl Memory {
                 "memory-limit" = limit,
                 "used-bytes" = used,
                 "needed-limit" = format!("{}MiB", needed.div_ceil(1 << 20)),
-                "the memory limit is too small for the index of this database"
+                "the memory limit is too small for the index of this database; raise --memory-limit, or the \
+                 container's limit, to at least needed-limit"
             );
         }
     }
@@ -160,7 +161,8 @@ impl Memory {
                     "stalled-readers" = now.1 - logged.1,
                     "heaviest-client" = heaviest.as_ref().map(|waiting| waiting.address.as_str()),
                     "heaviest-user" = heaviest.as_ref().map(|waiting| waiting.user.as_str()),
-                    "requests exceeded the memory budget"
+                    "requests exceeded the memory budget, and were refused or canceled; if this continues, \
+                     raise --memory-limit or reduce the clients' load"
                 );
                 logged = now;
             }

@@ -29,7 +29,11 @@ impl MomentsFile {
     fn update(&mut self, member: &Member, now: Duration, running: i64) {
         let write = self.journal.next_write(member.moments(), now, running);
         if let Err(error) = self.write(member, write) {
-            tracing::warn!(%error, "times of revisions are no longer kept for the next start");
+            tracing::warn!(
+                %error,
+                "cannot save the times of revisions to disk; retrying later. If this member restarts first, \
+                 it may be unable to find the revision for a recent point in time"
+            );
             self.file = None;
             self.journal.rewrite_from(now.saturating_add(RETRY));
         }
@@ -92,17 +96,14 @@ pub fn revision_at(member: &Member, time: i64) -> Result<Found, String> {
     member.moments().note(unix_time());
     member.moments().at(time).map_err(|(until, since)| {
         let known = match (until.map(time_text), since.map(time_text)) {
-            (None, None) => "no time yet".to_owned(),
-            (None, Some(since)) => format!("times since {since}"),
-            (Some(until), None) => format!("times until {until}"),
+            (None, None) => "it has not recorded the time of any revision yet".to_owned(),
+            (None, Some(since)) => format!("its records begin at {since}"),
+            (Some(until), None) => format!("its records end at {until}"),
             (Some(until), Some(since)) => {
-                format!("{until} and {since}, and another member may know the time between")
+                format!("its records have a gap from {until} to {since}, which another member may cover")
             }
         };
-        format!(
-            "this member does not know which revision was current at {}; it knows {known}",
-            time_text(time)
-        )
+        format!("this member does not know which revision was current at {}; {known}", time_text(time))
     })
 }
 

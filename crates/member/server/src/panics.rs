@@ -54,7 +54,8 @@ impl Panics {
             task = duty,
             error = text,
             ?delay,
-            "a background task has panicked, and starts again"
+            "a background task has panicked, and will be restarted after a delay; report this bug with the \
+             server log"
         );
         panics.insert(duty, Panic { at: Instant::now(), delay, text });
         delay

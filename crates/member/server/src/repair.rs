@@ -87,7 +87,8 @@ impl RepairFiles for Config {
             paths = kept.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(","),
             bytes = kept.iter().map(|path| size(path)).sum::<u64>(),
             damage = repair.damage,
-            "set the damaged data aside; remove them when nobody needs them any more"
+            "moved this member's damaged data aside for the repair; delete the listed paths when you no \
+             longer need them"
         );
         Ok(())
     }
@@ -191,7 +192,10 @@ pub async fn rejoin(
         biased;
         grant = rejoin::rejoin(config, &peers, name, process) => grant?,
         () = rejoin::wait_until_replaced(&peers, &record, &config.duties, &config.replica_of), if is_empty => {
-            tracing::warn!("the cluster of repair.json has been replaced; starting as a new machine");
+            tracing::warn!(
+                "abandoning the unfinished repair in repair.json, because its cluster has been replaced by \
+                 another one; starting as a new machine without data"
+            );
             dir.remove(StateFile::RepairInProgress).map_err(|error| RejoinError::Record(error.into()))?;
             None
         }
@@ -210,8 +214,9 @@ pub async fn rejoin(
 pub(crate) fn check_forced_start(config: &Config, is_empty: bool) -> Result<(), String> {
     match config.read_record().last.filter(|last| last.stage != Stage::Done) {
         Some(last) if is_empty && config.has_begun_to_set_aside(&last) => Err(format!(
-            "--force-new-cluster would begin an empty cluster: a repair has set this member's data aside, and it has received no \
-             others yet. Use it on another member; or, to use the damaged data, {} and start again",
+            "refusing --force-new-cluster, which would start an empty cluster: an unfinished repair has \
+             moved this member's damaged data aside, and no new data has arrived yet. Use \
+             --force-new-cluster on another member. Or, to use the damaged data, {} and start again",
             how_to_undo(&config.dir(), &last)
         )),
         _ => Ok(()),
@@ -225,15 +230,18 @@ pub fn repair_advice(member: &Member) -> Option<String> {
     let kept = member.config().dir().kept(&replacement(&last)).member;
     match last.stage {
         Stage::Leaving => Some(format!(
-            "This member is damaged, and has been waiting for its repair since {since}."
+            "This member's data is damaged. It has been waiting since {since} for its automatic repair to \
+             start."
         )),
         Stage::Joining => Some(format!(
-            "This member repairs itself since {since}: its data were damaged, and it gets those of the others."
+            "This member's data was damaged. It has been repairing itself since {since}, by copying the data \
+             from the other members."
         )),
         Stage::Done => kept.exists().then(|| {
             format!(
-                "This member has repaired itself at {since}, since its data were damaged. Check its disk, and remove {} when it \
-                 is no longer needed.",
+                "This member has repaired itself at {since}: it replaced its damaged data with a copy from \
+                 the other members. Check its disk, and delete the damaged data in {} when you no longer \
+                 need it.",
                 kept.display()
             )
         }),

@@ -134,11 +134,15 @@ pub fn replicas(member: &Member) -> Vec<Replica> {
 pub fn replica_obstacle(member: &Member) -> Option<String> {
     let upstream = member.replication.upstream().filter(|upstream| !upstream.is_current(member.now()))?;
     let problems = match (upstream.problems(), upstream.source_url()) {
-        (problems, Some(url)) if problems.is_empty() => format!("it is waiting for entries from {url}"),
-        (problems, None) if problems.is_empty() => "it is connecting, or fetching a snapshot".to_owned(),
+        (problems, Some(url)) if problems.is_empty() => {
+            format!("it is waiting for Raft log entries from {url}")
+        }
+        (problems, None) if problems.is_empty() => {
+            "it is connecting to a source, or fetching a snapshot".to_owned()
+        }
         (problems, _) => problems.join("; "),
     };
-    Some(format!("this replica is not current: {problems}"))
+    Some(format!("this replica is not current with its cluster: {problems}"))
 }
 
 /// Whether the cluster has handed over, so that watches would be silent for ever. A replica first gets `--replica-max-lag` to
@@ -206,16 +210,23 @@ pub(crate) fn follow_lineage(member: &Member) {
     };
     if let Some(successor) = successor.filter(|_| has_changed && !member.replication.is_replica()) {
         tracing::warn!(
-            "the cluster has handed over; this member serves no clients until it can follow the promoted replica"
+            "the cluster has handed over to a promoted replica, which replaces it; this member serves no \
+             clients until it reaches the promoted replica and restarts as a replica of it"
         );
         if member.cluster().lineage.fence.as_ref().is_some_and(|fence| fence.peer_urls.is_empty()) {
             tracing::warn!(
-                "the promoted replica runs an earlier release; restart this member with --replica-of and its peer URL"
+                "this member cannot find the promoted replica automatically, because that replica runs an \
+                 earlier release; restart this member with --replica-of set to the promoted replica's peer \
+                 URL"
             );
         }
         member.replication.closing.set();
         if let Err(error) = record::write_successor(member.config(), successor) {
-            tracing::warn!(%error, "cannot note the handover; as a replica, this member will need an empty data directory");
+            tracing::warn!(
+                %error,
+                "cannot record the promotion of a replica in the data directory; to run as a replica later, \
+                 this member will need an empty data directory"
+            );
         }
     }
 }

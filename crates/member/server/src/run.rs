@@ -167,7 +167,10 @@ impl Server {
         }
         member.memory().check_at_start();
         if let Some(advice) = voting::changed_scheme(&member) {
-            tracing::warn!(advice, "the flags and the cluster have different peer URLs");
+            tracing::warn!(
+                advice,
+                "this member's peer URLs in the flags differ from those in the cluster's member list"
+            );
         }
         let stop_flushing = Arc::new(AtomicBool::new(false));
         let stop_compacting = Arc::new(AtomicBool::new(false));
@@ -370,7 +373,12 @@ impl Shards {
             }
         };
         let start_next = async {
-            let failed = |error| tracing::warn!(%error, "cannot start another thread for connections");
+            let failed = |error| {
+                tracing::warn!(
+                    %error,
+                    "cannot start another thread for client connections; continuing with the existing threads"
+                )
+            };
             tokio::select! {
                 biased;
                 () = member.threads().needs(number + 1) => Arc::clone(self).start(number + 1).map_err(failed).ok(),

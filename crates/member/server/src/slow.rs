@@ -112,7 +112,7 @@ pub(crate) fn proposed(
             vec![
                 ("process raft request", agreed),
                 ("apply the request", applying),
-                ("tell the outcome", told),
+                ("return the result", told),
             ]
         }
         None => vec![("process raft request", took)],

@@ -45,12 +45,20 @@ pub trait Launcher {
 
     /// Tries once to restore the newest backup, and pauses after a failure. Returns an answer only if there are no backups.
     fn restore(&mut self, _config: &Config) -> Result<Option<Answer>, StartError> {
-        Err(StartError::Cluster("an embedded member cannot restore a backup at its start".to_owned()))
+        Err(StartError::Cluster(
+            "an embedded member cannot restore a backup at startup; restore the data directory before you \
+             start the member"
+                .to_owned(),
+        ))
     }
 
     /// Logs that no machine has the cluster, and pauses.
     fn await_cluster(&mut self, _config: &Config) -> Result<(), StartError> {
-        Err(StartError::Cluster("an embedded member cannot wait for its cluster".to_owned()))
+        Err(StartError::Cluster(
+            "this embedded member has no data and found no running cluster, and it cannot wait for one; \
+             start the cluster first"
+                .to_owned(),
+        ))
     }
 
     /// The ports for peers, if they are open yet.

@@ -124,6 +124,6 @@ fn a_panic_in_raft_ends_the_member_although_optional_work_catches_it() {
     while failed.is_empty() && began.elapsed() < TIMEOUT {
         thread::yield_now();
     }
-    assert_eq!(failed.try_recv().unwrap().cause, "a panic while raft ran");
+    assert_eq!(failed.try_recv().unwrap().cause, "a thread panicked while running Raft");
     server.stop();
 }

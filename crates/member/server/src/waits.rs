@@ -13,15 +13,17 @@ pub fn waits(member: &Member) -> Vec<Problem> {
         let apply::Member { id, name, peer_urls, .. } = other;
         if let Some(error) = member.peers().dial_failure(*id) {
             waits.push(format!(
-                "Member {name} does not respond at its new peer URL {} ({error}), and only old connections to it still work. \
-                 Restart it so that it listens there, or put its former URL back with `cairn member update {id:x} --peer-urls=URL`.",
+                "Member {name} does not respond at its new peer URL {} ({error}); only connections to its \
+                 previous URL still work. Restart {name} so that it listens on the new URL, or restore the \
+                 previous URL with `cairn member update {id:x} --peer-urls=URL`.",
                 peer_urls.join(",")
             ));
         }
         if unregistered.contains(id) {
             waits.push(format!(
-                "Member {name} has not registered in the leader's backup folder, so the backups will be split or stop when it leads. \
-                 Give all members the same --backup-url, and mount the same shared folder there."
+                "Member {name} does not seem to use the same backup location as the leader, so backups will \
+                 go elsewhere or stop if it becomes the leader. Give all members the same --backup-url. For \
+                 a directory, mount the same shared file system on all of them."
             ));
         }
     }

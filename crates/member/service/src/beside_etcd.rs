@@ -118,7 +118,7 @@ pub(crate) fn check_alarm(host: &impl ServiceHost, request: &AlarmRequest) -> Re
 pub(crate) fn check_name(host: &impl ServiceHost, name: &str) -> Result<(), Error> {
     if raw_text::is_escaped(name) && host.oldest_etcd().is_some() {
         return Err(Error::BesideEtcd(
-            "a user or role whose name is not UTF-8 can only be used through etcd",
+            "a user or role whose name is not valid UTF-8 can only be managed through an etcd member",
         ));
     }
     Ok(())

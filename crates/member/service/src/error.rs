@@ -88,10 +88,13 @@ impl Error {
             Error::Storage(failure) => (Code::Internal, failure.to_string().into()),
             Error::Malformed(error) => (Code::Internal, error.to_string().into()),
             Error::Interrupted => (Code::Internal, "the read was interrupted".into()),
-            Error::UnexpectedReply => (Code::Internal, "unexpected outcome of a request".into()),
+            Error::UnexpectedReply => {
+                (Code::Internal, "internal error: the request returned an unexpected type of result".into())
+            }
             Error::NameTooLong(length) => {
-                let text =
-                    format!("etcdserver: the name has {length} bytes, and the longest may have {NAME_BYTES}");
+                let text = format!(
+                    "etcdserver: the name is {length} bytes long, but the limit is {NAME_BYTES} bytes"
+                );
                 (Code::InvalidArgument, text.into())
             }
             Error::BesideEtcd(what) => {
@@ -100,7 +103,8 @@ impl Error {
             Error::TxnNeedsTooMuchMemory { needed, limit } => {
                 let (needed, limit) = (needed >> 20, limit >> 20);
                 let text = format!(
-                    "the transaction needs about {needed} MiB of memory, which is too much for a --memory-limit of {limit} MiB; split it"
+                    "the transaction needs about {needed} MiB of memory, which is too much for a \
+                     --memory-limit of {limit} MiB; split it into smaller transactions, or raise the limit"
                 );
                 (Code::ResourceExhausted, text.into())
             }

@@ -62,6 +62,9 @@ pub async fn wait_for_releases(host: &impl ServiceHost) {
     let service = host.service();
     if clock::timeout(host, 2 * service.settings.election_timeout, service.places.released()).await.is_none()
     {
-        tracing::warn!("the keys of waiting lock requests were not deleted, and stay until their leases end");
+        tracing::warn!(
+            "could not delete the keys of pending lock and election requests before stopping; the keys \
+             remain until their leases expire"
+        );
     }
 }

@@ -203,17 +203,17 @@ impl<'a> RawMessage<'a> {
             bounded(number)?;
         }
         if self.to == 0 || self.from == 0 {
-            return Err(DecodeError::Senseless("nobody sent it, or nobody shall have it"));
+            return Err(DecodeError::Senseless("the sender or receiver ID is 0"));
         }
         if self.context.len() > CONTEXT_BYTES {
-            return Err(DecodeError::Senseless("a context without bound"));
+            return Err(DecodeError::Senseless("the context is too long"));
         }
         let (to, from, term) = (NodeId(self.to), NodeId(self.from), Term(self.term));
         let body = self.body()?;
         // Valid in any term.
         let outside_terms = matches!(body, Body::Propose { .. } | Body::ReadIndex { .. });
         if !outside_terms && term == Term(0) {
-            return Err(DecodeError::Senseless("no term"));
+            return Err(DecodeError::Senseless("the term is missing"));
         }
         Ok(Message { to, from, term: if outside_terms { Term(0) } else { term }, body })
     }
@@ -225,7 +225,7 @@ impl<'a> RawMessage<'a> {
         let answer = VoteReply { reject: self.reject, commit: index, commit_term: log_term };
         let rejection = Rejection { hint: Index(self.reject_hint), hint_term: log_term };
         Ok(match self.kind {
-            2 if self.entries.is_empty() => return Err(DecodeError::Senseless("a proposal of nothing")),
+            2 if self.entries.is_empty() => return Err(DecodeError::Senseless("a proposal has no entries")),
             2 => Body::Propose { entries: self.entries },
             3 => {
                 check_append(Term(self.term), (index, log_term), &self.entries)?;
@@ -254,15 +254,15 @@ fn check_append(term: Term, before: (Index, Term), entries: &[Entry]) -> Result<
     for entry in entries {
         last_index = last_index.next();
         if entry.index != last_index {
-            return Err(DecodeError::Senseless("entries that do not follow each other"));
+            return Err(DecodeError::Senseless("the entries are not consecutive"));
         }
         if entry.term < last_term || entry.term == Term(0) {
-            return Err(DecodeError::Senseless("entries whose terms go back"));
+            return Err(DecodeError::Senseless("the terms of the entries decrease"));
         }
         last_term = entry.term;
     }
     if last_term > term {
-        return Err(DecodeError::Senseless("entries of a term to come"));
+        return Err(DecodeError::Senseless("an entry has a higher term than the message"));
     }
     Ok(())
 }
@@ -270,18 +270,19 @@ fn check_append(term: Term, before: (Index, Term), entries: &[Entry]) -> Result<
 fn context_of(entries: Vec<Entry>) -> Result<Context, DecodeError> {
     match <[Entry; 1]>::try_from(entries) {
         Ok([entry]) if entry.data.len() <= CONTEXT_BYTES => Ok(entry.data),
-        _ => Err(DecodeError::Senseless("a read without its one context")),
+        _ => Err(DecodeError::Senseless("a read request lacks a single valid context")),
     }
 }
 
 fn read_snapshot(bytes: Option<&[u8]>) -> Result<Snapshot, DecodeError> {
-    let snapshot = Snapshot::decode(bytes.ok_or(DecodeError::Senseless("a snapshot without one"))?)?;
+    let snapshot =
+        Snapshot::decode(bytes.ok_or(DecodeError::Senseless("a snapshot message has no snapshot"))?)?;
     let meta = &snapshot.meta;
     if meta.index == Index(0) || meta.term == Term(0) {
-        return Err(DecodeError::Senseless("a snapshot of nothing"));
+        return Err(DecodeError::Senseless("a snapshot has index 0 or term 0"));
     }
     if meta.conf_state.voters.is_empty() {
-        return Err(DecodeError::Senseless("a snapshot without members"));
+        return Err(DecodeError::Senseless("a snapshot has no voters"));
     }
     Ok(snapshot)
 }

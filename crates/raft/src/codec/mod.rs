@@ -65,10 +65,10 @@ pub enum DecodeError {
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DecodeError::Malformed => write!(f, "not the bytes of such a message"),
+            DecodeError::Malformed => write!(f, "malformed protobuf data"),
             DecodeError::MessageType(number) => write!(f, "unexpected message type {number}"),
-            DecodeError::Idle => write!(f, "a message from nobody to nobody"),
-            DecodeError::Senseless(what) => write!(f, "senseless message: {what}"),
+            DecodeError::Idle => write!(f, "the message has no sender and no receiver"),
+            DecodeError::Senseless(what) => write!(f, "invalid Raft data: {what}"),
         }
     }
 }

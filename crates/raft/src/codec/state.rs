@@ -34,7 +34,8 @@ fn read_entry(bytes: &[u8]) -> Result<(Entry, &[u8]), DecodeError> {
     for field in Fields(bytes) {
         match field? {
             (1, Value::Number(number)) => {
-                entry.kind = EntryKind::of(number).ok_or(DecodeError::Senseless("an entry of no kind"))?;
+                entry.kind =
+                    EntryKind::of(number).ok_or(DecodeError::Senseless("an entry has an unknown type"))?;
             }
             (2, Value::Number(number)) => entry.term = Term(bounded(number)?),
             (3, Value::Number(number)) => entry.index = Index(bounded(number)?),
@@ -47,7 +48,11 @@ fn read_entry(bytes: &[u8]) -> Result<(Entry, &[u8]), DecodeError> {
 
 /// Checks that an index or a term is below [`NUMBER_LIMIT`].
 pub(super) fn bounded(number: u64) -> Result<u64, DecodeError> {
-    if number < NUMBER_LIMIT { Ok(number) } else { Err(DecodeError::Senseless("a number without bound")) }
+    if number < NUMBER_LIMIT {
+        Ok(number)
+    } else {
+        Err(DecodeError::Senseless("an index or term is out of range"))
+    }
 }
 
 impl Entry {

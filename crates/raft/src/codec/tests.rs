@@ -184,7 +184,7 @@ fn entries_with_unknown_fields_are_refused() {
     assert_eq!(HardState::decode(&with(HardState::default().encode().to_vec())), Err(DecodeError::Malformed));
     assert_eq!(SnapshotMeta::decode(&with(SnapshotMeta::default().encode())), Err(DecodeError::Malformed));
     assert_eq!(ConfState::decode(&with(ConfState::default().encode())), Err(DecodeError::Malformed));
-    let senseless = Err(DecodeError::Senseless("a number without bound"));
+    let senseless = Err(DecodeError::Senseless("an index or term is out of range"));
     assert_eq!(Entry::decode(&entry(NUMBER_LIMIT, 1, EntryKind::Normal, b"").encode()), senseless);
     // Of a later version; it goes through the log like any other.
     assert!(Entry::decode(&entry(1, 1, EntryKind::Unknown(127), b"").encode()).is_ok());

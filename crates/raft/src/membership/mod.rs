@@ -37,7 +37,7 @@ impl fmt::Display for MembershipError {
                 write!(f, "more than one voter would change without a joint configuration")
             }
             MembershipError::Inconsistent(id) => {
-                write!(f, "the configuration contradicts itself about member {:x}", id.0)
+                write!(f, "the membership configuration is inconsistent for member {:x}", id.0)
             }
         }
     }

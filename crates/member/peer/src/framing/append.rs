@@ -158,7 +158,7 @@ impl AppendDecoder {
         let count = frame.get_u64() as usize;
         let (term, prev_index) = (self.term, self.index);
         if term.0 == 0 {
-            return Err(senseless("entries that continue nothing"));
+            return Err(senseless("entries arrived before the stream's first full append message"));
         }
         let mut entries = Vec::with_capacity(count.min(MOST_AT_ONCE));
         for _ in 0..count {
@@ -167,13 +167,13 @@ impl AppendDecoder {
             self.index = self.index.next();
             // Both sides count. If the sender's count differs, the position is lost.
             if entry.index != self.index || entry.term != term {
-                return Err(senseless("entries that do not continue"));
+                return Err(senseless("an entry has an unexpected index or term"));
             }
             entries.push(entry);
         }
         let commit = Index(frame.get_u64());
         if commit.0 >= NUMBER_LIMIT {
-            return Err(senseless("a number without bound"));
+            return Err(senseless("an index or term is out of range"));
         }
         Ok(Received::Message(Message {
             to: self.local,

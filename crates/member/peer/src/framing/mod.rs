@@ -69,8 +69,10 @@ pub(crate) enum Broken {
 impl fmt::Display for Broken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Broken::TooLong(bytes) => write!(f, "a frame of {bytes} bytes"),
-            Broken::Type(number) => write!(f, "a frame of unknown type {number}"),
+            Broken::TooLong(bytes) => {
+                write!(f, "the peer sent a frame of {bytes} bytes, which exceeds the limit")
+            }
+            Broken::Type(number) => write!(f, "the peer sent a frame of unknown type {number}"),
             Broken::Frame(error) => write!(f, "{error}"),
         }
     }

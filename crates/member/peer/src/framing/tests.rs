@@ -177,7 +177,7 @@ fn too_large_indexes_break_the_stream() {
         read(Kind::Append, [out.freeze()])
     };
     assert_eq!(at(7, 7).1, None);
-    let without_bound = Broken::Frame(DecodeError::Senseless("a number without bound"));
+    let without_bound = Broken::Frame(DecodeError::Senseless("an index or term is out of range"));
     assert_eq!(at(7, 1 << 63).1, Some(without_bound));
     assert!(at(u64::MAX - 2, 7).1.is_some());
 }

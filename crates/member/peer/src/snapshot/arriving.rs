@@ -35,7 +35,10 @@ impl Delivery {
     /// # Errors
     /// The reader has given up.
     pub async fn send(&self, piece: Bytes) -> io::Result<()> {
-        self.0.send(Some(piece)).await.map_err(|_| io::Error::other("its conversion has failed"))
+        self.0
+            .send(Some(piece))
+            .await
+            .map_err(|_| io::Error::other("the received snapshot could not be loaded"))
     }
 
     /// Declares the database complete and verified.
@@ -48,8 +51,10 @@ impl Delivery {
 impl Read for Arriving {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.rest.as_ref().is_some_and(Bytes::is_empty) {
-            self.rest =
-                self.pieces.blocking_recv().ok_or_else(|| io::Error::other("the transfer has failed"))?;
+            self.rest = self
+                .pieces
+                .blocking_recv()
+                .ok_or_else(|| io::Error::other("the snapshot transfer has failed"))?;
         }
         let Some(rest) = &mut self.rest else { return Ok(0) };
         let length = rest.len().min(buffer.len());

@@ -55,7 +55,7 @@ pub(crate) fn remove_partial(directory: &Path) -> io::Result<()> {
         let path = file?.path();
         if path.file_name().and_then(OsStr::to_str).is_some_and(|name| name.ends_with(PARTIAL)) {
             fs::remove_file(&path)?;
-            tracing::info!(path = %path.display(), "removed a database that was received in part");
+            tracing::info!(path = %path.display(), "removed the file of an interrupted snapshot transfer");
         }
     }
     Ok(())
@@ -128,7 +128,8 @@ async fn store(
         hub.events.receive_snapshot(message, saved.file, receipt);
         (saved.bytes, saved.syncing)
     };
-    let answer = answer.await.unwrap_or_else(|_| Err("it was not taken".to_owned()));
+    let answer =
+        answer.await.unwrap_or_else(|_| Err("the receiving member did not process the snapshot".to_owned()));
     count(&counters.received_bytes, bytes as usize);
     if let Err(why) = answer {
         count(&counters.snapshot_receive_failures, 1);
@@ -163,7 +164,9 @@ async fn deliver(
 async fn check_sender(hub: &Hub, message: &Message, index: u64) -> Result<(), String> {
     hub.events.check_posted(message)?;
     match hub.member(message.from.0) {
-        Some(link) if is_denied(hub, &link, index).await => Err("its sender is not sending it".to_owned()),
+        Some(link) if is_denied(hub, &link, index).await => {
+            Err("refused a snapshot, because the member named as its sender denies sending it".to_owned())
+        }
         _ => Ok(()),
     }
 }
@@ -262,9 +265,10 @@ async fn save(
     let mut seen = 0;
     let delivered = deliver(&delivery, source, |piece| seen = crc32c::crc32c_append(seen, piece)).await;
     let verified = delivered.and_then(|_| match checksum.or(checksum_in(&source.trailers)?) {
-        Some(checksum) if checksum != seen => {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "the checksum of what came is wrong"))
-        }
+        Some(checksum) if checksum != seen => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the checksum of the received snapshot does not match",
+        )),
         _ => Ok(()),
     });
     if let Ok(failure) = written.try_recv() {
@@ -354,7 +358,7 @@ where
         if is_right {
             return Ok(());
         }
-        Err(io::Error::new(io::ErrorKind::InvalidData, "the signature of what came is wrong"))
+        Err(io::Error::new(io::ErrorKind::InvalidData, "the signature of the received snapshot is invalid"))
     }
 
     /// Reads `length` bytes. Memory is allocated as they arrive.

@@ -46,7 +46,7 @@ pub(crate) async fn send(hub: Arc<Hub>, message: Message, database: Database) {
     let to = message.to.0;
     let sent = match hub.link(to) {
         Some(link) => attempt(&hub, &link, &message, database).await,
-        None => Err("it is not a known peer".to_owned()),
+        None => Err("the receiver is not a known peer".to_owned()),
     };
     if let Err(error) = &sent {
         tracing::warn!("remote-peer-id" = format!("{to:x}"), error, "failed to send database snapshot");
@@ -61,11 +61,11 @@ async fn attempt(hub: &Hub, link: &Link, message: &Message, database: Database) 
     let _under_way = UnderWay::new(&counters.snapshots_sending);
     let index = match &message.body {
         raft::Body::Snapshot(snapshot) => snapshot.meta.index.0,
-        _ => return Err("its message is no snapshot".to_owned()),
+        _ => return Err("the Raft message is not a snapshot message".to_owned()),
     };
     let _transfer = hub.sending.begin(link.id, index);
     let start = Instant::now();
-    let address = link.address().ok_or("no address")?;
+    let address = link.address().ok_or("the peer has no valid peer URL")?;
     match post(hub, &address, message, database).await {
         Ok((Verdict::Taken, bytes)) => {
             count(&counters.snapshots_sent, 1);
@@ -177,7 +177,7 @@ impl Body for Sent {
                 self.checksum = Some(crc32c::crc32c_append(checksum, &piece));
                 Ok(self.sealed(piece))
             }
-            Some(Ok(_)) => Err(io::Error::other("the database is longer than announced")),
+            Some(Ok(_)) => Err(io::Error::other("the snapshot is larger than its announced size")),
             Some(Err(error)) => Err(io::Error::other(error)),
             None if self.left > 0 => Err(io::ErrorKind::UnexpectedEof.into()),
             None => {

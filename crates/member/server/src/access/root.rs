@@ -83,7 +83,7 @@ impl RootPassword {
     pub fn new(password: &str, setup: PasswordSetup) -> Result<Self, String> {
         match password.len() {
             1..=LONGEST => Ok(Self { text: password.to_owned(), setup, has_founded: false }),
-            _ => Err(format!("a password needs 1 to {LONGEST} bytes")),
+            _ => Err(format!("the password must be 1 to {LONGEST} bytes long")),
         }
     }
 
@@ -151,7 +151,11 @@ pub(crate) async fn enable_authentication(member: &Member, password: &RootPasswo
             && let Err(error) = propose(member, password).await
             && !member.auth().is_enabled()
         {
-            tracing::warn!(%error, "cannot enable authentication yet, so no client is accepted");
+            tracing::warn!(
+                %error,
+                "cannot enable authentication with the root password yet; retrying, and accepting no clients \
+                 until that succeeds"
+            );
             waits::report(member, Work::Authentication, Some(&error));
         }
         tokio::time::sleep(member.config().duties.heartbeat).await;

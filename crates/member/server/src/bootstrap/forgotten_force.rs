@@ -59,17 +59,24 @@ pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(
     }
     if forced.is_some_and(|forced| is_copy(config, &forced, &own)) {
         tracing::warn!(
-            "the peer addresses differ from those of the last forced start, so this counts as a copy and is forced"
+            "the peer addresses have changed since the last start with --force-new-cluster, so this data \
+             directory is treated as a copy; forcing a new cluster without waiting for the other members"
         );
         return Ok(());
     }
     let path = config.dir().path(StateFile::Forced);
     let hint = format!(
-        "remove the flag; to force anyway, stop this member, delete {}, and start it",
+        "remove --force-new-cluster; to force a new cluster anyway, stop this member, delete {}, and start \
+         it again",
         path.display()
     );
-    let reason = "--force-new-cluster is still set, and removes them unless one responds within a minute";
-    tracing::warn!(reason, hint, "waiting for the members that have joined since the forced start");
+    let reason = "--force-new-cluster is still set, and removes all other members from the cluster unless \
+        one of them responds within a minute";
+    tracing::warn!(
+        reason,
+        hint,
+        "waiting for the members that were added since --force-new-cluster was first used"
+    );
     // Machines that share their settings may all be waiting here.
     let waiting = Bytes::from(format!(r#"{{"awaits-members-of":"{cluster_id:x}"}}"#));
     for port in ports {
@@ -80,11 +87,16 @@ pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(
         others.iter().map(|url| Box::pin(await_response(&config.peer_tls, url, cluster_id, &waiting)));
     let responder = timeout(WAIT, select_all(requests)).await.map(|((), at, _)| &others[at]);
     if let Ok(url) = responder {
-        tracing::warn!(url, hint, "ignoring --force-new-cluster, because another member responds");
+        tracing::warn!(
+            url,
+            hint,
+            "ignoring --force-new-cluster, because another member of the cluster is running"
+        );
         (config.duties.force_new_cluster, config.duties.is_force_ignored) = (false, true);
     } else {
         tracing::warn!(
-            "no other member has responded, so all are removed; keep their data, which may have later writes"
+            "no other member has responded within a minute, so --force-new-cluster removes them all from the \
+             cluster; keep their data directories, which may hold newer writes"
         );
     }
     Ok(())

@@ -45,8 +45,9 @@ pub(crate) fn check(metadata: &[u8], dir: &DataDir) -> Result<(), StartError> {
         return Err(datadir::Error::Damaged(dir.path(StateFile::LogId)).into());
     }
     let what = format!(
-        "this write-ahead log does not belong to the restored data in {}, and would be applied on top of them. Move it \
-         away, and restore the backup again with --wal-dir; or start with the --wal-dir of the restore",
+        "this write-ahead log does not belong to the restored database in {}, and must not be applied to it. \
+         Start with the --wal-dir that was used for the restore. Or move this write-ahead log away, and \
+         restore the backup again with --wal-dir",
         dir.member().display()
     );
     Err(StartError::NotOurs(dir.wal().to_owned(), what))

@@ -11,21 +11,24 @@ use wal::{Disk as _, RealDisk, WalError};
 use super::StartError;
 use crate::config::Config;
 
-const ADVICE: &str = "If a disk is not mounted, or --data-dir or --wal-dir is wrong, correct that. Otherwise this member cannot run \
-                      under its ID again, and emptying its directories can lose acknowledged writes. In a cluster of three or \
-                      more, start all members with --auto-repair; or run `cairn member remove` and `cairn member add` at \
-                      another member, and only then empty its directories. If it is the only member, restore a backup";
+const ADVICE: &str = "First check that the disks are mounted, and that --data-dir and --wal-dir are correct. \
+    If the files are lost, this member cannot run under its ID again. Do not just empty its directories, \
+    which can lose acknowledged writes. With three or more members, start all members with --auto-repair; or \
+    run `cairn member remove` and `cairn member add` against another member, and only then empty this \
+    member's directories. In a single-member cluster, restore a backup";
 
-const REPLICA_ADVICE: &str = "If a disk is not mounted, or --data-dir or --wal-dir is wrong, correct that. Otherwise start this \
-                              replica with empty directories";
+const REPLICA_ADVICE: &str = "First check that the disks are mounted, and that --data-dir and --wal-dir are \
+    correct. If the files are lost, start this replica with empty directories";
 
-const MEMBERS_DIRECTORY: &str = "this is the data directory of a member, and it may have writes that the sources in --replica-of \
-    lack. Nothing was changed. To run the member, remove --replica-of. To run a replica, move the directory away, or name another \
-    --data-dir (and --wal-dir, if it is set)";
+const MEMBERS_DIRECTORY: &str = "this is the data directory of a member, so it cannot be used with \
+    --replica-of: it may hold writes that the replica's sources lack. Nothing was changed. To run the \
+    member, remove --replica-of. To run a replica, move the directory away, or use another --data-dir (and \
+    --wal-dir, if it is set)";
 
-const REPLICAS_DIRECTORY: &str = "this is the data directory of a replica. Start it with --replica-of and without \
-    --force-new-cluster; `cairn replica promote` then turns it into a cluster, also while its sources are down. To make it a member \
-    of its cluster, start it with --join";
+const REPLICAS_DIRECTORY: &str = "this is the data directory of a replica, not of a member. To run the \
+    replica, start it with --replica-of and without --force-new-cluster. `cairn replica promote` can then \
+    turn it into a new cluster, even while its sources are down. To make it a member of the cluster that it \
+    copies, start it with --join";
 
 /// The error of a refused start.
 pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> StartError {
@@ -38,28 +41,32 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
         Mismatch::MembersDirectory => not_ours(MEMBERS_DIRECTORY),
         Mismatch::ReplicasDirectory => not_ours(REPLICAS_DIRECTORY),
         Mismatch::EtcdsDirectory => not_ours(&format!(
-            "it belongs to etcd, whose database is {}; start without --no-takeover to go on with it",
+            "this data directory belongs to etcd (its database is {}), and --no-takeover forbids converting \
+             it. Remove --no-takeover to convert it, or use another --data-dir",
             config.dir().etcd_database().display()
         )),
         Mismatch::LostWal => {
             let what = format!(
-                "it holds no write-ahead log, but a member has run in {}. {advice}. {}",
+                "this directory holds no write-ahead log, although a member has already run in {}. {advice}. \
+                 {}",
                 config.data_dir.display(),
                 migrate::rescue_advice(&config.dir())
             );
             StartError::Damaged(wal_dir, what)
         }
         Mismatch::UnfinishedRestore => StartError::Cluster(format!(
-            "a restore to {} is running or was interrupted. Wait for it or run it again; to start without the restored data, \
-             remove {}",
+            "a restore to {} is still running or was interrupted. Wait for the restore to finish, or run it \
+             again. To start without the restored data, remove {}",
             config.data_dir.display(),
             config.dir().unfinished_restore().unwrap_or_default().display()
         )),
         // A repair must not move the WAL of another member that runs.
         Mismatch::LostDatabase if is_locked() => StartError::Wal(WalError::Locked(wal_dir)),
         Mismatch::LostDatabase => {
-            let what =
-                format!("it holds a write-ahead log, but no {}. {advice}", config.backend_path().display());
+            let what = format!(
+                "this directory holds a write-ahead log, but the database {} is missing. {advice}",
+                config.backend_path().display()
+            );
             StartError::Damaged(wal_dir, what)
         }
     }
@@ -80,16 +87,16 @@ pub(super) fn check_not_outdated(config: &Config) -> Result<(), StartError> {
 /// Refuses a directory with two databases, or a file in its place, and leaves it unchanged.
 pub(crate) fn check_is_ours(dir: &DataDir) -> Result<(), StartError> {
     if dir.root().exists() && !dir.root().is_dir() {
-        let what = "it is not a directory".to_owned();
+        let what = "the data directory path exists, but is not a directory".to_owned();
         return Err(StartError::NotOurs(dir.root().to_owned(), what));
     }
     let bolt = dir.etcd_database();
     if dir.has_etcd_database() && dir.has_database() && !migrate::is_unused(&bolt) {
         let what = format!(
-            "there is a database of etcd, {}, beside Cairn's store. If etcd has run here since Cairn did, stop it, call \
-             `cairn migrate export --in-place --data-dir {}`, which keeps what both have written, and start again. If \
-             the file was copied here from a restore, move it away, and start on the directory that was restored, or \
-             restore the backup into an empty one",
+            "this data directory holds both Cairn's database and an etcd database, {}. If etcd has run here \
+             after Cairn, stop etcd, run `cairn migrate export --in-place --data-dir {}`, which keeps the \
+             writes of both, and start again. If you copied the etcd database here from a restore, move it \
+             away; then start on the restored directory, or restore the backup into an empty directory",
             bolt.display(),
             dir.root().display()
         );

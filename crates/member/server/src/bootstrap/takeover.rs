@@ -16,7 +16,10 @@ const TELL: Duration = Duration::from_secs(3);
 /// Converts the data directory, which is etcd's.
 pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
     let dirs = config.dir();
-    tracing::info!("data-dir" = %config.data_dir.display(), "taking over the data directory of etcd");
+    tracing::info!(
+        "data-dir" = %config.data_dir.display(),
+        "converting etcd's data directory to Cairn's format"
+    );
     let begun = Instant::now();
     let mut told = begun;
     let mut progress = |phase, done: u64, total: u64| {
@@ -27,14 +30,15 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
         let doing = match phase {
             Phase::Checking => "checking etcd's database",
             Phase::Reading => "converting etcd's database",
-            Phase::Opening => "comparing the new store with it",
+            Phase::Opening => "comparing the converted database with etcd's",
         };
         let percent = done.saturating_mul(100).checked_div(total).unwrap_or(100);
         tracing::info!(bytes = done, "total-bytes" = total, percent, "{doing}");
     };
     let taken = if config.duties.force_new_cluster && !dirs.has_wal() {
         tracing::warn!(
-            "etcd's database has no write-ahead log; beginning a new cluster from the database alone"
+            "etcd's data directory has no write-ahead log; --force-new-cluster starts a new cluster from the \
+             database alone"
         );
         migrate::take_over_database(&dirs, &founder(config), &mut progress)
     } else {
@@ -53,7 +57,7 @@ pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
         hash = taken.hash.hash,
         "kept-at" = %taken.kept.display(),
         took = ?begun.elapsed(),
-        "took over the data directory of etcd"
+        "took over the data directory of etcd, and converted it to Cairn's format"
     );
     Ok(())
 }

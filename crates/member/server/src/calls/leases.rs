@@ -139,7 +139,11 @@ pub(crate) async fn ask_to_renew(
     confirms: Option<u64>,
     limit: Duration,
 ) -> Asked<Vec<Renewed>> {
-    assert!(ids.len() <= MAX_FORWARDED, "{} leases in a request for {MAX_FORWARDED}", ids.len());
+    assert!(
+        ids.len() <= MAX_FORWARDED,
+        "{} leases in one request, but the limit is {MAX_FORWARDED}",
+        ids.len()
+    );
     let query = confirms.map(|term| format!("?{CONFIRMS}{term}")).unwrap_or_default();
     if let [id] = ids {
         return Ok(ask_to_renew_one(credentials, (leader, url), *id, &query, limit)

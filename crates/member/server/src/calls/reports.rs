@@ -51,9 +51,12 @@ impl fmt::Display for ReportError {
         match self {
             Self::TimedOut => f.write_str("no response in time"),
             Self::Unreachable(reason) => write!(f, "cannot connect: {reason}"),
-            Self::Unsupported => f.write_str("runs etcd or an older Cairn, which sends no details"),
+            Self::Unsupported => {
+                f.write_str("runs etcd or an older Cairn release, which cannot report these details")
+            }
             Self::Forbidden => f.write_str(
-                "cannot verify the user: sign in with a password, or give all members a cluster secret",
+                "cannot verify the user: log in with a password, or give all members the same cluster secret \
+                 (ETCD_CLUSTER_SECRET)",
             ),
             Self::WrongMember => f.write_str("a different member listens at its peer URL"),
             Self::Unexpected(what) => write!(f, "unexpected response: {what}"),
@@ -115,7 +118,10 @@ pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Re
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID or member ID mismatch");
     }
     if !peer::has_credentials(request) && !is_from_root(member, request).await {
-        return error(StatusCode::FORBIDDEN, "a report needs the role root or the cluster secret");
+        return error(
+            StatusCode::FORBIDDEN,
+            "permission denied: a member's report needs the role root or the cluster secret",
+        );
     }
     let Some(reporter) = member.reports.0.get().cloned() else {
         return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");

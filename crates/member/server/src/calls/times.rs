@@ -47,7 +47,7 @@ pub(super) async fn answer(member: &Arc<Member>, body: &[u8]) -> Response<Bytes>
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
     if query.time.abs_diff(unix_time()) > MAX_SKEW {
-        return error(StatusCode::PRECONDITION_FAILED, "the clocks differ");
+        return error(StatusCode::PRECONDITION_FAILED, "the clocks of the two members differ too much");
     }
     let member = Arc::clone(member);
     match spawn::blocking(move || member.moments().share(query.after)).await {

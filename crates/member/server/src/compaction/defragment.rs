@@ -38,7 +38,11 @@ pub fn defragment(member: &Member) -> Result<(), backend::Error> {
             Err(backend::Error::Busy) => std::thread::sleep(BUSY_POLL),
             // With compression, a rollback or the erasure of a dictionary may depend on this copy.
             Err(error) if error.is_disk_full() && !file.has_free_space() && !file.is_compressed()? => {
-                tracing::warn!(%error, "skipped a defragmentation that would free hardly any space");
+                tracing::warn!(
+                    %error,
+                    "skipped a defragmentation: the disk has no room for a copy of the database, and \
+                     defragmenting would free hardly any space"
+                );
                 break;
             }
             Err(error) => return Err(error),

@@ -25,13 +25,13 @@ pub(crate) async fn monitor(member: &Arc<Member>) {
     let interval = member.config().space_interval;
     let mut schedule = Schedule::default();
     if member.backend().file().was_defragmenting() {
-        schedule.fail("the process ended during the last one");
+        schedule.fail("the process exited during the last defragmentation");
     }
     loop {
         let on = Arc::clone(member);
         let work = move || {
             if on.panics.catch_now("defragmentation", || check(&on, &mut schedule)).is_err() {
-                schedule.fail("the last one has panicked");
+                schedule.fail("the last defragmentation panicked");
             }
             schedule
         };
@@ -120,7 +120,10 @@ fn check(member: &Member, schedule: &mut Schedule) {
 fn migrate(member: &Member) -> Result<(), Error> {
     let backend = member.backend();
     let (began, before) = (Instant::now(), backend.size());
-    tracing::info!(size = before, "the database has an old format; converting it");
+    tracing::info!(
+        size = before,
+        "the database is in the format of an earlier release; converting it to the current format"
+    );
     let mut told = began;
     backend.file().defragment_with_progress(Some(DISK_RESERVE), |rows, of| {
         if told.elapsed() >= Duration::from_secs(5) {
@@ -129,7 +132,10 @@ fn migrate(member: &Member) -> Result<(), Error> {
         }
     })?;
     let after = backend.size();
-    tracing::info!(before, after, took = ?began.elapsed(), "converted the database; the hash is unchanged");
+    tracing::info!(
+        before, after, took = ?began.elapsed(),
+        "converted the database to the current format; its hash is unchanged"
+    );
     Ok(())
 }
 

@@ -99,7 +99,9 @@ pub fn kept_history(member: &Member) -> Option<KeptHistory> {
         (Some(obstacle), _) if asked > tenancy.keep_history() => obstacle.to_string(),
         (_, Some(reason)) if is_short => reason.to_owned(),
         (_, None) if is_short => {
-            "older versions were compacted before this --keep-history was set, with --physical, or at a full quota".to_owned()
+            "older revisions were already compacted: before --keep-history had its current value, by a \
+             compaction with --physical, or because the quota was reached"
+                .to_owned()
         }
         _ => String::new(),
     };

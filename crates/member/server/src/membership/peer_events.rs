@@ -45,7 +45,10 @@ impl Events for PeerEvents {
         messages.iter_mut().for_each(|message| remove_unreadable(&member, message));
         let dropped = member.inbox().receive(messages);
         if dropped > 0 {
-            tracing::warn!(dropped, "dropped messages of other members: too many wait");
+            tracing::warn!(
+                dropped,
+                "dropped Raft messages from other members, because this member's receive queue is full"
+            );
         }
         member.drive();
     }
@@ -79,19 +82,27 @@ impl Events for PeerEvents {
         let is_from_leader = matches!(body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_));
         if (is_from_leader || *body == Body::TimeoutNow) && message.term.0 > raft.term() && raft.leader() != 0
         {
-            return Err("it was posted for a later term, and there is a leader".to_owned());
+            return Err(
+                "the message claims a later term while this member has a leader, and came by HTTP POST \
+                 instead of a peer stream"
+                    .to_owned(),
+            );
         }
         let cluster = member.cluster();
         let is_known = cluster.members.is_empty() || cluster.members.contains_key(&message.from.0);
         let entries = match body {
             Body::Propose { .. } if !is_known => {
-                return Err("it proposes, and its sender is no member".to_owned());
+                return Err("the message is a proposal from a sender that is not a cluster member".to_owned());
             }
             Body::Append { entries, .. } => entries,
             _ => return Ok(()),
         };
         let unreadable = entries.iter().find_map(|entry| apply::admit(entry, &cluster).err());
-        unreadable.map_or(Ok(()), |what| Err(format!("it was posted and holds {what}")))
+        unreadable.map_or(Ok(()), |what| {
+            Err(format!(
+                "the message came by HTTP POST and has an entry that this member cannot apply: {what}"
+            ))
+        })
     }
 
     fn accepts(&self, id: u64, origin: Option<&str>) -> bool {
@@ -163,7 +174,10 @@ fn remove_unreadable(member: &Member, message: &mut Message) {
     entries.retain(|entry| match apply::admit(entry, &cluster) {
         Ok(()) => true,
         Err(why) => {
-            member.peers().refused(message.from, format_args!("its proposal holds {why}"));
+            member.peers().refused(
+                message.from,
+                format_args!("the peer proposed an entry that this member cannot apply: {why}"),
+            );
             false
         }
     });

@@ -49,7 +49,10 @@ pub(crate) fn inherit(config: &Config, others: &[Other]) -> Result<(), String> {
         urls.map(|url| client::requires_signatures(credentials, url, ASK_TIMEOUT)).collect();
     let responses: Vec<bool> = members::wait(join_all(questions)).into_iter().flatten().flatten().collect();
     if responses.is_empty() {
-        return Err("cannot ask any member whether the cluster requires signatures".to_owned());
+        return Err("cannot join the cluster: no member responded when asked whether peer requests must be \
+            signed with the cluster secret. Check that the members are running and reachable at their peer \
+            URLs"
+            .to_owned());
     }
     match responses.contains(&true) {
         true => config.dir().mark(StateFile::SecretIsDemanded).map_err(|error| error.to_string()),
@@ -68,11 +71,12 @@ pub(crate) fn resume(config: &Config) {
     }
     // Without a secret, or while it is taken away, the next one is introduced anew.
     if let Err(error) = config.dir().remove(StateFile::SecretIsDemanded) {
-        tracing::warn!(%error, "cannot remove a file");
+        tracing::warn!(%error, "cannot remove the file which records that the cluster secret is required");
     }
     if secret.is_set() {
         tracing::warn!(
-            "ETCD_CLUSTER_SECRET has the word unsigned: requests of others are taken without a signature"
+            "the peer port accepts unsigned requests, because ETCD_CLUSTER_SECRET contains the word \
+             `unsigned`; remove that word to require the secret"
         );
     }
 }
@@ -100,12 +104,16 @@ pub(crate) async fn demand_once_shared(member: &Member) {
         {
             let mark = |member: &Member| member.config().dir().mark(StateFile::SecretIsDemanded);
             if let Err(error) = with_files(member, mark).await {
-                tracing::warn!(%error, "cannot note that all members share a secret; after a restart they are asked again");
+                tracing::warn!(
+                    %error,
+                    "cannot record in the data directory that all members have the cluster secret; after a \
+                     restart, this member checks them again"
+                );
             }
             config.duties.secret.demand();
             tracing::info!(
                 "local-member-id" = format!("{:x}", member.id()),
-                "all members share a secret; from now on nobody else is heard on the port for peers"
+                "all members share a secret; the peer port now rejects requests that are not signed with it"
             );
             return;
         }
@@ -113,7 +121,8 @@ pub(crate) async fn demand_once_shared(member: &Member) {
             has_warned = true;
             tracing::warn!(
                 members = strangers.join(","),
-                "strangers are still heard on the port for peers, since these members do not know the secret"
+                "the peer port still accepts unsigned requests, because the listed members are down or lack \
+                 the cluster secret; start them with the same ETCD_CLUSTER_SECRET"
             );
         }
         tokio::time::sleep(LOOK).await;

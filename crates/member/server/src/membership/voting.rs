@@ -7,16 +7,18 @@ pub fn voting_obstacle(member: &Member) -> Option<String> {
     let raft = member.raft();
     if raft.is_recovering() {
         return Some(
-            "This member has lost log entries, and does not vote until it has caught up. That needs a quorum of the other \
-             members that have lost none, or else all members: start them. If that is not possible or does not help, delete \
-             member/lost-entries and restart this one. That can lose acknowledged writes."
+            "This member has lost log entries that it had acknowledged, and does not vote until it has \
+             caught up. Start the other members: catching up needs a quorum of members that have lost no \
+             entries, or else all members. As a last resort, delete member/lost-entries in its data \
+             directory and restart this member, which can lose acknowledged writes."
                 .to_owned(),
         );
     }
     if member.peers().is_copy() {
         return Some(
-            "This process was refused as a copy of a running member, and does not vote. Stop it; or, if the member has \
-             moved here, run `cairn member update`."
+            "This process was refused as a copy of a running member with the same ID, and does not vote. \
+             Stop this process. If you have moved the member to this machine, run `cairn member update` with \
+             its new peer URL instead."
                 .to_owned(),
         );
     }
@@ -36,8 +38,9 @@ pub fn voting_obstacle(member: &Member) -> Option<String> {
     others.extend(raft.disputed_leader().filter(|id| !others.contains(id) && raft.leader() == 0));
     (!others.is_empty()).then(|| {
         format!(
-            "This member does not vote with {}: one side has an emptied data directory, or the disk of another cluster with \
-             the same IDs. Start all members and remove no data; the side without a majority then stops with the reason.",
+            "This member does not take part in elections with {}, because the data directory of one side was \
+             emptied, or comes from another cluster with the same IDs. Start all members, and delete no \
+             data. The side without a majority then stops and logs the reason.",
             names(others)
         )
     })
@@ -53,8 +56,9 @@ pub(crate) fn changed_scheme(member: &Member) -> Option<String> {
         stored.iter().all(|url| !given.contains(url) && given.iter().any(|new| rest(new) == rest(url)));
     has_changed.then(|| {
         format!(
-            "The other members use the stored peer URL {} for this one. While there is a quorum, run `cairn member update \
-             {:x} --peer-urls={}`. If there is none, first start the members with their former settings.",
+            "The other members still use the stored peer URL {} for this member, but its flags now have \
+             another scheme (peer TLS was turned on or off). Run `cairn member update {:x} --peer-urls={}`. \
+             That needs a quorum; if there is none, first restart the members with their previous settings.",
             stored.join(","),
             member.id(),
             given.join(",")

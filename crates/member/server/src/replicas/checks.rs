@@ -46,11 +46,13 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
     let (is_planned, upstream) = (plan == Plan::Planned, &follower.upstream);
     let (source, members) = match plan {
         Plan::Planned => match members(member, follower).await {
-            Ok(members) => (ok("the cluster has a quorum, and all members would honour a fence"), members),
+            Ok(members) => {
+                (ok("the cluster has a quorum, and all members support a planned promotion"), members)
+            }
             Err(why) => ((Verdict::Failed, why), Vec::new()),
         },
         Plan::Unplanned => (
-            verdict(other_side(member, follower).await, "no known member or replica accepts writes"),
+            verdict(other_side(member, follower).await, "no other known member or replica accepts writes"),
             Vec::new(),
         ),
         Plan::Forced => (ok("not checked, because of --force"), Vec::new()),
@@ -61,7 +63,8 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
         Plan::Unplanned => source.0 == Verdict::Failed && upstream.is_current(member.now()),
         Plan::Forced => false,
     };
-    let (mut survey, mut hashes) = (None, ok("not compared, since the cluster is not asked"));
+    let (mut survey, mut hashes) =
+        (None, ok("not compared, because this promotion does not contact the cluster"));
     if is_connected {
         let url = member.config().duties.peer_urls.first().cloned().unwrap_or_default();
         survey = replica::call(member, upstream, Call::Survey(url))
@@ -104,9 +107,9 @@ fn verdict(failure: Option<String>, otherwise: &str) -> Finding {
 /// Waits until this replica has all committed entries.
 pub(super) async fn catch_up(member: &Member) -> Result<(), String> {
     member.linearize().await.map_err(|error| {
-        let why =
-            super::replica_obstacle(member).unwrap_or_else(|| format!("the source has no quorum ({error})"));
-        format!("{why}. If the source is lost for good, promote without --planned")
+        let why = super::replica_obstacle(member)
+            .unwrap_or_else(|| format!("the source cluster has no quorum ({error})"));
+        format!("{why}. If the source cluster is permanently lost, promote without --planned")
     })
 }
 
@@ -119,7 +122,8 @@ async fn members(member: &Member, follower: &Follower) -> Result<Vec<u64>, Strin
 /// The text for another side that accepts writes.
 pub(super) fn two_sides(what: &str) -> String {
     format!(
-        "{what}, so two clusters would accept writes. Use --planned to move without loss, or --force to make an independent cluster"
+        "{what}, so after this promotion two clusters would accept writes. Use --planned to switch over \
+         without losing writes, or --force to create an independent cluster"
     )
 }
 
@@ -141,12 +145,14 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
             return Some(FenceError::HandedOver(name).to_string());
         }
         Some(Fence { name, replica, .. }) if replica != member.id() => {
-            return Some(two_sides(&format!("the cluster is fenced for the promotion of replica {name}")));
+            return Some(two_sides(&format!(
+                "another promotion is in progress (the cluster is fenced for the promotion of replica {name})"
+            )));
         }
         _ => {}
     }
     if let Ok(Some(_)) = read_index {
-        return Some(two_sides("the source's cluster has a quorum"));
+        return Some(two_sides("the source cluster still has a quorum"));
     }
     match Rival::read(member.config(), lineage.incarnation) {
         Ok(None) => {}
@@ -155,30 +161,32 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
         }
         Err(error) => {
             return Some(format!(
-                "another replica has announced its promotion, and {error}. If none was promoted, use --force"
+                "another replica may have announced its promotion, but the record of that cannot be read: \
+                 {error}. If no other replica was promoted, use --force"
             ));
         }
     }
     urls.iter().zip(greetings).find_map(|(url, greeting)| match greeting.map(|response| response.source) {
         // The peer URL of a sibling may be a local one, which leads to an unrelated process here.
-        Err(error @ replica::Error::Refused(_)) if !siblings.contains(url) => {
-            Some(format!("a source is running, and may accept writes. {url} {error}. Correct that, or use --force"))
-        }
+        Err(error @ replica::Error::Refused(_)) if !siblings.contains(url) => Some(format!(
+            "a source is running and may still accept writes, but cannot be checked: {url} {error}. Correct \
+             that, or use --force to promote anyway"
+        )),
         Err(_) => None,
-        Ok(source) if source.predecessor == lineage.incarnation => {
-            Some(two_sides(&format!("{url} belongs to a cluster that has been promoted from this one")))
-        }
+        Ok(source) if source.predecessor == lineage.incarnation => Some(two_sides(&format!(
+            "{url} belongs to a cluster that has been promoted from this one already"
+        ))),
         Ok(source) if source.leader == 0 => None,
         // At any other URL, a restore has changed the cluster ID.
         Ok(source) if source.cluster_id != member.cluster_id() && siblings.contains(url) => None,
         // It is fenced for good.
         Ok(source) if lineage.is_continuous && source.incarnation == lineage.predecessor => None,
         Ok(source) if source.incarnation != lineage.incarnation => Some(format!(
-            "{url} accepts writes in another incarnation of the cluster, so it was restored or has lost its data. To go on with the \
-             data of this replica, stop that cluster and run the command again"
+            "{url} accepts writes, but its cluster was restored or recreated after this replica copied it. \
+             To continue with this replica's data, stop that cluster and run the command again"
         )),
         // A replica still names the leader for a while after it has been cut off.
-        Ok(source) => source.path.is_empty().then(|| two_sides(&format!("{url} has a leader"))),
+        Ok(source) => source.path.is_empty().then(|| two_sides(&format!("{url} still has a leader"))),
     })
 }
 
@@ -192,11 +200,16 @@ pub(super) fn age(member: &Member, follower: &Follower) -> i64 {
 fn freshness(member: &Member, follower: &Follower) -> Finding {
     let revision = member.store().current_revision();
     match (age(member, follower), record::read_age(member.config())) {
-        (..0, Err(error)) => {
-            (Verdict::Warning, format!("revision {revision}, of unknown age, since {error}"))
+        (..0, Err(error)) => (
+            Verdict::Warning,
+            format!(
+                "revision {revision}; the time when this replica was last up to date cannot be read: {error}"
+            ),
+        ),
+        (..0, Ok(_)) => {
+            ok(format!("revision {revision}; it is unknown when this replica was last up to date"))
         }
-        (..0, Ok(_)) => ok(format!("revision {revision}, of unknown age")),
-        (age, _) => ok(format!("revision {revision}, current {age} s ago")),
+        (age, _) => ok(format!("revision {revision}, up to date {age} s ago")),
     }
 }
 
@@ -205,43 +218,58 @@ fn alarms(member: &Member, is_planned: bool) -> Finding {
     let (verdict, text) = match (alarms.corrupt(), is_planned) {
         (true, true) => (
             Verdict::Failed,
-            "the alarm CORRUPT is raised, so it is open which data are right. End it first; see `cairn status`",
+            "the alarm CORRUPT is raised, so it is unknown which member's data is correct. Resolve the alarm \
+             first; `cairn status` shows how",
         ),
         (true, false) => (
             Verdict::Warning,
-            "the alarm CORRUPT stays, since this replica may have copied corrupt data. Writes are refused until `cairn alarm disarm`",
+            "the alarm CORRUPT stays active after the promotion, because this replica may have copied \
+             corrupt data. Writes are refused until you run `cairn alarm disarm`",
         ),
-        _ if alarms.no_space() => (Verdict::Ok, "NOSPACE ends with the promotion"),
-        _ => (Verdict::Ok, "none stops writes"),
+        _ if alarms.no_space() => (Verdict::Ok, "the promotion clears the NOSPACE alarm"),
+        _ => (Verdict::Ok, "no alarm blocks writes"),
     };
     (verdict, text.to_owned())
 }
 
 fn compared(comparison: Comparison) -> Finding {
     match comparison {
-        Comparison::Equal(revision) => ok(format!("the data equal those of a majority of the voters at revision {revision}")),
+        Comparison::Equal(revision) => {
+            ok(format!("this replica's hash matches a majority of the voters at revision {revision}"))
+        }
         Comparison::Differs => (
             Verdict::Failed,
-            "the data of this replica differ from the cluster's. It fetches them again; then run the command again".to_owned(),
+            "this replica's data differs from the cluster's, so the replica is fetching the data again. Run \
+             the command again when it has caught up"
+                .to_owned(),
         ),
-        Comparison::Unsupported => (Verdict::Warning, "not compared, since a source runs an earlier release".to_owned()),
-        Comparison::Unknown(why) => (Verdict::Failed, format!("the data cannot be compared: {why}")),
+        Comparison::Unsupported => {
+            (Verdict::Warning, "not compared, because a source runs an earlier release of Cairn".to_owned())
+        }
+        Comparison::Unknown(why) => {
+            (Verdict::Failed, format!("cannot compare this replica's data with the cluster's: {why}"))
+        }
     }
 }
 
 fn unfitness(member: &Member, follower: &Follower) -> Option<String> {
     if let Some(damage) = member.damage() {
-        return Some(format!("its data are damaged: {damage}"));
+        return Some(format!("its data is damaged: {damage}"));
     }
     let used = member.backend().size_in_use();
     if let Some(quota) = follower.quota.limit().filter(|quota| used >= *quota) {
         let (used, quota) = (api::binary_size(used), api::binary_size(quota));
         return Some(format!(
-            "it has {used} of data and a quota of {quota}. Restart it with a higher --quota-backend-bytes"
+            "its database size of {used} has reached its quota of {quota}. Restart it with a higher \
+             --quota-backend-bytes"
         ));
     }
     let free = crate::disk_free(member).filter(|free| *free < SPARE)?;
-    Some(format!("its disk has {} left, and it needs {}", api::binary_size(free), api::binary_size(SPARE)))
+    Some(format!(
+        "its disk has only {} free, and the promotion needs {}. Free some disk space",
+        api::binary_size(free),
+        api::binary_size(SPARE)
+    ))
 }
 
 /// Reads the store and the WAL, since the cluster must not hand over to a replica that cannot start.
@@ -251,7 +279,7 @@ async fn check_files(member: &Member) -> Result<(), String> {
     let checked = spawn::blocking(move || Scrubber::new(log, Duration::MAX).check_all(&*member)).await;
     checked
         .map_err(|error| error.to_string())?
-        .map_err(|error| format!("the check of its files has failed: {error}"))
+        .map_err(|error| format!("the check of its database and WAL has failed: {error}"))
 }
 
 async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) -> Finding {
@@ -266,16 +294,26 @@ async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) ->
     if reached == member.id() {
         return match standby_advice(member) {
             Some(advice) => (Verdict::Warning, advice.text),
-            None => ok(format!("{url} leads to this replica from {from}")),
+            None => ok(format!("this replica is reachable from {from} at {url}")),
         };
     }
-    let text = format!("{url} does not lead to this replica from {from}");
+    let text = format!("this replica is not reachable from {from} at {url}");
     // A firewall can be opened later, and the member's URL can be updated. But the handover names this one for good.
     match is_planned && (reached != 0 || is_local(url)) {
-        true => (Verdict::Failed, format!("{text}. Restart it with --initial-advertise-peer-urls")),
-        false => {
-            (Verdict::Warning, format!("{text}. Only machines that reach this URL can follow or join it"))
-        }
+        true => (
+            Verdict::Failed,
+            format!(
+                "{text}. Restart the replica with --initial-advertise-peer-urls set to a URL that the \
+                 members can reach"
+            ),
+        ),
+        false => (
+            Verdict::Warning,
+            format!(
+                "{text}. After the promotion, members and replicas can join or follow it only if they can \
+                 reach this URL"
+            ),
+        ),
     }
 }
 
@@ -286,8 +324,9 @@ pub fn standby_advice(member: &Member) -> Option<Problem> {
 }
 
 fn hidden_by_default(own: &[String], members: &[String]) -> Option<Problem> {
-    let text = "The members cannot reach this replica, so they would not notice its promotion. Set --listen-peer-urls to an \
-         address of this machine, or to one with 127.0.0.1 if it is no standby.";
+    let text = "The members cannot reach this replica at its default peer URL on localhost, so they would \
+        not notice if it were promoted. Set --listen-peer-urls to an address that they can reach. If you \
+        will never promote this replica, use an address with 127.0.0.1 to silence this warning.";
     let is_hidden =
         own == duties::DutySettings::default().peer_urls && !members.iter().all(|url| is_local(url));
     is_hidden.then(|| Kind::StandbyUnreachable.with(text))
@@ -305,22 +344,25 @@ pub(super) fn is_local(url: &str) -> bool {
 fn joining(member: &Member) -> Finding {
     let config = member.config();
     if member.auth().is_enabled() && !config.duties.secret.is_set() {
-        let text = "with authentication, --join needs a cluster secret, and this replica has none. Give all machines the same \
-            --cluster-secret-file, or run `cairn member add` for each";
+        let text = "new members cannot use --join after the promotion: authentication is on, and this \
+            replica has no cluster secret. Give all machines the same --cluster-secret-file, or run `cairn \
+            member add` for each new member";
         return (Verdict::Warning, text.to_owned());
     }
     ok("machines with this replica's peer credentials can join")
 }
 
 fn differences(own: &BTreeMap<String, String>, members: Option<&BTreeMap<String, String>>) -> Finding {
-    let Some(members) = members else { return ok("not compared, since no member has reported them") };
+    let Some(members) = members else {
+        return ok("not compared, because no member has reported its settings");
+    };
     let differing = own.iter().filter_map(|(flag, value)| {
         let theirs = members.get(flag).filter(|theirs| *theirs != value)?;
-        Some(format!("--{flag} is {value} here, and {theirs} in the cluster"))
+        Some(format!("--{flag} is {value} on this replica, but {theirs} in the cluster"))
     });
     match differing.collect::<Vec<_>>().join("; ") {
         text if text.is_empty() => {
-            ok("limits, tokens, compaction, repair and backups are set as in the cluster")
+            ok("the settings for limits, tokens, compaction, repair and backups match the cluster's")
         }
         text => (Verdict::Warning, text),
     }

@@ -122,7 +122,7 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
         while let Some((url, response)) = responses.next().await {
             let refused = |why: &str| {
                 Err(StartError::Cluster(format!(
-                    "--join: this replica cannot join with its data: {url} {why}"
+                    "--join: this replica cannot become a member with its existing data: {url} {why}"
                 )))
             };
             match response.map(|Response { source, refusal, .. }| (source, refusal)) {
@@ -131,10 +131,14 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
                     Reason::NeedsSnapshot if source.incarnation == incarnation => return Ok(()),
                     // It has yet to follow the move that this replica has seen.
                     _ if lineage.is_continuous && source.incarnation == lineage.predecessor => {
-                        problems.push(format!("{url} has not followed the move yet"));
+                        problems
+                            .push(format!("{url} still belongs to the cluster from before the promotion"));
                     }
                     Reason::NeedsSnapshot => {
-                        return refused("has been promoted. Follow it with --replica-of first");
+                        return refused(
+                            "belongs to a newly promoted cluster. First start this replica with --replica-of \
+                             set to that URL, and use --join once it has caught up",
+                        );
                     }
                     Reason::Diverged | Reason::Incompatible => return refused(&refusal.text),
                     _ => problems.push(format!("{url} {}", refusal.text)),
@@ -145,7 +149,7 @@ pub(crate) async fn check_join(config: &Config, record: &Record) -> Result<(), S
         if attempt % LOG_EVERY == 0 {
             tracing::warn!(
                 error = problems.join("; "),
-                "waiting for a member of --join that has the data of this replica"
+                "waiting for a member in --join whose data matches this replica's"
             );
         }
         tokio::time::sleep(RETRY).await;
@@ -162,7 +166,11 @@ pub(crate) fn join_with_data(config: &Config, record: &Record) -> Result<(), Sta
     MEMBER_FILES.into_iter().try_for_each(|file| dir.remove(file))?;
     let first = bootstrap::prepare_join(config)?;
     if first.cluster_id != record.cluster_id {
-        return Err(StartError::Cluster("--join: this replica has the data of another cluster".to_owned()));
+        return Err(StartError::Cluster(
+            "--join: this replica's data belongs to a different cluster. Correct --join, or start with an \
+             empty data directory"
+                .to_owned(),
+        ));
     }
     keep_former_sources(config)?;
     begin_log(config, (first.id, first.cluster_id), &open_store(config, &dir)?)?;
@@ -171,7 +179,7 @@ pub(crate) fn join_with_data(config: &Config, record: &Record) -> Result<(), Sta
         .try_for_each(|file| dir.remove(file))?;
     tracing::info!(
         "local-member-id" = format!("{:x}", first.id),
-        "the replica joins its cluster with the present data"
+        "this replica is joining its cluster as a member, and keeps its existing data"
     );
     Ok(())
 }
@@ -239,7 +247,7 @@ pub(crate) async fn fetch_data(
             return Err(StartError::Cluster(format!("--replica-of: {text}")));
         }
         if problems != last_problems || attempt % LOG_EVERY == 0 {
-            tracing::warn!(error = text, "waiting for a source of --replica-of that has data");
+            tracing::warn!(error = text, "waiting for a source of --replica-of that can send its data");
         }
         (last_problems, attempt) = (problems, attempt + 1);
         tokio::time::sleep(RETRY).await;
@@ -272,10 +280,11 @@ async fn greet<'a>(
         if incarnation
             .is_some_and(|incarnation| source.incarnation != incarnation && !source.continues(incarnation))
         {
-            let why = "it has another incarnation of the cluster than this replica had. To follow it, start with an empty data directory";
+            let why = "its cluster was restored, recreated or promoted after this replica copied it. To \
+                follow it, start this replica with an empty data directory";
             *greeting = Err(Error::Failed(why.to_owned()));
         } else if continued.contains(&source.incarnation) {
-            *greeting = Err(Error::Failed("it has handed over".to_owned()));
+            *greeting = Err(Error::Failed("its cluster has been replaced by a promoted replica".to_owned()));
         }
     }
     let sources: Vec<(&str, &Source)> =
@@ -288,7 +297,8 @@ async fn greet<'a>(
         };
         if let Some((other, _)) = sources.iter().find(|(_, other)| differs(other)) {
             let text = format!(
-                "--replica-of: {url} and {other} belong to different clusters, or different incarnations of one; name one"
+                "--replica-of: {url} and {other} belong to different clusters, or one of them was restored \
+                 or promoted and the other was not; list the sources of one cluster only"
             );
             return Err(StartError::Cluster(text));
         }
@@ -336,14 +346,19 @@ async fn create_from(
     let incarnation = open_machine(&backend)?.1.cluster.get().lineage.incarnation;
     drop(backend);
     if incarnation == 0 || source.incarnation != 0 && source.incarnation != incarnation {
-        return Ok(Err(Error::Failed("it has changed during the transfer".to_owned())));
+        return Ok(Err(Error::Failed(
+            "its cluster was restored, recreated or promoted during the snapshot transfer".to_owned(),
+        )));
     }
     let fetched =
         Record { cluster_id: source.cluster_id, stage: Stage::Fetched, differs_from: None, ..record.clone() };
     fetched.write(staged.dir())?;
     let kept = staged.commit()?;
     if has_data {
-        tracing::warn!(path = %kept.member.display(), "moved the former files aside; they can be deleted");
+        tracing::warn!(
+            path = %kept.member.display(),
+            "moved this replica's previous data aside; you can delete it"
+        );
     }
     tracing::info!(source = url, "snapshot-index" = meta.index.0, "created a replica from a snapshot");
     Ok(Ok(()))

@@ -70,7 +70,11 @@ impl Follower {
     ) -> Follower {
         let age = record::read_age(config);
         for damage in [age.as_ref().err(), Rival::read(config, 0).as_ref().err()].into_iter().flatten() {
-            tracing::warn!(%damage, "check the disk; the replica replaces this file once it is current");
+            tracing::warn!(
+                %damage,
+                "a status file of this replica cannot be read; the replica rewrites the file once it has \
+                 caught up. Check the disk"
+            );
         }
         let age = Duration::from_secs(age.ok().flatten().unwrap_or(0).unsigned_abs());
         Follower {
@@ -215,7 +219,8 @@ pub(crate) fn run(member: &Member, entries: Vec<Entry>) -> Result<(), String> {
             () = rejoin::monitor(member) => Ok(()),
             never = duties::calls::standbys::report(member) => match never {},
             damage = monitor(member, upstream) => {
-                Err(format!("the replica's data are damaged; start it with an empty data directory: {damage}"))
+                Err(format!("the replica's data is damaged; restart it with an empty data directory: \
+                    {damage}"))
             }
         }
     });
@@ -302,12 +307,12 @@ impl ReplicaHost for Member {
         while let Err(error) =
             change_record(self, |record| record.stage = Stage::Following { claim: None }).await
         {
-            tracing::warn!(%error, "cannot update the data directory");
+            tracing::warn!(%error, "cannot update this replica's data directory; retrying");
             tokio::time::sleep(INTERVAL).await;
         }
         tracing::info!(
             member = succession.member.name,
-            "following the promoted replica with the present data"
+            "now following the promoted replica, without fetching the data again"
         );
         Ok(())
     }

@@ -69,12 +69,16 @@ pub(super) async fn of_cluster(member: &Member, age: Duration) -> Result<Hash, R
     let on = Arc::clone(&member);
     let agreed = tokio::spawn(async move {
         let state = &on.replication.cluster_hash;
-        let _turn = state.turn.try_lock().map_err(|_| Refusal::new(Reason::Busy, "is hashing its data"))?;
+        let _turn = state
+            .turn
+            .try_lock()
+            .map_err(|_| Refusal::new(Reason::Busy, "is busy computing the hash of its data"))?;
         if let Some(agreed) = known(&on) {
             return Ok(agreed);
         }
-        let agreed =
-            agree(&on).await.map_err(|why| unavailable(format!("has no hash of the cluster: {why}")))?;
+        let agreed = agree(&on)
+            .await
+            .map_err(|why| unavailable(format!("cannot determine the hash of the cluster's data: {why}")))?;
         *state.last.lock() = Some(agreed);
         Ok::<_, Refusal>(agreed)
     });
@@ -100,14 +104,14 @@ async fn agree(member: &Member) -> Result<Agreed, String> {
     if store.compact_revision() != own.compact_revision
         || revision == 0 && store.current_revision() != own.revision
     {
-        return Err("its data have changed meanwhile".to_owned());
+        return Err("its data changed while the hashes were collected".to_owned());
     }
-    let hash =
-        majority(&hashes, voters.len()).ok_or("no majority of the voters has responded with the same one")?;
+    let hash = majority(&hashes, voters.len()).ok_or("no majority of the voters returned the same hash")?;
     if hash != own.hash {
         tracing::error!(
             revision = own.revision,
-            "a majority of the voters has other data; this member serves no replicas"
+            "this member's data differs from that of a majority of the voters, so it has stopped serving \
+             replicas; run `cairn status`"
         );
     }
     Ok(Agreed { began, hash: HashKv { hash, ..own }, is_own: hash == own.hash })
@@ -187,15 +191,17 @@ pub(super) async fn compare(member: &Member, upstream: &Upstream, age: Duration)
     }
     if matches!(comparison, Comparison::Differs) {
         tracing::error!(
-            "the data of this replica differ from the cluster's; it stops serving, and fetches them again"
+            "this replica's data differs from the cluster's; the replica stops serving clients, and fetches \
+             the data again"
         );
         member.replication.closing.set();
         let differs_from = Some(member.cluster().lineage.incarnation);
         match super::change_record(member, move |record| record.differs_from = differs_from).await {
             Ok(()) => drop(member.replication.restart.set()),
-            Err(error) => member
-                .repairs
-                .note_damage(format!("they differ from the cluster's, and its disk fails: {error}")),
+            Err(error) => member.repairs.note_damage(format!(
+                "the data differs from the cluster's, and the data directory cannot be updated to fetch it \
+                 again: {error}"
+            )),
         }
     }
     comparison
@@ -217,7 +223,7 @@ async fn compare_once(member: &Member, upstream: &Upstream, age: Duration) -> Co
         Some(())
     };
     if !matches!(timeout(member.config().request_timeout(), caught_up).await, Ok(Some(()))) {
-        return Comparison::Unknown("this replica is behind".to_owned());
+        return Comparison::Unknown("this replica is behind the cluster".to_owned());
     }
     let differs = |mark: &apply::Mark| cluster.states.get(&mark.index).is_some_and(|sum| *sum != mark.sum);
     if cluster.state_format == apply::STATE_FORMAT && member.shared().sums.states().iter().any(differs) {
@@ -228,7 +234,7 @@ async fn compare_once(member: &Member, upstream: &Upstream, age: Duration) -> Co
             if (own.revision, member.store().compact_revision())
                 != (cluster.revision, cluster.compact_revision) =>
         {
-            Comparison::Unknown("the data were compacted meanwhile".to_owned())
+            Comparison::Unknown("a compaction ran during the comparison".to_owned())
         }
         Ok(own) if own.hash == cluster.hash => Comparison::Equal(own.revision),
         Ok(_) => Comparison::Differs,

@@ -22,7 +22,7 @@ const FROM: http::HeaderName = http::HeaderName::from_static("x-server-from");
 const REDIALS: usize = 32;
 
 const NO_FEED: &str =
-    "cannot be a source: it runs etcd or an earlier release of Cairn, or this is not its peer URL";
+    "cannot be a source: it runs etcd or an earlier release of Cairn, or the URL is not a peer URL";
 const NO_CREDENTIALS: &str = "does not accept this replica's credentials: both need the same cluster secret \
     (ETCD_CLUSTER_SECRET or --cluster-secret-file), or peer certificates with --peer-client-cert-auth";
 
@@ -75,9 +75,13 @@ impl Link for PeerClient<'_> {
         let sent = loop {
             match duties::Transport::send(self, url, encoded.clone(), Signing::Signed, limit).await {
                 Ok(response) if response.status() == StatusCode::MISDIRECTED_REQUEST => {
-                    redials
-                        .next()
-                        .ok_or_else(|| Error::Unreachable("another process responds".to_owned()))?;
+                    redials.next().ok_or_else(|| {
+                        Error::Unreachable(
+                            "requests to this URL keep reaching a different server, possibly through a load \
+                             balancer"
+                                .to_owned(),
+                        )
+                    })?;
                 }
                 sent => break sent,
             }

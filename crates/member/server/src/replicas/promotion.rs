@@ -30,13 +30,17 @@ use crate::spawn;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum PromotionError {
-    #[error("this is a member, and not a replica: name the replica's client URL in --endpoints")]
+    #[error("this is a member, not a replica; set --endpoints to the client URL of the replica to promote")]
     NotReplica,
     #[error(
-        "this member was promoted without --planned: it may lack writes of its source, which was not fenced"
+        "this member was already promoted without --planned, so it may lack the last writes of its former \
+         cluster, which was not told to stop accepting writes"
     )]
     WasUnplanned,
-    #[error("this member has been promoted, which cannot be reverted; to go back, promote a replica of it")]
+    #[error(
+        "this member's promotion is complete, and cannot be reverted; to move the cluster back, start a \
+         replica of this member and promote that replica"
+    )]
     IsPromoted,
     #[error("nothing was changed: {0}")]
     Refused(String),
@@ -317,11 +321,15 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
     let objection = |text: String| Refusal::new(Reason::Incompatible, text);
     let _turn = follower.announcements.lock().await;
     let promoting = follower.promoting.try_lock().ok().filter(|_| !member.replication.restart.is_set());
-    let _promoting = promoting.ok_or_else(|| objection("is busy with a promotion".to_owned()))?;
+    let _promoting =
+        promoting.ok_or_else(|| objection("is a replica that is being promoted too".to_owned()))?;
     match Rival::read(member.config(), request.incarnation).unwrap_or(None) {
         Some(rival) if rival.id == request.replica => return Ok(()),
         Some(rival) => {
-            return Err(objection(format!("knows that replica {} has announced its promotion", rival.name)));
+            return Err(objection(format!(
+                "reports that replica {} has announced its promotion",
+                rival.name
+            )));
         }
         None => {}
     }
@@ -331,7 +339,12 @@ pub(super) async fn note_rival(member: &Arc<Member>, request: &Request) -> Resul
     );
     // A full disk here must not stand in the way of the promotion.
     if let Ok(Err(error)) = spawn::blocking(move || follower::of(&on).note_rival(&on, &rival)).await {
-        tracing::warn!(%error, replica = name, "cannot note the promotion of another replica; do not promote this one");
+        tracing::warn!(
+            %error,
+            replica = name,
+            "cannot record on disk that another replica is being promoted; do not promote this replica, or \
+             two clusters would accept writes"
+        );
     }
     // The announcement of a sibling ends here, or it could go round in a circle.
     if request.hops == 0 {

@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 
-pub(super) const UNREADABLE: &str = "the file is damaged, or a later release has written it. A replica needs an empty data directory then. A \
-    member, also a promoted replica, has data of its own: delete only this file, and remove --replica-of";
+pub(super) const UNREADABLE: &str = "this file is damaged, or was written by a later release of Cairn. On a \
+    replica, start again with an empty data directory. On a member, including a promoted replica, keep the \
+    data: delete only this file, and remove --replica-of";
 
 /// The identity of a replica, and how far it has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -42,11 +42,14 @@ pub(crate) async fn follow_successor(member: &Member) {
             () = changed => {}
         }
     };
-    tracing::warn!(source = &*source, "the promoted replica serves; this member restarts as a replica of it");
+    tracing::warn!(
+        source = &*source,
+        "the promoted replica is now serving the cluster; this member restarts as a replica of it"
+    );
     member.replication.closing.set();
     member.replication.feed.drain(member, member.raft().applied()).await;
     while let Err(error) = retire(member, &source).await {
-        tracing::warn!(%error, "cannot become a replica");
+        tracing::warn!(%error, "cannot convert this member into a replica of the promoted cluster; retrying");
         tokio::time::sleep(10 * INTERVAL).await;
     }
     member.replication.restart.set();

@@ -35,7 +35,10 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
         return not_allowed(&Method::POST);
     }
     if !peer::has_credentials(request) {
-        return error(StatusCode::FORBIDDEN, "a replica needs the cluster secret or a peer certificate");
+        return error(
+            StatusCode::FORBIDDEN,
+            "permission denied: a replica must authenticate with the cluster secret or a peer certificate",
+        );
     }
     let Some(request) = wire::decode::<Request>(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
@@ -138,11 +141,11 @@ impl replica::Host for Member {
             let committed = Index(member.raft().committed());
             let upto = committed.min(member.raft_status().stable);
             if upto.0 < after {
-                return Err(unavailable("has not written that entry yet"));
+                return Err(unavailable("has not yet written the requested entry to its WAL"));
             }
             reader
                 .read(Index(after), upto, bytes)
-                .map_err(|error| unavailable(format!("cannot read its log: {error}")))
+                .map_err(|error| unavailable(format!("cannot read its WAL: {error}")))
         });
         reading.await.map_err(|_| unavailable("is stopping"))?
     }
@@ -177,18 +180,20 @@ impl replica::Host for Member {
             Call::CheckMembers(()) => {
                 self.linearize().await.map_err(no_leader)?;
                 let members = require_all(self, Capability::Fence).await.map_err(|obstacle| match obstacle {
-                    Obstacle::TooOld(name) => too_old(&name, "would not honour a fence"),
+                    Obstacle::TooOld(name) => too_old(&name, "does not support planned promotions"),
                     Obstacle::OtherIncarnation(name) => lost_track(&name),
                     Obstacle::Silent(name) => unavailable(format!(
-                        "cannot verify that member {name} would honour a fence: it does not respond, or lacks the \
-                         cluster secret. Start it, or remove it from the cluster"
+                        "cannot verify that member {name} supports a planned promotion: that member does not \
+                         respond, or lacks the cluster secret. Start it with the secret, or remove it from \
+                         the cluster"
                     )),
                 })?;
                 Ok(Response { members, ..nothing })
             }
             Call::Hash(age) => {
                 let hash = timeout(WAIT, super::hashes::of_cluster(self, Duration::from_millis(age))).await;
-                let hash = hash.map_err(|_| Refusal::new(Reason::Busy, "is hashing its data"))??;
+                let hash =
+                    hash.map_err(|_| Refusal::new(Reason::Busy, "is busy computing the hash of its data"))??;
                 Ok(Response { hash: Some(hash), ..nothing })
             }
             Call::Survey(url) => {
@@ -213,14 +218,16 @@ fn no_leader(error: Error) -> Refusal {
 
 fn too_old(name: &str, consequence: &str) -> Refusal {
     let text = format!(
-        "has a member {name} that runs etcd or an earlier release of Cairn, and {consequence}. Upgrade it first"
+        "has a member {name} that runs etcd or an earlier release of Cairn, and {consequence}. Upgrade that \
+         member first"
     );
     Refusal::new(Reason::Incompatible, text)
 }
 
 fn lost_track(name: &str) -> Refusal {
     let text = format!(
-        "has a member {name} that has lost track of fences while it ran etcd or an earlier release. Replace it first"
+        "has a member {name} that might not stop accepting writes for a planned promotion, because it lost \
+         the state for that while it ran etcd or an earlier release of Cairn. Replace that member first"
     );
     Refusal::new(Reason::Incompatible, text)
 }
@@ -238,8 +245,12 @@ fn propose(member: &Member, commands: Vec<Bytes>) -> Result<Vec<u32>, Refusal> {
             continue;
         }
         let entry = Entry { term: Term(0), index: Index(0), kind: EntryKind::Normal, data: data[..].into() };
-        apply::admit(&entry, &cluster)
-            .map_err(|what| Refusal::new(Reason::Incompatible, format!("does not know {what}")))?;
+        apply::admit(&entry, &cluster).map_err(|what| {
+            Refusal::new(
+                Reason::Incompatible,
+                format!("rejected a forwarded request that it cannot apply: {what}"),
+            )
+        })?;
         entries.push(entry);
     }
     match member.inbox().relay(entries) {
@@ -257,14 +268,17 @@ async fn begin_incarnation(member: &Member) -> Result<(), Refusal> {
         return Ok(());
     }
     require_all(member, Capability::Incarnation).await.map_err(|obstacle| match obstacle {
-        Obstacle::TooOld(name) => {
-            too_old(&name, "cannot keep the identity by which replicas know the cluster")
-        }
+        Obstacle::TooOld(name) => too_old(&name, "does not support replicas"),
         Obstacle::OtherIncarnation(name) => unavailable(format!(
-            "lacks the identity by which replicas know the cluster; member {name} has it"
+            "cannot serve replicas: it lacks the ID by which replicas recognize this cluster, although \
+             member {name} has that ID. Use that member as the source"
         )),
-        Obstacle::Silent(_) => unavailable(format!("cannot begin: {obstacle}")),
+        Obstacle::Silent(_) => {
+            unavailable(format!("cannot prepare the cluster for its first replica: {obstacle}"))
+        }
     })?;
     let outcome = member.propose(super::new_incarnation(0)).await.map_err(no_leader)?;
-    outcome.map(drop).map_err(|rejection| unavailable(format!("cannot begin: {rejection}")))
+    outcome.map(drop).map_err(|rejection| {
+        unavailable(format!("cannot prepare the cluster for its first replica: {rejection}"))
+    })
 }

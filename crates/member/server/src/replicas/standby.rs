@@ -65,11 +65,15 @@ fn compare(own: &DutySettings, cluster: &Cluster) -> Vec<String> {
         ),
     ];
     let mut found = Vec::from_iter(taken.into_iter().filter_map(|(flag, owner)| {
-        Some(format!("This standby has the --{flag} of member {}. Restart it with its own.", owner?.name))
+        Some(format!(
+            "This standby has the same --{flag} as member {}. Restart the standby with a value of its own.",
+            owner?.name
+        ))
     }));
     if are_local(&own.client_urls) && !members().any(|one| are_local(&one.client_urls)) {
         found.push(
-            "This standby advertises only a loopback address to clients. Set its --advertise-client-urls."
+            "This standby advertises only a loopback address, which clients on other machines cannot reach. \
+             Set its --advertise-client-urls to an address that they can reach."
                 .to_owned(),
         );
     }
@@ -91,8 +95,8 @@ mod tests {
     fn only_a_standby_needs_a_name_and_urls_of_its_own() {
         for (members, own, expected) in [
             ("a a a,b b b", "s s s", &[][..]),
-            ("a a a,b b b", "a a s", &["--name of member a", "peer-urls of member a"]),
-            ("a a a,b b b", "s s b", &["client-urls of member b"]),
+            ("a a a,b b b", "a a s", &["--name as member a", "peer-urls as member a"]),
+            ("a a a,b b b", "s s b", &["client-urls as member b"]),
             ("a a a,b b b", "s s localhost", &["loopback"]),
             ("a a a,b b b", "a 127.0.0.1 localhost", &[]),
             ("a a balancer,b b balancer", "s s balancer", &[]),

@@ -62,7 +62,7 @@ impl Transfers {
         if next.transfer == 0 {
             transfers.retain(|_, (used, _)| used.elapsed() < IDLE);
             if transfers.len() >= MAX_TRANSFERS {
-                return Err(Refusal::new(Reason::Busy, "is sending snapshots to other replicas"));
+                return Err(Refusal::new(Reason::Busy, "is busy sending snapshots to other replicas"));
             }
             let member = member.this().filter(|member| !member.phases.stopping.is_set());
             let (member, (begin, begun)) =
@@ -104,7 +104,7 @@ impl Transfer {
 }
 
 fn given_up() -> Refusal {
-    unavailable("has given up the transfer of its snapshot")
+    unavailable("has canceled the snapshot transfer")
 }
 
 fn failed(BackupError::Failed(why): BackupError) -> Refusal {

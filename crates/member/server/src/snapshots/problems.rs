@@ -52,12 +52,18 @@ fn judge(
     let was_due =
         |drills: &Schedule| status.drilled.is_none_or(|last| last < then && drills.is_due(last, then));
     if elected < then && drills.is_some_and(was_due) {
-        found.push(Kind::BackupUnverified.advise("A successful restore drill is overdue."));
+        found.push(Kind::BackupUnverified.advise(
+            "A restore drill (a test restore of the newest backup) is overdue: none has succeeded on \
+             schedule.",
+        ));
     }
     if status.last_gap.is_some_and(|time| now - time < GAP_REPORTED) {
         found.push(
             Kind::BackupGap
-                .advise("The backups have skipped a period, which `cairn backup list` shows.")
+                .advise(
+                    "The backups have a gap: points in time within it cannot be restored. `cairn backup \
+                     list` shows the gap.",
+                )
                 .by_setting(),
         );
     }

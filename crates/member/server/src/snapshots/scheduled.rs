@@ -59,8 +59,9 @@ impl ScheduledBackups {
     pub fn forecast(&self, member: &Member) -> Option<String> {
         let config = member.config();
         if config.restore_if_empty && !config.replica_of.is_empty() && !member.replication.is_replica() {
-            let text = "This member was started with --replica-of, so without its disk it would wait for a source, and \
-                        --restore-if-empty would do nothing. Remove --replica-of; the warning ends with the next restart.";
+            let text = "This member was promoted or has joined, but still runs with --replica-of. If it lost \
+                its disk, it would wait for a source instead of restoring a backup with --restore-if-empty. \
+                Remove --replica-of; this warning disappears at the next restart.";
             return Some(text.to_owned());
         }
         self.status().timeline.filter(|_| config.restore_if_empty)?;
@@ -68,12 +69,13 @@ impl ScheduledBackups {
         let lacking = if needs_joins && config.duties.join.is_empty() {
             "--join in place of --initial-cluster"
         } else if needs_joins && member.auth().is_enabled() && !config.duties.secret.is_set() {
-            "a cluster secret, since authentication is on"
+            "the same cluster secret (ETCD_CLUSTER_SECRET), which --join needs while authentication is on"
         } else {
             return self.forecast.lock().clone();
         };
         Some(format!(
-            "If all disks were lost, --restore-if-empty would not bring all members back. Give them {lacking}."
+            "If all disks were lost, --restore-if-empty would not bring all members back. Give all members \
+             {lacking}."
         ))
     }
 }
@@ -85,11 +87,14 @@ pub(crate) fn run(member: &Arc<Member>, reader: &LogReader, backups: &Backups) {
         match member.panics.catch_now("backups", || write(member, reader.clone(), backups)) {
             Ok(Ok(())) => return,
             Ok(Err(error)) => {
-                tracing::error!(%error, "no backups are written until this member is restarted");
-                return control.fail(&format!("the backup thread has ended: {error}"));
+                tracing::error!(
+                    %error,
+                    "the backup thread has failed, so this member writes no backups until you restart it"
+                );
+                return control.fail(&format!("the backup thread has stopped: {error}"));
             }
             Err(delay) => {
-                control.fail("their writer has panicked");
+                control.fail("the backup thread has panicked");
                 if wait(async { timeout(delay, control.winding_down()).await.is_err() }) != Some(true) {
                     return;
                 }
@@ -122,7 +127,8 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
         tracing::warn!(
             revisions = %unsaved,
             error = unsaved.error,
-            hint = "keep the data directory until a leader has written a backup; `cairn backup list` shows what the backups have",
+            hint = "keep this data directory until a leader has written a newer backup; `cairn backup list` \
+                shows which revisions are backed up",
             "cannot back up the last writes before stopping"
         );
     }
@@ -147,11 +153,20 @@ async fn check_other_backups(member: &Member, backups: &Backups, mut may_lack_ol
         };
         // The writer reports a bucket that fails.
         if restores && let Ok(found) = backups.store().forecast(cluster, own).await {
-            update(&shared.forecast, found, "the next unattended restore would fail");
+            update(
+                &shared.forecast,
+                found,
+                "if all disks were lost now, --restore-if-empty would not restore this cluster automatically",
+            );
         }
         if may_lack_older && let Ok(found) = backup::unrestored(&backups.to, cluster, own).await {
             may_lack_older = found.is_some();
-            update(&shared.unrestored, found, "a new cluster runs beside older backups");
+            update(
+                &shared.unrestored,
+                found,
+                "this cluster started empty, although --backup-url holds older backups that were not \
+                 restored",
+            );
         }
         pause = pause.min(if may_lack_older || shared.forecast.lock().is_some() {
             with_warning
@@ -193,14 +208,20 @@ pub fn backup_health(member: &Member) -> Option<BackupHealth> {
     member.config().backup.as_ref().filter(|_| !crate::is_superseded(member))?;
     if !member.raft().is_leader() {
         return Some(match member.raft().leader() {
-            0 => BackupHealth::Bad("there is no leader to write backups".to_owned()),
-            leader => BackupHealth::Unknown(format!("only the leader writes backups; ask member {leader:x}")),
+            0 => {
+                BackupHealth::Bad("the cluster has no leader, and only the leader writes backups".to_owned())
+            }
+            leader => BackupHealth::Unknown(format!(
+                "only the leader writes backups; check the leader, member {leader:x}"
+            )),
         });
     }
     let status = member.scheduled_backups.status();
     let newest = status.newest.map_or_else(
         || "this leader has no restorable backup yet".to_owned(),
-        |newest| format!("the newest is of {}, revision {}", time_text(newest.time), newest.revision),
+        |newest| {
+            format!("the newest backup is from {}, revision {}", time_text(newest.time), newest.revision)
+        },
     );
     Some(match (status.problem(), status.newest) {
         (None, Some(_)) => BackupHealth::Good(newest),
@@ -303,9 +324,7 @@ impl Source for ThisMember {
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
         // A later increment would make this timeline look like a rival of the promoted replica's.
         if crate::is_superseded(&self.member) {
-            return Err(
-                "the cluster has handed over to a promoted replica, which writes the backups now".to_owned()
-            );
+            return Err("a promoted replica has replaced this cluster, and now writes the backups".to_owned());
         }
         let reader = self.reader.clone();
         let reading = spawn::blocking(move || reader.read(after, upto, bytes));
@@ -324,7 +343,7 @@ impl Source for ThisMember {
             Ok(begun) => begun,
             Err(_) => {
                 let why = backup.recv().await.and_then(Result::err).map(words);
-                return Err(why.unwrap_or_else(|| "the state could not be read".to_owned()));
+                return Err(why.unwrap_or_else(|| "cannot read the database for the backup".to_owned()));
             }
         };
         let (send, pieces) = mpsc::channel(AHEAD);
@@ -346,7 +365,7 @@ impl Source for ThisMember {
         let thread = std::thread::Builder::new().name("backup-drill".to_owned()).stack_size(TXN_STACK_BYTES);
         let started = thread.spawn(move || drop(done.send(drill::run(&member, &archive, &route, &runtime))));
         started.map_err(|error| Error::Local(error.to_string()))?;
-        result.await.unwrap_or_else(|_| Err(Error::Local("it panicked".to_owned())))
+        result.await.unwrap_or_else(|_| Err(Error::Local("the restore drill panicked".to_owned())))
     }
 
     fn completed(&self, job: backup::Job) {

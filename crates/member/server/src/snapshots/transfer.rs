@@ -32,7 +32,9 @@ const AHEAD: usize = 4;
 /// Runs `work` on a new thread. Returns false if there is none.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> bool {
     let spawned = spawn::thread(name, work);
-    spawned.inspect_err(|error| tracing::error!(%error, "failed to start a thread for a snapshot")).is_ok()
+    spawned
+        .inspect_err(|error| tracing::error!(%error, "failed to start a thread for a snapshot transfer"))
+        .is_ok()
 }
 
 /// Starts to take a snapshot for the member `to`. Does not block; Raft gets the result.
@@ -114,7 +116,11 @@ pub(crate) fn receive_pairs(member: Arc<Member>, message: Message, mut body: Arr
         let index = snapshot.meta.index;
         // Also if the state is not needed: only the end of the body proves who has sent the message.
         let prepared = convert(&member, &mut body, snapshot).inspect_err(|error| {
-            tracing::error!("snapshot-index" = index.0, %error, "refused a snapshot");
+            tracing::error!(
+                "snapshot-index" = index.0,
+                %error,
+                "cannot load a snapshot received from the leader; rejecting it"
+            );
         });
         let keep = |prepared: Prepared<'static>| {
             member.snapshots.receive(&*member, message, |_| Ok(prepared.keep()?), || ())

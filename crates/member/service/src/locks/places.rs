@@ -132,7 +132,10 @@ impl<H: LockHost> Claim<H> {
             if !self.session.refuses_writes() {
                 match self.session.release(place.deletion(&self.key)).await {
                     Ok(()) | Err(Error::Member(engine::Error::Stopped)) => return,
-                    Err(error) => tracing::debug!(%error, "failed to release a place in a queue"),
+                    Err(error) => tracing::debug!(
+                        %error,
+                        "failed to delete the key of an abandoned lock or election request; retrying"
+                    ),
                 }
             }
             self.session.host.sleep(RETRY_INTERVAL).await;
