@@ -45,7 +45,7 @@ async fn a_check_finds_a_silent_member_and_leaves_nothing_behind() -> Result<()>
 
     cluster.kill(cluster.others(leader)[1])?;
     let (wrong, status) = check(&cluster, leader)?;
-    ensure!(status == Some(1) && wrong["writes"].contains("accepts none"), "{status:?}, {wrong:?}");
+    ensure!(status == Some(1) && wrong["writes"].contains("does not accept writes"), "{status:?}, {wrong:?}");
     Ok(())
 }
 
@@ -75,7 +75,10 @@ async fn members_that_run_etcd_are_checked_too() -> Result<()> {
     for named in [0, 2] {
         let at = format!("--endpoints {} --command-timeout 20s", cluster.endpoint(named));
         let check = run(&format!("cairn check cluster {at}"))?.out;
-        ensure!(check.contains("3 of 3 answer") && check.contains("3 members have the same data"), "{check}");
+        ensure!(
+            check.contains("3 of 3 respond") && check.contains("3 members have the same data"),
+            "{check}"
+        );
         let status = run(&format!("cairn status {at}"))?.ok()?;
         ensure!(!status.contains("silent") && status.contains(" leads in term"), "{status}");
     }

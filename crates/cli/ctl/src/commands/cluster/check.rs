@@ -35,6 +35,8 @@ const LEASE_LATE: Duration = Duration::from_secs(3);
 const LONG_LEASE: i64 = 120;
 /// How far clocks may lie apart, in milliseconds.
 const CLOCKS: i64 = 500;
+/// The 99th percentile of WAL syncs that a disk should reach, in milliseconds.
+const SYNC_TARGET: f64 = 16.0;
 /// How often data is compared until all members have compacted to the same revision.
 const COMPARISONS: usize = 5;
 /// The advice for problems, whose texts have their next steps.
@@ -68,10 +70,13 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     survey.require_one_cluster()?;
     let output = cluster.output;
     if !matches!(output.format, Format::Simple | Format::Json) {
-        return Err(Failure::args("check cluster writes the formats simple and json"));
+        return Err(Failure::args("check cluster supports only --write-out=simple or json"));
     }
     if !survey.census.names_member {
-        return Err(Failure::new(ERROR, "this is a replica: name a member in --endpoints"));
+        return Err(Failure::new(
+            ERROR,
+            "this is a replica, and check cluster needs a member: add a voting member to --endpoints",
+        ));
     }
     let (mut members, answers) = reach(&cluster, &survey).await;
     let voters: Vec<&Member> = members.iter().filter(|member| !member.overview.is_learner).collect();
@@ -79,7 +84,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     let why = || match answers.wrong.first() {
         _ if survey.anchor.is_learner() => learner_refusal(&survey.anchor.endpoint, "write"),
         Some(why) => why.clone(),
-        None => "name a voting member in --endpoints".to_owned(),
+        None => "--endpoints lists no voting member: add a voting member to --endpoints".to_owned(),
     };
     let first = voters.iter().find(|member| member.is_named).ok_or_else(|| Failure::new(ERROR, why()))?;
     let trial = Trial { call: &call, prefix: prefix()? };
@@ -90,7 +95,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         check: "agreement",
         seen: String::new(),
         wrong: agreement.findings.iter().map(ToString::to_string).collect(),
-        advice: "Change no members, users or roles until that is mended.",
+        advice: "Do not change members, users or roles until the members agree again.",
     }));
     match trial.ask(&first.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await {
         Ok(lease) => {
@@ -102,7 +107,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         Err(why) => findings.push(Finding {
             check: "writes",
             seen: String::new(),
-            wrong: vec![format!("{} accepts none: {why}", first.name)],
+            wrong: vec![format!("{} does not accept writes: {why}", first.name)],
             advice: if cluster.has_quorum() {
                 "`cairn status` shows alarms, and what to do about them."
             } else {
@@ -140,7 +145,7 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
     let untested = super::standbys::examine(&cluster.settings, &mut rows).await;
     for (check, seen) in [
         ("backups", super::problems::encryption(&rows)),
-        ("warning", untested.map(|note| format!("standbys with {note}"))),
+        ("warning", untested.map(|note| format!("standbys not checked, {note}"))),
     ] {
         findings.extend(seen.map(|seen| Finding { check, seen, wrong: Vec::new(), advice: "" }));
     }
@@ -193,7 +198,7 @@ fn surveyed(survey: &Survey) -> Option<Finding> {
         check: "survey",
         seen: Vec::from_iter(spare.iter().map(|one| one.text.as_str())).join("; "),
         wrong,
-        advice: "`cairn status` with the same endpoints has the details.",
+        advice: "For details, run `cairn status` with the same --endpoints.",
     })
 }
 
@@ -209,7 +214,7 @@ async fn reach(cluster: &Cluster, survey: &Survey) -> (Vec<Member>, Finding) {
     let members: Vec<Member> = greeted.into_iter().flatten().collect();
     let finding = Finding {
         check: "members",
-        seen: format!("{} of {all} answer", members.len()),
+        seen: format!("{} of {all} respond", members.len()),
         wrong,
         advice: Kind::MemberDown.next_step(),
     };
@@ -262,7 +267,7 @@ impl Trial<'_> {
                     ..Default::default()
                 };
                 if let Err(why) = self.ask(&writer.client, put).await {
-                    wrong.push(format!("{} does not write: {why}", writer.name));
+                    wrong.push(format!("a write through {} failed: {why}", writer.name));
                     continue;
                 }
                 for reader in members {
@@ -271,11 +276,12 @@ impl Trial<'_> {
                         Ok(found) => {
                             is_old = true;
                             wrong.push(format!(
-                                "{} reads {found:?} after {} has acknowledged {value:?}",
+                                "stale read: {} returned {found:?} after {} had acknowledged the write of \
+                                 {value:?}",
                                 reader.name, writer.name
                             ));
                         }
-                        Err(why) => wrong.push(format!("{} does not read: {why}", reader.name)),
+                        Err(why) => wrong.push(format!("a read through {} failed: {why}", reader.name)),
                     }
                 }
             }
@@ -288,9 +294,11 @@ impl Trial<'_> {
             seen: format!("{} saw the newest write", sheet::count(seen, "read", "reads")),
             wrong,
             advice: if is_old {
-                "Old answers must never happen: keep the logs of all members, and report it."
+                "A linearizable read must never be stale. Save the server logs of all members, and report \
+                 this bug."
             } else {
-                "Try again if the cluster was just electing. `cairn status` says what else there is to do."
+                "A leader election can cause this, so run the check again. If it fails again, run `cairn \
+                 status`."
             },
         }
     }
@@ -298,20 +306,30 @@ impl Trial<'_> {
     /// Grants a short lease with a key, and waits until the key is gone.
     async fn lease(&self, member: &Member) -> Finding {
         let (seen, wrong) = match self.end_of_lease(member).await {
-            Ok((ttl, lived, _)) if lived < ttl => {
-                (String::new(), vec![format!("a lease of {ttl:?} ended after {lived:.1?}")])
+            Ok((ttl, lived, _)) if lived < ttl => (
+                String::new(),
+                vec![format!("a lease with a TTL of {ttl:?} expired early, after {lived:.1?}")],
+            ),
+            Ok((ttl, lived, slack)) if lived > ttl + slack => (
+                String::new(),
+                vec![format!(
+                    "a lease with a TTL of {ttl:?} expired late: its key still existed after about \
+                     {lived:.1?}"
+                )],
+            ),
+            Ok((ttl, lived, _)) => {
+                (format!("a lease with a TTL of {ttl:?} expired after {lived:.1?}"), Vec::new())
             }
-            Ok((ttl, lived, slack)) if lived > ttl + slack => {
-                (String::new(), vec![format!("a lease of {ttl:?} was there for {lived:.1?}")])
-            }
-            Ok((ttl, lived, _)) => (format!("a lease of {ttl:?} ended after {lived:.1?}"), Vec::new()),
-            Err(why) => (String::new(), vec![format!("{} does not end one: {why}", member.name)]),
+            Err(why) => (
+                String::new(),
+                vec![format!("the test of a lease's expiry failed on {}: {why}", member.name)],
+            ),
         };
         Finding {
             check: "leases",
             seen,
             wrong,
-            advice: "The leader is busy, or has just changed. See its log, its processor and its disk.",
+            advice: "The leader is overloaded, or has just changed. Check its server log, CPU and disk.",
         }
     }
 
@@ -338,7 +356,8 @@ impl Trial<'_> {
             check: "data",
             seen: String::new(),
             wrong: Vec::new(),
-            advice: "Find out which member differs from most, remove it from the cluster and add it anew: docs/reference/corruption.md.",
+            advice: "Replace the member whose hash differs from the majority's: remove it from the cluster, \
+                     and add it again with an empty data directory (docs/reference/corruption.md).",
         };
         if members.len() < 2 && lacks_members {
             finding.wrong.push("not compared: no other member responds".to_owned());
@@ -362,7 +381,8 @@ impl Trial<'_> {
             let hashes: Vec<_> = join_all(asked).await.into_iter().collect();
             if let Some(error) = hashes.iter().find_map(|hash| hash.as_ref().err()) {
                 finding.wrong.push(format!("not compared: {}", reason(error.clone())));
-                finding.advice = "Try again. If authentication is on, this takes a user with the role root.";
+                finding.advice =
+                    "Run the check again. With authentication enabled, log in as a user with the role root.";
                 return finding;
             }
             let hashes: Vec<(i64, u32)> = hashes.into_iter().flatten().collect();
@@ -377,28 +397,40 @@ impl Trial<'_> {
                     .iter()
                     .zip(&hashes)
                     .map(|(member, (_, hash))| format!("{}: {hash:08x}", member.name));
-                finding.wrong.push(format!("members differ: {}", each.collect::<Vec<_>>().join(", ")));
+                finding
+                    .wrong
+                    .push(format!("the members' KV hashes differ: {}", each.collect::<Vec<_>>().join(", ")));
             }
             return finding;
         }
         finding.wrong.push("not compared: a compaction is under way".to_owned());
-        finding.advice = "Run the check again when it has finished.";
+        finding.advice = "Run the check again when the compaction has finished.";
         finding
     }
 }
 
 fn syncs(members: &[&Member]) -> Finding {
-    let millis =
-        |member: &Member| format!("{}: {:.0} ms", member.name, (member.overview.log_sync_p99 * 1e3).ceil());
-    Finding {
-        check: "disks",
-        seen: format!(
-            "99 of 100 syncs of the log take at most {}",
-            members.iter().map(|member| millis(member)).collect::<Vec<_>>().join(", ")
-        ),
-        wrong: Vec::new(),
-        advice: MANUAL,
+    let p99s =
+        Vec::from_iter(members.iter().map(|member| (member.name.as_str(), member.overview.log_sync_p99)));
+    Finding { check: "disks", seen: describe_syncs(&p99s), wrong: Vec::new(), advice: MANUAL }
+}
+
+/// Each member's 99th percentile, which is given in seconds, beside the target. Only a member's own problem fails the check.
+fn describe_syncs(p99s: &[(&str, f64)]) -> String {
+    let (mut each, mut slow) = (Vec::new(), Vec::new());
+    for &(name, seconds) in p99s {
+        let millis = (seconds * 1e3).ceil();
+        each.push(format!("{millis:.0} ms on {name}"));
+        if millis > SYNC_TARGET {
+            slow.push(name);
+        }
     }
+    let measured = format!("WAL sync p99: {} (target: {SYNC_TARGET:.0} ms)", each.join(", "));
+    if slow.is_empty() {
+        return measured;
+    }
+    let slow = slow.join(", ");
+    format!("{measured}; above the target on {slow}, but this check fails only if syncs are often slow")
 }
 
 fn clocks(members: &[&Member]) -> Finding {
@@ -409,9 +441,12 @@ fn clocks(members: &[&Member]) -> Finding {
         let apart = fast.clock.0 - slow.clock.0;
         let unsure = fast.clock.1 + slow.clock.1;
         if apart - unsure > CLOCKS {
-            wrong.push(format!("the clock of {} is {apart} ms ahead of that of {}", fast.name, slow.name));
+            wrong.push(format!(
+                "the clock of {} is {apart} ms ahead of the clock of {}",
+                fast.name, slow.name
+            ));
         }
-        seen = format!("they lie at most {} ms apart", apart + unsure);
+        seen = format!("the members' clocks differ by at most {} ms", apart + unsure);
     }
     Finding { check: "clocks", seen, wrong, advice: Kind::ClocksDiffer.next_step() }
 }
@@ -435,7 +470,7 @@ async fn certificates(call: &Call, members: &[Member]) -> Finding {
     let own = tls::CertificateFiles::of(&own).expiries(now());
     known.extend(own.iter().map(|one| (one.time, format!("command's own {one}"))));
     let mut seen = match known.iter().map(|(time, _)| *time).chain(times).min() {
-        Some(first) => format!("the first ends {}", sheet::time(first)),
+        Some(first) => format!("the earliest expiry is {}", sheet::time(first)),
         None => "clients connect without TLS".to_owned(),
     };
     if !unreported.is_empty() {
@@ -479,4 +514,13 @@ fn json(findings: &[Finding]) -> String {
         )
     });
     format!("[{}]", each.collect::<Vec<_>>().join(","))
+}
+
+#[cfg(test)]
+#[test]
+fn a_slow_disk_is_named_beside_the_target() {
+    assert_eq!(describe_syncs(&[("m1", 0.0155)]), "WAL sync p99: 16 ms on m1 (target: 16 ms)");
+    let line = describe_syncs(&[("m1", 0.0025), ("m2", 0.2735)]);
+    let expected = "WAL sync p99: 3 ms on m1, 274 ms on m2 (target: 16 ms); above the target on m2, but";
+    assert!(line.starts_with(expected), "{line}");
 }
