@@ -299,7 +299,8 @@ async fn the_log_names_authors_from_all_members_and_old_answers_fail() -> Result
         "{newest}"
     );
     let at = format!("--endpoints {}", cluster.endpoint(asked));
-    run(&format!("cairn top --once {at}"))?.fails_with(&format!("missing: m{frozen}"))?;
+    run(&format!("cairn top --once {at}"))?
+        .fails_with(&format!("leave out the requests to these members: m{frozen}"))?;
 
     cluster.make_impatient(asked).await?;
     cluster.pause(leader)?;
@@ -365,9 +366,12 @@ async fn commands_say_what_they_understood_and_fit_a_terminal() -> Result<()> {
     }
     let folder = run(&format!("cairn {at} history /shop/"))?;
     ensure!(
-        run(&printed_after(&folder.err, "1 key begins with it. For their changes: ")?)?
-            .ok()?
-            .contains("revision 2,")
+        run(&printed_after(
+            &folder.err,
+            "1 key begins with this prefix. To list the changes under the prefix: "
+        )?)?
+        .ok()?
+        .contains("revision 2,")
     );
 
     for command in ["status", "du --all --depth 3", &format!("history {long}key --values"), "top --once"] {
@@ -405,7 +409,7 @@ async fn keys_are_found_by_size_by_name_and_by_load() -> Result<()> {
             .map(str::to_owned)
             .collect())
     };
-    assert_eq!(names("du")?, ["all keys", "/config/", "session:", "(in no folder: see --all or --largest)"]);
+    assert_eq!(names("du")?, ["all keys", "/config/", "session:", "(other keys: see --all or --largest)"]);
     assert_eq!(names("du --limit 1")?[1], "session:");
     assert_eq!(names("du --largest --limit 3")?, ["session:5", "lonely", "session:4"]);
     assert_eq!(names("find LO")?, ["/config/Colour", "lonely"]);
@@ -480,7 +484,9 @@ async fn status_shows_all_members_through_one_whose_peers_advertise_another_clus
     })
     .await?;
     ensure!(
-        page.contains("2 members") && page.contains("- m1: It runs, but") && page.contains("another cluster"),
+        page.contains("2 members")
+            && page.contains("- m1: The member is running, but")
+            && page.contains("another cluster"),
         "{page}"
     );
     Ok(())

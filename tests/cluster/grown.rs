@@ -89,7 +89,7 @@ async fn migrate(cluster: &mut Cluster, load: &Load, to: System) -> Result<()> {
         }
         let is_done;
         (is_done, said) = migration.ends().await?;
-        ensure!(!said.contains("differ after") && !said.contains("different data"), "{said}");
+        ensure!(!said.contains("differ between") && !said.contains("different data"), "{said}");
         if is_done {
             ensure!(step == cluster.size(), "{said}");
             return Ok(());

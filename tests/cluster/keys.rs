@@ -167,7 +167,7 @@ async fn the_commands_work_against_etcd() -> Result<()> {
     let desk = Desk { server, folder };
     import_many(&desk).await?;
     desk.ok("ctl del /many/ --prefix")?;
-    ensure!(work_without_root(&desk).await?.contains("etcd has no undo"));
+    ensure!(work_without_root(&desk).await?.contains("runs etcd, which does not support `cairn undo`"));
     Ok(())
 }
 
@@ -300,17 +300,17 @@ async fn a_file_that_cannot_be_imported_changes_nothing() -> Result<()> {
     desk.ok("tenant set t --prefix /t/ --quota 10KiB")?;
     for (last, flags, why) in [
         ("", "", "f, line 3: this entry has no key"),
-        ("/a", "", "line 3: this key is also on line 2"),
+        ("/a", "", "line 3: duplicate key: this key is also on line 2"),
         ("b", "--from-prefix / --to-prefix /c/", "line 3: b does not begin with /"),
-        ("/b", "--to-prefix ''", "is empty"),
+        ("/b", "--to-prefix ''", "must not be empty"),
         (&"k".repeat(400), "", "too large for --max-request-bytes"),
-        ("/t/a", "", "tenant t would have"),
+        ("/t/a", "", "tenant t would grow to"),
     ] {
         desk.file(&["/a", last], &"v".repeat(20_000))?;
         desk.run(&format!("import f --yes --max-txn-ops 2 {flags}"))?.fails_with(why)?;
     }
     desk.file(&Vec::from_iter((0..400).map(|n| format!("/{n}"))), &"v".repeat(20_000))?;
-    desk.run("import f --yes")?.fails_with("the quota has room for")?;
+    desk.run("import f --yes")?.fails_with("of the database quota is free")?;
     desk.ok("ctl get /a --keys-only -w json > names")?;
     desk.run("import names --yes")?.fails_with("add --empty-values")?;
     assert_eq!(contents(client, "/").await?, [(b"a".to_vec(), b"old".to_vec())]);

@@ -95,7 +95,7 @@ async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
 
     let (is_fit, said) = Migration::start(&cluster.endpoints(&[0]), &[])?.ends().await?;
     ensure!(is_fit && said.contains("The cluster can be migrated"), "{said}");
-    ensure!(said.contains("m0 is converted in place"), "{said}");
+    ensure!(said.contains("m0 will be converted in place"), "{said}");
 
     for (leaving, system, flags) in [(0, Cairn, &[][..]), (1, LaterEtcd, &["--back"][..])] {
         let joining = cluster.expect(system)?;
@@ -113,7 +113,7 @@ async fn migrate_cluster_replaces_members_by_new_ones() -> Result<()> {
         cluster.start_member(joining)?;
         let (is_done, said) = migration.ends().await?;
         ensure!(is_done, "{said}\n{}", cluster.log_tails());
-        ensure!(said.contains("cluster secret refuse etcd") == (system != Cairn), "{said}");
+        ensure!(said.contains("they would refuse etcd as a peer") == (system != Cairn), "{said}");
         cluster.ended(leaving).await?;
         let mut client = cluster.client(&[joining]).await?;
         ensure!(client.get("k", None).await?.count() == 1, "{said}");

@@ -68,7 +68,7 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
     promote(&cluster, standby, "--planned", (false, "nothing was changed"))?;
     promote(&cluster, standby, "--dry-run", (true, "has revision 2. Nothing was changed"))?;
     promote(&cluster, standby, "", (true, "The last revision from the source is 2, current"))?;
-    promote(&cluster, standby, "", (true, "has been promoted before"))?;
+    promote(&cluster, standby, "", (true, "was already promoted"))?;
     promote(&cluster, standby, "--planned", (false, "promoted without --planned"))?;
     let mut client = cluster.client(&[standby]).await?;
     let revision = client.put("new", "1", None).await?.header().unwrap().revision();
@@ -152,7 +152,7 @@ async fn a_planned_promotion_loses_nothing_and_old_members_become_replicas() -> 
     );
     let (_, status) = cairn(&cluster, 0, "status")?;
     assert!(
-        status.contains(&format!("its cluster: m{standby} at {}", cluster.endpoint(standby))),
+        status.contains(&format!("source cluster: m{standby} at {}", cluster.endpoint(standby))),
         "{status}"
     );
     cluster.wait_for_same_data(&[standby, lower, 0, 1, 2]).await?;

@@ -1,4 +1,4 @@
-//! Members that differ after the same entries are found, and the steps of `docs/reference/corruption.md` mend them.
+//! Members that differ between members are found, and the steps of `docs/reference/corruption.md` mend them.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -53,8 +53,10 @@ async fn members_of_etcd_that_differ_stop_a_migration_before_it_starts() -> Resu
     let (is_done, said) =
         Migration::start(&cluster.endpoints(&[leader]), &["--dry-run=false"])?.ends().await?;
     ensure!(!is_done && !said.contains("On the machine"), "{said}");
-    let difference =
-        format!("the member lists differ after the same entries: only m{lenient} has the learner");
+    let difference = format!(
+        "the member lists differ between members that have applied the same Raft entries: only m{lenient} \
+         has the learner"
+    );
     ensure!(said.contains(&difference), "{said}");
     Ok(())
 }
@@ -79,14 +81,13 @@ async fn a_difference_stops_a_migration_but_not_the_way_back() -> Result<()> {
     cluster.terminate(second).await?;
     start_as(&mut cluster, second, Cairn).await?;
     let (is_done, said) = migration.ends().await?;
-    let named =
-        ["the auth revisions differ after the same entries", "READ of [/, *) in the role reader", "--back"];
+    let named = ["the auth revisions differ between members", "READ of [/, *) in the role reader", "--back"];
     ensure!(!is_done && named.iter().all(|words| said.contains(words)), "{said}");
     ensure!(
         said.contains("note  versions") && !said.contains(&format!("On the machine of m{leader}")),
         "{said}"
     );
-    wait_for_report(&cluster, leader, "auth revisions differ after the same entries").await?;
+    wait_for_report(&cluster, leader, "auth revisions differ between members").await?;
 
     let mut migration = Migration::start(&endpoints, &["--dry-run=false", "--back"])?;
     while let Some(index) = migration.names_member().await? {
@@ -180,9 +181,9 @@ async fn is_found_and_mended(size: usize, wrong: &[usize]) -> Result<()> {
     }
 
     let said = wait_for_report(&cluster, wrong[0], "Members have different member lists").await?;
-    ensure!(said.contains("keeps the peer URL"), "{said}");
+    ensure!(said.contains("has never started, and its peer URL"), "{said}");
     if wrong.len() < size {
-        ensure!(said.contains("member lists differ after the same entries"), "{said}");
+        ensure!(said.contains("member lists differ between members"), "{said}");
         let leader = cluster.leader_of(&kept).await?;
         wait_for_problem(&cluster.endpoint(leader), "MemberListsDiffer", true).await?;
         let said = wait_for_report(&cluster, wrong[0], "CORRUPT").await?;

@@ -114,7 +114,7 @@ async fn a_stranded_standby_is_named() -> Result<()> {
     std::fs::write(cluster.directory().join("secret"), "the-secret-of-next-year")?;
     cluster.start_member(0)?;
     for (command, named) in [("status", [standby, 0]), ("status -w json", [0, standby])] {
-        says(command, &cluster.endpoints(&named), 0, "This replica does not follow").await?;
+        says(command, &cluster.endpoints(&named), 0, "This replica is not replicating").await?;
     }
     Ok(())
 }
@@ -131,8 +131,8 @@ async fn differing_secrets_are_named_until_they_agree() -> Result<()> {
         cluster.start_member(index)?;
     }
     let at = cluster.endpoints(&[0]);
-    let lacks = "m2: It lacks the cluster secret of m0, m1, so";
-    says("status", &at, 0, &format!("{lacks} the secret protects nothing")).await?;
+    let lacks = "m2: This member lacks the cluster secret of m0, m1, so";
+    says("status", &at, 0, &format!("{lacks} the secret does not protect")).await?;
     says("check cluster", &at, 1, &format!("WRONG  survey: {lacks}")).await?;
 
     give(2, "a")?;
@@ -146,7 +146,7 @@ async fn differing_secrets_are_named_until_they_agree() -> Result<()> {
     give(2, "c")?;
     cluster.terminate(2).await?;
     cluster.start_member(2)?;
-    says("status", &at, 0, &format!("{lacks} it is refused")).await.map(drop)
+    says("status", &at, 0, &format!("{lacks} its peer connections are refused")).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,7 +167,7 @@ async fn a_process_says_why_it_waits_and_keeps_its_early_clients() -> Result<()>
     let status = format!("status --command-timeout 200ms --dial-timeout 200ms --cacert {files}/ca.crt");
     let as_root = format!("{status} --cert {files}/root.crt --key {files}/root.key");
     let reason =
-        "does not serve yet. It is waiting for a source of --replica-of that can send its data: http";
+        "does not serve clients yet. It is waiting for a source of --replica-of that can send its data: http";
     says(&status, &[cluster.endpoint(standby)], 1, reason).await?;
     says(&as_root, &[cluster.secure_endpoint(standby)], 2, reason).await?;
     let anonymous = run(&format!("cairn {status} --endpoints {}", cluster.secure_endpoint(standby)))?;
@@ -247,16 +247,16 @@ async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_ch
     for words in [
         "[error: CertificateExpires]",
         "the same --name as member m0",
-        "cannot be reached from here",
+        "cannot be reached from the machine",
         "m1: It rejects only 0 of 1",
     ] {
         says("status", &at, 0, words).await?;
     }
     let page = says("status", &cluster.endpoints(&[0, standby]), 0, "the same --name as member m0").await?;
-    ensure!(page.matches("cannot be reached from here").count() == 1, "{page}");
-    says("status -w json", &at, 0, "cannot be reached from here").await?;
+    ensure!(page.matches("cannot be reached from the machine").count() == 1, "{page}");
+    says("status -w json", &at, 0, "cannot be reached from the machine").await?;
     let tunnel = says("status", &[at[0].replace("127.0.0.1", "localhost")], 0, "the --name").await?;
-    ensure!(!tunnel.contains("from here"), "{tunnel}");
+    ensure!(["from the machine", "this machine"].iter().all(|words| !tunnel.contains(words)), "{tunnel}");
     says("check cluster", &at, 1, "WRONG  certificates: m0: ").await?;
 
     cluster.kill(standby)?;
@@ -283,7 +283,8 @@ async fn a_silent_standby_is_no_problem_and_a_promoted_one_reports_its_backups()
     ]);
     let standby = cluster.add_replica(&[0]).await?;
     let page =
-        says("status", &cluster.endpoints(&[0, standby]), 0, "no response from here within 1s: m1").await?;
+        says("status", &cluster.endpoints(&[0, standby]), 0, "did not respond to this machine within 1s: m1")
+            .await?;
     ensure!(!page.contains("StandbyUnusable") && !page.contains("RestoreWouldFail"), "{page}");
 
     let at = cluster.endpoints(&[standby]);

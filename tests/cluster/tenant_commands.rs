@@ -99,7 +99,7 @@ async fn set_changes_only_the_users_and_roles_that_differ() -> Result<()> {
     ensure!(by_variable("tenant set shop --user ann")?.ends_with("user ann\n"));
 
     let removed = cairn("tenant remove shop --login root:secret")?.ok()?;
-    ensure!(removed.contains("User ann and role tenant-shop stay"), "{removed}");
+    ensure!(removed.contains("User ann and role tenant-shop still exist"), "{removed}");
     ensure!(cairn("ctl get /store/a --user ann:secret")?.ok()?.contains("/store/a"));
     assert_eq!(root("tenant list")?.lines().count(), 1);
     by_variable("tenant set shop --prefix /other/ --quota 1GiB --user bob")?;
@@ -244,9 +244,9 @@ async fn bad_input_changes_nothing() -> Result<()> {
         ("set shop --quota ''", "is not a size"),
         ("set shop --quota 500", "give it with a unit"),
         ("set shop --user root", "cannot belong to a tenant"),
-        ("set shop --user root:secret", "log in with --login"),
-        ("set shop --user root:secret --user new", "log in with --login"),
-        ("set shop --quota 2MiB -w table", "formats simple and json"),
+        ("set shop --user root:secret", "to log in, use --login"),
+        ("set shop --user root:secret --user new", "to log in, use --login"),
+        ("set shop --quota 2MiB -w table", "--write-out=simple or json"),
         ("remove other", "there is no tenant other"),
         (&format!("export other {files}/other.db"), "there is no tenant other"),
         (&format!("export shop {files}/missing/shop.db"), "no such file or directory"),
@@ -379,7 +379,7 @@ async fn undo_names_the_tenant_whose_quota_is_in_the_way() -> Result<()> {
     cairn("tenant set shop --prefix /shop/ --quota 10KiB")?.ok()?;
     let undo = |prefix: &str| cairn(&format!("undo {prefix} --to {before} --yes"));
     undo("/shop/")?
-        .fails_with("nothing was done: tenant shop would have 29.3 KiB, and its quota is 10.0 KiB")?;
+        .fails_with("nothing was done: tenant shop would grow to 29.3 KiB, above its quota of 10.0 KiB")?;
     undo("/shop/shrunk")?.fails_with("tenant shop would exceed its quota")?;
     assert_eq!(count(client, "/shop/").await?, 1);
 
@@ -411,7 +411,7 @@ async fn status_names_the_tenant_that_shortens_history() -> Result<()> {
         put(client, "/busy/value", &"x".repeat(100_000)).await?;
         compact(client).await?;
     }
-    let names_it = |page: &String| page.contains("tenant busy has most of the old versions");
+    let names_it = |page: &String| page.contains("tenant busy has most of the old key versions");
     let page = wait_for("history is cut", async || cairn("status").ok()?.ok().ok().filter(names_it)).await?;
     let line = row(&page, "History:")?;
     ensure!(line.contains("back to revision") && line.contains("--keep-history is 1h0m, but "), "{page}");
@@ -535,7 +535,7 @@ async fn etcd_is_reported_to_have_no_tenants() -> Result<()> {
     let server = Server::start_etcd(directory.path(), &[])?;
     let cairn = at(server.endpoint());
     for line in ["set shop --prefix /shop/ --quota 1MiB --user shop", "list", "remove shop"] {
-        cairn(&format!("tenant {line}"))?.fails_with("this member has no tenants: it runs etcd")?;
+        cairn(&format!("tenant {line}"))?.fails_with("this member does not support tenants: it runs etcd")?;
     }
     ensure!(server.client().await?.user_list().await?.users().is_empty());
     Ok(())

@@ -564,7 +564,7 @@ async fn a_member_that_returns_to_etcd_too_early_is_reported_and_its_rules_can_b
     let mut cluster = Cluster::start(plan(3, &[])).await?;
     change(&cluster, 0, tenant("a", 10_000)).await?;
     let (is_ok, text) = cairn(&cluster, 0, "migrate cluster --back --dry-run")?;
-    assert!(!is_ok && text.contains("switch them off first"), "{text}");
+    assert!(!is_ok && text.contains("turn them off first"), "{text}");
     cluster.make_leader(0).await?;
     let switch = async |cluster: &mut Cluster, system| {
         cluster.terminate(2).await?;

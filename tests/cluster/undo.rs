@@ -128,7 +128,8 @@ async fn locks_keep_their_holders_and_named_keys_stay_inside_the_prefix() -> Res
     let step = run(&format!("{undo} -w json"))?.ok()?;
     let step: Value = serde_json::from_str(step.lines().next().context("a step")?)?;
     assert_eq!((&step["seen"], &step["reason"]), (&seen.into(), &"written later".into()));
-    run(&format!("{undo} --yes --overwrite /shop/x,b"))?.fails_with("b is outside of /shop/")?;
+    run(&format!("{undo} --yes --overwrite /shop/x,b"))?
+        .fails_with("b is outside of the keys to undo (/shop/)")?;
     run(&format!("{undo} --yes --overwrite /shop/a,b"))?.fails_with("1 key with a live lease is left")?;
     assert_eq!(keys(client).await?, ["/shop/a,b", &held, "/shop/leader"]);
     assert_eq!(shop(client, 0).await?[&b"/shop/a,b"[..]].0, b"good");
@@ -444,7 +445,7 @@ async fn times_are_known_after_a_crash_and_a_silent_member_is_a_line() -> Result
     // A member that is slow counts as silent too.
     let status = wait_for("one member is silent", async || {
         let status = printed(&cluster, &["status", "--command-timeout", "2s"]).ok()?;
-        status.contains("3 members (1 silent)").then_some(status)
+        status.contains("3 members (1 silent: no response)").then_some(status)
     })
     .await?;
     let line =
@@ -471,11 +472,11 @@ async fn an_undo_beyond_the_quota_and_a_log_since_the_future_are_refused() -> Re
     }
     client.delete("/shop/", Some(DeleteOptions::new().with_prefix())).await?;
     let at = format!("--endpoints {}", server.endpoint());
-    run(&format!("cairn undo /shop/ --to 46 --yes {at}"))?.fails_with("the quota has room for")?;
+    run(&format!("cairn undo /shop/ --to 46 --yes {at}"))?.fails_with("of the database quota is free")?;
     assert!(shop(client, 0).await?.is_empty());
     run(&format!("cairn undo /shop/44 --to 46 --yes {at}"))?.ok()?;
     assert_eq!(shop(client, 0).await?.len(), 1);
-    run(&format!("cairn log --since 1405 {at}"))?.fails_with("is later than the last one to list")
+    run(&format!("cairn log --since 1405 {at}"))?.fails_with("is later than the last revision to list")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -514,7 +515,7 @@ async fn undoing_an_undo_keeps_what_other_clients_wrote_before_and_meanwhile() -
     let left = Vec::from_iter(shop(client, 0).await?.into_keys());
     assert_eq!(left, ["/shop/1", "/shop/4", "/shop/new"].map(str::as_bytes));
     let wider = printed_after(&report, " instead: ")?;
-    ensure!(report.contains("leaves 2 keys") && !wider.contains("--yes"), "{report}");
+    ensure!(report.contains("does not cover 2 keys") && !wider.contains("--yes"), "{report}");
     ensure!(run(&wider)?.ok()?.contains("3 deleted"));
     Ok(())
 }
@@ -616,7 +617,7 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     }
     let mut wanted = registry(client).await?;
     cairn("undo --namespace shop --yes")?.fails_with("namespace shop is not deleted")?;
-    cairn("undo --namespace shpo --yes")?.fails_with("no deletion of namespace shpo")?;
+    cairn("undo --namespace shpo --yes")?.fails_with("deletion of namespace shpo was not found")?;
     // As the namespace controller does it, while other controllers go on.
     put(client, NAMESPACE, &object(true)).await?;
     for key in contents {
@@ -641,7 +642,9 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     };
     assert_eq!(entries("--deletions")?, 4);
     ensure!(
-        cairn(&format!("undo --kind pvc --to {good}"))?.out.contains("shop is deleted, and is not selected")
+        cairn(&format!("undo --kind pvc --to {good}"))?
+            .out
+            .contains("shop is deleted, and this undo does not restore it")
     );
     ensure!(cairn(&format!("undo --namespace shop --to {}", marked + 4))?.err.contains("already deleted"));
     assert_eq!(entries("--namespace shop --kind Service,widgets.example.com")?, 4);
@@ -710,7 +713,7 @@ async fn an_undo_outlasts_a_deletion_that_is_under_way() -> Result<()> {
     put(client, NAMESPACE, &object(true)).await?;
     client.delete(early.as_str(), None).await?;
     let alone = cairn(&format!("undo --kind secrets --to {good} --force"))?.ok()?;
-    ensure!(alone.contains(&format!("will be deleted again with {NAMESPACE}")), "{alone}");
+    ensure!(alone.contains(&format!("will be deleted again, because it belongs to {NAMESPACE}")), "{alone}");
     let plan = cairn("undo --namespace shop")?.ok()?;
     ensure!(plan.contains("1 would be put back, 1 changed") && !plan.contains("again"), "{plan}");
 
@@ -747,7 +750,11 @@ async fn a_deleted_owner_is_refused_and_misspelled_names_get_a_warning() -> Resu
     let is_doomed = |selection: &str| {
         let Ran { code, out: plan, .. } = cairn(&format!("undo {selection} --to {good}"))?;
         ensure!(plan.contains(&format!("put back     {DEPENDENT}")), "{plan}");
-        assert_eq!(code == 1, plan.contains(&format!("will be deleted again with {OWNER}")), "{plan}");
+        assert_eq!(
+            code == 1,
+            plan.contains(&format!("will be deleted again, because it belongs to {OWNER}")),
+            "{plan}"
+        );
         Ok(code == 1)
     };
     client.delete(DEPENDENT, None).await?;
@@ -837,7 +844,7 @@ async fn an_undo_writes_nothing_after_a_reconnection_if_its_history_is_compacted
     client.compact(newest, None).await?;
     let server = server.kill()?.start()?;
     let ran = type_and_wait(undo, "y\n")?;
-    ensure!(ran.code == 1 && ran.out.contains("that identify the cluster are compacted"), "{ran:?}");
+    ensure!(ran.code == 1 && ran.out.contains("the revisions to compare are compacted"), "{ran:?}");
     assert_eq!(count(&mut server.client().await?, "/shop/").await?, 2);
     Ok(())
 }

@@ -139,7 +139,7 @@ async fn an_encrypted_deletion_is_found_from_the_history_or_chosen() -> Result<(
     plane.enter("/late/", "key1").await?;
     let during = plane.play("ns sa db !ns -db compact").await?;
     let end = plane.play("-sa !ns -ns").await?;
-    plane.expect(NAMESPACE, "from its beginning").await?;
+    plane.expect(NAMESPACE, "the start of a deletion of").await?;
     plane.expect(&format!("{NAMESPACE} --to {during}"), "marked for deletion").await?;
     plane.expect(&format!("{NAMESPACE} --to {end}"), "does not exist").await.map(drop)
 }
@@ -245,7 +245,7 @@ async fn no_two_services_get_one_address() -> Result<()> {
         ("", r#"services/specs/blog/new={"clusterIP":"10.0.0.70"}"#, ""),
         // The plan deletes this holder.
         ("", &RIVAL.replace("blog", "shop")[..], ""),
-        ("key1", RIVAL, "encryption hides"),
+        ("key1", RIVAL, "encryption prevents checking"),
         ("key1", "", ""),
     ] {
         plane.enter(&format!("/{}/", plane.revision), key).await?;
@@ -273,10 +273,13 @@ async fn the_command_in_the_log_brings_a_container_back_whole_under_any_root() -
             let wanted = plane.state().await?;
             let end = plane.play(&format!("!{name} -widget !{name} -{name}")).await?;
             plane
-                .expect(&format!("--kind widgets --to {}", end - 4), "is deleted, and is not selected")
+                .expect(
+                    &format!("--kind widgets --to {}", end - 4),
+                    "is deleted, and this undo does not restore it",
+                )
                 .await?;
             let alone = plane.cairn(&format!("undo {root}{key} --exact --to {} --yes", end - 1))?;
-            ensure!(alone.code == 1 && alone.out.contains("comes back without 1 object"), "{alone:?}");
+            ensure!(alone.code == 1 && alone.out.contains("would be restored without 1 object"), "{alone:?}");
             let line = printed_after(&plane.cairn("log -n 1")?.ok()?, "undo: ")?;
             plane.play("example.com/gadgets/other/new").await?;
             let done = run(&printed_after(&run(&line)?.ok()?, "To write it: ")?)?.ok()?;

@@ -84,7 +84,7 @@ pub(crate) fn is_inherited(flag: &Flag) -> bool {
 
 /// The flags of all commands of `cairn` that connect to a cluster.
 pub static CONNECTION: [Flag; GLOBAL.len() + 2] = prepended(
-    text("cluster", "refuse to work on any cluster but the one with this ID"),
+    text("cluster", "fail unless the cluster has this ID (hexadecimal)"),
     &prepended::<{ GLOBAL.len() + 1 }>(text("cluster-id", "").hidden(), &GLOBAL),
 );
 

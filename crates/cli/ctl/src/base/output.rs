@@ -160,7 +160,10 @@ pub(crate) fn line(line: &str) -> Result<(), Failure> {
 /// It is a terminal.
 pub fn require_redirection() -> Result<(), Failure> {
     match io::IsTerminal::is_terminal(&io::stdout()) {
-        true => Err(Failure::args("- writes the snapshot to standard output: redirect that, or name a file")),
+        true => Err(Failure::args(
+            "the file name \"-\" writes the snapshot to standard output, which is a terminal: redirect the \
+             output, or give a file name",
+        )),
         false => Ok(()),
     }
 }

@@ -119,7 +119,7 @@ pub(crate) fn is_json(output: &Output, command: &str) -> Result<bool, Failure> {
     match output.format {
         Format::Simple => Ok(false),
         Format::Json => Ok(true),
-        _ => Err(Failure::new(BAD_FEATURE, format!("{command} writes the formats simple and json"))),
+        _ => Err(Failure::new(BAD_FEATURE, format!("{command} supports only --write-out=simple or json"))),
     }
 }
 
@@ -154,7 +154,7 @@ pub(crate) fn name(name: &str) -> String {
 
 /// The error for formats that only etcdctl's commands have.
 pub(crate) fn unsupported() -> Failure {
-    Failure::new(BAD_FEATURE, "this command writes the formats simple, table and json")
+    Failure::new(BAD_FEATURE, "this command supports only --write-out=simple, table or json")
 }
 
 /// A key as it is, or quoted if it would not look like itself.

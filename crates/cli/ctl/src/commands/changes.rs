@@ -36,17 +36,18 @@ const HISTORY: &str = r#"Shows the versions of a key that have not been compacte
 
 const DIFF: &str = r#"Shows the keys under a prefix that differ between two revisions or times:
 
-  +  it exists only at the later one
-  -  it exists only at the earlier one
-  ~  its value or its lease differs"#;
+  +  the key exists only at the later revision
+  -  the key exists only at the earlier revision
+  ~  the key's value or lease differs"#;
 
 const UNDO: &str = r#"Restores all keys under a prefix to their state at a revision or time.
 
 With --namespace, --crd or --kind, the prefix is Kubernetes' --etcd-prefix,
-/registry/ by default. Without --to, --namespace and --crd undo that deletion.
-Deleted objects come back as they were before their deletion began. If it is
-still under way, the command waits until Kubernetes has deleted nothing for 10
-seconds, and also puts back what was deleted meanwhile.
+/registry/ by default. If you leave out --to, --namespace and --crd undo the
+deletion of that namespace or definition. Deleted objects are restored as they
+were before their deletion began. If the deletion is still under way, the
+command waits until Kubernetes has deleted nothing for 10 seconds, and also
+puts back what was deleted meanwhile.
 
 If Kubernetes may be unable to use an object, the plan says why, and nothing is
 written without --force.
@@ -66,7 +67,7 @@ These keys are not written:
   - keys whose lease is gone, without --without-lease
   - keys that were written after the plan was made, without --overwrite
   - keys that are too large for a transaction, without --overwrite
-The exit code is 1 if a key of the last five kinds was left.
+The exit code is 1 if a key of the last five kinds was skipped.
 
 Each key changes atomically. 128 keys or more need several transactions, so
 clients can see some of them before the rest."#;
@@ -159,10 +160,15 @@ pub(crate) static COMMANDS: &[Command] = &[
             switch("yes", "write without asking"),
             switch("force", "also write objects that Kubernetes may be unable to use"),
             switch("dry-run", "only print the plan, also on a terminal"),
-            text("seen", "the revision or time at which the plan was made; later writes stay").hidden(),
-            text("plan", "the checksum of the plan in a printed command; refuses another history").hidden(),
-            text("only", "only undo these revisions, such as 5-9,12; keys that the others changed stay")
+            text("seen", "the revision or time at which the plan was made; keys written later are skipped")
                 .hidden(),
+            text("plan", "the checksum of the plan in a printed command; the undo fails if its plan differs")
+                .hidden(),
+            text(
+                "only",
+                "only undo these revisions, such as 5-9,12; keys that other revisions changed are skipped",
+            )
+            .hidden(),
             text("written", "the revisions that earlier runs wrote, in a command that resumes an undo")
                 .hidden(),
             text("overwrite", "a key to put back even if it was written later or is a lock; can be repeated"),
@@ -179,7 +185,10 @@ pub(crate) static COMMANDS: &[Command] = &[
             text("url", "").hidden(),
             text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),
             text("backup-cluster", "use the backups of the cluster with this ID instead of this cluster's"),
-            text("timeline", "ID of the timeline in the backups, if several contain the time or revision"),
+            text(
+                "timeline",
+                "ID of the timeline in the backups, if several timelines contain the time or revision",
+            ),
             text("life", "").hidden(),
             flag(
                 "max-txn-ops",

@@ -19,56 +19,63 @@ use crate::base::command::{Command, Run, group};
 use crate::base::flags::{flag, switch, text};
 
 const STATUS: &str = r#"Shows all members of the cluster: the leader, how far the others are behind, the
-sizes of the stores, the memory budgets, and problems, the worst first.
+database sizes, the memory budgets, and problems, the worst first.
 
 One endpoint is enough, because every member knows the others and the replicas.
-Name former members too, to check them. The exit code is 1 if the cluster
-cannot serve reads and writes, or if the endpoints lead to several clusters."#;
+To check former members too, add them to --endpoints.
+
+Exit codes:
+  0  the cluster serves reads and writes, even if problems are listed
+  1  the cluster cannot serve reads and writes, the endpoints belong to several
+     clusters, or a request failed
+  2  no endpoint accepts a connection or the login, as when no member runs"#;
 
 const TOP: &str = r#"Shows who reads, writes, lists and watches most, summed over all members. The
 page is refreshed every second until you press q.
 
-Rates cover the last 5 to 10 seconds. EVENTS are those sent to watchers. BYTES
-are those of keys and values. With more than 2,000 different names a row can be
-too low, by at most the number under MISSING.
+Rates cover the last 5 to 10 seconds. EVENTS counts the events sent to watchers,
+and BYTES the bytes of keys and values. With more than 2,000 different names, a
+row can be too low, by at most the number under MISSING.
 
 Above the rows is the memory budget, with the clients that wait for it or were
 refused in the last ten minutes."#;
 
-const DU: &str = r#"Shows the number of keys and bytes in each folder.
+const DU: &str = r#"Shows the number of keys and bytes under each prefix.
 
 SIZE is what exists now: keys, values and about ten bytes of metadata per key.
 OLD is what a compaction can free: overwritten versions and deletions. SHARE is
-that of both together.
+the row's percentage of the total of SIZE and OLD.
 
-The tenants at or below the prefix follow. A ! marks one that has used 80% of
-its quota."#;
+A second table lists the tenants at or below the prefix. A ! marks a tenant
+that has used 80% of its quota."#;
 
 const FIND: &str = r#"Lists the keys whose name contains a text, ignoring case. With a prefix, only
 the part of each name after that prefix is searched."#;
 
 const PROMOTE: &str = r#"Turns the replica at --endpoints into a new cluster of one member, which other machines can --join.
 
-With --planned, the source is first fenced against writes, for good. Nothing is lost, revisions stay, and the old
-members become replicas. If the command is interrupted, at most one side accepts writes: run it again, or use --revert.
+With --planned, the source cluster is first fenced: it permanently refuses writes. No write is lost, revisions
+continue, and the old members become replicas. If the command is interrupted, at most one of the two clusters
+accepts writes: run the command again, or use --revert.
 
-Without --planned, the source must be lost. Writes that had not reached the replica are gone, revisions are raised
-and marked as compacted, and locks do not survive."#;
+Without --planned, the source cluster must be down. Writes that had not reached the replica are lost, the revision
+is raised, earlier revisions are marked as compacted, and clients lose their locks."#;
 
 const PROMOTE_EXAMPLE: &str = r#"  cairn replica promote --planned --dry-run --endpoints http://standby:2379
   cairn replica promote --planned --endpoints http://standby:2379
   cairn replica promote --endpoints http://standby:2379"#;
 
-const CHECK_CLUSTER: &str = r#"Tests a running cluster, and says what to do about each failure:
+const CHECK_CLUSTER: &str = r#"Tests a running cluster, and prints what to do about each failure:
 
   - all members respond, and reads through each of them see the newest write
   - all members have the same data
   - a lease expires on time
   - WAL syncs are fast, clocks agree, and certificates do not expire soon
 
-It lasts a few seconds. It writes two keys below cairn-check/, whose leases
-delete them even if it is interrupted. To compare the data, each member reads
-its whole store once. The exit code is 1 if a check fails."#;
+The test lasts a few seconds. It writes two keys below cairn-check/, whose
+leases delete them even if the test is interrupted. To compare the data, each
+member reads its whole database once. The exit code is 1 if a check fails, and
+2 if no member is reachable."#;
 
 pub(crate) static COMMANDS: &[Command] = &[
     Command {
@@ -102,7 +109,7 @@ pub(crate) static COMMANDS: &[Command] = &[
             flag("depth", Kind::Uint32, "2", "number of levels to show below the prefix"),
             text("separator", "separator between levels, instead of a slash"),
             switch("all", "also show individual keys"),
-            switch("largest", "list the biggest keys instead of folders"),
+            switch("largest", "list the biggest keys instead of prefixes"),
             flag(
                 "limit",
                 Kind::Uint32,
@@ -148,14 +155,23 @@ pub(crate) static COMMANDS: &[Command] = &[
             long: PROMOTE,
             example: PROMOTE_EXAMPLE,
             flags: &[
-                switch("planned", "fence the source first, so that nothing is lost"),
-                switch("fence-only", "with --planned: stop after the fence, which can still be reverted"),
+                switch(
+                    "planned",
+                    "first stop all writes on the source cluster (fence it), so that no write is lost",
+                ),
+                switch(
+                    "fence-only",
+                    "with --planned: only fence the source cluster; --revert can still lift the fence",
+                ),
                 switch(
                     "revert",
                     "lift the fence of an unfinished planned promotion; a member's endpoint works too",
                 ),
                 switch("dry-run", "only print the checks and the last revision that the replica has"),
-                switch("force", "without --planned: promote even though another side accepts writes"),
+                switch(
+                    "force",
+                    "without --planned: promote even though the source or another cluster accepts writes",
+                ),
             ],
             run: Some(Run::Client(|call| Box::pin(promote::promote(call)))),
             ..Command::NONE

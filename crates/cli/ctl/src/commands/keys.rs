@@ -34,10 +34,10 @@ static GET_FLAGS: [Flag; kv::GET_FLAGS.len() + 4] = {
 
 const GET_HELP: &str = r#"Gets keys like etcdctl get, optionally at an earlier revision or time.
 
-A time without a zone is in the zone of this machine. It means the last revision
-before that second began, and needs the role root. On a terminal, control
-characters are escaped, Kubernetes objects are printed as YAML, and Secrets are
-masked."#;
+A time without a time zone is in the time zone of this machine. A time selects
+the last revision before that second began, and needs the role root. On a
+terminal, control characters are escaped, Kubernetes objects are printed as YAML,
+and Secrets are masked."#;
 
 const GET: Command = Command {
     usage: "get [options] <key> [range_end]",
@@ -83,7 +83,7 @@ const WATCH: Command = Command {
 const LS: Command = Command {
     usage: "ls [prefix]",
     group: group::KEYS,
-    short: "Lists one level of folders and keys",
+    short: "Lists the keys and prefixes one level below a prefix",
     flags: &[
         short('l', switch("long", "add each key's size, remaining TTL and value")),
         flag("separator", Kind::Text, "/", "separator between levels"),
@@ -102,26 +102,26 @@ const EXPORT: Command = Command {
 };
 
 const IMPORT_HELP: &str = r#"Writes the keys from `cairn export`, `etcdctl get -w json` or `consul kv export`.
-It also reads the list that `jq .kvs` leaves, and Consul's /v1/kv/?recurse.
+It also reads the list that `jq .kvs` prints, and Consul's /v1/kv/?recurse.
 The file - is standard input. Other keys stay as they are.
 
 On a terminal it shows the plan and asks. Otherwise it needs --yes. The exit code
-is 1 if a key was left because of a lease or a later write."#;
+is 1 if a key was skipped because of a lease or a later write."#;
 
 const IMPORT: Command = Command {
     usage: "import <file>",
     group: group::KEYS,
-    short: "Writes the keys of an export, also etcdctl's or Consul's",
+    short: "Imports keys from the JSON of cairn export, etcdctl or Consul",
     long: IMPORT_HELP,
     flags: &[
         switch("yes", "write without asking"),
         switch("dry-run", "only print the plan, also on a terminal"),
-        text("to-prefix", "write below this prefix instead of the export's"),
+        text("to-prefix", "write below this prefix instead of the prefix in the file"),
         text("from-prefix", "the prefix that --to-prefix replaces, if the file names none"),
-        text("ttl", "give the keys that had a lease a new one with this TTL"),
+        text("ttl", "attach the keys that had a lease to a new lease with this TTL"),
         switch("without-lease", "make the keys that had a lease permanent"),
         switch("include-leased", "also change keys that have a live lease, which they keep"),
-        switch("empty-values", "accept a file of etcdctl in which all values are empty"),
+        switch("empty-values", "accept a file from etcdctl in which all values are empty"),
         flag("max-txn-ops", Kind::Uint32, "128", "maximum number of operations in a transaction"),
     ],
     run: Some(Run::Client(|call| Box::pin(import::import(call)))),

@@ -212,7 +212,8 @@ impl Cluster {
     /// Fails unless the member has the landmarks. A connection that stayed open is not refused because they are compacted.
     async fn check_history(&self, link: &Link, is_new: bool) -> Result<(), Failure> {
         let refusal = |why: &str| Err(Failure::new(ERROR, format!("{} {why}", link.endpoint)));
-        let other = "now leads to a cluster with the same ID but another history, such as a restored copy";
+        let other = "now serves a cluster with the same ID but another history, such as a restored copy; \
+                     check --endpoints before you run the command again";
         if link.header().revision < self.revision {
             return refusal(other);
         }
@@ -223,7 +224,8 @@ impl Cluster {
                 Err(error) if error.is(api::Error::Compacted) => {
                     if is_new && landmark.is_required() {
                         return refusal(
-                            "was reconnected, and the revisions that identify the cluster are compacted",
+                            "was reconnected, and the command cannot verify that it is still the same \
+                             cluster, because the revisions to compare are compacted",
                         );
                     }
                 }
@@ -271,9 +273,9 @@ impl Cluster {
     pub(crate) fn finish(&self) -> Result<(), Failure> {
         let is_old = self.link().doubt() == Some(Doubt::NoQuorum);
         self.unless_current(if is_old {
-            "this answer may be out of date"
+            "this output may be out of date"
         } else {
-            "this answer may be wrong"
+            "this output may be wrong"
         })
     }
 
@@ -286,7 +288,7 @@ impl Cluster {
                 "has corrupt data (see `cairn status`); add another member to --endpoints"
             }
             Some(Doubt::Disputed) => {
-                "may have corrupt data: members differ (alarm CORRUPT; see `cairn status`)"
+                "may have corrupt data: the members' data differs (alarm CORRUPT; see `cairn status`)"
             }
         };
         Err(Failure::new(ERROR, format!("{consequence}: {} {why}", link.endpoint)))
@@ -325,7 +327,9 @@ pub(crate) fn wanted_cluster(call: &Call) -> Result<Option<u64>, Failure> {
     Ok(match call.flags.text(spelled(&call.flags, "cluster")) {
         "" => None,
         text => Some(u64::from_str_radix(text, 16).map_err(|_| {
-            Failure::args(format!("--cluster: {text:?} is not a hexadecimal ID; `cairn status` prints it"))
+            Failure::args(format!(
+                "--cluster: {text:?} is not a hexadecimal ID; `cairn status` prints the cluster ID"
+            ))
         })?),
     })
 }
@@ -388,9 +392,10 @@ fn check_identities(identities: &[(String, ResponseHeader)], wanted: Option<u64>
     let found = format!("{endpoint} belongs to cluster {:x}", other.cluster_id);
     Err(match wanted {
         Some(_) => Failure::new(ERROR, format!("{found}, but this command is for cluster {expected:x}")),
-        None => {
-            Failure::new(ERROR, format!("{found}, and {first} to cluster {expected:x}: name one cluster"))
-        }
+        None => Failure::new(
+            ERROR,
+            format!("{found}, and {first} to cluster {expected:x}: list only one cluster in --endpoints"),
+        ),
     })
 }
 
@@ -399,6 +404,6 @@ async fn check_twins(chosen: &Link, all: impl Iterator<Item = &Link>) -> Result<
     let others: Vec<&Link> = all.filter(|other| other.endpoint != chosen.endpoint).collect();
     let verdicts = join_all(others.iter().map(|other| twins::are_twins(chosen, other, &[]))).await;
     let Some((twin, _)) = others.iter().zip(verdicts).find(|(_, is_twin)| *is_twin) else { return Ok(()) };
-    let why = "belong to different clusters with the same ID: name one cluster";
+    let why = "belong to different clusters with the same ID: list only one cluster in --endpoints";
     Err(Failure::new(ERROR, format!("{} and {} {why}", chosen.endpoint, twin.endpoint)))
 }

@@ -87,7 +87,12 @@ impl fmt::Display for Difference {
             let verb = if names.len() == 1 { "has" } else { "have" };
             format!("only {} {verb} {}{more}", names.join(", "), facts[..facts.len().min(NAMED)].join(", "))
         });
-        write!(f, "the {} differ after the same entries: {}", self.subject, Vec::from_iter(groups).join("; "))
+        write!(
+            f,
+            "the {} differ between members that have applied the same Raft entries: {}",
+            self.subject,
+            Vec::from_iter(groups).join("; ")
+        )
     }
 }
 
@@ -267,7 +272,8 @@ mod tests {
                 Difference { subject: Subject::Leases, only: compare_during_writes(random, Some(0)) };
             assert_eq!(
                 difference.to_string(),
-                "the leases differ after the same entries: only b, c have the lease 0"
+                "the leases differ between members that have applied the same Raft entries: only b, c have \
+                 the lease 0"
             );
         });
     }

@@ -218,7 +218,7 @@ async fn login_failure(settings: &Settings, http: &tls::Client, endpoint: &str, 
     let message = match error {
         _ if error.is(api::Error::NotSupportedForLearner) => learner_refusal(endpoint, "check a password"),
         _ if error.is_unavailable() => {
-            let rule = "a password needs a quorum, a client certificate does not";
+            let rule = "a login with a password needs a quorum, but a client certificate works without one";
             match lost_quorum::report(settings, http, endpoint).await {
                 Some(report) => format!("{report}. Start or reconnect the other members to log in: {rule}"),
                 None => format!("the login at {endpoint} did not complete ({error}): {rule}"),
@@ -245,7 +245,11 @@ pub(crate) fn no_response(failures: Vec<Failure>) -> Failure {
     messages.dedup();
     Failure::new(
         code,
-        if messages.is_empty() { "there is no endpoint".to_owned() } else { messages.join("; ") },
+        if messages.is_empty() {
+            "no endpoint is given; set --endpoints".to_owned()
+        } else {
+            messages.join("; ")
+        },
     )
 }
 
@@ -287,7 +291,7 @@ pub(crate) fn is_unknown_call(error: &Error) -> bool {
 pub(crate) fn failure(error: Error) -> Failure {
     let message = match &error {
         _ if is_unknown_call(&error) => {
-            "this member lacks the RPC: it runs etcd, or an earlier version of Cairn"
+            "this member does not support the command: it runs etcd, or an earlier version of Cairn"
         }
         _ if error.is(api::Error::UserEmpty) => "authentication is on: log in, for example with --user root",
         _ if error.is(api::Error::PermissionDenied) => "permission denied: this command needs the role root",

@@ -212,7 +212,7 @@ impl Surveyor {
         // A gRPC proxy lists itself, without an ID.
         if members.iter().any(|member| member.id == 0) {
             let advice = "this command needs the address of a member in --endpoints";
-            let why = format!("{address} is a gRPC proxy, which hides the members: {advice}");
+            let why = format!("{address} is a gRPC proxy, which hides the cluster's members: {advice}");
             *opened = Err(Failure::new(ERROR, &why));
             return Found::Nothing(why);
         }
@@ -229,7 +229,7 @@ impl Surveyor {
     pub(crate) async fn inquire(&self, address: &str) -> Option<String> {
         let page = web::get(&self.settings, &self.inquiry, address, tls::INQUIRY, GRACE).await.ok()?;
         let reason = page.strip_prefix(tls::INQUIRY)?.trim();
-        Some(format!("{address} does not serve yet. It is {}", sheet::name(reason)))
+        Some(format!("{address} does not serve clients yet. It is {}", sheet::name(reason)))
     }
 
     /// A token for the user's password, which all members accept. It is empty while authentication is off.

@@ -12,7 +12,8 @@ use crate::connection::differences;
 use crate::connection::link::{failure, reason};
 
 /// The advice that follows the news that history is compacted.
-pub(crate) const KEEP_HISTORY: &str = "Members with --keep-history keep compacted revisions for longer";
+pub(crate) const KEEP_HISTORY: &str =
+    "To keep future revisions readable after a compaction, set or raise --keep-history on the members";
 
 /// Seconds since 1970.
 pub(crate) fn now() -> i64 {
@@ -76,7 +77,10 @@ impl Typed<'_> {
                 return Ok(found.revision);
             }
         }
-        Err(self.unknown(time, "no member knows its revision exactly enough; give a revision"))
+        Err(self.unknown(
+            time,
+            "no member has recorded the revision at that time precisely enough; give a revision instead",
+        ))
     }
 
     /// Parses the value. A time must be in the past.
@@ -136,17 +140,19 @@ async fn revision_at(cluster: &Cluster, time: Time) -> Result<MomentResponse, Er
 pub(crate) async fn out_of_range(cluster: &Cluster, error: Error) -> Failure {
     if error.is(api::Error::FutureRev) {
         let stale = cluster.finish().err();
-        return stale
-            .unwrap_or_else(|| Failure::new(ERROR, format!("{error}; the last is {}", cluster.revision)));
+        return stale.unwrap_or_else(|| {
+            Failure::new(ERROR, format!("{error}; the current revision is {}", cluster.revision))
+        });
     }
     if error.is(api::Error::Compacted)
         && let Ok(overview) = cluster.ask(OverviewRequest {}).await
     {
-        let advice = "a backup may have it: see `cairn undo --backup-url` and `cairn backup get`";
+        let advice =
+            "a backup may contain the older revisions: see `cairn undo --backup-url` and `cairn backup get`";
         let oldest = overview.compact_revision;
         return Failure::new(
             ERROR,
-            format!("what was there before revision {oldest} is compacted; {advice}. {KEEP_HISTORY}"),
+            format!("the history before revision {oldest} is compacted; {advice}. {KEEP_HISTORY}"),
         );
     }
     failure(error)

@@ -84,7 +84,7 @@ impl<'a> Pages<'a> {
             return moment::out_of_range(self.cluster, error).await;
         }
         let why = format!("this user may not read all keys that begin with {}", sheet::key(&self.prefix));
-        Failure::from(format!("permission denied: {why}; name a prefix that its roles grant"))
+        Failure::from(format!("permission denied: {why}; give a prefix that the user's roles may read"))
     }
 }
 

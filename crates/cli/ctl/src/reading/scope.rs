@@ -81,14 +81,18 @@ impl Scope {
         let is_literal = self.is_exact || self.prefix.is_empty() || call.flags.is_given("plan");
         if is_whole && !is_literal && self.prefix != folder {
             eprintln!(
-                "Using the prefix {}, which is that of a tenant or an API server.",
+                "Using the prefix {}, with a trailing slash, because that is the prefix of a tenant or a \
+                 Kubernetes API server.",
                 sheet::key(&folder)
             );
             self.prefix = folder.clone().into();
         }
         if tenant.is_some_and(|tenant| !self.prefix.starts_with(&tenant.prefix)) {
             let prefix = sheet::key(&self.prefix);
-            return Err(Failure::args(format!("{prefix} is outside of tenant {}", sheet::name(name))));
+            return Err(Failure::args(format!(
+                "the prefix {prefix} is outside of tenant {}; `cairn tenant list` shows the tenant's prefix",
+                sheet::name(name)
+            )));
         }
         let is_default =
             self.prefix.starts_with(ROOT.as_bytes()) || ROOT.as_bytes().starts_with(&self.prefix);
@@ -184,7 +188,7 @@ impl Scope {
             kinds.iter().filter(|kind| is_unknown(Selection { kinds: vec![(*kind).clone()], ..all.clone() }))
         {
             let (kind, root) = (sheet::name(kind), shell::word(root));
-            eprintln!("No stored object has the kind {kind}; `cairn du {root}` lists those that exist.");
+            eprintln!("No stored object has the kind {kind}; `cairn du {root}` lists the kinds that exist.");
         }
     }
 

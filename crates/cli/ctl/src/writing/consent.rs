@@ -34,10 +34,12 @@ pub(crate) enum Consent {
 /// Checks the flags that all these commands have.
 pub(crate) fn check_flags(call: &Call) -> Result<(), Failure> {
     if call.flags.uint("max-txn-ops") < 2 {
-        return Err(Failure::args("--max-txn-ops must be at least 2: a comparison and a write"));
+        return Err(Failure::args(
+            "--max-txn-ops must be at least 2, because each key needs a comparison and a write",
+        ));
     }
     if call.flags.is_set("yes") && call.flags.is_set("dry-run") {
-        return Err(Failure::args("--yes and --dry-run contradict each other"));
+        return Err(Failure::args("--yes cannot be combined with --dry-run"));
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ fn writes<'a>(tenant: &'a Tenant, steps: &'a [Step]) -> impl Iterator<Item = &'a
 }
 
 fn advice(Tenant { name, .. }: &Tenant) -> String {
-    format!("raise it with `cairn tenant set {name} --quota SIZE`")
+    format!("raise the quota with `cairn tenant set {name} --quota SIZE`")
 }
 
 /// Moves the steps that free space to the first stage, in tenants that have no room for the others. A member does not subtract
@@ -36,7 +36,7 @@ pub(crate) fn check(tenants: &[Tenant], steps: &[Step]) -> Result<(), Failure> {
         let size = tenant.bytes + writes(tenant, steps).map(|step| step.growth).sum::<i64>();
         if size > tenant.quota && writes(tenant, steps).any(|step| step.action == Action::PutBack) {
             let (name, size, quota) = (&tenant.name, sheet::size(size), sheet::size(tenant.quota));
-            let why = format!("tenant {name} would have {size}, and its quota is {quota}");
+            let why = format!("tenant {name} would grow to {size}, above its quota of {quota}");
             return Err(Failure::new(ERROR, format!("nothing was done: {why}; {}", advice(tenant))));
         }
     }

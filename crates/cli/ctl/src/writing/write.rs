@@ -98,7 +98,7 @@ impl<'a> Batches<'a> {
             if let Some(resume) = self.resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
                 // Printed first, because a process that is killed prints nothing.
                 let erase = if takes_escapes() { "\r\x1b[K" } else { "" };
-                eprintln!("{erase}If it is interrupted, this resumes it: {resume}");
+                eprintln!("{erase}If the undo is interrupted, resume it with: {resume}");
             }
             let is_limited =
                 |step: &&Step| step.action.writes() && self.size.rates.limit(&step.key).is_some();
@@ -292,7 +292,10 @@ async fn write_compared(
         }
         return Ok(Written::Done(revision));
     }
-    Err(Failure::new(ERROR, "leases expire faster than their keys can be put back"))
+    Err(Failure::new(
+        ERROR,
+        "the write failed repeatedly, because leases of its keys kept expiring during the attempts",
+    ))
 }
 
 /// One transaction that runs these in their order. `--max-txn-ops` limits the sum of the lengths of nested lists, so there are as

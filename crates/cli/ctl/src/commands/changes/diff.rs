@@ -16,7 +16,8 @@ use crate::reading::scope::Scope;
 pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     let Some(mut scope) = Scope::of(&call)? else {
         return Err(Failure::args(
-            "diff needs one prefix, --tenant, --namespace or --kind; \"\" means all keys",
+            "diff needs exactly one prefix, or --tenant, --namespace or --kind; the prefix \"\" means all \
+             keys",
         ));
     };
     if call.flags.text("from").is_empty() {

@@ -93,9 +93,12 @@ async fn point_to_log(cluster: &Cluster, prefix: &Bytes) {
     let below =
         cluster.ask(RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }).await;
     let start = match below.map_or(0, |below| below.count) {
-        0 => "For deleted keys that begin with it".to_owned(),
+        0 => "To list deleted keys with this prefix".to_owned(),
         count => {
-            format!("{} with it. For their changes", sheet::count(count as usize, "key begins", "keys begin"))
+            format!(
+                "{} with this prefix. To list the changes under the prefix",
+                sheet::count(count as usize, "key begins", "keys begin")
+            )
         }
     };
     eprintln!("{start}: cairn log {} -- {}", cluster.flags, shell::word(prefix));
@@ -119,21 +122,26 @@ fn row(version: &Version, call: &Call) -> Vec<String> {
 fn notes(all: &HistoryResponse) -> Vec<String> {
     let mut notes = Vec::new();
     if all.versions.is_empty() {
-        notes.push("There is no version of this key.".to_owned());
+        notes.push("The history has no version of this key.".to_owned());
     }
     if let Some(newest) = all.versions.iter().find(|version| version.time > 0) {
-        notes.push(format!("Times are in this machine's zone ({}).", Time::local(newest.time).zone()));
+        notes.push(format!("Times are in this machine's time zone ({}).", Time::local(newest.time).zone()));
     }
     let begins = all.versions.last().is_some_and(|oldest| oldest.version == 1);
     if !all.more && !begins && all.compact_revision > 0 {
-        notes.push(format!("What was before revision {} is compacted.", all.compact_revision));
+        notes.push(format!(
+            "The history before revision {} is compacted, so older versions cannot be shown.",
+            all.compact_revision
+        ));
         notes.push(format!("{}.", KEEP_HISTORY));
     }
     if all.versions.iter().any(|version| version.time == 0) {
         notes.push(match all.times_since {
-            0 => "This member knows no times yet.".to_owned(),
+            0 => "Times are missing, because this member has not yet recorded when any revision was written."
+                .to_owned(),
             since => format!(
-                "This member knows times since {}, as long as it ran; others may know more.",
+                "Some times are missing: this member has recorded the times of revisions only since {}, and \
+                 only while it was running. Another member in --endpoints may have them.",
                 Time::local(since)
             ),
         });

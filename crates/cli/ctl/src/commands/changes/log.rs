@@ -40,7 +40,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args("--exact needs a key"));
     }
     if follows && call.flags.is_given("until") {
-        return Err(Failure::args("--follow and --until contradict each other"));
+        return Err(Failure::args("--follow cannot be combined with --until"));
     }
     let cluster = Cluster::connect(&mut call).await?;
     cluster.require_current()?;
@@ -62,7 +62,8 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
             .is_some_and(|typed| typed.text.parse::<i64>().is_ok() || call.flags.is_given("until"))
     {
         return Err(Failure::args(format!(
-            "--since: revision {after} is later than the last one to list, {to_revision}"
+            "--since: revision {after} is later than the last revision to list, which is {to_revision}; give \
+             an earlier --since"
         )));
     }
     let limit = match usize::try_from(call.flags.uint("limit")).unwrap_or(usize::MAX) {
@@ -99,7 +100,9 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
             Ok(())
         }
         End::Limit(revision) if !follows => {
-            eprintln!("There may be older entries: add --until {revision}, or --limit 0 for all.");
+            eprintln!(
+                "There may be older changes. Add --until {revision} for the next page, or --limit 0 for all."
+            );
             Ok(())
         }
         _ => Ok(()),
@@ -128,7 +131,11 @@ async fn since(cluster: &Cluster, typed: Typed<'_>) -> Result<Moment, Failure> {
     let Moment::Time(time) = moment else { return Ok(moment) };
     let found = typed.resolve(cluster, time).await;
     if found.is_err() {
-        typed.echo(time, "no member knows its revision, so entries without a time are listed, too");
+        typed.echo(
+            time,
+            "no member has recorded the revision at that time, so changes with an unknown time are listed \
+             too",
+        );
     }
     Ok(found.map_or(moment, Moment::Revision))
 }
@@ -219,7 +226,9 @@ async fn follow(printer: &mut Printer<'_>, mut request: LogRequest) -> Result<()
 fn compacted(revision: i64) -> Failure {
     Failure::new(
         ERROR,
-        format!("the log is incomplete: revisions up to {revision} are compacted. {KEEP_HISTORY}"),
+        format!(
+            "the list of changes is incomplete: revisions up to {revision} are compacted. {KEEP_HISTORY}"
+        ),
     )
 }
 
@@ -243,11 +252,12 @@ impl Printer<'_> {
             Err(error) => return Err(moment::out_of_range(self.cluster, error).await),
         };
         if has_filter && !page.is_filtered {
-            let lacks = "an earlier release, whose log lacks --namespace, --kind, --exclude and --deletions";
+            let lacks = "an earlier release of Cairn, on which `cairn log` does not support --namespace, \
+                         --kind, --exclude or --deletions";
             let endpoint = self.cluster.link().endpoint;
             return Err(Failure::new(
                 ERROR,
-                format!("{endpoint} runs {lacks}; `diff` and `undo` can select"),
+                format!("{endpoint} runs {lacks}; leave out these flags, or upgrade the member"),
             ));
         }
         for Container { root, .. } in page.entries.iter().filter_map(deleted_container) {
@@ -258,7 +268,10 @@ impl Printer<'_> {
         }
         for name in &page.unreachable {
             if self.unreachable.insert(name.clone()) {
-                eprintln!("Member {name} cannot be asked who made the writes that it served.");
+                eprintln!(
+                    "Cannot get the authors of writes from member {name}, so the writes that it served are \
+                     listed without an author."
+                );
             }
         }
         Ok(page)
@@ -290,7 +303,8 @@ impl Printer<'_> {
             text.extend((more > 0).then(|| format!("    and {} more\n", sheet::number(more))));
         }
         if undo.is_some() && entry.lease != 0 {
-            text += "    Leased keys may be locks. They come back only if you add --without-lease, and then never expire.\n";
+            text += "    These keys had a lease, and may be locks. The undo restores them only if you add \
+                     --without-lease, and they then never expire.\n";
         }
         text.extend(undo.map(|undo| format!("    undo: {undo}\n")));
         output::text(&text)

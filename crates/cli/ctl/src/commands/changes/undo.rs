@@ -50,10 +50,13 @@ const ROW_OVERHEAD: usize = 64;
 pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     let Some(mut scope) = Scope::of(&call)? else {
         let has_path = call.args.len() > 1 && call.flags.is_set("from-backup");
-        let hint =
-            if has_path { "--from-backup takes a URL such as file:///path" } else { "\"\" means all keys" };
+        let hint = if has_path {
+            "the location after --from-backup must be a URL, such as file:///path"
+        } else {
+            "the prefix \"\" means all keys"
+        };
         return Err(Failure::args(format!(
-            "undo needs one prefix, --tenant, --namespace, --crd or --kind; {hint}"
+            "undo needs exactly one prefix, or --tenant, --namespace, --crd or --kind; {hint}"
         )));
     };
     let from_backup = reads_backup(&call);
@@ -68,7 +71,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
         return Err(Failure::args(format!("--{flag} needs --backup-url or --from-backup")));
     }
     if call.flags.is_given("only") && from_backup {
-        return Err(Failure::args("--only cannot be used with backups"));
+        return Err(Failure::args("--only cannot be combined with --backup-url or --from-backup"));
     }
     let cluster = Cluster::connect_to_voter(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "undo")?;
@@ -150,7 +153,9 @@ impl<'a> Undo<'a> {
             text => Typed { flag: "seen", text }.revision(cluster).await?,
         };
         if given > current {
-            return Err(Failure::args(format!("--seen: the last revision is {current}")));
+            return Err(Failure::args(format!(
+                "--seen: revision {given} does not exist yet; the current revision is {current}"
+            )));
         }
         // A backup outlives `--seen`. If the plan for the present has the same checksum, the keys that exist have not changed.
         let is_compacted = backup.is_some() && is_compacted(cluster, given).await;
@@ -164,7 +169,10 @@ impl<'a> Undo<'a> {
         };
         // A backup can be from before a restore, or of another cluster.
         if to > seen && backup.is_none() {
-            return Err(Failure::args(format!("--to: revision {to} is later than {seen}, which was seen")));
+            return Err(Failure::args(match to > current {
+                true => format!("--to: revision {to} does not exist yet; the current revision is {current}"),
+                false => format!("--to: revision {to} is later than --seen {seen}; give an earlier --to"),
+            }));
         }
         let rules = Rules {
             leases: write::leases(cluster).await?,
@@ -224,7 +232,11 @@ impl<'a> Undo<'a> {
             && self.read(&container.key().into(), 0).await?.is_none()
         {
             let name = target::title(&container);
-            let why = format!("{name} does not exist, and revision {} has nothing to put back", self.to);
+            let why = format!(
+                "{name} does not exist, and there is nothing to restore from revision {}; check the name \
+                 and --to",
+                self.to
+            );
             return Err(Failure::new(ERROR, format!("nothing was done: {why}")));
         }
         Ok(())
@@ -238,7 +250,10 @@ impl<'a> Undo<'a> {
     /// The refusal of a command whose `--seen` is compacted.
     fn outdated(&self, given: i64) -> Failure {
         let line = self.line(self.to, self.seen, self.sum, self.choices(), false);
-        let why = format!("revision {given} is compacted, and the keys may have changed since");
+        let why = format!(
+            "the plan was made at revision {given}, which is now compacted, and the keys may have changed \
+             since"
+        );
         Failure::new(ERROR, format!("nothing was done: {why}. To see a new plan: {line}"))
     }
 
@@ -319,7 +334,8 @@ impl<'a> Undo<'a> {
         if given.is_empty() || self.has_given_sum() {
             return Ok(());
         }
-        let why = "this is another cluster with the same ID, or the command was edited; without --plan and --yes it shows its plan";
+        let why = "the command was edited, or this is another cluster with the same ID. To see a new plan, \
+                   run the command without --plan and --yes";
         Err(Failure::new(
             ERROR,
             format!("nothing was done: the keys to undo do not match --plan {given}: {why}"),
@@ -340,8 +356,10 @@ impl<'a> Undo<'a> {
         }
         let (bytes, room) = (sheet::size(bytes), sheet::size(room));
         let advice = "raise --quota-backend-bytes, or undo a narrower prefix. Do not compact: that destroys the old values";
-        let message =
-            format!("nothing was done: the undo writes {bytes}, and the quota has room for {room}; {advice}");
+        let message = format!(
+            "nothing was done: the undo would write {bytes}, but only {room} of the database quota is free; \
+             {advice}"
+        );
         Err(Failure::new(ERROR, message))
     }
 
@@ -385,7 +403,7 @@ impl<'a> Undo<'a> {
             if let Some(outside) = keys.iter().find(|key| !range.contains(key) || !self.scope.contains(key)) {
                 let scope = [vec![sheet::key(&self.scope.prefix)], self.scope.flags()].concat().join(" ");
                 return Err(Failure::args(format!(
-                    "--overwrite: {} is outside of {scope}",
+                    "--overwrite: the key {} is outside of the keys to undo ({scope})",
                     sheet::key(outside)
                 )));
             }
@@ -477,7 +495,10 @@ impl<'a> Undo<'a> {
         let has_written = self.written != before;
         // The undo has happened, even if there is no way to describe its reverse.
         let reverse = self.reverse().await.unwrap_or_else(|failure| {
-            format!("There is no command to undo this undo: {}.\n", failure.message.unwrap_or_default())
+            format!(
+                "The undo has written keys, but the command that reverses it cannot be printed: {}.\n",
+                failure.message.unwrap_or_default()
+            )
         });
         let done = if progress.stop.is_some() { &self.steps[..progress.steps] } else { &self.steps[..] };
         self.list(done.iter().filter(|step| shown.get(&step.key) != Some(&step.action)))?;

@@ -38,8 +38,8 @@ impl Agreement {
             let next_step = match difference.subject {
                 Subject::Members => Problem::MemberListsDiffer.next_step(),
                 _ => {
-                    "Members with the higher one drop the writes that the others acknowledge. Follow 'Members have different auth \
-                     revisions' in docs/reference/corruption.md."
+                    "Members with the higher auth revision drop writes that the other members acknowledge. \
+                     Follow 'Members have different auth revisions' in docs/reference/corruption.md."
                 }
             };
             let (name, text) =
@@ -88,7 +88,8 @@ async fn misplaced_learners(rows: &[Row], voters: &[(String, Link)]) -> Vec<Find
         name: learner.name.clone(),
         endpoint: learner.endpoint.clone(),
         text: format!(
-            "This learner has never started, and keeps the peer URL {} of a running member, which the member list lacks. {}",
+            "This learner has never started, and its peer URL {} belongs to a running member that is \
+             missing from the member list. {}",
             learner.listed.peer_ur_ls.join(","),
             Problem::MemberListsDiffer.next_step()
         ),

@@ -75,8 +75,8 @@ pub(super) fn encryption(rows: &[Row]) -> Option<String> {
     let lacking = Vec::from_iter(lacking.map(|row| row.name.as_str())).join(" or ");
     Some(match encrypts(leader(rows)?.1)? {
         true if lacking.is_empty() => "encrypted".to_owned(),
-        true => format!("encrypted, but not when {lacking} leads (--backup-key-file)"),
-        false => "not encrypted (--backup-key-file)".to_owned(),
+        true => format!("encrypted, but not when {lacking} leads (it has no --backup-key-file)"),
+        false => "not encrypted (no --backup-key-file)".to_owned(),
     })
 }
 
@@ -101,8 +101,8 @@ mod tests {
         for (leader, follower, expected) in [
             (None, Some(false), None),
             (Some(true), None, Some("encrypted")),
-            (Some(true), Some(false), Some("encrypted, but not when m2 leads (--backup-key-file)")),
-            (Some(false), Some(true), Some("not encrypted (--backup-key-file)")),
+            (Some(true), Some(false), Some("encrypted, but not when m2 leads (it has no --backup-key-file)")),
+            (Some(false), Some(true), Some("not encrypted (no --backup-key-file)")),
         ] {
             assert_eq!(encryption(&[(1, leader), (2, follower)].map(row)).as_deref(), expected);
         }

@@ -74,7 +74,8 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
             _ if error.is_unavailable() || matches!(error, Error::Late) => Failure::new(
                 ERROR,
                 format!(
-                    "the outcome is unknown ({error}). Run the command again; `cairn status` shows the state"
+                    "the request got no result ({error}), so it may or may not have taken effect. Run the \
+                     command again; `cairn status` shows the state"
                 ),
             ),
             Error::Refused(status) => Failure::new(ERROR, status.message()),
@@ -88,7 +89,8 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         if survey.as_ref().is_ok_and(|survey| survey.census.names_member) && response.checks.is_empty() {
             return Err(Failure::new(
                 ERROR,
-                "the promotion would be refused: this is a member, not a replica",
+                "the promotion would be refused: this is a member, not a replica; give a replica in \
+                 --endpoints",
             ));
         }
         response.checks.push(members(survey));
@@ -97,10 +99,14 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let until = Instant::now() + patience;
     while matches!(action, Action::Planned | Action::Unplanned) && response.promotion.is_none() {
         if Instant::now() > until {
-            let advice = "Look at its log. It finishes the promotion at its next start; run the command again to see the result";
+            let advice = "Check its server log. The replica finishes the promotion at its next start; run \
+                          the command again to see the result";
             return Err(Failure::new(
                 ERROR,
-                format!("the promotion is decided, but {endpoint} does not serve yet. {advice}"),
+                format!(
+                    "the promotion has been recorded, but {endpoint} does not serve as the new cluster yet. \
+                     {advice}"
+                ),
             ));
         }
         sleep(POLL).await;
@@ -125,10 +131,17 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
 /// The replica's members as clients see them from here. It refuses nothing: the replica decides.
 fn members(survey: Result<Survey, Failure>) -> PromotionCheck {
     let (verdict, text) = match survey {
-        Err(failure) => (Verdict::Warning, format!("not surveyed: {}", failure.message.unwrap_or_default())),
+        Err(failure) => (
+            Verdict::Warning,
+            format!(
+                "cannot check the members of the source cluster: {}",
+                failure.message.unwrap_or_default()
+            ),
+        ),
         Ok(Survey { census, .. }) => {
             let all = census.members.len();
-            let mut parts = vec![format!("{} of {all} respond from here", all - census.absences().count())];
+            let mut parts =
+                vec![format!("{} of {all} respond to this machine", all - census.absences().count())];
             parts.extend(census.absences().chain(census.findings.iter().map(ToString::to_string)));
             (if parts.len() > 1 { Verdict::Warning } else { Verdict::Ok }, parts.join("; "))
         }
@@ -157,9 +170,9 @@ fn action(call: &Call) -> Result<Action, Failure> {
     }
     match ["planned", "fence-only", "revert", "force"].map(|flag| call.flags.is_set(flag)) {
         [_, false, false, false] if call.flags.is_set("dry-run") => Ok(Action::Get),
-        _ if call.flags.is_set("dry-run") => {
-            Err(Failure::args("--dry-run excludes --fence-only, --revert and --force".to_owned()))
-        }
+        _ if call.flags.is_set("dry-run") => Err(Failure::args(
+            "--dry-run cannot be combined with --fence-only, --revert or --force".to_owned(),
+        )),
         [false, false, false, _] => Ok(Action::Unplanned),
         [true, false, false, false] => Ok(Action::Planned),
         [true, true, false, false] => Ok(Action::Fence),
@@ -167,47 +180,60 @@ fn action(call: &Call) -> Result<Action, Failure> {
         [_, _, _, true] => Err(Failure::args(
             "--force cannot be combined with --planned, --fence-only or --revert".to_owned(),
         )),
-        _ => Err(Failure::args("--fence-only needs --planned, and excludes --revert".to_owned())),
+        _ => Err(Failure::args(
+            "--fence-only needs --planned, and cannot be combined with --revert".to_owned(),
+        )),
     }
 }
 
 fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
     let (name, revision) = (sheet::name(&response.name), response.header.unwrap_or_default().revision);
-    let Promotion { is_planned, last_revision, age, first_revision, peer_urls } = match (
-        action,
-        &response.promotion,
-    ) {
-        (Action::Get, _) => return format!("{name} has revision {revision}. Nothing was changed."),
-        (Action::Revert, _) if response.has_changed => {
-            return "The fence is lifted, and the cluster accepts writes again.".to_owned();
-        }
-        (Action::Revert, _) => return "The cluster is not fenced, and no promotion is under way.".to_owned(),
-        (_, Some(promotion)) => promotion,
-        (_, None) => {
-            return format!(
-                "The cluster is fenced at revision {revision}, which {name} has.\n\
-                 Finish with `cairn replica promote --planned`, or allow writes again with `cairn replica promote --revert`."
-            );
-        }
-    };
+    let Promotion { is_planned, last_revision, age, first_revision, peer_urls } =
+        match (action, &response.promotion) {
+            (Action::Get, _) => return format!("{name} has revision {revision}. Nothing was changed."),
+            (Action::Revert, _) if response.has_changed => {
+                return "The fence is lifted, and the cluster accepts writes again.".to_owned();
+            }
+            (Action::Revert, _) => {
+                return "The cluster is not fenced, and no promotion is under way.".to_owned();
+            }
+            (_, Some(promotion)) => promotion,
+            (_, None) => {
+                return format!(
+                    "The cluster is fenced at revision {revision}: it refuses writes, and {name} has all its \
+                     data.\n\
+                     Finish with `cairn replica promote --planned`, or allow writes again with `cairn \
+                     replica promote --revert`."
+                );
+            }
+        };
     let urls = peer_urls.join(",");
     let head = match response.has_changed {
         true => format!("Promoted {name}. It is a new cluster of one member, with the peer URL {urls}."),
-        false => format!("{name} has been promoted before. Its peer URL is {urls}."),
+        false => format!("{name} was already promoted. Its peer URL is {urls}."),
     };
     let age =
         if *age < 0 { "of unknown age".to_owned() } else { format!("current {age} s before the promotion") };
     let result = match is_planned {
         true => format!(
-            "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions continue.\n\
-             The old members become replicas of it by themselves. If either side runs an earlier release, restart them with \
-             --replica-of {urls}"
+            "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions \
+             continue.\n\
+             The old members automatically become replicas of the new cluster. If either cluster runs an \
+             earlier release of Cairn, restart the old members with --replica-of {urls}"
         ),
         false => format!(
-            "The last revision from the source is {last_revision}, {age}. Later writes of the source are lost.\n\
-             Revisions continue at {first_revision}, and earlier ones are compacted. Locks have not survived.\n\
-             The old members are not fenced: keep them from serving clients."
+            "The last revision from the source is {last_revision}, {age}. Later writes of the source are \
+             lost.\n\
+             Revisions continue at {first_revision}, and earlier ones are compacted. Clients have lost their \
+             locks.\n\
+             The old members are not fenced, and may still accept writes: stop them, or keep clients away \
+             from them."
         ),
     };
-    format!("{head}\n{result}\nLeases have their whole time again. Other machines can now --join this one.")
+    format!(
+        "{head}\n\
+         {result}\n\
+         All leases restart with their full TTL. To add members, start other machines with --join and the \
+         peer URL above."
+    )
 }

@@ -43,8 +43,8 @@ pub(super) async fn examine(settings: &Settings, rows: &mut [Row]) -> Option<Str
             silent.push(sheet::name(name));
         } else if let Some(Ok(Some(why))) = own.first() {
             let text = format!(
-                "This standby cannot be reached from here ({}). If it still runs, check its --listen-client-urls, \
-                 --advertise-client-urls and certificate.",
+                "This standby cannot be reached from the machine that runs this command ({}). If it still \
+                 runs, check its --listen-client-urls, --advertise-client-urls and certificate.",
                 sheet::name(why)
             );
             unusable.insert((*id, name.clone()), Kind::StandbyUnusable.with(text));
@@ -59,7 +59,9 @@ pub(super) async fn examine(settings: &Settings, rows: &mut [Row]) -> Option<Str
             one.problems.extend(lacks_revocations(one.revoked, most));
         }
     }
-    (!silent.is_empty()).then(|| format!("no response from here within {LIMIT:?}: {}", silent.join(", ")))
+    (!silent.is_empty()).then(|| {
+        format!("because they did not respond to this machine within {LIMIT:?}: {}", silent.join(", "))
+    })
 }
 
 fn is_at_advertised_address(row: &Row) -> bool {

@@ -63,7 +63,7 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
             replicas.show(&cluster.output, String::new)?;
         }
         if let Some(note) = untested {
-            text(&format!("Standbys with {note}\n"))?;
+            text(&format!("Standbys not checked, {note}\n"))?;
         }
         if !names_member {
             text(&members_behind(members))?;
@@ -96,7 +96,7 @@ fn members_behind(members: &[Row]) -> String {
     if named.is_empty() {
         String::new()
     } else {
-        format!("\nThe members of its cluster: {}.\n", named.join("; "))
+        format!("\nThe members of the replica's source cluster: {}.\n", named.join("; "))
     }
 }
 
@@ -104,12 +104,15 @@ fn members_behind(members: &[Row]) -> String {
 async fn outage(cluster: &Cluster, first: &OverviewResponse, asked: &[Row]) -> Option<String> {
     if let Some(fence) = &first.fence {
         return Some(format!(
-            "it is fenced for the promotion of replica {}",
+            "it is fenced for the promotion of replica {}, so it refuses writes",
             sheet::name(&fence.replica_name)
         ));
     }
     if !cluster.has_quorum() && first.is_replica {
-        return Some(format!("the replica {} is cut off from it, or behind", cluster.link().endpoint));
+        return Some(format!(
+            "the replica {} cannot reach its source cluster, or has fallen behind",
+            cluster.link().endpoint
+        ));
     }
     if !cluster.has_quorum() {
         let why = if leader(asked).is_none() { "there is no leader, and " } else { "" };
@@ -144,7 +147,7 @@ fn head(asked: &[Row]) -> String {
         count => sheet::count(count, "member", "members"),
     };
     let silent = asked.iter().filter(|asked| asked.said.is_err()).count();
-    let silent = if silent > 0 { format!(" ({silent} silent)") } else { String::new() };
+    let silent = if silent > 0 { format!(" ({silent} silent: no response)") } else { String::new() };
     let leader = match leader(asked) {
         Some((name, _)) => format!("{name} leads in term {}", header.raft_term),
         None if newest.leader == 0 => "there is no leader".to_owned(),
@@ -293,7 +296,7 @@ fn backups(asked: &[Row]) -> String {
         None if answers(asked).any(|one| one.backup.is_some()) => {
             format!("\nBackups: none are written, because the leader {name} has no --backup-url\n")
         }
-        None => "\nBackups: none are scheduled (--backup-url)\n".to_owned(),
+        None => "\nBackups: none are scheduled (set --backup-url to enable them)\n".to_owned(),
         Some(backup) if backup.time == 0 => "\nBackups: this leader has written none yet\n".to_owned(),
         Some(backup) => restorable(backup),
     };
@@ -305,13 +308,13 @@ fn restorable(backup: &Backup) -> String {
     let (to, size) = (Time::local(backup.time), sheet::size(backup.size));
     if backup.oldest_time == 0 {
         return format!(
-            "\nBackups: up to {to}, revision {}; the last full one has {size}\n",
+            "\nBackups: up to {to}, revision {}; the last full backup is {size}\n",
             backup.revision
         );
     }
     let drill = match backup.drill_time {
-        0 => "no drill yet".to_owned(),
-        time => format!("last good drill {} ago", up(time)),
+        0 => "no restore drill yet".to_owned(),
+        time => format!("restore drill passed {} ago", up(time)),
     };
     let (from, first, last) = (Time::local(backup.oldest_time), backup.oldest_revision, backup.revision);
     format!("\nBackups: from {from} to {to}\n  revisions {first} to {last}; size {size}; {drill}\n")
@@ -347,7 +350,11 @@ fn history(asked: &[Row]) -> String {
     };
     let heaviest = one.tenants.iter().find(|tenant| tenant.name == history.shortened_by);
     let heaviest = heaviest.map_or(String::new(), |tenant| {
-        format!("  tenant {} has most of the old versions: {}\n", tenant.name, sheet::size(tenant.old_bytes))
+        format!(
+            "  tenant {} has most of the old key versions: {}\n",
+            tenant.name,
+            sheet::size(tenant.old_bytes)
+        )
     });
     let reach = if one.compact_revision <= 0 && !times.is_empty() { "all revisions" } else { reach.as_str() };
     format!("History: {reach}{times}; --keep-history is {wanted}{why}\n{heaviest}")
@@ -361,7 +368,11 @@ fn problems(asked: &[Row], findings: &[Finding], outage: Option<&str>, connectio
     let mut lines = Vec::from_iter(causes.into_iter().map(|cause| entry(cause, connection)));
     lines.splice(critical..critical, findings.iter().map(ToString::to_string));
     lines.extend(asked.iter().filter(|row| row.said.is_ok()).filter_map(|row| {
-        Some(format!("{}: It runs, but cannot be reached directly: {}", row.name, row.absence.as_ref()?))
+        Some(format!(
+            "{}: The member is running, but cannot be reached directly by this command: {}",
+            row.name,
+            row.absence.as_ref()?
+        ))
     }));
     let verdict = outage.map(|why| format!("The cluster cannot serve: {why}.\n"));
     match (verdict, lines.is_empty()) {
@@ -519,7 +530,10 @@ mod tests {
         assert!(round_trips(&asked, false).starts_with(all));
         // One line is left for the prompt.
         assert!(page.lines().count() < 24 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
-        assert!(page.contains("revisions 11345678 to 12345678") && page.contains("drill 1h6m ago"), "{page}");
+        assert!(
+            page.contains("revisions 11345678 to 12345678") && page.contains("drill passed 1h6m ago"),
+            "{page}"
+        );
     }
 
     #[test]

@@ -31,10 +31,10 @@ No alarm is raised, and its keys can still be deleted.
 --write-rate protects the kept history of all tenants. It allows bursts of ten
 seconds. Faster writes wait, and get "too many requests" after two seconds.
 
-The tenant's user has a compaction of its own. It gets the role tenant-NAME,
-which can read and write the prefix. A missing user is added without a password,
-and can only log in with a client certificate. For a password, add the user
-first, with `cairn user add`.
+Compactions by the tenant's user apply only to that tenant. The user gets the
+role tenant-NAME, which can read and write the prefix. A missing user is added
+without a password, and can only log in with a client certificate. For a
+password, add the user first, with `cairn user add`.
 
 Only --user adds the user and grants the role. --prefix moves the role to the
 prefix, and revokes its permissions elsewhere. A read-only role stays read-only.
@@ -48,16 +48,17 @@ const SET_EXAMPLE: &str = r#"  cairn tenant set reports --prefix /registry/repor
 
 const LIST: &str = r#"Lists the tenants in the order of their prefixes.
 
-SIZE is that of the existing keys, as in `cairn du`. REFUSALS are the writes that
-the members have refused since they started. A ! marks a tenant that has used
-80% of its quota."#;
+SIZE is the size of the existing keys, as in `cairn du`. REFUSALS counts the
+writes that the members have refused since they started. A ! marks a tenant that
+has used 80% of its quota."#;
 
 const EXPORT: &str = r#"Writes the keys of a tenant and their leases as an etcd snapshot, for `etcdutl
 snapshot restore` or `cairn snapshot restore`.
 
 The keys are those of one revision, and keep their names and revisions. Earlier
 revisions are marked as compacted. The snapshot has no users, and authentication
-is off in it. The command holds all keys of the tenant in memory."#;
+is off in it. The directory of the file also needs room for a temporary copy of
+the keys."#;
 
 pub(super) const COMMAND: Command = Command {
     usage: "tenant",
@@ -66,16 +67,16 @@ pub(super) const COMMAND: Command = Command {
     below: &[
         Command {
             usage: "set <name>",
-            short: "Gives a prefix a quota, and optionally a user with its own compaction",
+            short: "Creates or changes a tenant: a prefix with a quota, and optionally a user",
             long: SET,
             example: SET_EXAMPLE,
             flags: &[
-                text("prefix", "the beginning of the tenant's keys, such as /shop/"),
-                text("quota", "the size that its keys may have, such as 500MiB"),
+                text("prefix", "the prefix of the tenant's keys, such as /shop/"),
+                text("quota", "maximum total size of the tenant's keys and values, such as 500MiB"),
                 text("user", "the tenant's user, or \"\" for none"),
                 text(
                     "write-rate",
-                    "the size that it may write per second, such as 200KiB, or 0 for no limit",
+                    "maximum bytes that the tenant writes per second, such as 200KiB, or 0 for no limit",
                 ),
             ],
             run: Some(Run::Client(|call| Box::pin(set(call)))),
@@ -90,7 +91,7 @@ pub(super) const COMMAND: Command = Command {
         },
         Command::leaf(
             "remove <name>",
-            "Removes a tenant, and leaves its keys, user and role",
+            "Removes a tenant, but keeps its keys, user and role",
             Run::Client(|call| Box::pin(remove(call))),
         ),
         Command {
@@ -106,7 +107,10 @@ pub(super) const COMMAND: Command = Command {
 
 async fn set(mut call: Call) -> Result<(), Failure> {
     if call.flags.each("user").iter().any(|user| user.contains(':')) {
-        return Err(Failure::args("--user is the tenant's user here, and has no colon; log in with --login"));
+        return Err(Failure::args(
+            "in tenant set, --user names the tenant's user, and cannot contain a colon; to log in, use \
+             --login USER:PASSWORD",
+        ));
     }
     let [name] = &call.args[..] else { return Err(Failure::args("tenant set needs one name")) };
     let given = |flag| call.flags.is_given(flag).then(|| call.flags.text(flag));
@@ -124,8 +128,12 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     let cluster = connect(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "tenant set")?;
     let response = change(&cluster, request).await?;
-    let tenant =
-        response.after.as_ref().ok_or_else(|| Failure::new(ERROR, "the tenant was removed meanwhile"))?;
+    let tenant = response.after.as_ref().ok_or_else(|| {
+        Failure::new(
+            ERROR,
+            "another client removed the tenant while this command ran; run the command again to create it",
+        )
+    })?;
     let Tenant { name, prefix, user, .. } = tenant;
     let (shown, size, quota) = (sheet::key(prefix), sheet::size(tenant.bytes), sheet::size(tenant.quota));
     output::line(&if is_json {
@@ -140,7 +148,10 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         eprintln!("The prefix does not end with a slash, so it also covers keys such as {longer}.");
     }
     if tenant.bytes >= tenant.quota {
-        eprintln!("The tenant is over its quota already: its new keys are refused.");
+        eprintln!(
+            "The tenant is over its quota already, so its new keys are refused. Raise --quota, or delete \
+             some of its keys."
+        );
     }
     if let Some(warning) = cluster.link().overview().await.ok().and_then(|own| own.quota_warning()) {
         eprintln!("{warning}");
@@ -158,11 +169,15 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         let why = reason(error);
         Failure::new(
             ERROR,
-            format!("the tenant is set, but not its user's role: {why}; run the command again, with --user"),
+            format!(
+                "the tenant was saved, but setting up its user and role failed: {why}; run the command \
+                 again, with --user"
+            ),
         )
     })?;
     if write_rate.is_some_and(|rate| rate > 0) && tenant.write_rate == 0 {
-        let why = "the tenant is set, but not its write rate: the member runs an earlier release of Cairn";
+        let why = "the tenant was saved without its write rate, because the member runs an earlier release \
+                   of Cairn; upgrade the members, and run the command again";
         return Err(Failure::new(ERROR, why));
     }
     Ok(())
@@ -187,12 +202,15 @@ async fn remove(mut call: Call) -> Result<(), Failure> {
         return output::line(&output::message("cairnpb.ChangeTenantResponse", &response));
     }
     let Tenant { name, prefix, user, .. } = response.before.unwrap_or_default();
-    output::line(&format!("Removed tenant {name}. The keys under {} stay.", sheet::key(&prefix)))?;
+    output::line(&format!(
+        "Removed tenant {name}. The keys under {} were not deleted.",
+        sheet::key(&prefix)
+    ))?;
     if user.is_empty() {
         return Ok(());
     }
     let (user, role) = (sheet::name(&user), user::role(&name));
-    output::line(&format!("User {user} and role {role} stay, but that user can no longer compact."))
+    output::line(&format!("User {user} and role {role} still exist, but the user can no longer compact."))
 }
 
 async fn list(mut call: Call) -> Result<(), Failure> {
@@ -249,7 +267,7 @@ fn refusal(error: Error) -> Failure {
     match &error {
         _ if is_unknown_call(&error) => Failure::new(
             ERROR,
-            "this member has no tenants: it runs etcd, or a version of Cairn before 0.2.0",
+            "this member does not support tenants: it runs etcd, or a version of Cairn before 0.2.0",
         ),
         Error::Refused(status) if !client::is_known(status.message()) => {
             Failure::new(ERROR, status.message())

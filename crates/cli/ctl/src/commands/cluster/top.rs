@@ -88,14 +88,15 @@ impl Merged {
     }
 
     fn shortfall(&self) -> Option<String> {
-        (!self.missing.is_empty())
-            .then(|| format!("the calls of these members are missing: {}", self.missing.join(", ")))
+        (!self.missing.is_empty()).then(|| {
+            format!("the figures leave out the requests to these members: {}", self.missing.join(", "))
+        })
     }
 
     fn head(&self) -> String {
         let members = sheet::count(self.members, "member", "members");
         format!(
-            "{}  {members}, the last {:.0} s: {} calls and events a second\n{}{}\n",
+            "{}  {members}, the last {:.0} s: {} requests and events per second\n{}{}\n",
             when::Time::local(moment::now()),
             self.seconds,
             rate(self.total.calls()),
@@ -166,7 +167,9 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
         "user" => (TopBy::User, " user"),
         "method" => (TopBy::Method, " method"),
         other => {
-            return Err(Failure::args(format!("--by is prefix, key, client, user or method, not {other:?}")));
+            return Err(Failure::args(format!(
+                "--by must be prefix, key, client, user or method, not {other:?}"
+            )));
         }
     };
     let limit = usize::try_from(call.flags.uint("limit")).unwrap_or(usize::MAX);

@@ -29,10 +29,12 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
     let limit = u32::try_from(call.flags.uint("limit")).unwrap_or(u32::MAX);
     if call.flags.is_set("largest") {
         if let Some(flag) = ["depth", "separator", "all"].iter().find(|flag| call.flags.is_given(flag)) {
-            return Err(Failure::args(format!("--largest lists single keys, so --{flag} has no effect")));
+            return Err(Failure::args(format!(
+                "--largest cannot be combined with --{flag}, because it lists single keys"
+            )));
         }
         if limit > PAGE {
-            return Err(Failure::args(format!("--largest lists at most {PAGE} keys")));
+            return Err(Failure::args(format!("with --largest, --limit must be at most {PAGE}")));
         }
         let limit = match limit {
             0 if call.flags.is_given("limit") => PAGE,
@@ -67,12 +69,15 @@ pub(super) async fn du(mut call: Call) -> Result<(), Failure> {
     let mut sheet = table(&total, &all.parts);
     sheet.rows.insert(0, row(&total, &total, name));
     if request.folders_only && rest.keys > 0 && rows > 0 {
-        sheet.rows.push(row(&total, &rest, "(in no folder: see --all or --largest)".to_owned()));
+        sheet.rows.push(row(&total, &rest, "(other keys: see --all or --largest)".to_owned()));
     }
     show(&cluster, &sheet, &all)?;
     tenant::show_below(&cluster, &request.prefix).await?;
     if request.folders_only && rest.keys > 0 && rows == 0 {
-        eprintln!("There are no folders. --all lists all keys, and --largest the biggest.");
+        eprintln!(
+            "The keys have no deeper prefixes to group by. Add --all to list all keys, or --largest for the \
+             biggest."
+        );
     }
     if all.parts.len() < rows {
         eprintln!("These are the {} biggest of {} rows.", all.parts.len(), sheet::number(rows as i64));
@@ -107,7 +112,11 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     let (part, prefix) = match &call.args[..] {
         [part] if !part.is_empty() => (text::bytes(part), Bytes::new()),
         [part, prefix] if !part.is_empty() => (text::bytes(part), text::bytes(prefix)),
-        _ => return Err(Failure::args("find needs a part of a name, and accepts a prefix after it")),
+        _ => {
+            return Err(Failure::args(
+                "find needs the text to search for in key names, optionally followed by a prefix",
+            ));
+        }
     };
     let limit =
         usize::try_from(call.flags.uint("limit")).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
@@ -127,7 +136,7 @@ pub(super) async fn find(mut call: Call) -> Result<(), Failure> {
     match (all.parts.is_empty(), prefix) {
         (true, None) => eprintln!("No key contains {part}."),
         (true, Some(prefix)) => {
-            eprintln!("No key contains {part} after the prefix {prefix}, which is not searched.")
+            eprintln!("No key contains {part} after the prefix {prefix}. The prefix itself is not searched.")
         }
         (false, _) => {}
     }

@@ -34,13 +34,20 @@ async fn now(mut call: Call) -> Result<(), Failure> {
     if overview.is_replica {
         return Err(Failure::new(
             ERROR,
-            "this is a replica, which writes no backups: name a member in --endpoints",
+            "this is a replica, which writes no backups: give a member in --endpoints",
         ));
     }
     let leader = overview.leader;
     let mut links = cluster.reach_all().await?.into_iter().filter_map(|member| member.link.ok());
     let link = links.find(|link| link.header().member_id == leader);
-    let link = link.ok_or_else(|| Failure::new(ERROR, format!("cannot reach the leader {leader:x}")))?;
+    let link = link.ok_or_else(|| {
+        Failure::new(
+            ERROR,
+            format!(
+                "cannot reach the leader {leader:x}, which writes the backups; check it with `cairn status`"
+            ),
+        )
+    })?;
     let until = call.flags.is_given("command-timeout").then(|| Instant::now() + cluster.timeout);
     let response = tokio::select! {
         biased;

@@ -66,8 +66,8 @@ the member, prints what to do on its machine, waits until the member is back and
 members again. It stops if any check fails; run it again to resume. A difference between members does not stop --back.
 While a member is being switched, it counts as a failed member.
 
-Clients need no changes unless --replace gives a member a new address, or the check "logins" names calls that they make
-without a login. If authentication is enabled, --user must have the root role."#;
+Clients need no changes unless --replace gives a member a new address, or the check "logins" names requests that they
+make without a login. If authentication is enabled, --user must have the root role."#;
 
 const EXAMPLE: &str = r#"  # Check whether the cluster can be migrated
   cairn migrate cluster --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=me.crt --key=me.key --user=root

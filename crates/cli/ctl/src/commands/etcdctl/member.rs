@@ -76,14 +76,19 @@ pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
             };
             match list.members.iter().find(|member| member.name == call.args[0]) {
                 Some(member) => member.id,
-                None if may_be_gone => return line(&format!("Member {} is not there", call.args[0])),
+                None if may_be_gone => {
+                    return line(&format!(
+                        "Member {} is not in the cluster; nothing was removed",
+                        call.args[0]
+                    ));
+                }
                 None => return Err(failure),
             }
         }
     };
     match connected.ask(MemberRemoveRequest { id }).await {
         Err(error) if may_be_gone && error.is(api::Error::MemberNotFound) => {
-            line(&format!("Member {id:x} is not there"))
+            line(&format!("Member {id:x} is not in the cluster; nothing was removed"))
         }
         answer => connected.show(&Printable::MemberRemove(id, &answer?)),
     }

@@ -167,7 +167,7 @@ impl Mirror {
             }
             self.commit(&mut requests).await?;
         }
-        Err(Failure::new(ERROR, "the watch has ended"))
+        Err(Failure::new(ERROR, "the watch on the source cluster was closed, so mirroring has stopped"))
     }
 
     async fn commit(&self, requests: &mut Vec<Request>) -> Result<(), Failure> {

@@ -114,7 +114,9 @@ async fn download(client: &Client, endpoint: &str, file: &mut dyn Write) -> Resu
     }
     if digest.finish()[..] != tail[..] {
         return Err(
-            "the sha256 checksum is not that of the bytes before it: they changed on their way".to_owned()
+            "the snapshot does not match its sha256 checksum: it was corrupted during the download; run the \
+             command again"
+                .to_owned(),
         );
     }
     file.flush().map_err(|error| failed(&error))?;

@@ -20,7 +20,7 @@ use crate::reading::pages::Pages;
 pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     let [prefix] = &call.args[..] else {
         return Err(Failure::args(
-            "export needs one prefix, and prints to standard output; \"\" means all keys",
+            "export needs exactly one prefix, and prints to standard output; the prefix \"\" means all keys",
         ));
     };
     let prefix = go::text::bytes(prefix);

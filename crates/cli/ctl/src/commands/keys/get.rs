@@ -16,7 +16,7 @@ use crate::reading::moment::Typed;
 pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     let at = call.flags.text("at").to_owned();
     if !at.is_empty() && call.flags.int("rev") != 0 {
-        return Err(Failure::args("--at and --rev name two revisions; leave out one of them"));
+        return Err(Failure::args("--at cannot be combined with --rev; leave out one of them"));
     }
     let mut request = kv::get_request(&call.args, &call.flags)?;
     let cluster = match Cluster::connect(&mut call).await {

@@ -67,7 +67,7 @@ pub(super) async fn import(mut call: Call) -> Result<(), Failure> {
     consent::check_flags(&call)?;
     let ttl = ttl(&call.flags)?;
     if ttl.is_some() && call.flags.is_set("without-lease") {
-        return Err(Failure::args("--ttl and --without-lease contradict each other"));
+        return Err(Failure::args("--ttl cannot be combined with --without-lease"));
     }
     let source = Source::read(path, &call.flags)?;
     let cluster = Cluster::connect_to_voter(&mut call).await?;
@@ -140,7 +140,8 @@ impl<'a> Import<'a> {
         if let keys @ 1.. = self.decisions.iter().filter(is_newer).count() {
             let keys = sheet::count(keys, "key", "keys");
             eprintln!(
-                "Note: if the file is from this cluster, it overwrites {keys} that changed after the export."
+                "Note: if the file is from this cluster, the import overwrites {keys} that changed after the \
+                 export."
             );
         }
         if self.call.flags.is_given("ttl") && self.has_writes() && !self.has_leased {
@@ -162,8 +163,8 @@ impl<'a> Import<'a> {
             None => Action::PutBack,
         };
         if action.writes() && !self.source.about.has_values && !flags.is_set("empty-values") {
-            let why = "would be empty: the file has no values, as with --keys-only. \
-                       If all values are meant to be empty, add --empty-values";
+            let why = "would get an empty value: the file has no values, like the output of `etcdctl get \
+                       --keys-only`. If all values are meant to be empty, add --empty-values";
             return Err(self.source.refusal(entry, why));
         }
         let (seen, replaced) = now.map_or((0, 0), |now| (now.mod_revision, now.size as u32));
@@ -267,7 +268,8 @@ impl<'a> Import<'a> {
         if let keys @ 1.. = report::count(&self.decisions, Action::AlreadyDone).saturating_sub(unchanged) {
             let keys = sheet::count(keys, "key", "keys");
             eprintln!(
-                "Note: an undo leaves {keys} that another client or a repeated request had just written."
+                "Note: undoing this import will not revert {keys} that another client or a retried request \
+                 had just written with the same value."
             );
         }
         consent::say(self.is_json, &reverse.text(self.cluster).await)?;
@@ -315,7 +317,7 @@ impl Plan for Import<'_> {
             return Ok(());
         }
         let why = format!(
-            "the import writes {}, and the quota has room for {}",
+            "the import would write {}, but only {} of the database quota is free",
             sheet::size(self.bytes),
             sheet::size(room)
         );

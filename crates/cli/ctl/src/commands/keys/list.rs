@@ -41,7 +41,7 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
     };
     let separator = text::bytes(call.flags.text("separator"));
     if separator.is_empty() {
-        return Err(Failure::args("--separator is empty"));
+        return Err(Failure::args("--separator must not be empty"));
     }
     let is_long = call.flags.is_set("long");
     let cluster = Cluster::connect(&mut call).await?;

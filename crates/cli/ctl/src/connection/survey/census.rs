@@ -303,23 +303,26 @@ impl Census {
                 Some(row.finding(Kind::Former, format!("{other} is not a member of this cluster.")))
             }
             Relation::OtherCluster => second(format!(
-                "{other} belongs to cluster {:x}, and {own} to cluster {:x}: name one cluster",
+                "{other} belongs to cluster {:x}, and {own} to cluster {:x}: list only one cluster in \
+                 --endpoints",
                 process.cluster_id(),
                 anchor.cluster_id()
             )),
             Relation::OtherSide => second(format!(
-                "{own} and {other} belong to two sides that both accept writes. Stop the one that \
-                 clients must not use"
+                "split brain: {own} and {other} have the same cluster ID but different leaders, and both \
+                 accept writes. Stop the side that clients must not use"
             )),
             Relation::Twin => second(format!(
-                "{own} and {other} belong to different clusters with the same ID: name one cluster"
+                "{own} and {other} belong to different clusters with the same ID: list only one cluster in \
+                 --endpoints"
             )),
         });
         if !process.is_replica() || self.replicas.iter().any(|known| known.listed == row.listed) {
             return;
         }
         if process.is_stale_replica() && anchor.has_quorum {
-            let text = "This replica does not follow the cluster. Its promotion would lose writes.";
+            let text = "This replica is not replicating from the cluster, so its promotion would lose \
+                        writes. Check the replica's server log for the cause.";
             self.findings.push(row.finding(Kind::Stranded, text.to_owned()));
         }
         if process.is_stale_replica() || relation == Relation::Inside {
@@ -358,9 +361,14 @@ impl Census {
                 let is_admitted =
                     against.iter().filter_map(|other| row.seen_by(&other.said)).any(|peer| peer.is_connected);
                 let text = format!(
-                    "It lacks the cluster secret of {}, so {}. Give all members the same one.",
+                    "This member lacks the cluster secret of {}, so {}. Give all members the same cluster \
+                     secret.",
                     names.join(", "),
-                    if is_admitted { "the secret protects nothing" } else { "it is refused" }
+                    if is_admitted {
+                        "the secret does not protect the peer port yet"
+                    } else {
+                        "its peer connections are refused"
+                    }
                 );
                 self.findings.push(row.finding(Kind::Secret, text));
             } else if against.is_empty()
@@ -370,8 +378,8 @@ impl Census {
                 && let Some(report) = reports.iter().find(|one| one.id == row.listed.id && !one.is_reachable)
             {
                 let text = format!(
-                    "It runs, but is not reached at its peer URL {} ({}). If that URL has changed, \
-                     it needs `cairn member update`.",
+                    "This member is running, but the other members cannot reach it at its peer URL {} ({}). \
+                     Check the network, or run `cairn member update` if that URL has changed.",
                     row.listed.peer_ur_ls.join(","),
                     report.error
                 );
@@ -409,7 +417,8 @@ fn leads_elsewhere(address: &str, relation: Relation) -> String {
         Relation::OtherSide | Relation::Twin => "cluster with the same ID",
     };
     format!(
-        "from here, its address {address} leads to another {other}: add one that reaches it to --endpoints"
+        "from this machine, its client URL {address} leads to another {other}: add an address that reaches \
+         this member to --endpoints"
     )
 }
 
@@ -430,7 +439,9 @@ fn absent(
     let said = report.and_then(|report| report.overview.clone());
     let said = said.map(|own| OverviewResponse { is_learner: listed.is_learner, ..own });
     let why = match (likeliest, lost) {
-        (None, _) if said.is_some() => "it is new, and still needs the leader's snapshot or log".to_owned(),
+        (None, _) if said.is_some() => {
+            "it is a new member, and still needs the leader's snapshot or Raft log".to_owned()
+        }
         (None, _) => "it has not started yet".to_owned(),
         (Some((visit, why)), Some(report)) if visit.process().is_some() => {
             format!("it does not respond at its peer URL ({}); {why}", report.error)

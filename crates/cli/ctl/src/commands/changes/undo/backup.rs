@@ -83,8 +83,10 @@ impl Backup {
             Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
             Moment::Revision(wanted) if wanted == revision => {}
             Moment::Revision(wanted) => {
-                let message =
-                    format!("nothing was done: the backups gave revision {revision} instead of {wanted}");
+                let message = format!(
+                    "nothing was done: reading the backups returned revision {revision}, not the requested \
+                     revision {wanted}; choose another --to"
+                );
                 return Err(Failure::new(ERROR, message));
             }
         }
@@ -103,11 +105,13 @@ impl Backup {
         };
         if id == cluster.id && backup.is_of_other_history(cluster, keys).await? {
             let what = format!(
-                "revision {revision} in the backups is of another history than this cluster's, as after a restore"
+                "revision {revision} in the backups belongs to another history: this cluster never had that \
+                 state, which can happen after a restore"
             );
             if !call.flags.is_given(spelled(&call.flags, "timeline")) {
                 let advice = format!(
-                    "Leave out the backups for the cluster's own history, or add --timeline {timeline} for that of the backups"
+                    "To use the cluster's own history, leave out --backup-url and --from-backup. To use the \
+                     backups anyway, add --timeline {timeline}"
                 );
                 return Err(Failure::new(ERROR, format!("nothing was done: {what}. {advice}")));
             }
@@ -195,30 +199,41 @@ impl Source {
         if !self.is_named {
             match store.id_with(id, wanted).await {
                 Ok(found) => id = found,
-                Err(others) => others
-                    .iter()
-                    .for_each(|id| eprintln!("A related cluster has this moment: --backup-cluster {id:x}")),
+                Err(others) => others.iter().for_each(|id| {
+                    eprintln!(
+                        "The backups of a related cluster cover this revision or time. To read them, add \
+                         --backup-cluster {id:x}"
+                    )
+                }),
             }
         }
         if id != self.cluster {
-            eprintln!("This state is from before a restore, when the cluster had the ID {id:x}.");
+            eprintln!(
+                "The requested revision or time is from before a restore, when the cluster had the ID {id:x}."
+            );
         }
         eprintln!("Reading the backups of cluster {id:x}{}", self.place);
         let choice =
             Store { cluster: Some(id), ..store }.choose(wanted).await.map_err(|error| match error {
-                Error::NotCovered(why) => {
-                    Error::NotCovered(format!("{why} of cluster {id:x}; --backup-cluster selects another"))
-                }
+                Error::NotCovered(why) => Error::NotCovered(format!(
+                    "{why} of cluster {id:x}; to read the backups of another cluster, add --backup-cluster"
+                )),
                 error => error,
             })?;
         let (found, pairs) = ::backup::get(&choice.archive, wanted, range).await?;
         for doubt in choice.doubts(&found) {
             match doubt {
                 Doubt::Earlier(_, timeline) | Doubt::Retired(_, timeline) => {
-                    eprintln!("This state is of the earlier timeline {timeline} of the cluster.")
+                    eprintln!(
+                        "The keys are read from timeline {timeline}, an earlier history of this cluster, not \
+                         from its current history."
+                    )
                 }
                 Doubt::Unencrypted(name) => {
-                    eprintln!("{name} is not encrypted, so the key does not authenticate it.")
+                    eprintln!(
+                        "The backup file {name} is not encrypted, so the encryption key cannot prove that \
+                         the file is authentic."
+                    )
                 }
                 doubt => eprintln!("{doubt}"),
             }

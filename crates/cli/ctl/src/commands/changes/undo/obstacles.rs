@@ -105,7 +105,8 @@ impl Undo<'_> {
         }
         self.show()?;
         let count = sheet::count(self.obstacles.by_key.len(), "object", "objects");
-        let advice = "Solve each problem above, leave its keys out with --exclude, or add --force";
+        let advice = "Solve each problem above, skip the affected keys with --exclude, or write them anyway \
+                      with --force";
         Err(Failure::new(
             ERROR,
             format!("nothing was done: Kubernetes may be unable to use {count}. {advice}"),

@@ -70,54 +70,64 @@ pub(super) fn summary(steps: &[Step], to: i64, is_written: bool) -> String {
         [Action::PutBack, Action::Change, Action::Delete].map(|action| count(steps, action));
     let mut text = match (back + changed + deleted, is_written) {
         (0, _) if shortfall(steps, 0).is_some() => format!("To revision {to}: no key can be put back.\n"),
-        (0, _) => format!("Nothing is to be put back to revision {to}.\n"),
+        (0, _) => format!("Nothing to undo: no key needs to be written to return to revision {to}.\n"),
         (_, true) => format!("To revision {to}: {back} put back, {changed} changed, {deleted} deleted.\n"),
         (_, false) => format!(
-            "To revision {to}: {back} would be put back, {changed} changed, {deleted} deleted. Nothing is written yet.\n"
+            "To revision {to}: {back} would be put back, {changed} changed, {deleted} deleted. Nothing is \
+             written yet.\n"
         ),
     };
     if let lasting @ 1.. = steps.iter().filter(|step| step.action.writes() && step.loses_lease).count() {
         let keys = sheet::count(lasting, "key", "keys");
-        text += &format!("{keys} that had a lease will never expire. A lock among them stays locked.\n");
+        text += &format!(
+            "{keys} that had a lease will never expire. Any lock among them stays locked until you delete \
+             its key.\n"
+        );
     }
     if let done @ 1.. = count(steps, Action::AlreadyDone) {
         text += &format!("{} already undone.\n", sheet::count(done, "key was", "keys were"));
     }
     if let locks @ 1.. = count(steps, Action::Lock) {
         let locks = sheet::count(locks, "key of a lock or election is", "keys of locks and elections are");
-        text += &format!("{locks} left alone; --overwrite KEY includes one.\n");
+        text += &format!("{locks} left alone; to undo such a key, add --overwrite KEY.\n");
     }
     if let spared @ 1.. = count(steps, Action::Spared) {
         let spared = sheet::count(spared, "Lease or Event is", "Leases and Events are");
-        text += &format!("{spared} left alone; --kind selects them.\n");
+        text +=
+            &format!("{spared} left alone; to undo Kubernetes Leases or Events, select them with --kind.\n");
     }
     text
 }
 
 /// The keys that are not undone although they were asked for, and what to do about them. None if there are none.
 pub(super) fn shortfall(steps: &[Step], seen: i64) -> Option<String> {
-    let later = format!("written after revision {seen} and left as is (--overwrite KEY undoes that, too)");
+    let later =
+        format!("written after revision {seen} and left as is (to undo such a key too, add --overwrite KEY)");
     let kinds = [
         (
             Action::Expired,
             ["key is", "keys are"],
-            "left out because the lease is gone (--without-lease puts them back for good, so a lock would never be released)",
+            "left out because the lease is gone (--without-lease restores such keys permanently, so a lock \
+             would never be released)",
         ),
         (
             Action::Leased,
             ["key with a live lease is", "keys with live leases are"],
-            "left as is, because clients use such keys as locks (--include-leased undoes all, --overwrite KEY one)",
+            "left as is, because clients use such keys as locks (add --include-leased to undo all of them, \
+             or --overwrite KEY for one)",
         ),
         (
             Action::Terminating,
             ["object is", "objects are"],
-            "left out because Kubernetes would delete it again (choose an earlier --to; --overwrite KEY writes it with its deletionTimestamp)",
+            "left out because the version to restore is marked for deletion, so Kubernetes would delete it \
+             again (choose an earlier --to; --overwrite KEY writes it with its deletionTimestamp)",
         ),
         (Action::WrittenLater, ["key was", "keys were"], &later),
         (
             Action::TooLarge,
             ["key is", "keys are"],
-            "too large for a transaction (--overwrite KEY writes one without comparing it first; if that fails too, raise --max-request-bytes)",
+            "too large for a transaction (--overwrite KEY writes such a key without checking for later \
+             writes; if that fails too, raise --max-request-bytes)",
         ),
     ];
     let part = |(action, [one, many], what): (Action, [&str; 2], &str)| match count(steps, action) {

@@ -71,7 +71,8 @@ impl Undo<'_> {
         })
         .await?;
         Ok(format!(
-            "Undoing this undo leaves {} that another client or an earlier run had already undone.\n\
+            "The command that reverses this undo does not cover {} that another client or an earlier run \
+             had already undone.\n\
              To undo all changes since revision {} instead: {}\n",
             sheet::count(keys, "key", "keys"),
             self.seen,

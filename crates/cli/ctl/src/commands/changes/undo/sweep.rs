@@ -74,8 +74,9 @@ impl Undo<'_> {
         let rest = format!("cairn undo {prefix}{exact} {flags} --to {} {}", self.to, self.cluster.flags);
         let names = sheet::name(&Vec::from_iter(self.stopped.iter().map(|one| one.name.as_str())).join(", "));
         eprintln!(
-            "Kubernetes may still be deleting objects in {names}. Waiting until it has deleted none for {} s, to put those back too.\n\
-             If it is interrupted, this shows what is missing: {rest}",
+            "Kubernetes may still be deleting objects in {names}. Waiting until it has deleted none for {} \
+             s, to put those back too.\n\
+             If the undo is interrupted, list the missing objects with: {rest}",
             QUIET.as_secs()
         );
         let (mut steps, plan) = (mem::take(&mut self.steps), (self.seen, self.sum));
@@ -106,7 +107,7 @@ impl Undo<'_> {
                 return progress.stop.map_or(Ok(()), Err);
             }
         }
-        Err(Failure::new(ERROR, "the deletion is still under way"))
+        Err(Failure::new(ERROR, "Kubernetes is still deleting objects"))
     }
 
     /// Plans the lost objects, once no other has joined them for [`QUIET`]. Their number is finite, so that time comes.

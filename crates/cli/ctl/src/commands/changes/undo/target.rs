@@ -48,14 +48,16 @@ pub(super) async fn in_history(
         (Deletion::None, None) if exists => match beginning::last_of(cluster, container).await? {
             // It was created again, or an undo was interrupted.
             Deletion::Began(revision) => format!(
-                "{name} is not deleted now. To go back to before its last deletion, add --to {}",
+                "{name} is not deleted now. To restore its state from before its last deletion, add --to {}",
                 revision - 1
             ),
             _ => format!("{name} is not deleted. To undo changes in it, add --to with a revision or a time"),
         },
         (_, None) => format!(
-            "the history has no deletion of {name} from its beginning. If the --etcd-prefix is not {}, give it or --tenant. \
-             If the deletion is compacted, add --backup-url, and --to with a time before it. {KEEP_HISTORY}",
+            "the start of a deletion of {name} was not found in the history under {}. For an API server \
+             with another --etcd-prefix, give that prefix as the argument, or use --tenant. For a deletion \
+             that is already compacted, add --backup-url, and --to with a time before the deletion. \
+             {KEEP_HISTORY}",
             sheet::key(&container.root)
         ),
     };
@@ -67,11 +69,12 @@ fn choice(name: &str, marks: &[Version]) -> String {
     for mark in marks {
         let time = (mark.time > 0).then(|| Time::local(mark.time));
         let time = time.map(|time| format!(" at {} {} {}", time.date(), time.clock(), time.zone()));
-        eprintln!("Before the write{}: --to {}", time.unwrap_or_default(), mark.revision - 1);
+        eprintln!("To go back to before the write{}: --to {}", time.unwrap_or_default(), mark.revision - 1);
     }
     format!(
-        "{name} is encrypted, and the history does not show which write began its deletion. Choose a --to from the list above. \
-         If in doubt, take the earlier one: after one that is too late, Kubernetes deletes everything again"
+        "{name} is encrypted, and the history does not show which write began its deletion. Choose a --to \
+         from the list above. If in doubt, choose the earlier revision: if --to is too late, Kubernetes \
+         deletes everything again"
     )
 }
 
@@ -93,7 +96,10 @@ pub(super) async fn in_backups(
     let name = title(&container);
     while let Some(revision) = terminating_version(&backup, &container) {
         let earlier = (revision - 1).to_string();
-        eprintln!("The {name} was being deleted at revision {}; going back to {earlier}.", backup.revision);
+        eprintln!(
+            "The {name} was being deleted at revision {}; reading revision {earlier} instead.",
+            backup.revision
+        );
         drop(backup);
         backup = Backup::read(call, cluster, Typed { flag: "to", text: &earlier }, keys.clone()).await?;
     }

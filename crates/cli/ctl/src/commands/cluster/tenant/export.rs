@@ -106,7 +106,8 @@ async fn pairs(cluster: &Cluster, prefix: &Bytes, path: &str) -> Result<Spool, F
                 true => Failure::new(
                     ERROR,
                     format!(
-                        "revision {revision} was compacted during the export; retry, or set --keep-history"
+                        "revision {revision} was compacted during the export; retry, or start the members \
+                         with --keep-history"
                     ),
                 ),
                 false => failure(error),

@@ -52,8 +52,9 @@ pub(super) async fn revoke_previous(
         Err(error) => {
             let (why, user) = (reason(error), shell::word(previous.as_bytes()));
             let advice = format!("run `cairn user revoke-role {user} {role}`, and this command again");
-            let message =
-                format!("the tenant is set, but its previous user may keep its role: {why}; {advice}");
+            let message = format!(
+                "the tenant was saved, but revoking its role from its previous user failed: {why}; {advice}"
+            );
             return Err(Failure::new(ERROR, message));
         }
     }
@@ -85,7 +86,8 @@ pub(super) async fn grant(
     let is_granted = match cluster.ask(AuthUserGetRequest { name: user.clone() }).await {
         Err(error) if error.is(api::Error::UserNotFound) && !asked.user => {
             eprintln!(
-                "User {shown} does not exist. --user would add it, and its earlier certificates would work again."
+                "The tenant's user {shown} does not exist. To add the user, run the command again with \
+                 --user; client certificates that were issued for that name then work again."
             );
             return Ok(());
         }
@@ -99,7 +101,9 @@ pub(super) async fn grant(
     };
     if !is_granted {
         if !asked.user {
-            eprintln!("User {shown} lacks role {role}. --user would grant it.");
+            eprintln!(
+                "User {shown} lacks role {role}. To grant the role, run the command again with --user."
+            );
             return Ok(());
         }
         cluster.ask(AuthUserGrantRoleRequest { user, role: role.clone() }).await?;

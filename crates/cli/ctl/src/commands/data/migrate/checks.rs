@@ -41,7 +41,7 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
     };
     print("members", present(&all))?;
     for finding in &members.census.findings {
-        print("survey", Note(finding.to_string()))?;
+        print("endpoints", Note(finding.to_string()))?;
     }
     print("versions", versions(&all))?;
     print("cluster", cluster_version(members, &all, to).await)?;
@@ -54,12 +54,14 @@ pub(super) async fn all(members: &mut Members, replaced: &BTreeMap<String, Strin
     let goes_back_with_difference = to == Kind::Etcd && matches!(verdict, Some(Verdict::Different(_)));
     print("alarms", alarms(members, goes_back_with_difference).await)?;
     if to == Kind::Etcd && has_tenants_or_history(members, &all).await {
-        let advice = "etcd has neither tenants nor --keep-history: switch them off first (docs/tenants.md)";
+        let advice = "the cluster uses tenants or --keep-history, which etcd does not support: turn them \
+                      off first ('Switch it off' in docs/tenants.md)";
         print("tenants", Fail(advice.to_owned()))?;
     }
     if to == Kind::Etcd {
         // Members do not tell clients whether they have one.
-        let advice = "members with a cluster secret refuse etcd: remove it first (docs/migrate-from-etcd.md)";
+        let advice = "if the members have a cluster secret, remove the secret first: they would refuse etcd \
+                      as a peer (docs/migrate-from-etcd.md)";
         print("secret", Note(advice.to_owned()))?;
     }
     if to == Kind::Cairn
@@ -122,7 +124,7 @@ fn versions(all: &[Member]) -> Finding {
         return Pass("etcd 3.5 to 3.7 and Cairn can share a cluster".to_owned());
     };
     let stop = if version < (3, 5, 3) {
-        " It can lose an entry if it is killed, so stop it with SIGTERM."
+        " It can lose a Raft entry if it is killed, so stop it with SIGTERM."
     } else {
         ""
     };
@@ -181,12 +183,22 @@ async fn has_tenants_or_history(members: &Members, all: &[Member]) -> bool {
 async fn alarms(members: &Members, goes_back_with_difference: bool) -> Finding {
     match members.alarms().await {
         Ok(alarms) if alarms.is_empty() => Pass("none".to_owned()),
-        Ok(alarms) if goes_back_with_difference && alarms.iter().all(|alarm| alarm.alarm() == AlarmType::Corrupt) => {
-            Note("CORRUPT: writes are refused until you have mended the difference and run `etcdctl alarm disarm`".to_owned())
+        Ok(alarms)
+            if goes_back_with_difference
+                && alarms.iter().all(|alarm| alarm.alarm() == AlarmType::Corrupt) =>
+        {
+            Note(
+                "CORRUPT: writes are refused until you have fixed the difference between the members and run \
+                 `etcdctl alarm disarm`"
+                    .to_owned(),
+            )
         }
         Ok(alarms) => Fail(join_names(alarms.iter().map(|alarm| {
             let kind = AlarmType::try_from(alarm.alarm).map_or("unknown", |kind| kind.as_str_name());
-            format!("{kind} at {:x}", alarm.member_id)
+            format!(
+                "alarm {kind} is active for member {:x}: fix its cause and run `etcdctl alarm disarm`",
+                alarm.member_id
+            )
         }))),
         Err(failure) => Fail(failure.message.unwrap_or_default()),
     }
@@ -208,9 +220,10 @@ async fn logins(members: &Members, all: &[Member]) -> Option<Finding> {
         return None;
     }
     Some(Note(format!(
-        "with authentication, Cairn refuses calls that {} serves without a login: the member list, status, alarms and \
-         leases need a user, and compaction, changing alarms, moving the leader and downgrades need root. Patroni before \
-         3.3.9, 4.0.8 and 4.1.1 is locked out and can demote its primary: upgrade such clients first (docs/differences.md)",
+        "with authentication enabled, Cairn refuses some requests that {} serves without a login. The \
+         member list, status, alarms and leases need a user. Compaction, changing alarms, moving the leader \
+         and downgrades need root. Patroni before 3.3.9, 4.0.8 and 4.1.1 is locked out and can demote its \
+         primary: upgrade such clients first (docs/differences.md)",
         old.described()
     )))
 }
@@ -220,7 +233,7 @@ fn learners(all: &[Member]) -> Finding {
         all.iter().filter(|member| member.listed.is_learner).map(Member::name).collect();
     match learners.is_empty() {
         true => Pass("none".to_owned()),
-        false => Fail(format!("{}: promote or remove them first", join_names(learners))),
+        false => Fail(format!("{}: promote or remove each learner first", join_names(learners))),
     }
 }
 
@@ -244,15 +257,21 @@ async fn entries(members: &Members, all: &[Member]) -> Finding {
     let ends = etcds(all).find(|(version, _)| ((3, 7, 0)..(3, 7, 4)).contains(version));
     if let (Some((_, old)), Some((_, new))) = (oldest, ends) {
         let (old, new) = (old.described(), new.described());
-        return Fail(format!("{new} crashes on entries that {old} writes at startup: upgrade it to 3.7.4"));
+        return Fail(format!(
+            "{new} crashes on Raft entries that {old} writes at startup: upgrade the etcd 3.7 member to 3.7.4"
+        ));
     }
     for (_, member) in etcds(all) {
         let page = members.page(&member.listed, "/v2/keys").await.unwrap_or_default();
         if page.contains("\"nodes\"") {
-            return Fail(format!("{} has keys of the v2 API, which Cairn does not support", member.name()));
+            return Fail(format!(
+                "{} has keys of the v2 API, which Cairn does not support: move them to v3 or delete them \
+                 first",
+                member.name()
+            ));
         }
     }
-    Pass("every member can apply the entries of all others".to_owned())
+    Pass("every member can apply the Raft entries of all other members".to_owned())
 }
 
 /// The feature gates that are on, from the metrics.
@@ -267,7 +286,11 @@ fn switched_on(page: &str) -> BTreeSet<&str> {
 async fn gates(members: &Members, all: &[Member]) -> Finding {
     let pages = join_all(all.iter().map(|member| members.page(&member.listed, "/metrics"))).await;
     if pages.iter().any(Option::is_none) {
-        return Note("cannot read /metrics; start each member with its current feature gates".to_owned());
+        return Note(
+            "cannot read /metrics to check the feature gates; start each migrated member with the feature \
+             gates that it has now"
+                .to_owned(),
+        );
     }
     let on: BTreeSet<&str> = pages.iter().flatten().flat_map(|page| switched_on(page)).collect();
     match on.is_empty() {
@@ -280,7 +303,8 @@ fn disk(all: &[Member]) -> Finding {
     let sizes = all.iter().filter_map(|member| Some(member.info.as_ref().ok()?.status.db_size));
     let mebibytes = sizes.max().unwrap_or(0) / (1 << 20) + 1;
     Note(format!(
-        "each machine needs {} MiB of free disk space; check with `df`, because this command cannot",
+        "each machine needs {} MiB of free disk space; this command cannot check that, so run `df` on each \
+         machine",
         2 * mebibytes
     ))
 }
@@ -290,8 +314,10 @@ fn plan(all: &[Member], to: Kind, replaced: &BTreeMap<String, String>) -> Vec<Fi
     let mut moving: Vec<&Member> = all.iter().filter(|member| member.is_to_move(to)).collect();
     moving.sort_by_key(|member| member.leads());
     let steps = moving.iter().map(|member| match replaced.get(&member.listed.name) {
-        Some(url) => Note(format!("{} is removed, once a new member at {url} has all data", member.name())),
-        None => Note(format!("{} is converted in place, and its old files are kept", member.name())),
+        Some(url) => {
+            Note(format!("{} will be removed, once a new member at {url} has all data", member.name()))
+        }
+        None => Note(format!("{} will be converted in place, and its old files are kept", member.name())),
     });
     // An earlier run may have replaced it.
     let unknown = replaced.iter().filter(|(name, url)| {
@@ -357,8 +383,9 @@ mod tests {
         let plan = |all: &[Member], name: &str| {
             plan(all, Kind::Cairn, &BTreeMap::from([(name.to_owned(), "http://new:2380".to_owned())]))
         };
-        let in_place = |name| Note(format!("{name} is converted in place, and its old files are kept"));
-        let removal = Note("m1 is removed, once a new member at http://new:2380 has all data".to_owned());
+        let in_place = |name| Note(format!("{name} will be converted in place, and its old files are kept"));
+        let removal =
+            Note("m1 will be removed, once a new member at http://new:2380 has all data".to_owned());
         assert_eq!(plan(&all, "m1"), [in_place("m2"), removal]);
         assert_eq!(plan(&all, "m3").pop(), Some(Fail("--replace: there is no member m3".to_owned())));
         // The same command, after it has replaced m3.

@@ -57,7 +57,10 @@ async fn finish(mut call: Call) -> Result<(), Failure> {
     let connected = Connected { until: Some(Instant::now() + call.timeout()), ..connected };
     let request = DowngradeRequest { action: DowngradeAction::Cancel.into(), version: String::new() };
     connected.show(&Printable::Downgrade("cancel", &connected.ask(request).await?))?;
-    line("It rises within seconds to what all members know; an older etcd cannot join any more.")
+    line(
+        "Within seconds, the cluster version rises to the highest that all members support. An older etcd \
+         can no longer join.",
+    )
 }
 
 /// What the command changes.
@@ -66,8 +69,10 @@ fn plan(all: &[Member], version: &str) -> String {
     let downgrade = all.iter().find_map(Member::downgrade);
     let downgrade = downgrade.map(|target| format!("This cancels the downgrade to {target}.\n"));
     format!(
-        "Members: {}\nThe cluster version is {version}.\n{}This lets it rise to the highest that all members support. An older etcd can \
-         then no longer join.",
+        "Members: {}\n\
+         The cluster version is {version}.\n\
+         {}Finishing the migration raises the cluster version to the highest that all members support. An \
+         older etcd can then no longer join.",
         names.join(", "),
         downgrade.unwrap_or_default()
     )

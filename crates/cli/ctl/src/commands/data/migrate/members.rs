@@ -177,7 +177,13 @@ impl Members {
         survey.require_one_cluster()?;
         let anchor = &survey.anchor.endpoint;
         if survey.anchor.header().cluster_id != self.cluster_id {
-            return Err(Failure::new(ERROR, format!("{anchor} now leads to another cluster")));
+            return Err(Failure::new(
+                ERROR,
+                format!(
+                    "{anchor} now reports another cluster ID than when this command started; check which \
+                     server runs at that address"
+                ),
+            ));
         }
         if !survey.anchor.has_quorum {
             let absences: String = survey.census.absences().map(|line| format!("; {line}")).collect();

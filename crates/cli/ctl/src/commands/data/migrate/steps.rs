@@ -83,7 +83,8 @@ impl Steps {
         }
         let back = match self.members.to {
             Kind::Cairn => {
-                "To roll back, run the same command with --back. After `cairn migrate finish`, that requires etcd 3.7."
+                "To roll back, run the same command with --back. After `cairn migrate finish`, a rollback \
+                 requires etcd 3.7."
             }
             Kind::Etcd => "To migrate to Cairn, run the same command without --back.",
         };
@@ -123,7 +124,7 @@ impl Steps {
             }
             sleep(INTERVAL).await;
         }
-        Err(stopped(format!("{} is still the leader{last}", leaving.name())))
+        Err(stopped(format!("cannot transfer leadership: {} is still the leader{last}", leaving.name())))
     }
 
     /// Asks the operator to change a member's server, and waits for it. If another member changes instead, that will do.
@@ -153,8 +154,8 @@ impl Steps {
                 && let Some(other) = self.members.stranger_at(&member.listed).await
             {
                 return Err(stopped(format!(
-                    "the address of {name} is served by member {other:x}: was it started on a different data \
-                     directory?"
+                    "the address of {name} is served by member {other:x}, which does not belong to this \
+                     cluster. Check that {name} was started on its own data directory"
                 )));
             }
             let info = join_all(others.iter().map(|other| self.members.query(&other.listed))).await;
@@ -234,7 +235,7 @@ impl Steps {
             });
             let founders = founders.collect::<Vec<_>>().join(",");
             line(&format!(
-                "  Start {} there on an empty data directory, with the usual flags and:",
+                "  On the new machine, start {} on an empty data directory, with the usual flags and:",
                 self.members.to
             ))?;
             line(&format!("    --name={name} --initial-cluster-state=existing"))?;

@@ -41,18 +41,21 @@ pub(super) fn next_step(all: &[Member], to: Kind) -> &'static str {
     let runs = |kind| all.iter().any(|member| member.kind() == Some(kind));
     match to {
         Kind::Cairn if runs(Kind::Cairn) && runs(Kind::Etcd) => {
-            "Switch no further member. To go back, run the same command with --back --dry-run=false. An export keeps the \
-             difference, so then mend it as docs/reference/corruption.md describes"
+            "Do not switch another member. To go back to etcd, run the same command with --back \
+             --dry-run=false. The members will still differ, so then fix the difference as \
+             docs/reference/corruption.md describes"
         }
         Kind::Cairn if runs(Kind::Cairn) => {
-            "Mend that as docs/reference/corruption.md describes. To go back to etcd, run the same command with --back \
-             --dry-run=false; an export keeps the difference"
+            "Fix the difference as docs/reference/corruption.md describes. To go back to etcd, run the same \
+             command with --back --dry-run=false; the members will still differ"
         }
         Kind::Cairn => {
-            "These members of etcd already differ. Before you migrate, mend that as docs/reference/corruption.md describes"
+            "These etcd members already differ. Before you migrate, fix the difference as \
+             docs/reference/corruption.md describes"
         }
         Kind::Etcd => {
-            "An export keeps the difference, so afterwards mend it as docs/reference/corruption.md describes"
+            "The members will still differ on etcd, so after the migration fix the difference as \
+             docs/reference/corruption.md describes"
         }
     }
 }

@@ -20,7 +20,7 @@ use super::scanner::{Flaw, Scanner};
 
 const EXPECTED: &str = "expected the JSON of `cairn export`, `etcdctl get -w json` or `consul kv export`";
 
-const AMBIGUOUS: &str = r#"this list does not show what is base64. If only the values are, as for Consul, add "flags": 0 to an entry; if the keys are too, write {"kvs": [...]}; if neither is, {"keys": [...]}"#;
+const AMBIGUOUS: &str = r#"cannot determine which fields of this list are base64. For plain keys and values, wrap the list in {"keys": [...]}. For base64 keys and values (etcdctl), wrap it in {"kvs": [...]}. For plain keys with base64 values (Consul), add "flags": 0 to the first entry"#;
 
 /// The flags by which Consul's clients mark the keys of locks and of semaphores.
 const CONSUL_LOCKS: [i128; 2] = [0x2ddc_cbc0_58a5_0c18, 0xe0f6_9a2b_aa41_4de0];
@@ -105,7 +105,7 @@ fn list(
         if format == Format::Consul {
             for (name, value) in std::mem::take(&mut fields) {
                 if fields.insert(name.to_ascii_lowercase(), value).is_some() {
-                    return Err(flaw("this entry has a field twice".into()));
+                    return Err(flaw("this entry has the same field twice".into()));
                 }
             }
             clues.has_own_field |= fields.contains_key("flags") || fields.contains_key("modifyindex");
@@ -120,7 +120,7 @@ fn list(
         if let Some(line) = clues.binary_value.or(clues.encoded_key.filter(|_| !clues.has_plain_key)) {
             return Err(Flaw { line, why: AMBIGUOUS.into() });
         }
-        about.notes.insert("the list is read as Consul's, so its values are decoded from base64");
+        about.notes.insert("the list is read as a Consul export, so its values are decoded from base64");
     }
     Ok(())
 }
@@ -154,17 +154,19 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw
         Some(b'n') if scanner.value().is_ok_and(|value| value.is_null()) => {
             about.notes.insert("the file is `null`, which `jq .kvs` prints if it finds no keys");
         }
-        Some(byte) => return Err(scanner.flaw(format!("it begins with {}; {EXPECTED}", go::quote(&[byte])))),
+        Some(byte) => {
+            return Err(scanner.flaw(format!("the file begins with {}; {EXPECTED}", go::quote(&[byte]))));
+        }
         None => return Err(scanner.flaw("the file is empty")),
     }
     if scanner.peek()?.is_some() {
         return Err(scanner.flaw("there is text after the end of the export"));
     }
     if !outer.contains_key("kvs") && !outer.contains_key("keys") && integer(outer.get("count")) > Some(0) {
-        return Err(scanner.flaw("the file only counts keys, as with --count-only"));
+        return Err(scanner.flaw("the file has only a count and no keys; export again without --count-only"));
     }
     if outer.get("more") == Some(&Value::Bool(true)) {
-        about.notes.insert("the file was written with --limit, and lacks the keys beyond it");
+        about.notes.insert("the file was exported with --limit, so the keys beyond that limit are missing");
     }
     about.prefix = either(&outer, "prefix").ok().flatten().unwrap_or_default();
     about.revision = outer.get("revision").and_then(Value::as_i64);
@@ -205,7 +207,7 @@ fn entry(fields: &Fields, format: Format, line: u64, about: &mut About) -> Resul
         (Some(Value::String(id)), Format::Cairn) => u64::from_str_radix(id, 16).ok().map(u64::cast_signed),
         (id, _) => integer(id).map(|id| id.clamp(i64::MIN.into(), i64::MAX.into()) as i64),
     };
-    let lease = lease.ok_or("\"lease\" is not the ID of a lease")?;
+    let lease = lease.ok_or("the field \"lease\" is not a valid lease ID")?;
     let flags = integer(fields.get("flags"));
     let is_lock = names_lease(&key, lease)
         || fields.get("session").and_then(Value::as_str).is_some_and(|session| !session.is_empty())
@@ -242,19 +244,21 @@ fn text(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
     match fields.get(name) {
         None => Ok(None),
         Some(Value::String(text)) => Ok(Some(Bytes::from(text.clone()))),
-        Some(_) => Err(format!("{name:?} must be a string in quotes")),
+        Some(_) => Err(format!("the field {name:?} must be a string in quotes")),
     }
 }
 
 fn decoded(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
     let bytes = text(fields, name)?.map(|text| STANDARD.decode(text).map(Bytes::from));
-    bytes.transpose().map_err(|_| format!("{name:?} is not base64"))
+    bytes.transpose().map_err(|_| format!("the field {name:?} is not base64"))
 }
 
 /// The field `name` or `name_base64`.
 fn either(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
     match (text(fields, name)?, decoded(fields, &format!("{name}_base64"))?) {
-        (Some(_), Some(_)) => Err(format!("there is both \"{name}\" and \"{name}_base64\"")),
+        (Some(_), Some(_)) => {
+            Err(format!("both \"{name}\" and \"{name}_base64\" are given; remove one of the two fields"))
+        }
         (text, decoded) => Ok(text.or(decoded)),
     }
 }

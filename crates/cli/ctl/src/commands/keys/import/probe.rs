@@ -46,7 +46,11 @@ impl Probe<'_> {
         };
         let found = self.send_all(entries, "read", request).await?;
         if found.len() != entries.len() {
-            return Err(Failure::from("the response to a transaction is incomplete".to_owned()));
+            return Err(Failure::from(
+                "nothing was written: the member's response to a read transaction lacks results for some \
+                 keys; run the import again"
+                    .to_owned(),
+            ));
         }
         Ok(found)
     }
@@ -104,7 +108,10 @@ impl Probe<'_> {
             let why = match write::send(self.cluster, in_flight, request(&entries[..count])).await {
                 Ok(Some(response)) => return Ok((count, response.responses)),
                 Ok(None) => "is too large for --max-request-bytes".to_owned(),
-                Err(error) if is_too_long(&error) => "has a value above --max-recv-bytes".to_owned(),
+                Err(error) if is_too_long(&error) => {
+                    "has a value in the cluster that is larger than --max-recv-bytes; raise that flag"
+                        .to_owned()
+                }
                 Err(error) if error.is(api::Error::PermissionDenied) => {
                     format!("is a key that this user has no permission to {verb}")
                 }

@@ -9,9 +9,13 @@ use crate::writing::plan::Action;
 
 /// Why a key is not written although it was asked for, and what to do about it.
 const SHORTFALLS: [(Action, &str, &str); 4] = [
-    (Action::Expired, "had a lease", "--ttl grants a new one; --without-lease makes them permanent"),
-    (Action::Leased, "in use with a live lease", "--include-leased changes the value"),
-    (Action::WrittenLater, "changed after the plan was made", "import again to overwrite that"),
+    (
+        Action::Expired,
+        "had a lease",
+        "add --ttl to grant a new lease, or --without-lease to make such keys permanent",
+    ),
+    (Action::Leased, "in use with a live lease", "add --include-leased to change such keys too"),
+    (Action::WrittenLater, "changed after the plan was made", "import again to overwrite such keys"),
     (Action::TooLarge, "too large for a transaction", "raise --max-request-bytes"),
 ];
 

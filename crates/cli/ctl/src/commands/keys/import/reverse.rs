@@ -50,7 +50,10 @@ impl Reverse {
         let sum = checksum(cluster, &prefix, seen, to).await;
         if sum.as_ref().is_err_and(is_unknown_call) {
             let export = format!("cairn export --at {to} {} -- {}", cluster.flags, shell::word(&prefix));
-            return format!("etcd has no undo. To see the earlier values: {export}\n");
+            return format!(
+                "The member runs etcd, which does not support `cairn undo`. To see the values from before \
+                 the import: {export}\n"
+            );
         }
         // Revisions that changed nothing in the folder only make the command longer.
         for gap in self.revisions.gaps(span.clone()).into_iter().filter(|_| sum.is_ok()) {

@@ -91,7 +91,7 @@ impl<'a> Scanner<'a> {
             match self.text[self.at] {
                 b'\n' => self.line += 1,
                 b' ' | b'\t' | b'\r' => {}
-                b'/' | b'#' => return Err(self.flaw("this is not JSON, which has no comments")),
+                b'/' | b'#' => return Err(self.flaw("JSON allows no comments; remove the comment")),
                 byte => return Ok(Some(byte)),
             }
             self.at += 1;
@@ -110,7 +110,10 @@ impl<'a> Scanner<'a> {
             return Ok(());
         }
         Err(match self.peek()? {
-            Some(_) => self.flaw(format!("`{}` is missing before this text", char::from(byte))),
+            Some(_) => self.flaw(format!(
+                "invalid JSON: `{}` is missing before the text on this line",
+                char::from(byte)
+            )),
             None => self.flaw("the file ends too early"),
         })
     }
@@ -144,7 +147,10 @@ impl<'a> Scanner<'a> {
         }
         let text = std::str::from_utf8(&bytes).map_err(|error| {
             let lines = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-            Flaw { line: self.line + lines as u64 - 1, why: "this is neither UTF-8 nor UTF-16".to_owned() }
+            Flaw {
+                line: self.line + lines as u64 - 1,
+                why: "the text is neither UTF-8 nor UTF-16; convert the file to UTF-8".to_owned(),
+            }
         })?;
         let value = text.parse::<Value>().map_err(|error| {
             let message = error.to_string();
@@ -157,7 +163,7 @@ impl<'a> Scanner<'a> {
             Flaw { line: self.line + error.line().saturating_sub(1) as u64, why: why.to_owned() }
         })?;
         if value.as_object().is_some_and(|fields| fields.len() < extent.fields) {
-            return Err(self.flaw("this entry has a field twice"));
+            return Err(self.flaw("this entry has the same field twice"));
         }
         self.line += extent.lines;
         Ok(value)

@@ -39,14 +39,17 @@ fn refusal(name: &str, line: u64, why: &str) -> Failure {
 }
 
 fn no_copy(error: &io::Error) -> String {
-    format!("cannot write a temporary file ({}); TMPDIR selects its folder", go::system_words(error))
+    format!(
+        "cannot write a temporary file ({}); set TMPDIR to a writable directory with free space",
+        go::system_words(error)
+    )
 }
 
 impl Source {
     pub(super) fn read(path: &str, flags: &Flags) -> Result<Source, Failure> {
         let to = text::bytes(flags.text("to-prefix"));
         if to.is_empty() && (flags.is_given("to-prefix") || flags.is_given("from-prefix")) {
-            return Err(Failure::args("--to-prefix is empty or missing"));
+            return Err(Failure::args("--to-prefix must not be empty, and --from-prefix needs --to-prefix"));
         }
         let unreadable = |error: io::Error| format!("open {path}: {}", go::system_words(&error));
         let (name, mut input): (&str, Box<dyn Read>) = match path {
@@ -69,7 +72,11 @@ impl Source {
         let about = about.map_err(|flaw| refusal(name, flaw.line, &flaw.why))?;
         seen.sort_unstable();
         if let Some(pair) = seen.windows(2).find(|pair| (pair[0].0, pair[0].1) == (pair[1].0, pair[1].1)) {
-            return Err(refusal(name, pair[1].2, &format!("this key is also on line {}", pair[0].2)));
+            return Err(refusal(
+                name,
+                pair[1].2,
+                &format!("duplicate key: this key is also on line {}", pair[0].2),
+            ));
         }
         drop(meter);
         let from = match flags.is_given("from-prefix") {
@@ -78,11 +85,15 @@ impl Source {
         };
         if !from.is_empty() && !to.is_empty() && from.ends_with(b"/") != to.ends_with(b"/") {
             let [from, to] = [&from, &to].map(|prefix| sheet::key(prefix));
-            eprintln!("Note: {to} replaces {from}, and only one of them ends with a slash.");
+            eprintln!(
+                "Note: the prefix {to} replaces {from}, and only one of them ends with a slash. Check the \
+                 resulting key names."
+            );
         }
         if from.is_empty() && !to.is_empty() {
             eprintln!(
-                "Note: {} is put before each whole key. --from-prefix names a part to replace.",
+                "Note: {} is put before each whole key. To replace a prefix of the keys instead, add \
+                 --from-prefix.",
                 sheet::key(&to)
             );
         }

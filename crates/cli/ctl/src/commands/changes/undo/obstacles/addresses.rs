@@ -10,8 +10,10 @@ use crate::base::failure::Failure;
 use crate::base::sheet;
 use crate::writing::plan::Action;
 
-const TAKEN: &str = "Delete the other Service first, or leave this one out and create it with a new address.";
-const HIDDEN: &str = "Leave this Service out and create it again. Or add --force, and look for duplicates in `kubectl get services -A`.";
+const TAKEN: &str =
+    "Delete the other Service first, or skip this Service with --exclude and create it with a new address.";
+const HIDDEN: &str = "Skip this Service with --exclude and create it again. Or add --force, and check for \
+                      duplicate addresses in `kubectl get services -A`.";
 
 pub(super) async fn find(
     undo: &Undo<'_>,
@@ -48,15 +50,17 @@ pub(super) async fn find(
                 if let Some(holder) = holders.get(&address) {
                     found.add(
                         &wanted.key,
-                        format!("its {} belongs to {holder}", sheet::name(&address)),
+                        format!("its {} now belongs to {holder}", sheet::name(&address)),
                         TAKEN,
                     );
                 }
             }
             let suspect = if is_encrypted(&wanted.value) { &later } else { &later_encrypted };
             if let Some(other) = suspect {
-                let reason =
-                    format!("encryption hides whether a later Service, such as {other}, has its address");
+                let reason = format!(
+                    "its address may now belong to a newer Service, such as {other}; encryption prevents \
+                     checking that"
+                );
                 found.add(&wanted.key, reason, HIDDEN);
             }
         }

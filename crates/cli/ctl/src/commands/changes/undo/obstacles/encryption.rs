@@ -16,8 +16,9 @@ use crate::base::sheet;
 use crate::connection::cluster::Cluster;
 use crate::reading::roots;
 
-const ADVICE: &str = "An API server without that key cannot list this kind, and stays unready after a restart. Make sure that every \
-                      --encryption-provider-config has it, then add --force.";
+const ADVICE: &str = "An API server without that encryption key or provider cannot list this kind, and \
+                      stays unready after a restart. Make sure that the --encryption-provider-config of \
+                      every API server has it, then add --force.";
 
 /// What the existing objects say about a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,9 +50,10 @@ pub(super) async fn find(
             }
         }
         if matches!(usage, Usage::Unused(newest) if undo.may_be_later(newest, wanted.mod_revision)) {
-            let name =
-                key.map_or("the provider identity".to_owned(), |key| format!("the key {}", sheet::key(key)));
-            found.add(&wanted.key, format!("needs {name}, which later objects do not use"), ADVICE);
+            let name = key.map_or("the provider identity".to_owned(), |key| {
+                format!("the encryption key {}", sheet::key(key))
+            });
+            found.add(&wanted.key, format!("needs {name}, which newer objects do not use"), ADVICE);
         }
     }
     Ok(())

@@ -13,7 +13,8 @@ use crate::commands::changes::undo::target::title;
 use crate::connection::cluster::Cluster;
 use crate::reading::roots;
 
-const OWNER: &str = "Undo the deletion of the owner instead: --namespace with an earlier --to includes both.";
+const OWNER: &str =
+    "Undo the deletion of its owner too: use --namespace with a --to from before the owner was deleted.";
 
 pub(super) async fn find(
     undo: &Undo<'_>,
@@ -43,7 +44,10 @@ pub(super) async fn find(
 }
 
 fn deleted_with(key: &[u8]) -> String {
-    format!("will be deleted again with {}", sheet::key(key))
+    format!(
+        "will be deleted again, because it belongs to {}, which is deleted or being deleted",
+        sheet::key(key)
+    )
 }
 
 /// Why a container cannot take objects now.
@@ -58,7 +62,7 @@ async fn absence(undo: &Undo<'_>, container: &Container) -> Result<Option<String
         // A backup outlives the record of the deletion.
         None => undo.backup.is_some() && roots::is_root(undo.cluster, &container.root).await?,
     };
-    Ok(is_deleted.then(|| format!("{} is deleted, and is not selected", title(container))))
+    Ok(is_deleted.then(|| format!("its {} is deleted, and this undo does not restore it", title(container))))
 }
 
 /// The key of an owner, if all owners are deleted and none is planned. `newest` has the keys that were looked up before.

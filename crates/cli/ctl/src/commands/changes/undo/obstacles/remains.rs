@@ -12,8 +12,8 @@ use crate::base::sheet;
 use crate::commands::changes::undo::beginning::{self, Deletion};
 
 const MAY_BE_MARKED: &str = "is encrypted, and may have been marked for deletion";
-const EARLIER: &str =
-    "Kubernetes would then delete it again. Choose a --to before that write, without --seen and --plan.";
+const EARLIER: &str = "Kubernetes deletes a marked object again. Run the undo with a --to before that \
+                       revision, and without --seen and --plan.";
 
 pub(super) async fn find(
     undo: &Undo<'_>,
@@ -76,5 +76,7 @@ async fn incomplete(
         !is_spared && scope.contains(&pair.key) && !listed.contains(&pair.key)
     });
     let count = sheet::count(missing.len(), "object", "objects");
-    Ok(missing.first().map(|one| format!("comes back without {count}, such as {}", sheet::key(&one.key))))
+    Ok(missing.first().map(|one| {
+        format!("would be restored without {count} that it contained, such as {}", sheet::key(&one.key))
+    }))
 }
