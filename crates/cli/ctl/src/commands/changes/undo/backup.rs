@@ -216,7 +216,7 @@ impl Source {
         let choice =
             Store { cluster: Some(id), ..store }.choose(wanted).await.map_err(|error| match error {
                 Error::NotCovered(why) => Error::NotCovered(format!(
-                    "{why} of cluster {id:x}; to read the backups of another cluster, add --backup-cluster"
+                    "{why} for cluster {id:x}; to read the backups of another cluster, add --backup-cluster"
                 )),
                 error => error,
             })?;
