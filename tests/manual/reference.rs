@@ -34,6 +34,11 @@ const GUIDES: [(&str, &str); 6] = [
     ("undo", "undo.md"),
 ];
 
+/// The help of `cairn undo` hides these flags, since only printed commands have them.
+const HIDDEN_FLAGS_OF_UNDO: &str = "The commands that `cairn log` and `cairn undo` print also have the flags `--seen` and `--plan`. `--seen` is the revision at which the plan was made, so that
+later writes are kept. `--plan` is a checksum of the plan, which stops the command on a cluster with another history. Paste such commands
+[unchanged](inspection.md#undo).";
+
 const CONNECTION_FLAGS: &str = "      and those of `cairn options`, such as --endpoints, --user and -w";
 
 const METRICS: &str = "A member serves these Prometheus metrics at `/metrics`, whose `# HELP` lines also describe etcd's. Those keep their names, types and
@@ -133,6 +138,9 @@ fn section(name: &str, help: &Help, described: &mut BTreeMap<String, String>) ->
     for (other, flags) in shared {
         let anchor = other.replace(' ', "-");
         writeln!(section, "\nAs in [`{other}`](#cairn-{anchor}): `{}`.", flags.join("`, `")).unwrap();
+    }
+    if name == "undo" {
+        writeln!(section, "\n{HIDDEN_FLAGS_OF_UNDO}").unwrap();
     }
     if let Some((_, page)) = guide {
         writeln!(section, "\nSee the [guide](../{page}).").unwrap();
