@@ -1,4 +1,4 @@
-//! Checks what the manual as a whole keeps to: its names for versions, and two READMEs that agree.
+//! Checks what the manual as a whole keeps to: its names for versions, its terms, and two READMEs that agree.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,6 +14,7 @@ const DIARY: &[&str] = &[
     "a version after",
     "at the time of writing",
     "another run",
+    "it ran once",
     "in one run",
     "in this run",
     "in that run",
@@ -30,6 +31,16 @@ const DIARY: &[&str] = &[
     "turned out",
     "we found",
     "we measured",
+];
+
+/// Terms that the manual does not use, each with its replacement. The glossary has the terms that it uses.
+const DROPPED: &[(&str, &str)] = &[
+    ("your own machine", "workstation"),
+    ("takeover", "conversion"),
+    ("founder", "initial member"),
+    ("founding member", "initial member"),
+    ("survey", "checks across members"),
+    ("sibling", "another replica"),
 ];
 
 fn users_pages() -> Vec<PathBuf> {
@@ -68,6 +79,25 @@ fn commands(text: &str) -> Vec<&str> {
     lines.map(|line| line.split(" # ").next().unwrap().trim_end()).collect()
 }
 
+/// The words of a page in lower case, without code blocks, code spans and the targets of links. A flag is one word.
+fn prose_words(text: &str) -> Vec<String> {
+    let outside_blocks = text.split("```").step_by(2).collect::<Vec<_>>().join(" ");
+    let outside_spans = outside_blocks.split('`').step_by(2).collect::<Vec<_>>().join(" ");
+    let mut pieces = outside_spans.split("](");
+    let first = pieces.next();
+    let after_targets = pieces.map(|piece| piece.split_once(')').map_or(piece, |(_, rest)| rest));
+    let prose = first.into_iter().chain(after_targets);
+    let words = prose.flat_map(|piece| piece.split(|c: char| !c.is_alphanumeric() && c != '-'));
+    words.filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
+}
+
+/// The dropped terms in the prose of a page, also as plurals, each with its replacement.
+fn dropped_terms(text: &str) -> Vec<(&'static str, &'static str)> {
+    let prose = format!(" {} ", prose_words(text).join(" "));
+    let is_used = |term: &str| prose.contains(&format!(" {term} ")) || prose.contains(&format!(" {term}s "));
+    DROPPED.iter().copied().filter(|(term, _)| is_used(term)).collect()
+}
+
 fn readmes() -> [String; 2] {
     READMES.map(|page| fs::read_to_string(top().join(page)).unwrap())
 }
@@ -84,6 +114,25 @@ fn pages_name_versions_and_keep_no_diary() {
         wrong.extend(found.map(|words| format!("{}: {words}", page.display())));
     }
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn pages_use_no_dropped_terms() {
+    let mut wrong = Vec::new();
+    for page in users_pages().into_iter().filter(|page| !page.ends_with("CHANGELOG.md")) {
+        for (term, better) in dropped_terms(&fs::read_to_string(&page).unwrap()) {
+            wrong.push(format!("{}: write \"{better}\" instead of \"{term}\"", page.display()));
+        }
+    }
+    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn dropped_terms_count_only_in_prose() {
+    let code = "Pass --no-takeover, and see [the check](page.md#survey) `survey`.\n```sh\nfounder\n```\n";
+    assert!(dropped_terms(code).is_empty());
+    let prose = "On [your own\nmachine](page.md), ask the Siblings.";
+    assert_eq!(dropped_terms(prose), [("your own machine", "workstation"), ("sibling", "another replica")]);
 }
 
 #[test]
