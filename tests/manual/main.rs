@@ -61,16 +61,14 @@ const SESSIONS: &[&[&str]] = &[
     &[MEMBER, "docs/reference/http.md", "docs/reference/inspection.md", "docs/reference/access.md"],
     &[
         "docs/reference/clusters.md",
-        // Ends the cluster of `--join`, and the member `b`.
-        "kill -9 %1 %2 %3 %5 && { wait %1 %2 %3 %5; true; }",
+        // Ends the cluster of `--join`.
+        "kill -9 %1 %2 %3 && { wait %1 %2 %3; true; }",
         // The backups and the snapshot that the page restores.
         "cairn --backup-url file:///srv/backups --listen-peer-urls http://127.0.0.1:5380 \
          --listen-client-urls http://127.0.0.1:5379 --advertise-client-urls http://127.0.0.1:5379 2> cairn.log &",
         "cairn --endpoints 127.0.0.1:5379 backup now && cairn --endpoints 127.0.0.1:5379 snapshot save backup.db",
-        "ETCDCTL_COMMAND_TIMEOUT=1m cairn endpoint health && cairn user add root:secret && cairn auth enable",
-        "export ETCDCTL_USER=root:secret ETCDCTL_DIAL_TIMEOUT=1m",
         "docs/reference/recovery.md",
-        "cairn auth disable && unset ETCDCTL_USER",
+        "export ETCDCTL_DIAL_TIMEOUT=1m && ETCDCTL_COMMAND_TIMEOUT=1m cairn endpoint health",
         "docs/reference/proxies.md",
     ],
     &["docs/reference/replicas.md"],
@@ -201,7 +199,7 @@ fn replay(shell: &mut Shell, block: &Block, ids: &mut Ids) -> Result<(), String>
             }
         };
         let mut output = type_it()?;
-        // As the page on replacing a member says.
+        // A change of the members is refused until they have been connected for five seconds.
         let begun = Instant::now();
         while output.output.contains("unhealthy cluster") && begun.elapsed() < tests::TIMEOUT {
             output = type_it()?;

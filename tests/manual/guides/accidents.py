@@ -1,6 +1,5 @@
 """What goes wrong around `cairn apply`: bad settings, a second operator, an interruption, and the loss of all machines."""
 
-import dataclasses
 import re
 
 from applying import Cluster, environment
@@ -27,16 +26,17 @@ def accidents(site: Site) -> None:
     for machine in members:
         machine.run("systemctl stop cairn && mount -t tmpfs empty /var/lib/cairn")
     cluster.refuse("this cluster has run", "--create")
-    members[2].execute(RECOVER.block("All machines get", "disable"))
+    members[2].execute(RECOVER.block("All machines get", "disable").for_cairn_service())
     for machine in members:
         machine.power_off()
     old, members = members, [site.add() for _ in range(3)]
     for path, reason in (("/srv/backups", "has backups"), ("/srv", "has no working mount")):
         operator.run(f"cairn init 10.0.0.4 --dir third --backup-url file://{path}")
         cluster.refuse(reason, "--dir third --create --package cairn_*.deb")
-    operator.execute(RECOVER.block("All machines get", "cairn init"))
-    members[0].execute(RECOVER.block("All machines get", " restore "))
-    operator.execute(RECOVER.block("All machines get", "check cluster"))
+    for part in ("cairn init", "--files-only"):
+        operator.execute(RECOVER.block("Restore all", part))
+    members[0].execute(RECOVER.block("Restore all", "systemd-run"))
+    operator.execute(RECOVER.block("Restore all", "check cluster"))
     cluster.check(members)
     return_old_machines(operator, old[:2], members[0])
 
@@ -47,11 +47,9 @@ def return_old_machines(operator: Machine, old: list[Machine], member: Machine) 
     until("the old cluster is reported", lambda: "OldClusterRuns" in operator.attempt("cairn status")[1], 120)
     (timeline,) = re.findall(r"timeline\s+(\w{16})", operator.execute(RECOVER.block("The old", "cairn status")))
     for machine in old:
-        machine.execute(RECOVER.block("The old", "disable"))
-    retire = RECOVER.block("The old", "retire")
-    member.execute(dataclasses.replace(retire, text=re.sub(r"\b[0-9a-f]{16}\b", timeline, retire.text)))
-    retire.is_executed = True
-    command = RECOVER.block("All machines get", " restore ").commands()[0]
+        machine.execute(RECOVER.block("The old", "disable").for_cairn_service())
+    member.execute(RECOVER.block("The old", "retire").for_cairn_service().replace(r"\b[0-9a-f]{16}\b", timeline))
+    command = RECOVER.block("Restore all", "systemd-run").commands()[0]
     assert "would restore" in member.run(f"{command} --dry-run")
 
 
@@ -68,9 +66,7 @@ def bad_settings(cluster: Cluster) -> None:
     # No parser knows that the service may not use this port.
     before = cluster.states()
     cluster.set("ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:22")
-    assert "bind: permission denied" in cluster.fail("restored, and it is serving again"), (
-        cluster.operator.output()
-    )
+    assert "bind: permission denied" in cluster.fail("restored, and it is serving again"), cluster.operator.output()
     assert len(set(before) & set(cluster.states())) == 2, "not exactly one member has restarted"
     cluster.undo()
 

@@ -6,7 +6,7 @@ import shlex
 
 from deploying import SETTINGS, download, link_package
 from machines import Machine, Site
-from pages import INSPECT, PRODUCTION, Block
+from pages import INSPECT, PRODUCTION, WITH_INIT, Block
 from suite import until
 from witness import Witness, endpoints
 
@@ -62,7 +62,7 @@ class Cluster:
     def create_idle(self, *settings: Block) -> list[Machine]:
         """The cluster of the production guide, with these edits of its folder. Nothing writes to it."""
         members = [self.site.add() for _ in range(3)]
-        for block in (PRODUCTION.block("Init"), *settings, PRODUCTION.block("Apply"), INSPECT.block("Connect")):
+        for block in (PRODUCTION.block("Init"), *settings, PRODUCTION.block("Apply"), INSPECT.block(WITH_INIT)):
             self.operator.execute(block)
         return members
 

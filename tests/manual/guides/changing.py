@@ -6,7 +6,7 @@ import re
 from applying import PASSWORD, Cluster, environment, printed
 from deploying import SETTINGS, SETTINGS_BLOCK
 from machines import Machine, Site
-from pages import BY_HAND, CHANGE, PRODUCTION, RECOVER, REPLICAS
+from pages import BY_HAND, CHANGE, PRODUCTION, RECOVER, REPLICAS, WITH_INIT
 from suite import until
 from witness import etcd_program
 
@@ -31,26 +31,26 @@ def production(site: Site) -> None:
         assert reason in operator.attempt(f"command cairn apply <<< {typed}")[1], operator.output()
 
     renew(cluster)
-    operator.execute(CHANGE.block("Change a setting"))
+    operator.execute(CHANGE.block("Apply a setting"))
     assert {environment(machine)["ETCD_QUOTA_BACKEND_BYTES"] for machine in machines} == {str(8 << 30)}
     api = "curl -fsS 127.0.0.1:9090/api/v1"
     until("all are scraped", lambda: operator.attempt(f"{api}/query?query=etcd_server_id")[1].count(":2381") == 3)
     assert "CairnCertificateExpires" in operator.run(f"{api}/rules")
 
     fourth, first_run = site.add(), environment(machines[0])["INVOCATION_ID"]
-    operator.execute(CHANGE.block("Add a machine"))
+    operator.execute(CHANGE.block("List a new machine"))
     cluster.lead(fourth)
-    operator.execute(CHANGE.block("Remove a machine"))
+    operator.execute(CHANGE.block("Take a machine off"))
     fourth.run("! systemctl is-enabled cairn && ! systemctl is-active cairn && ls /var/lib/cairn/member/cairn.redb")
     cluster.lead(machines[0])
     machines[2].run("systemctl stop cairn && rm -r /var/lib/cairn/member && ln -s member /var/lib/cairn/")
     cluster.refuse("10.0.0.3 is skipped: /var/lib/cairn/member is unreadable", "--overwrite 10.0.0.3")
     machines[2].power_off()
     fifth = site.add()
-    operator.execute(RECOVER.block("One machine"))
-    machines[1].execute(RECOVER.block("One disk", "sudo mv"))
+    operator.execute(RECOVER.block("Replace a machine"))
+    machines[1].execute(RECOVER.block("Replace a disk", "sudo mv"))
     cluster.refuse("is a member without data", "--package cairn_*.deb")
-    operator.execute(RECOVER.block("One disk", "--overwrite"))
+    operator.execute(RECOVER.block("Replace a disk", "--overwrite"))
     assert environment(machines[0])["INVOCATION_ID"] == first_run, "a member has restarted"
     cluster.stop_writing()
     cluster.check([*machines[:2], fifth])
@@ -84,7 +84,7 @@ def check_access(operator: Machine) -> None:
 
 def renew(cluster: Cluster) -> None:
     operator, before, earlier = cluster.operator, cluster.states(), cluster.copy_folder()
-    operator.execute(CHANGE.block("Renew"))
+    operator.execute(CHANGE.block("Issue new"))
     assert cluster.states() == before, "a member has restarted, or has other settings"
     assert not re.search("certificate|alert|x509", operator.run("cat errors"))
     for machine in cluster.site.machines:
@@ -98,12 +98,14 @@ def standbys(site: Site) -> None:
     """The cluster moves to its standbys, which are then lost."""
     cluster, operator = Cluster(site), site.operator
     first, second = cluster.create(), [site.add() for _ in range(3)]
-    operator.execute(REPLICAS.block("Add standbys"))
+    operator.execute(REPLICAS.block(WITH_INIT, "--standby"))
     stale = cluster.copy_folder()
     operator.run("cairn init --promoted")
     cluster.refuse("lists it as a standby")
     operator.run("cairn init --promoted")
-    operator.execute(REPLICAS.block("Move"))
+    # `cairn init` names each machine after its address.
+    operator.execute(REPLICAS.block("Move").replace(r"\bm4\b", "10.0.0.4"))
+    operator.execute(REPLICAS.block(WITH_INIT, "--promoted\n…\n$ cairn apply"))
     assert ["ETCD_REPLICA_OF" in environment(machine) for machine in site.machines] == [True] * 3 + [False] * 3
     cluster.refuse("newest copy", f"--dir {stale}")
     cluster.stop_writing()
@@ -111,13 +113,15 @@ def standbys(site: Site) -> None:
     operator.run("cairn get current --endpoints https://10.0.0.1:2379")
     for machine in second:
         machine.power_off()
-    operator.execute(REPLICAS.block("Recover", "promote"))
+    operator.execute(REPLICAS.block("Recover", "promote").replace(r"\bm1\b", "10.0.0.1"))
+    rebuild = REPLICAS.block(WITH_INIT, "--remove")
+    operator.run(rebuild.commands()[0])
     second[0].power_on()
     output = cluster.fail("move the subdirectory `member`", "--dry-run")
     for machine in (*first[1:], second[0]):
         assert re.search(f"{machine.address} has .*move the subdirectory `member`", output), output
-        machine.execute(REPLICAS.block("Recover", "sudo mv"))
-    operator.execute(REPLICAS.block("Recover", "--remove"))
+        machine.execute(REPLICAS.block("Recover", "sudo mv").for_cairn_service())
+    operator.execute(rebuild.replace(r"\A.*\n…\n", ""))
     cluster.check(first)
 
 

@@ -5,7 +5,7 @@ import re
 from applying import Cluster
 from machines import Machine, Site, at_once
 from operating import DEFAULT_CLUSTER
-from pages import BACKUP, ERASE, INSPECT, SECURITY, TENANTS, TROUBLESHOOTING, UNDO, Block
+from pages import BACKUP, ERASE, INSPECT, SECURITY, TENANTS, TROUBLESHOOTING, UNDO, WITH_INIT, Block
 from suite import until
 from witness import Witness
 
@@ -15,13 +15,15 @@ LEAKED = "hunter2-leaked"
 def daily(site: Site) -> None:
     cluster, operator = Cluster(site), site.operator
     compress = Block("one member compresses", "", "echo ETCD_COMPRESSION=zstd >> cairn-cluster/10.0.0.1/cairn.env")
-    members = cluster.create_idle(TENANTS.block("Keep history", "KEEP_HISTORY"), compress)
+    members = cluster.create_idle(TENANTS.block(WITH_INIT), compress)
     cluster.lead(members[0])
     until("it has no problem", lambda: "Nothing needs" in operator.run("cairn status"))
     for block in (*TROUBLESHOOTING.blocks, *INSPECT.blocks):
         operator.execute(block)
     undo(operator, members[0])
-    operator.execute(SECURITY.block("Users and roles"))
+    add_user, try_certificate = SECURITY.below("Users and roles")
+    for block in (add_user, SECURITY.block(WITH_INIT), try_certificate):
+        operator.execute(block)
     operator.execute(BACKUP.block("A snapshot"))
     operator.execute(TENANTS.block("Keep history", "tenant set"))
     operator.execute(TENANTS.block("Several"))
@@ -37,10 +39,17 @@ def undo(operator: Machine, member: Machine) -> None:
 
     operator.run("cairn del /shop/orders --prefix")
     operator.execute(BACKUP.block("Check", "backup now"))
-    member.execute(BACKUP.block("Check", "backup verify"))
+    member.execute(BACKUP.block("Check", "backup verify").for_cairn_service())
+    verify = BACKUP.block(WITH_INIT, "systemd-run")
+    member.execute(verify)
     operator.run("cairn compact --physical 14")
     operator.execute(UNDO.block("From a backup", "scp"))
-    member.execute(UNDO.block("From a backup", "--from-backup"))
+    # The service's settings have the URL.
+    as_service = verify.commands()[0].removesuffix("backup verify")
+    from_backup = UNDO.block("From a backup", "--backup-url").for_cairn_service()
+    member.execute(
+        from_backup.replace("sudo -u cairn cairn ", as_service).replace(r"--backup-url \S+", "--from-backup")
+    )
     assert operator.run(orders) == "order 1\norder 2\n"
     assert member.run("find /run ~ -name root.key") == ""
 
@@ -58,16 +67,18 @@ def erase_a_secret(operator: Machine, members: list[Machine]) -> None:
     operator.execute(ERASE.block("2."))
     for machine in members:
         machine.run(f"grep -rq {LEAKED} /var/lib/cairn/member/wal && grep -rq {LEAKED} /srv/backups")
-    at_once(members, ERASE.block("3.", "systemctl"))
-    operator.execute(ERASE.block("3.", "BACKUP_URL"))
-    first.execute(ERASE.block("4."))
-    operator.execute(ERASE.block("5."))
+    at_once(members, ERASE.block("3.", "systemctl").for_cairn_service())
+    prepare, restore, start = ERASE.below(WITH_INIT)
+    operator.execute(prepare)
+    first.execute(restore)
+    operator.execute(start)
     witness.check_cluster(members, "https")
     assert DEFAULT_CLUSTER not in operator.run("cairn status")
-    first.execute(ERASE.block("6.", "backup verify"))
-    assert "/var/lib/cairn-leaked/" in first.run(ERASE.block("6.", "grep").commands()[-1]), "the search misses a copy"
+    verify, search = (block.for_cairn_service() for block in ERASE.below("6."))
+    first.execute(verify)
+    assert "/var/lib/cairn-leaked/" in first.run(search.commands()[-1]), "the search misses a copy"
     for machine in members:
-        machine.execute(ERASE.block("6.", "grep"))
+        machine.execute(search)
         assert machine.attempt(f"grep -rl -e {LEAKED} -e /app/ /var/lib/cairn /srv/backups") == (1, "")
         assert LEAKED not in machine.journal()
     assert LEAKED not in operator.attempt("cairn history /app/password --values")[1]

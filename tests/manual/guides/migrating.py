@@ -18,6 +18,9 @@ PACKAGE = {
     "usr/bin/etcd": '#!/bin/sh\nexec /usr/local/bin/real-etcd "$@"\n',
     "usr/bin/etcdutl": "",
     "usr/lib/systemd/system/etcd.service": """\
+[Unit]
+# A scenario restarts it more often than an operator could.
+StartLimitIntervalSec=0
 [Service]
 Type=notify
 Environment=ETCD_NAME=%H ETCD_DATA_DIR=/var/lib/etcd/default
@@ -35,24 +38,30 @@ ETCD_ADVERTISE_CLIENT_URLS=http://{address}:2379
 ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380
 ETCD_INITIAL_ADVERTISE_PEER_URLS=http://{address}:2380
 """
+CHECK = MIGRATE.block("A cluster", "snapshot save")
+FORWARD = MIGRATE.block("A cluster", "--dry-run=false")
 SWITCHES = {
-    "cairn": MIGRATE.block("A single server", "systemctl"),
+    "cairn": MIGRATE.block("A cluster", "systemctl"),
     "etcd": MIGRATE.block("Roll back", "systemctl"),
 }
 
 
-def start_etcd(site: Site, machines: list[Machine], variable: str) -> Witness:
+def install_etcd(machine: Machine, variable: str) -> None:
+    """`variable` names the directory of etcd's programs."""
+    for name, place in (("etcd", "/usr/local/bin/real-etcd"), ("etcdctl", "/usr/local/bin/etcdctl")):
+        machine.run(f"touch {place} && mount -r --bind {etcd_program(name, variable)} {place}")
+    for name, text in PACKAGE.items():
+        path = machine.home / "etcd-server" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        path.chmod(0o755)
+    machine.run("dpkg-deb --build etcd-server && dpkg --install etcd-server.deb")
+
+
+def start_etcd(machines: list[Machine], variable: str) -> Witness:
     members = ",".join(f"{machine.name}=http://{machine.address}:2380" for machine in machines)
-    for machine in [*machines, site.operator]:
-        for name, place in (("etcd", "/usr/local/bin/real-etcd"), ("etcdctl", "/usr/local/bin/etcdctl")):
-            machine.run(f"touch {place} && mount -r --bind {etcd_program(name, variable)} {place}")
     for machine in machines:
-        for name, text in PACKAGE.items():
-            path = machine.home / "etcd-server" / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(text)
-            path.chmod(0o755)
-        machine.run("dpkg-deb --build etcd-server && dpkg --install etcd-server.deb")
+        install_etcd(machine, variable)
         machine.path("/etc/default/etcd").write_text(SETTINGS.format(address=machine.address, members=members))
     at_once(machines, Block(__file__, "", "systemctl enable --now etcd"))
     witness = Witness(machines[0])
@@ -74,11 +83,12 @@ def move_to_service(machine: Machine) -> None:
 
 
 def migrate_a_server(site: Site) -> None:
-    witness = start_etcd(site, [install(site, "apt install")], "CAIRN_ETCD_BIN_DIR")
+    witness = start_etcd([install(site, "apt install")], "CAIRN_ETCD_BIN_DIR")
     (machine,) = site.machines
     (endpoint,) = endpoints(site.machines)
     machine.execute(MIGRATE.block("A single server", "snapshot save"))
     switch(machine, "cairn")
+    machine.run("cairn endpoint health")
     witness.check(endpoint)
     (line,) = re.findall(".*took over the data directory of etcd.*", machine.journal())
     logged = json.loads(line)
@@ -100,7 +110,7 @@ def migrate_a_server(site: Site) -> None:
     witness.check(endpoint)
 
 
-def switch_all(site: Site, witness: Witness, block: Block, program: str) -> None:
+def switch_all(site: Site, witness: Witness, block: Block, program: str, scheme: str = "http") -> None:
     """Switches each machine when the command in the block names it."""
     # The output of an earlier command must not count.
     site.operator.run("true")
@@ -116,19 +126,22 @@ def switch_all(site: Site, witness: Witness, block: Block, program: str) -> None
         for machine in named():
             switch(machine, program)
             waiting.remove(machine)
-            witness.check(*endpoints([machine]))
+            witness.check(*endpoints([machine], scheme))
     assert "Every member runs" in command.result(), command.result()
-    witness.check_cluster(site.machines)
+    witness.check_cluster(site.machines, scheme)
 
 
 def migrate_a_cluster(site: Site) -> None:
     # An older etcd, so that there is a cluster version to raise.
-    witness = start_etcd(site, [new_machine(site) for _ in range(3)], "CAIRN_CLUSTER_ETCD_BIN_DIR")
+    witness = start_etcd([new_machine(site) for _ in range(3)], "CAIRN_CLUSTER_ETCD_BIN_DIR")
     operator = site.operator
     link_package(site, operator)
-    switch_all(site, witness, MIGRATE.block("A cluster"), "cairn")
+    operator.run(f"export ETCDCTL_ENDPOINTS={','.join(endpoints(site.machines))}")
+    operator.execute(CHECK)
+    switch_all(site, witness, FORWARD, "cairn")
     switch_all(site, witness, MIGRATE.block("Roll back", "--back"), "etcd")
-    switch_all(site, witness, MIGRATE.block("A cluster"), "cairn")
+    operator.execute(CHECK)
+    switch_all(site, witness, FORWARD, "cairn")
 
     operator.execute(MIGRATE.block("Finish", "migrate finish"))
     until("the version rises", lambda: '"etcdcluster":"3.7' in operator.run("curl -fsS 10.0.0.1:2379/version"))

@@ -2,7 +2,18 @@
 
 import os
 
-from deploying import SETTINGS, START, TEST, check_tls, configure, configure_tls, download, install, new_machine
+from deploying import (
+    SETTINGS,
+    START,
+    TEST,
+    check_tls,
+    configure,
+    configure_tls,
+    download,
+    install,
+    link_package,
+    new_machine,
+)
 from machines import Machine, Site, at_once
 from pages import BY_HAND, CHANGE, RECOVER, SECURITY, UPGRADE
 from suite import until
@@ -10,8 +21,8 @@ from witness import Witness, endpoints
 
 DEFAULT_CLUSTER = "cdf818194e3a8c32"
 LOCAL = "127.0.0.1:2379"
-SET_ASIDE = RECOVER.block("All machines are lost", "sudo mv")
-RESCUE = RECOVER.block("The WAL", "snapshot restore")
+SET_ASIDE = RECOVER.block("Restore all", "sudo mv")
+RESCUE = RECOVER.block("Restore all", "snapshot restore")
 RESTART = BY_HAND.block("Accept both", "systemctl")
 
 
@@ -37,7 +48,7 @@ def start_alone(site: Site) -> tuple[Machine, Witness]:
 
 
 def require_passwords(site: Site, witness: Witness) -> None:
-    site.machines[0].execute(SECURITY.block("Other setups"))
+    site.machines[0].execute(SECURITY.block("Enable authentication"))
     witness.login = " --user root:secret"
     for machine in site.machines:
         machine.run("export ETCDCTL_USER=root:secret")
@@ -46,7 +57,7 @@ def require_passwords(site: Site, witness: Witness) -> None:
 def reset_password(site: Site, witness: Witness) -> None:
     machine = site.machines[0]
     machine.run("cairn user add root:lost && cairn auth enable")
-    issue, settings, *others = (block for block in SECURITY.blocks if block.heading.startswith("Reset"))
+    issue, settings, *others = (block.for_cairn_service() for block in SECURITY.below("Reset"))
     machine.execute(issue)
     machine.append(SETTINGS, settings)
     for block in others:
@@ -167,12 +178,16 @@ def upgrade(site: Site) -> None:
     upgraded = [install(site, "apt install", "earlier") for _ in range(count)]
     upgraded[0].run(f"dpkg --install {site.packages}/current/cairn-etcd_*.deb")
     witness = start_cluster(site)
+    link_package(site, site.operator)
+    site.operator.run(f"export ETCDCTL_ENDPOINTS={','.join(endpoints(site.machines))}")
     # The rollback has the same steps.
     for folder in ("current", "earlier"):
-        upgraded[0].execute(UPGRADE.block("Other setups", "snapshot save"))
+        site.operator.execute(UPGRADE.block("Upgrade", "snapshot save"))
         for machine in upgraded:
             download(site, machine, folder)
-            machine.execute(UPGRADE.block("Other setups", "apt install"))
+            # The package restarts cairn.service by itself.
+            machine.run(UPGRADE.block("Upgrade", "apt install").commands()[0])
+            site.operator.execute(UPGRADE.block("Upgrade", "endpoint health"))
             expect_version_of_package(machine)
             witness.check(*endpoints(site.machines))
         upgraded[0].run("etcdctl version && etcd --version")

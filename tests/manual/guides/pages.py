@@ -5,8 +5,10 @@ import pathlib
 import re
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
-OWN_MACHINE = "your own machine"
-WHERE = rf"\b[Oo]n\s\[?({OWN_MACHINE}|10\.0\.0\.\d|a member|one member|the survivor|that|each|every)"
+WORKSTATION = "your workstation"
+WHERE = rf"\b[Oo]n\s\[?({WORKSTATION}|10\.0\.0\.\d|a member|one member|the survivor|that|each|every)"
+WITH_INIT = "With `cairn init`"
+ANY_HEADING = ""
 
 
 @dataclasses.dataclass
@@ -16,9 +18,24 @@ class Block:
     place: str
     heading: str
     text: str
-    # The machine that the paragraph above names. Only blocks for the cluster of `cairn init` have it, and they show their output.
+    # The machine that the paragraph above names. A block that has it shows its output.
     where: str = ""
+    is_of_init: bool = False
     is_executed: bool = False
+    # The block of the page, if this is a copy with other names.
+    original: "Block | None" = None
+
+    def mark_executed(self) -> None:
+        (self.original or self).is_executed = True
+
+    def replace(self, pattern: str, text: str) -> "Block":
+        """The block as a reader with other names or IDs types it."""
+        return dataclasses.replace(self, text=re.sub(pattern, text, self.text), original=self.original or self)
+
+    def for_cairn_service(self) -> "Block":
+        """The block with the names of the last column in "After the migration"."""
+        block = self.replace("/var/lib/etcd/default", "/var/lib/cairn")
+        return block.replace("/etc/default/etcd", "/etc/cairn/cairn.env").replace(r"\betcd\b", "cairn")
 
     def steps(self) -> list[tuple[str, str]]:
         """Each command, with the output that the page shows for it."""
@@ -32,29 +49,38 @@ class Block:
 
 
 class Page:
-    def __init__(self, path: str, is_of_init: bool = True) -> None:
-        """A page is about the cluster of `cairn init` up to the heading "Other setups"."""
+    def __init__(self, path: str, *exempt: str) -> None:
+        """Each block must say where it runs, except below the headings that begin as in `exempt`."""
         self.path = path
         self.blocks: list[Block] = []
         text = (ROOT / path).read_text()
-        heading = ""
-        for found in re.finditer(r"^#+ ([^\n]*)|^ *```[^\n]*\n(.*?)^ *```", text, re.MULTILINE | re.DOTALL):
+        # The headings above the current line, by their level.
+        headings: dict[int, str] = {}
+        for found in re.finditer(r"^(#+) ([^\n]*)|^ *```[^\n]*\n(.*?)^ *```", text, re.MULTILINE | re.DOTALL):
             if found[1]:
-                heading = found[1]
-                is_of_init &= heading != "Other setups"
+                headings = {level: name for level, name in headings.items() if level < len(found[1])}
+                headings[len(found[1])] = found[2]
                 continue
             above = text[: found.start()]
-            block = Block(f"{path}:{len(above.splitlines()) + 1}", heading, found[2])
-            if is_of_init:
+            block = Block(f"{path}:{len(above.splitlines()) + 1}", headings[max(headings)], found[3])
+            block.is_of_init = WITH_INIT in headings.values()
+            if not any(name.startswith(exempt) for name in headings.values()):
                 machines = re.findall(WHERE, above.rstrip().rpartition("\n\n")[2])
                 if not machines:
                     raise LookupError(f"{block.place}: the paragraph above does not say where the block runs")
                 block.where = machines[-1]
             self.blocks.append(block)
 
+    def below(self, heading: str) -> list[Block]:
+        """The blocks below a heading that begins so."""
+        found = [block for block in self.blocks if block.heading.startswith(heading)]
+        if not found:
+            raise LookupError(f"{self.path} has no block below `{heading}`")
+        return found
+
     def block(self, heading: str, part: str = "") -> Block:
-        """The only block that contains `part`, below a heading that begins so."""
-        found = [block for block in self.blocks if block.heading.startswith(heading) and part in block.text]
+        """The only such block that contains `part`."""
+        found = [block for block in self.below(heading) if part in block.text]
         if len(found) != 1:
             raise LookupError(f"{self.path} has {len(found)} blocks with `{part}` below `{heading}`")
         return found[0]
@@ -65,19 +91,19 @@ GUIDES = [
     PRODUCTION := Page("docs/production.md"),
     INSPECT := Page("docs/inspect.md"),
     BACKUP := Page("docs/backup.md"),
-    CHANGE := Page("docs/change.md"),
+    CHANGE := Page("docs/change.md", "With `--join`"),
     UPGRADE := Page("docs/upgrade.md"),
     TROUBLESHOOTING := Page("docs/troubleshooting.md"),
     RECOVER := Page("docs/recover.md"),
     UNDO := Page("docs/undo.md"),
     REVOKE := Page("docs/revoke.md"),
     ERASE := Page("docs/erase-a-secret.md"),
-    SECURITY := Page("docs/security.md"),
+    SECURITY := Page("docs/security.md", "Enable authentication", "Reset the root password"),
     REPLICAS := Page("docs/replicas.md"),
     TENANTS := Page("docs/tenants.md"),
-    BY_HAND := Page("docs/by-hand.md", is_of_init=False),
-    DOCKER := Page("docs/docker.md", is_of_init=False),
-    MIGRATE := Page("docs/migrate-from-etcd.md", is_of_init=False),
+    BY_HAND := Page("docs/by-hand.md", ANY_HEADING),
+    DOCKER := Page("docs/docker.md", ANY_HEADING),
+    MIGRATE := Page("docs/migrate-from-etcd.md", ANY_HEADING),
 ]
 
 CANNOT_RUN = {
@@ -91,9 +117,11 @@ def part_of(block: Block) -> str:
     """The part of the suite that must execute it."""
     if block in DOCKER.blocks:
         return "docker"
-    if block.where and block in PRODUCTION.blocks + CHANGE.blocks + UPGRADE.blocks + REVOKE.blocks + REPLICAS.blocks:
+    if block in PRODUCTION.blocks or "cairn init 10.0.0.4" in block.text:
         return "apply"
-    headings = ["Install", "Copy", "Start", "One disk is lost", "One machine is lost"]
+    if block.is_of_init and block in CHANGE.blocks + UPGRADE.blocks + REVOKE.blocks + REPLICAS.blocks:
+        return "apply"
+    headings = ["Install", "Copy", "Start", "Replace a disk", "Replace a machine"]
     headings += ["All machines get new addresses", "The old machines return"]
     return "apply" if block.heading in headings and block in BY_HAND.blocks + RECOVER.blocks else "rest"
 

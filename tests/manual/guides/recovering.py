@@ -1,24 +1,24 @@
-"""Follows the guide on recovery. changing.py has its rows for one disk and one machine, and accidents.py those for new addresses."""
+"""Follows the guide on recovery under cairn.service. changing.py replaces a disk and a machine, and accidents.py all addresses."""
 
 import re
 
 from applying import Cluster
 from deploying import SECRET, SETTINGS, START, new_machine
 from machines import Machine, Site, at_once
-from operating import SET_ASIDE, require_passwords, start_cluster
-from pages import BACKUP, OWN_MACHINE, RECOVER
+from operating import RESCUE, SET_ASIDE, require_passwords, start_cluster
+from pages import BACKUP, RECOVER, WITH_INIT, WORKSTATION, Block
 from witness import Witness, endpoints
 
-FORCE = RECOVER.block("Most", "FORCE_NEW_CLUSTER")
-RESTORE = RECOVER.block("All machines are lost", " restore ")
+FORCE = RECOVER.block("Most", "FORCE_NEW_CLUSTER").for_cairn_service()
+PREPARE = RECOVER.block("Restore all", "--files-only")
+RESTORE = RECOVER.block("Restore all", "systemd-run")
+FINISH = RECOVER.block("Restore all", "check cluster")
 
 
-def follow(case: str, operator: Machine, members: list[Machine]) -> None:
-    """Executes all blocks below a heading in their order, each where the page says."""
-    for block in RECOVER.blocks:
-        if block.heading != case:
-            continue
-        if block.where == OWN_MACHINE:
+def follow(blocks: list[Block], operator: Machine, members: list[Machine]) -> None:
+    """Executes the blocks in their order, each where the page says."""
+    for block in blocks:
+        if block.where == WORKSTATION:
             operator.execute(block)
         elif block.where == "every":
             at_once(members, block)
@@ -29,26 +29,33 @@ def follow(case: str, operator: Machine, members: list[Machine]) -> None:
 def recover(site: Site) -> None:
     """The cluster of `cairn init`, with encrypted backups, goes through one recovery after another on the same machines."""
     cluster, operator = Cluster(site), site.operator
-    members = first, second, third = cluster.create_idle(BACKUP.block("Encryption"))
+    members = first, second, third = cluster.create_idle(BACKUP.block(WITH_INIT, "backup.key"))
     witness = Witness(operator)
     witness.check(*endpoints([third, second, first], "https"))
     # An NFS server with root_squash treats root as this user.
     for command in ("backup verify", "restore --data-dir /tmp/restored"):
         status, output = first.attempt(f"sudo -u nobody cairn {command} file:///srv/backups")
         assert status != 0 and "cannot read /srv/backups: Permission denied" in output, output
-    for case in ("All machines are lost", "The folder is lost", "The WAL is damaged", "The database is damaged"):
-        if case == "The folder is lost":
-            operator.run("rm -r cairn-cluster")
-        follow(case, operator, members)
+
+    def recover_by(*blocks: Block) -> None:
+        follow([*blocks, FINISH], operator, members)
         witness.check_cluster(members, "https")
+
+    recover_by(SET_ASIDE, PREPARE, RESTORE)
+    operator.run("rm -r cairn-cluster")
+    recover_by(*RECOVER.below("The cluster folder is lost"), PREPARE, RESTORE)
+    recover_by(SET_ASIDE, PREPARE, RESCUE)
+    operator.execute(RECOVER.block("The database is damaged"))
+    operator.run(f"scp -q rescued.db {first.address}:")
+    recover_by(SET_ASIDE, PREPARE, RESCUE.replace("/var/lib/cairn-old/cairn.redb", "rescued.db"))
 
     third.power_off()
     operator.execute(RECOVER.block("Most", "endpoint status"))
-    second.execute(RECOVER.block("Most", "sudo mv"))
+    second.execute(RECOVER.block("Most", "sudo mv").for_cairn_service())
     second.rebuild()
     members = [first, second, site.add()]
     first.execute(FORCE)
-    operator.execute(RECOVER.block("Most", "cairn apply"))
+    operator.execute(RECOVER.block("Continue from"))
     witness.check_cluster(members, "https")
 
 

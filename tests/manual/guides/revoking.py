@@ -10,7 +10,7 @@ import applying
 from applying import printed
 from deploying import SETTINGS, install
 from machines import Machine, Site, in_background
-from pages import BY_HAND, PRODUCTION, REVOKE, UPGRADE, Block
+from pages import BY_HAND, PRODUCTION, REVOKE, UPGRADE, WITH_INIT, Block
 from suite import until
 from witness import etcd_program
 
@@ -28,7 +28,7 @@ class Cluster(applying.Cluster):
         self.members = members
         self.operator.execute(PRODUCTION.block("Connect"))
         self.add_administrator("ann")
-        self.operator.execute(REVOKE.block("Before you begin"))
+        self.operator.execute(REVOKE.block(WITH_INIT))
 
     def admits(self, pair: str, address: str, machine: Machine | None = None) -> bool:
         path = self.operator.home / pair
@@ -78,19 +78,19 @@ def revoke(site: Site) -> None:
         cluster.fail("10.0.0.3 is skipped")
         cluster.members[2].run("systemctl start ssh")
         until("a missed member is reported", lambda: "It rejects only" in operator.run("cairn status"))
-        operator.execute(REVOKE.block("An administrator"))
+        operator.execute(REVOKE.block("Revoke an administrator"))
     assert "It rejects only" not in operator.run("cairn status")
     lose_the_leader(site, cluster)
     with cluster.excluding("certs/root", "certs/load", "10.0.0.1/server") as old:
         for part in ("unused", ".key", "rm -r"):
-            operator.execute(REVOKE.block("Replace the CAs", part))
+            operator.execute(REVOKE.block("Install new CAs", part))
             cluster.await_writes()
             cluster.hand_out()
             cluster.await_writes()
     for folder in (old, "cairn-cluster"):
         assert cluster.admits(f"{folder}/10.0.0.1/peer", "10.0.0.2:2380", cluster.members[0]) == (folder != old)
     assert not cluster.admits("certs/ann", MEMBER)
-    operator.execute(REVOKE.block("Replace the secrets"))
+    operator.execute(REVOKE.block("Install a new secret"))
     for machine in cluster.members:
         assert machine.run(f". {SETTINGS}; echo $ETCD_CLUSTER_SECRET") == operator.run("echo $new")
     cluster.finish()
@@ -121,7 +121,7 @@ def lose_a_key(cluster: Cluster) -> None:
     with cluster.excluding("certs/shop") as old:
         operator.run("cairn init")
         assert not list(operator.home.glob("*.closed"))
-        operator.execute(REVOKE.block("A key is lost"))
+        operator.execute(REVOKE.block("Revoke a user"))
     until("its connections close", lambda: len(list(operator.home.glob("*.closed"))) == len(held))
     closed = "closed a connection whose certificate was revoked"
     until("each is logged", lambda: (cluster.members[0].journal() + operator.run("cat proxy.log")).count(closed) == 4)
@@ -155,7 +155,7 @@ def lose_the_leader(site: Site, cluster: Cluster) -> None:
     later = cluster.await_writes()[-1]
     assert operator.run(f"ETCDCTL_ENDPOINTS=https://10.0.0.3:2379 cairn get {later} --consistency s") == ""
     cluster.members.append(site.add())
-    operator.execute(REVOKE.block("A machine is lost"))
+    operator.execute(REVOKE.block("Revoke a machine"))
     operator.run(". cairn-cluster/client.env")
     lost.power_off()
     check_with_openssl(operator, "peer-ca", "cairn-cluster/10.0.0.1/peer", "cairn-cluster/10.0.0.3/peer")
@@ -190,7 +190,7 @@ def adopt(site: Site) -> None:
         assert "Only a new CA" in operator.run("cairn cert revoke ann")
         cluster.apply(f"--overwrite {standby.address}")
     assert [cluster.admits(f"certs/{user}", f"{standby.address}:2379") for user in ("shop", "ann")] == [True, False]
-    operator.execute(UPGRADE.block("Upgrade"))
+    operator.execute(UPGRADE.block(WITH_INIT))
     for machine in site.machines:
         machine.run(f"cmp /proc/$(systemctl show -P MainPID cairn)/exe {site.packages}/unpacked/usr/bin/cairn")
     if released:

@@ -1,5 +1,5 @@
-"""Executes the blocks of the guides as they are written. Each block must be executed, or be listed with a reason. A block for
-the cluster of `cairn init` must also run where its page says, and print what the page shows.
+"""Executes the blocks of the guides as they are written. Each block must be executed, or be listed with a reason. Most blocks
+must also run where their page says, and print what the page shows.
 
 Machines are containers with Debian and the guides' addresses, and keep their files in memory. systemd, sshd, sudo, apt,
 etcd, Prometheus, Docker and Compose are real; etcd's package and images have stand-ins. The earlier packages have the
@@ -27,6 +27,7 @@ import changing
 import daily
 import deploying
 import in_docker
+import migrated
 import migrating
 import operating
 import pages
@@ -47,6 +48,8 @@ SCENARIOS = {
         revoking.revoke,
         changing.production,
         recovering.recover,
+        migrated.recover_migrated,
+        migrated.operate_migrated,
         daily.daily,
         changing.standbys,
         revoking.adopt,

@@ -8,7 +8,7 @@ import shlex
 import subprocess
 
 from outputs import matches
-from pages import OWN_MACHINE, Block
+from pages import WORKSTATION, Block
 from suite import HUNG, eventually
 
 # A starved machine can cause these at any time, and an operator would repeat the command.
@@ -80,7 +80,7 @@ class Shell(abc.ABC):
     def execute(self, block: Block) -> str:
         """Runs the commands of a block, compares their output with the page, and returns that of the last."""
         is_own = self.name == "operator"
-        assert not block.where or is_own == (block.where == OWN_MACHINE), f"{block.place} is not for {self.name}"
+        assert not block.where or is_own == (block.where == WORKSTATION), f"{block.place} is not for {self.name}"
         output = ""
         for command, shown in block.steps():
             try:
@@ -90,9 +90,9 @@ class Shell(abc.ABC):
                 raise
             if block.where and not matches(shown, output):
                 self.differences.append(f"{block.place}: `{command}` printed\n{output}instead of\n{shown}")
-        block.is_executed = True
+        block.mark_executed()
         return output
 
     def append(self, path: str, block: Block) -> None:
         self.run(f"printf %s {shlex.quote(block.text)} >> {path}")
-        block.is_executed = True
+        block.mark_executed()

@@ -1,6 +1,5 @@
 """Replaces only the name of an image, and follows the guide's ways back. The other images are a real etcd with their settings."""
 
-import dataclasses
 import json
 import shlex
 
@@ -58,8 +57,7 @@ def with_bitnami(host: Shell) -> None:
     witness.check(LOCAL)
     for image in (CAIRN, "bitnami"):
         if image != CAIRN:
-            text = BACK.text.replace("/var/lib/etcd/default.etcd", "/bitnami/etcd/data")
-            host.execute(dataclasses.replace(BACK, text=text))
+            host.execute(BACK.replace("/var/lib/etcd/default.etcd", "/bitnami/etcd/data"))
         up(host, image, volume, ["ETCD_ROOT_PASSWORD=secret"])
         assert witness.ask(LOCAL, "auth status --user root:secret")["enabled"]
         witness.check(f"{LOCAL} --user root:secret")

@@ -42,7 +42,7 @@ def unprepared(site: Site) -> None:
     cluster.set(SETTINGS)
     refuse_unfit_machines(cluster, members)
     create_despite_accidents(cluster, members[2])
-    restore = RECOVER.block("All machines are lost", " restore ").commands()[0]
+    restore = RECOVER.block("Restore all", "systemd-run").commands()[0]
     operator.run(". cairn-cluster/client.env; cairn backup now")
     members[0].run(restore.replace("/var/lib/cairn", "/var/lib/cairn/trial --dry-run"))
 
