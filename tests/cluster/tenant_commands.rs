@@ -171,6 +171,38 @@ async fn set_grants_only_what_its_flags_ask_for() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_new_tenant_or_a_move_revokes_and_prints_what() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let cairn = at(server.endpoint());
+    let set = |prefix: &str| cairn(&format!("tenant set shop --prefix {prefix} --quota 1MiB --user shop"));
+    let share = || cairn("role grant-permission tenant-shop read /shared/ --prefix")?.ok();
+    let role = || cairn("role get tenant-shop")?.ok();
+    let revokes = |prefix: &str, permissions: &[&str]| {
+        let ran = set(prefix)?;
+        let printed = ran.err.lines().filter_map(|line| line.strip_prefix("Revoked the permission `"));
+        let printed = Vec::from_iter(printed.filter_map(|line| line.split('`').next()));
+        ensure!(ran.code == 0 && printed == permissions, "{ran:?}");
+        ensure!(role()?.contains("/shared/") == permissions.is_empty() && role()?.contains(prefix));
+        Ok(())
+    };
+    set("/shop/")?.ok()?;
+    share()?;
+    revokes("/shop/", &[])?;
+    revokes("/store/", &["read /shared/ --prefix", "readwrite /shop/ --prefix"])?;
+
+    // A move that was interrupted once the tenant had changed: the role has another prefix.
+    share()?;
+    cairn("role revoke-permission tenant-shop /store/ --prefix")?.ok()?;
+    cairn("role grant-permission tenant-shop readwrite /shop/ --prefix")?.ok()?;
+    revokes("/store/", &["read /shared/ --prefix", "readwrite /shop/ --prefix"])?;
+
+    share()?;
+    cairn("tenant remove shop")?.ok()?;
+    revokes("/store/", &["read /shared/ --prefix"])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_without_authentication_are_only_a_warning() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), &["--bcrypt-cost=4"])?;

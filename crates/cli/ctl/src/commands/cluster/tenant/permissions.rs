@@ -41,7 +41,10 @@ pub(super) fn wanted(
     let kind = on_prefix(found, tenant).or(moved).or(is_new.then_some(Type::Readwrite));
 
     let mut wanted = found.to_vec();
-    if asked.prefix || is_new {
+    // A role gets its prefix last, so one that has it is not left from an interrupted move.
+    let is_in_place =
+        before.is_some_and(|before| before.prefix == tenant.prefix) && on_prefix(found, tenant).is_some();
+    if asked.prefix && !is_in_place || is_new {
         let is_former = |one: &Permission| {
             before.is_some_and(|before| {
                 before.prefix != tenant.prefix && range(one) == KeyRange::prefix(&before.prefix)

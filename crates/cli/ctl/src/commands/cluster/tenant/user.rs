@@ -10,6 +10,7 @@ use api::etcdserverpb::{
     AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserGetRequest,
     AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
+use api::key_range::prefix_end;
 
 use super::permissions::{self, Asked};
 use crate::base::client::Error;
@@ -124,19 +125,33 @@ pub(super) async fn grant(
     Ok(())
 }
 
+/// Revokes first: a repeated command takes a role with the tenant's prefix for complete.
 async fn replace_permissions(
     cluster: &Cluster,
     role: &str,
     found: &[Permission],
     wanted: &[Permission],
 ) -> Result<(), Error> {
+    for revoked in found.iter().filter(|one| !wanted.contains(one)) {
+        let Permission { key, range_end, .. } = revoked.clone();
+        cluster.ask(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end }).await?;
+        eprintln!("Revoked the permission {} from role {role}.", shown(revoked));
+    }
     for missing in wanted.iter().filter(|one| !found.contains(one)) {
         cluster
             .ask(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(missing.clone()) })
             .await?;
     }
-    for Permission { key, range_end, .. } in found.iter().filter(|one| !wanted.contains(one)).cloned() {
-        cluster.ask(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end }).await?;
-    }
     Ok(())
+}
+
+/// A permission as the arguments of `role grant-permission`.
+fn shown(permission: &Permission) -> String {
+    let (kind, key) = (permission.perm_type().as_str_name().to_lowercase(), shell::word(&permission.key));
+    match &permission.range_end[..] {
+        [] => format!("`{kind} {key}`"),
+        [0] => format!("`{kind} {key} --from-key`"),
+        end if end == prefix_end(&permission.key) => format!("`{kind} {key} --prefix`"),
+        end => format!("`{kind} {key} {}`", shell::word(end)),
+    }
 }
