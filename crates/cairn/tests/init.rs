@@ -127,7 +127,7 @@ fn a_wrong_line_is_named_and_nothing_is_written() {
     for name in ["cluster.env", "a/cairn.env"] {
         let good = operator.read(name);
         for (line, reason) in [
-            ("ETCD_QUOTA_BACKEND_BYTES=8GB", "such as 8GiB"),
+            ("ETCD_QUOTA_BACKEND_BYTES=8gigs", "such as 8GiB"),
             ("ETCD_ELECTION_TIMEOUT=100", "5 times"),
             ("ETCD_LOG_LEVEL=loud", "unrecognized level"),
             ("ETCD_BACKUP_URL=/srv", "file://"),

@@ -49,7 +49,7 @@ pub use budget::{
     Budget, CALL_BYTES, Class, Client, DiskRead, Mode, Overloaded, Permit, Resource, WIDE_STREAM_WINDOW,
 };
 pub use connection::{Arrivals, Connection, OpenList, SMALL, Windows};
-pub use limit::{MemoryLimit, Shares, parse_size, system_limit};
+pub use limit::{MemoryLimit, Shares, system_limit};
 pub use machine::Machine;
 pub use pace::PACED_KEYS;
 pub use pool::{Usage, Waiting};

@@ -26,7 +26,7 @@ impl TryFrom<String> for MemoryLimit {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        match (text.trim(), parse_size(text.trim())) {
+        match (text.trim(), go::size::parse(text.trim()).and_then(|bytes| usize::try_from(bytes).ok())) {
             ("auto", _) => Ok(MemoryLimit::Auto),
             ("off", _) => Ok(MemoryLimit::Off),
             (_, Some(bytes)) if bytes >= SMALLEST => Ok(MemoryLimit::Bytes(bytes)),
@@ -36,17 +36,6 @@ impl TryFrom<String> for MemoryLimit {
             )),
         }
     }
-}
-
-/// Parses a size as Go programs, Kubernetes and systemd write it.
-pub fn parse_size(text: &str) -> Option<usize> {
-    let (number, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let unit = unit.trim_start().to_ascii_lowercase();
-    let unit = unit.strip_suffix('b').unwrap_or(&unit);
-    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |prefix| (prefix, 1024_f64));
-    let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
-    Some((number.parse::<f64>().ok()? * base.powi(power as i32)) as usize)
 }
 
 impl MemoryLimit {

@@ -204,6 +204,8 @@ impl Flags {
     /// # Errors
     /// pflag's message for an invalid value.
     pub fn set(&mut self, flag: &'static Flag, value: &str) -> Result<(), String> {
+        let bytes = crate::size::of_flag(flag.name, value).map(|bytes| bytes.to_string());
+        let value = bytes.as_deref().unwrap_or(value);
         flag.kind.check(value).map_err(|message| {
             let value = crate::quote(value.as_bytes());
             let short = flag.short.map(|letter| format!("-{letter}, ")).unwrap_or_default();

@@ -8,6 +8,7 @@
 //! | `duration` | durations such as `1h30m` |
 //! | `flags` | command lines with pflag's rules |
 //! | `page` | answers over HTTP |
+//! | `size` | sizes such as `8GiB` |
 //! | `text` | arguments that are not UTF-8 |
 #![forbid(unsafe_code)]
 
@@ -16,6 +17,7 @@ pub mod csv;
 pub mod duration;
 pub mod flags;
 pub mod page;
+pub mod size;
 pub mod text;
 
 use std::fmt::Write as _;

@@ -167,7 +167,8 @@ impl Flag {
     /// # Errors
     /// etcd's message. For a duration that etcd does not have, it also says what is valid.
     pub fn parse(&self, text: &str) -> Result<Value, String> {
-        self.kind.parse(text).map_err(|message| match (self.kind, self.section) {
+        let bytes = go::size::of_flag(self.name, text).map(|bytes| bytes.to_string());
+        self.kind.parse(bytes.as_deref().unwrap_or(text)).map_err(|message| match (self.kind, self.section) {
             (Kind::Duration, table::CAIRNS) => format!("{message}: use a duration such as 30s, 1h30m or 48h"),
             _ => message,
         })

@@ -473,9 +473,9 @@ mod tests {
             ("\n[a]: b", 2, "a key must be a string, not a list or a mapping"),
             ("name: [a]", 1, "name: expected a string, found a list"),
             (
-                "quota-backend-bytes: 8GB",
+                "quota-backend-bytes: 8 gigs",
                 1,
-                "quota-backend-bytes: expected a number of bytes such as 1000, or a size such as 8GiB, found \"8GB\"",
+                "quota-backend-bytes: expected a number of bytes such as 1000, or a size such as 8GiB, found \"8 gigs\"",
             ),
             (
                 "max-concurrent-streams: 1e10",

@@ -36,8 +36,9 @@ role tenant-NAME, which can read and write the prefix. A missing user is added
 without a password, and can only log in with a client certificate. For a
 password, add the user first, with `cairn user add`.
 
-Only --user adds the user and grants the role. --prefix moves the role to the
-prefix, and revokes its permissions elsewhere. A read-only role stays read-only.
+Only --user adds the user and grants the role. A new --prefix moves the role to
+the prefix, and revokes its permissions elsewhere. The command prints each
+revoked permission. A read-only role stays read-only.
 
 Here --user is not the login. Log in with a client certificate, ETCDCTL_USER or
 --login."#;
@@ -188,7 +189,7 @@ fn shown_rate(tenant: &Tenant) -> Option<String> {
 }
 
 fn size(flag: &str, text: &str) -> Result<i64, Failure> {
-    let bytes = admission::parse_size(text.trim()).and_then(|bytes| i64::try_from(bytes).ok());
+    let bytes = go::size::parse(text.trim()).and_then(|bytes| i64::try_from(bytes).ok());
     bytes.ok_or_else(|| Failure::args(format!("--{flag}: {text:?} is not a size such as 500MiB or 2GB")))
 }
 

@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use go::size;
 use serde_json::Map;
 
 use super::tree::{Data, Node};
@@ -50,13 +51,14 @@ pub(super) fn read(flag: &Flag, node: &Node) -> Result<Option<Value>, String> {
 /// # Errors
 /// It is invalid in all forms.
 pub fn spelled(flag: &Flag, text: &str) -> Result<String, String> {
-    let Err(why) = flag.parse(text) else { return Ok(text.to_owned()) };
+    // Not `Flag::parse`, whose sizes releases before 0.7.0 refuse.
+    let Err(why) = flag.kind.parse(text) else { return Ok(text.to_owned()) };
     let word = text.trim();
     let (spelled, expected) = match flag.kind {
         Kind::Bool => (boolean(word).map(|value| value.to_string()), "true or false"),
         Kind::Duration => (with_days(word).map(go::duration::show), "a duration such as 30s or 8h"),
         Kind::Unsigned | Kind::Unsigned32 | Kind::Signed | Kind::Millis | Kind::Seconds => {
-            let expected = if counts_bytes(flag) {
+            let expected = if size::counts_bytes(flag.name) {
                 "a number of bytes, or a size such as 8GiB"
             } else {
                 "a whole number"
@@ -118,22 +120,9 @@ fn counted(flag: &Flag, word: &str) -> Option<i128> {
         let nanos = with_days(word)?;
         (nanos % unit == 0).then_some(i128::from(nanos / unit))
     };
-    let number = integer(word).or_else(of_duration).or_else(|| size(word).filter(|_| counts_bytes(flag)))?;
+    let of_size = || size::of_flag(flag.name, word).map(i128::from);
+    let number = integer(word).or_else(of_duration).or_else(of_size)?;
     flag.kind.range().contains(&number).then_some(number)
-}
-
-fn counts_bytes(flag: &Flag) -> bool {
-    flag.name.ends_with("-bytes") || flag.name.ends_with("-budget")
-}
-
-/// Bytes with a binary unit: `8GiB`, or `8Gi` as in Kubernetes. `GB` is refused, since programs disagree about its meaning.
-fn size(word: &str) -> Option<i128> {
-    let word = word.strip_suffix('B').unwrap_or(word);
-    let units = [("Ki", 10), ("Mi", 20), ("Gi", 30), ("Ti", 40)];
-    let (number, shift) =
-        units.into_iter().find_map(|(unit, shift)| Some((word.strip_suffix(unit)?, shift)))?;
-    let bytes = number.trim_end().parse::<f64>().ok()? * (1_u64 << shift) as f64;
-    (0.0..1e18).contains(&bytes).then_some(bytes as i128)
 }
 
 /// A duration as on the command line, in nanoseconds. It may begin with days of 24 hours: `7d`, `1d12h`.
@@ -221,7 +210,7 @@ fn wrong(flag: &Flag, node: &Node) -> String {
     };
     let wanted = match flag.kind {
         Kind::Bool => "true or false",
-        Kind::Unsigned | Kind::Signed if counts_bytes(flag) => {
+        Kind::Unsigned | Kind::Signed if size::counts_bytes(flag.name) => {
             "a number of bytes such as 1000, or a size such as 8GiB"
         }
         Kind::Unsigned | Kind::Millis | Kind::Seconds => "a whole number such as 1000, without sign or unit",
