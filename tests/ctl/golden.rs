@@ -74,5 +74,7 @@ fn one_binary_is_all_programs() -> Result<()> {
     assert!(etcdutl.0.starts_with("etcdutl version: 3."), "{etcdutl:?}");
     assert_eq!(etcdutl.0.lines().count(), 2);
     assert_eq!(output(tests::binary(), &["util", "version"])?, etcdutl);
+    let own = format!("Cairn Version: {}\n{}", env!("CARGO_PKG_VERSION"), etcdutl.0);
+    assert_eq!(output(tests::binary(), &["version"])?, (own, Some(0)));
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use api::ETCD_VERSION;
 use settings::flags::{FLAGS, Kind, Status};
-use settings::line::Program;
+use settings::line::{Line, Program};
 
 /// The commit of the sources, or `none` if it is unknown.
 pub(crate) const COMMIT: &str = env!("CAIRN_COMMIT");
@@ -18,8 +18,8 @@ const USAGE: &str = "Usage:
   cairn --version | -v
     Print the version and the commit that it was built from.
 
-  cairn --help | -h | help
-    Print all flags.
+  cairn --help
+    Print all commands and flags. In a terminal, -h and help print a summary.
 
   cairn --config-file file
     Start the server with the settings in a YAML file. Other flags and their
@@ -31,6 +31,47 @@ const USAGE: &str = "Usage:
 
 /// The maximum width of `--help`.
 const WIDTH: usize = 80;
+
+/// The last part of the summary.
+const MORE_HELP: &str = "
+More help:
+  cairn COMMAND --help   The subcommands and flags of a command
+  cairn --help | less    All commands, and all flags of the server
+";
+
+/// The help that a line asks for. Programs search `--help` and any output in a pipe, so only a terminal gets the summary.
+pub(crate) fn of(line: &Line, is_terminal: bool) -> String {
+    let wants_all = line.arguments().iter().any(|word| word.contains("-help"));
+    if line.program == Program::Cairn && is_terminal && !wants_all { summary() } else { full(line.program) }
+}
+
+/// The groups of commands. The first have a line for each command, and the others only its name.
+fn summary() -> String {
+    const DESCRIBED_GROUPS: usize = 3;
+    let mut text = "Usage:
+  cairn [flags]          Start the server, with etcd's flags and variables
+  cairn COMMAND [flags]  Run a command, with etcdctl's flags and variables
+"
+    .to_owned();
+    let paths = crate::tool::paths(Program::Cairn);
+    for (number, group) in ctl::group::ALL.into_iter().enumerate() {
+        let mut commands = Vec::from_iter(paths.iter().map(|path| path[1]).filter(|one| one.group == group));
+        commands.dedup_by_key(|command| command.name());
+        let _ = writeln!(text, "\n{group}:");
+        if number >= DESCRIBED_GROUPS {
+            let names = Vec::from_iter(commands.iter().map(|command| command.name())).join(", ");
+            text.extend(wrap(&names, WIDTH - 2).iter().map(|line| format!("  {line}\n")));
+            continue;
+        }
+        for command in commands {
+            let mut name = command.name();
+            for line in wrap(command.short, WIDTH - 10) {
+                let _ = writeln!(text, "  {:<7} {line}", std::mem::take(&mut name));
+            }
+        }
+    }
+    text + MORE_HELP
+}
 
 /// The output of `--help`.
 pub(crate) fn full(program: Program) -> String {
@@ -170,6 +211,23 @@ mod tests {
         }
         assert!(["--endpoints", "--cacert", "--user"].iter().all(|flag| help.contains(flag)));
         assert!(help.contains("    member add ") && !full(Program::Etcd).contains("    member add "));
+    }
+
+    #[test]
+    fn only_a_terminal_gets_the_summary_and_not_for_the_long_flag() {
+        let help = |line: &str, is_terminal| {
+            of(&Line::read(&Vec::from_iter(line.split(' ').map(str::to_owned)), |_| false), is_terminal)
+        };
+        let summary = help("cairn -h", true);
+        assert_eq!(help("cairn help", true), summary);
+        assert!(summary.lines().count() <= 60 && summary.contains("cairn --help"), "{summary}");
+        assert_eq!(summary.lines().find(|line| line.chars().count() > 80), None);
+        for path in crate::tool::paths(Program::Cairn) {
+            assert!(summary.contains(&format!(" {}", path[1].name())), "{}", path[1].name());
+        }
+        for (line, is_terminal) in [("cairn --help", true), ("cairn -h", false), ("etcd -h", true)] {
+            assert!(help(line, is_terminal).contains("\n  --data-dir "), "{line}");
+        }
     }
 
     #[test]

@@ -39,7 +39,7 @@ mod serve;
 mod systemd;
 mod tool;
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -105,7 +105,7 @@ fn start(line: &Line) -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        Verdict::Help => output::print(&help::full(line.program)),
+        Verdict::Help => output::print(&help::of(line, io::stdout().is_terminal())),
         Verdict::Version => output::print(&help::version()),
         Verdict::Refuse(invalid) => {
             tool::explain_refusal(line, || log_refusal(&[notes, refusal_notes(&invalid.message)].concat()));

@@ -94,13 +94,13 @@ fn required(call: &Call, names: &[&str]) -> Result<(), Failure> {
     }
 }
 
-/// `version`. etcdutl's lines come first, for programs that parse them.
+/// `version`. `cairn` keeps etcdutl's lines, for programs that parse them.
 fn version(call: &Call) -> Result<String, Failure> {
     let api = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(api, _)| api);
     let lines = format!("etcdutl version: {ETCD_VERSION}\nAPI version: {api}\n");
     Ok(match call.program() {
         "etcdutl" => lines,
-        _ => format!("{lines}Cairn Version: {}\n", env!("CARGO_PKG_VERSION")),
+        _ => format!("Cairn Version: {}\n{lines}", env!("CARGO_PKG_VERSION")),
     })
 }
 
