@@ -572,7 +572,7 @@ async fn endpoints_of_two_clusters_with_one_id_are_refused() -> Result<()> {
         put(&mut server.client().await?, "/a", name).await?;
     }
     let (second_address, _) = tunnel(meant.client_port()).await?;
-    for command in ["status", "undo /a --to 1"] {
+    for command in ["status", "undo /a --to 1", "get /a", "put /b 1"] {
         let line = format!(
             "cairn {command} --command-timeout 1m --dial-timeout 1m --endpoints {}",
             meant.endpoint()

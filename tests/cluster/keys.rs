@@ -1,14 +1,14 @@
 //! The daily commands for keys: `put`, `del`, `watch`, `ls`, `export` and `import`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use anyhow::{Result, ensure};
 use etcd_client::{Client, GetOptions, Permission, PutOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tests::Server;
 use tests::support::get;
+use tests::{Cluster, Plan, Server};
 
 use crate::commands::{Ran, count, on_terminal, printed_after, put, run, type_and_wait, until_question};
 
@@ -156,6 +156,53 @@ async fn the_permissions_for_the_keys_are_enough() -> Result<()> {
     let imported = work_without_root(&desk).await?;
     desk.paste(&imported.replace("--user=ann", "--user=root:secret --yes"), "with the role root: ")?;
     assert_eq!(desk.ok("ls --user root:secret")?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn put_and_get_check_each_endpoint_with_one_call_that_is_not_refused() -> Result<()> {
+    let cluster = Cluster::start(Plan::of(3).flags(&["--bcrypt-cost=4"])).await?;
+    let endpoints = [0, 1, 2].map(|at| cluster.endpoint(at));
+    let flags = format!("--endpoints {} --command-timeout 1m --dial-timeout 1m", endpoints.join(","));
+    let cairn = |line: &str| run(&format!("cairn {line} {flags}"))?.ok();
+    // By endpoint, method and code.
+    let handled = || {
+        let mut counts = BTreeMap::new();
+        for (at, endpoint) in endpoints.iter().enumerate() {
+            let page = get(endpoint.rsplit(':').next().unwrap_or_default().parse()?, "/metrics")?.body;
+            for line in page.lines().filter(|line| line.starts_with("grpc_server_handled_total{")) {
+                let labels = Vec::from_iter(line.split('"'));
+                let count: u64 = printed_after(line, "} ")?.parse()?;
+                counts.insert((at, labels[3].to_owned(), labels[1].to_owned()), count);
+            }
+        }
+        anyhow::Ok(counts)
+    };
+    for line in ["user add root:secret", "user grant-role root root", "user add ann:secret", "role add shop"]
+    {
+        cairn(line)?;
+    }
+    cairn("role grant-permission shop readwrite /shop/ --prefix")?;
+    cairn("user grant-role ann shop")?;
+    for login in ["", "--user root:secret", "--user ann:secret"] {
+        if login.contains("root") {
+            cairn("auth enable")?;
+        }
+        for (line, method) in [("put /shop/a 1", "Put"), ("get /shop/a", "Range")] {
+            let before = handled()?;
+            cairn(&format!("{line} {login}"))?;
+            let mut sent = 0;
+            for (call, count) in handled()? {
+                let count = count - before.get(&call).unwrap_or(&0);
+                // A slow endpoint is left behind, and its call is canceled.
+                let is_expected = ["Status", "Authenticate", method].contains(&&call.1[..])
+                    && ["OK", "Canceled"].contains(&&call.2[..]);
+                ensure!(count <= u64::from(is_expected), "{line} {login}: {count} of {call:?}");
+                sent += if call.1 == method { count } else { 0 };
+            }
+            assert_eq!(sent, 1, "{line} {login}");
+        }
+    }
     Ok(())
 }
 

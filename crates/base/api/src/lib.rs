@@ -31,6 +31,7 @@
 //! `backend` and `bolt` do not use this crate: they have types of their own.
 
 pub mod codec;
+pub mod confirmation;
 pub mod diagnosis;
 pub mod error;
 mod human_size;

@@ -34,6 +34,7 @@ pub(crate) struct Caller {
     /// unary call fails. Others get no padding, since they may deliver a message before they read the status.
     pub(crate) wants_padding: bool,
     pub(crate) wants_kept_history: bool,
+    pub(crate) wants_confirmation: bool,
     pub(crate) connection: Connection,
     pub(crate) remote: Option<SocketAddr>,
     pub(crate) common_name: Option<String>,
@@ -74,6 +75,7 @@ impl Caller {
             encoding: headers.get("grpc-encoding").cloned(),
             wants_previews: wants_gzip || extensions.get::<WantsPreviews>().is_some(),
             wants_kept_history: headers.contains_key(api::tenants::KEPT_HISTORY_HEADER),
+            wants_confirmation: method == Method::Status && headers.contains_key(api::confirmation::HEADER),
             connection: extensions.get().cloned().unwrap_or_else(|| Connection::new(String::new())),
             remote,
             common_name: extensions.get().map(|client: &ClientCertificate| client.common_name.clone()),

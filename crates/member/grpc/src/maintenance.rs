@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use admission::Resource;
+use api::confirmation::Confirmation;
 use api::etcdserverpb::downgrade_request::DowngradeAction;
 use api::etcdserverpb::{
     AlarmType, DefragmentRequest, DefragmentResponse, DowngradeInfo, DowngradeRequest, DowngradeResponse,
@@ -13,9 +14,9 @@ use api::etcdserverpb::{
 };
 use duties::membership::downgrade;
 use server::{ETCD_VERSION, Member, Piece};
-use service::Call;
 use service::access::{LongCall, Right};
 use service::flow::{Flow, InFlight, admit_call};
+use service::{Call, Consensus as _};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -49,7 +50,23 @@ fn admit<'a>(member: &'a Member, call: &Call) -> Result<InFlight<'a>, Status> {
     admit_call(member, call, b"", || 0).map_err(status::of)
 }
 
+/// Runs a read round, unless it is hopeless. It leaves the client time to find out why it has failed.
+async fn confirm(member: &Member, call: &Call) -> Option<Confirmation> {
+    if !call.wants_confirmation || member.raft().leader() == 0 {
+        return None;
+    }
+    let _in_flight = admit(member, call).ok()?;
+    let patience = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(member.now()) / 2);
+    let limit = patience.min(member.config().duties.election_timeout);
+    tokio::time::timeout(limit, member.read_index()).await.ok()?.ok()?;
+    let (raft, peers) = (member.raft(), member.peers());
+    let leader = if raft.is_leader() { Some(peers.process()) } else { peers.process_of(raft.leader()) };
+    let is_root = service::access::is_root(member, call);
+    member.damage().is_none().then_some(Confirmation { leader_process: leader.unwrap_or(0), is_root })
+}
+
 pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Result<RpcOutput, Status> {
+    let confirmation = Box::pin(confirm(member, call)).await;
     let raft = member.raft();
     let mut errors = Vec::new();
     if raft.leader() == 0 {
@@ -90,6 +107,9 @@ pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Re
     // `cairn migrate cluster` recognises members of Cairn by it.
     let version = MetadataValue::from_static(env!("CARGO_PKG_VERSION"));
     response.metadata_mut().insert("x-cairn-version", version);
+    if let Some(value) = confirmation.and_then(|confirmation| confirmation.to_string().parse().ok()) {
+        response.metadata_mut().insert(api::confirmation::HEADER, value);
+    }
     RpcOutput::response(response)
 }
 

@@ -185,6 +185,7 @@ impl Handlers {
         call.observer = Some(Arc::clone(&record) as _);
         call.wants_previews = caller.wants_previews;
         call.wants_kept_history = caller.wants_kept_history;
+        call.wants_confirmation = caller.wants_confirmation;
 
         let output = match counted.is_expired() {
             true => Err(deadline::exceeded()),

@@ -331,6 +331,11 @@ impl Peers {
         self.0.hub.settings.process
     }
 
+    /// The random number of a member's process, while a stream from it is open. None for etcd.
+    pub fn process_of(&self, id: u64) -> Option<u64> {
+        self.0.hub.link(id)?.process()
+    }
+
     /// True if a member has proved that it knows this one's secret.
     pub fn shares_secret(&self, id: u64) -> bool {
         self.0.hub.member(id).is_some_and(|link| link.shares_secret.load(Ordering::Relaxed))

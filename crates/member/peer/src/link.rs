@@ -354,6 +354,11 @@ impl Link {
         self.source().map(|(address, _)| address)
     }
 
+    /// The random number of the peer's process, while a stream from it is open.
+    pub(crate) fn process(&self) -> Option<u64> {
+        self.source()?.1
+    }
+
     /// True if the peer has opened a stream to read from this member.
     pub(crate) fn is_listening(&self) -> bool {
         self.append.is_attached() || self.message.is_attached()
@@ -361,8 +366,7 @@ impl Link {
 
     /// True if `process` claims to be this peer while another one is running at the peer's address.
     pub(crate) fn is_copy(&self, process: Option<u64>) -> bool {
-        let original = self.source().and_then(|(_, original)| original);
-        original.zip(process).is_some_and(|(original, process)| original != process)
+        self.process().zip(process).is_some_and(|(original, process)| original != process)
     }
 
     /// Notes the end of a stream from the peer.

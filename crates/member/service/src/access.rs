@@ -140,6 +140,11 @@ pub(crate) fn caller(host: &impl ServiceHost, call: &Call) -> Result<Caller, aut
     Ok(caller)
 }
 
+/// Whether the caller has the role root, or authentication is off.
+pub fn is_root(host: &impl ServiceHost, call: &Call) -> bool {
+    caller(host, call).is_ok_and(|caller| allow(host, &caller, &[Need::Root]).is_ok())
+}
+
 /// The lasting identity of a caller, for a call that may outlive its token.
 pub fn identify(host: &impl ServiceHost, call: &Call) -> Result<Identity, auth::Error> {
     let credentials = &call.credentials;

@@ -35,6 +35,8 @@ pub struct Call {
     pub wants_previews: bool,
     /// Whether it has the metadata [`api::tenants::KEPT_HISTORY_HEADER`].
     pub wants_kept_history: bool,
+    /// Whether it has the metadata [`api::confirmation::HEADER`].
+    pub wants_confirmation: bool,
     /// Set for the requests inside a lock or an election, whose client is identified once: it may wait longer than its token lives.
     pub(crate) identity: Option<Identity>,
 }
@@ -111,6 +113,7 @@ impl Call {
             memory: None,
             wants_previews: false,
             wants_kept_history: false,
+            wants_confirmation: false,
             identity: None,
         }
     }

@@ -8,7 +8,6 @@ use api::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 use api::key_range::KeyRange;
 use api::tenants::{COMPACTION_COUNTER, compaction_counter, is_compaction_counter};
 use apply::Rejection;
-use apply::permission::Need;
 use auth::Caller;
 use bytes::Bytes;
 
@@ -32,8 +31,7 @@ fn of_call(host: &impl ServiceHost, call: &Call, caller: &Caller) -> Option<i64>
 
 /// Whether a call asks for the kept history and may do so, as those of `cairn undo` do.
 pub(crate) fn is_from_tool(host: &impl ServiceHost, call: &Call) -> bool {
-    let is_root = |caller: Caller| access::allow(host, &caller, &[Need::Root]).is_ok();
-    call.wants_kept_history && access::caller(host, call).is_ok_and(is_root)
+    call.wants_kept_history && access::is_root(host, call)
 }
 
 /// Refuses a revision that a restore or a promotion has skipped. The store would return the state before it.

@@ -276,6 +276,9 @@ impl Client {
         until: Option<Instant>,
     ) -> Result<Response<Bytes>, Status> {
         let mut request = self.request(question);
+        if method == Method::Status && self.inner.settings.confirms_status {
+            request.metadata_mut().insert(api::confirmation::HEADER, MetadataValue::from_static("true"));
+        }
         if let Some(until) = until {
             request.set_timeout(until.saturating_duration_since(Instant::now()));
         }

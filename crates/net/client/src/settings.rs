@@ -41,6 +41,8 @@ pub struct Settings {
     pub single_connection: bool,
     /// Whether ranges may read below the compaction floor of clients, as far as the cluster keeps history.
     pub reads_kept_history: bool,
+    /// Whether requests for a status ask for an [`api::confirmation`].
+    pub confirms_status: bool,
     /// Called for each failed attempt.
     pub report: fn(&FailedAttempt<'_>),
 }
@@ -78,6 +80,7 @@ impl Default for Settings {
             user_agent: concat!("cairn/", env!("CARGO_PKG_VERSION")).to_owned(),
             single_connection: false,
             reads_kept_history: false,
+            confirms_status: false,
             report: |_| {},
         }
     }

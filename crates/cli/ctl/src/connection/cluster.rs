@@ -7,6 +7,8 @@
 //! - *Current answers.* The member confirms with a quorum that it is up to date, and its data is not known to be damaged. Otherwise
 //!   [`Cluster::finish`] fails.
 //! - *No waiting for a frozen endpoint.* All endpoints are tried at once, and the command uses one that responds.
+//!
+//! The commands for keys check a healthy member with one call (see [`api::confirmation`]). Any other endpoint needs several.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -121,7 +123,8 @@ impl Cluster {
         let (settings, output) = call.settings().await?;
         let user_agent = format!("cairn-{}/{}", call.name, env!("CARGO_PKG_VERSION"));
         let reads_kept_history = !call.is_for_keys() || call.flags.is_given("at");
-        let mut settings = Settings { user_agent, reads_kept_history, ..settings };
+        let confirms_status = call.is_for_keys() && needs != Needs::Response;
+        let mut settings = Settings { user_agent, reads_kept_history, confirms_status, ..settings };
         // The members decide how large a value can be.
         if call.flags.int("max-request-bytes") <= 0 {
             settings.max_request_bytes = i32::MAX as usize;
@@ -355,7 +358,7 @@ async fn choose(surveyor: &Surveyor, wanted: Option<u64>, needs: Needs) -> Resul
         if needs == Needs::Voter && link.is_learner() {
             return Err(Failure::new(ERROR, learner_refusal(endpoint, "write")));
         }
-        if needs_quorum {
+        if needs_quorum && link.confirmation.is_none() {
             link.catch_up().await?;
         }
         let has_choice = needs_quorum && link.has_quorum && settings.endpoints.len() > 1;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::UnaryRequest;
 use api::cairnpb::{LogRequest, MemberReport, MembersRequest, OverviewRequest, OverviewResponse};
+use api::confirmation::Confirmation;
 use api::etcdserverpb::{Member, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -38,6 +39,8 @@ pub(crate) struct Link {
     pub(crate) has_quorum: bool,
     /// Whether the member has found damage in its data. There may be no alarm for that.
     is_damaged: bool,
+    /// Set if the first status has shown that the member is up to date, and has found no damage.
+    pub(crate) confirmation: Option<Confirmation>,
 }
 
 impl Link {
@@ -81,6 +84,8 @@ impl Link {
                     timeout,
                     took: began.elapsed(),
                     is_cairn: response.metadata().contains_key("x-cairn-version"),
+                    confirmation: (response.metadata().get(api::confirmation::HEADER))
+                        .and_then(|value| Confirmation::parse(value.to_str().ok()?)),
                     status: response.into_inner(),
                     has_quorum: true,
                     is_damaged: false,
@@ -170,6 +175,9 @@ impl Link {
 
     /// How many of Cairn's own RPCs the member has: 0 for etcd, 1 for a release without `Log`, and 2 for all.
     pub(super) async fn abilities(&self) -> u8 {
+        if self.confirmation.is_some() {
+            return 2;
+        }
         let (overview, log) = tokio::join!(self.ask(OverviewRequest {}), self.ask(empty_log()));
         [overview.err(), log.err()]
             .iter()

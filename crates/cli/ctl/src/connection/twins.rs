@@ -25,6 +25,12 @@ pub(crate) async fn reports(link: &Link) -> Vec<MemberReport> {
 
 /// Whether two connections with one cluster ID lead to different clusters. `peers` are the [`reports`] of `one`, or empty.
 pub(crate) async fn are_twins(one: &Link, other: &Link, peers: &[MemberReport]) -> bool {
+    if let Some((one, other)) = one.confirmation.zip(other.confirmation) {
+        // Members with one leader are of one cluster, and only root can compare any others.
+        if one.leader_process != 0 && one.leader_process == other.leader_process || !one.is_root {
+            return false;
+        }
+    }
     // Connecting took at least two round trips, and a comparison takes up to six on each connection.
     let limit = COMPARISON_TIME + 3 * (one.took + other.took);
     timeout(limit, compare(one, other, peers)).await.ok().flatten().unwrap_or(false)
