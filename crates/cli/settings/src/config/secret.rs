@@ -87,7 +87,7 @@ pub fn review(config: &Config, is_new: bool, notes: &mut Vec<Note>) -> Result<()
     Ok(())
 }
 
-/// Warnings of ports for peers that are open to strangers.
+/// Warnings of a peer port that accepts others than the members.
 pub fn warnings(config: &Config) -> Vec<Note> {
     let mut notes = Vec::new();
     let warn = |message: &str| Note::new(Level::Warn, message).text("advice", ADVICE);
@@ -96,11 +96,12 @@ pub fn warnings(config: &Config) -> Vec<Note> {
     if config.member.duties.secret.is_set() {
         return notes;
     }
-    let takes_members = config.member.duties.auto_replace || config.member.duties.auto_repair;
-    if takes_members && !peers.client_cert_auth && config.listen_peer_urls.iter().any(is_far) {
+    // As in etcd, a trusted CA alone makes certificates mandatory.
+    let checks_certificates = peers.client_cert_auth || peers.trusted_ca_file.is_some();
+    if config.listen_peer_urls.iter().any(|url| is_far(url) && !(url.is_secure() && checks_certificates)) {
         notes.push(warn(
-            "the peer port is not protected: anyone who can connect to it can read all data and, unless \
-             authentication is enabled, become a member",
+            "the peer port is protected neither by client certificates nor by a cluster secret: anyone who can \
+             connect to it can act as a member, and so read and change all data",
         ));
     }
     if peers.client_cert_auth
@@ -117,7 +118,7 @@ pub fn warnings(config: &Config) -> Vec<Note> {
     notes
 }
 
-/// How to close the port for peers to strangers.
+/// How to restrict the peer port to the members.
 const ADVICE: &str = "set the same ETCD_CLUSTER_SECRET on all members, and restart them one at a time";
 
 /// Warns of a file that every user of the machine can read.
