@@ -57,7 +57,7 @@ pub(crate) fn random(words: usize) -> Result<String, String> {
 }
 
 pub(crate) fn digest(bytes: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(bytes))
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 pub(crate) fn bytes(file: &Path) -> Result<Vec<u8>, String> {

@@ -193,9 +193,9 @@ impl PrivateKey {
             (Signer::Rsa(key), Algorithm::RsaPss(hash)) => {
                 let hashed = hash.of(message);
                 match hash {
-                    Hash::Sha256 => key.sign(Pss::<rsa::sha2::Sha256>::new(), &hashed),
-                    Hash::Sha384 => key.sign(Pss::<rsa::sha2::Sha384>::new(), &hashed),
-                    Hash::Sha512 => key.sign(Pss::<rsa::sha2::Sha512>::new(), &hashed),
+                    Hash::Sha256 => key.sign(Pss::<sha2::Sha256>::new(), &hashed),
+                    Hash::Sha384 => key.sign(Pss::<sha2::Sha384>::new(), &hashed),
+                    Hash::Sha512 => key.sign(Pss::<sha2::Sha512>::new(), &hashed),
                 }
                 .ok()
             }
@@ -257,17 +257,17 @@ fn on_curve(curve: Option<&(u8, &[u8])>, secret: &[u8]) -> Result<PrivateKey, St
     let (signer, bytes) = match kind {
         Kind::P256 => {
             let key = p256::SecretKey::from_slice(&number).map_err(|_| DAMAGED)?;
-            let public = p256::EncodedPoint::from(key.public_key()).as_bytes().to_vec();
+            let public = p256::Sec1Point::from(key.public_key()).as_bytes().to_vec();
             (with_public(&ECDSA_P256_SHA256_ASN1_SIGNING, &number, &public)?, public)
         }
         Kind::P384 => {
             let key = p384::SecretKey::from_slice(&number).map_err(|_| DAMAGED)?;
-            let public = p384::EncodedPoint::from(key.public_key()).as_bytes().to_vec();
+            let public = p384::Sec1Point::from(key.public_key()).as_bytes().to_vec();
             (with_public(&ECDSA_P384_SHA384_ASN1_SIGNING, &number, &public)?, public)
         }
         _ => {
             let key = p521::ecdsa::SigningKey::from_slice(&number).map_err(|_| DAMAGED)?;
-            let public = p521::ecdsa::VerifyingKey::from(&key).to_encoded_point(false).as_bytes().to_vec();
+            let public = p521::ecdsa::VerifyingKey::from(&key).to_sec1_point(false).as_bytes().to_vec();
             (Signer::P521(Box::new(key)), public)
         }
     };

@@ -239,12 +239,8 @@ impl PublicKey {
             (Kind::P521, Algorithm::Ecdsa(hash)) => {
                 let key = p521::ecdsa::VerifyingKey::from_sec1_bytes(&self.bytes).ok();
                 let signature = p521::ecdsa::Signature::from_der(signature).ok();
-                // The library requires an input as long as the field. All hashes are shorter.
-                let mut field = [0; 66];
-                let hash = hash.of(message);
-                field[66 - hash.len()..].copy_from_slice(&hash);
                 let verify = |(key, signature): (p521::ecdsa::VerifyingKey, _)| {
-                    key.verify_prehash(&field, &signature).is_ok()
+                    key.verify_prehash(&hash.of(message), &signature).is_ok()
                 };
                 is_point && key.zip(signature).is_some_and(verify)
             }
@@ -265,13 +261,13 @@ impl PublicKey {
         let verified = match algorithm {
             Algorithm::RsaPkcs1(hash) => key.verify(hash.pkcs1(), &hash.of(message), signature),
             Algorithm::RsaPss(hash @ Hash::Sha256) => {
-                key.verify(Pss::<rsa::sha2::Sha256>::new(), &hash.of(message), signature)
+                key.verify(Pss::<Sha256>::new(), &hash.of(message), signature)
             }
             Algorithm::RsaPss(hash @ Hash::Sha384) => {
-                key.verify(Pss::<rsa::sha2::Sha384>::new(), &hash.of(message), signature)
+                key.verify(Pss::<Sha384>::new(), &hash.of(message), signature)
             }
             Algorithm::RsaPss(hash @ Hash::Sha512) => {
-                key.verify(Pss::<rsa::sha2::Sha512>::new(), &hash.of(message), signature)
+                key.verify(Pss::<Sha512>::new(), &hash.of(message), signature)
             }
             _ => return Some(false),
         };
@@ -300,9 +296,9 @@ impl Hash {
     /// The padding of PKCS #1 v1.5.
     pub(crate) fn pkcs1(self) -> Pkcs1v15Sign {
         match self {
-            Hash::Sha256 => Pkcs1v15Sign::new::<rsa::sha2::Sha256>(),
-            Hash::Sha384 => Pkcs1v15Sign::new::<rsa::sha2::Sha384>(),
-            Hash::Sha512 => Pkcs1v15Sign::new::<rsa::sha2::Sha512>(),
+            Hash::Sha256 => Pkcs1v15Sign::new::<Sha256>(),
+            Hash::Sha384 => Pkcs1v15Sign::new::<Sha384>(),
+            Hash::Sha512 => Pkcs1v15Sign::new::<Sha512>(),
         }
     }
 }
