@@ -19,7 +19,7 @@ enum Field {
 }
 
 /// The numbers and kinds of the fields of each message in the log.
-const MESSAGES: &[&[(u32, Field)]] = include!(concat!(env!("OUT_DIR"), "/log_messages.rs"));
+const MESSAGES: &[&[(u32, Field)]] = include!("generated/log_messages.rs");
 
 /// The messages that an entry can be, in the order of [`MESSAGES`].
 #[derive(Clone, Copy)]

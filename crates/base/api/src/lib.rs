@@ -17,7 +17,8 @@
 //!
 //! # Generated code
 //!
-//! `build.rs` compiles `proto/` with protox and prost, so no protoc is needed. Each protobuf package is a module. Its tonic
+//! `tests/generated.rs` compiles `proto/` to `src/generated` with protox and prost. After a change of `proto/`, run
+//! `UPDATE_GOLDEN=1 cargo test -p api generated`. Each protobuf package is a module. Its tonic
 //! clients are for tests and benchmarks; the product routes and sends RPCs by [`Method`]. Two properties of the types matter:
 //!
 //! - Fields of type `bytes` are [`bytes::Bytes`]. In a decoded request they are slices of the connection's read buffer, and
@@ -53,7 +54,7 @@ pub use human_size::{binary_size, human_size};
 pub const ETCD_VERSION: &str = "3.7.5";
 
 /// All of `proto/` as an encoded `google.protobuf.FileDescriptorSet`, for reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 pub use error::{Code, Error};
 pub use key_range::KeyRange;
@@ -62,66 +63,66 @@ pub use method::{Method, MethodKind, Requirement, ResponseSize, UnaryRequest};
 /// Users, roles and permissions as they are stored.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod authpb {
-    tonic::include_proto!("authpb");
+    include!("generated/authpb.rs");
 }
 
 /// Cairn's own services and log entries, which etcd does not have.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod cairnpb {
-    tonic::include_proto!("cairnpb");
+    include!("generated/cairnpb.rs");
 }
 
 /// The client API, and the commands in raft's log.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod etcdserverpb {
-    tonic::include_proto!("etcdserverpb");
+    include!("generated/etcdserverpb.rs");
     pub use crate::txn_request::TxnRequest;
 }
 
 /// Leases as they are stored, and the calls that members forward to each other.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod leasepb {
-    tonic::include_proto!("leasepb");
+    include!("generated/leasepb.rs");
 }
 
 /// Members and the cluster version in the log.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod membershippb {
-    tonic::include_proto!("membershippb");
+    include!("generated/membershippb.rs");
 }
 
 /// Keys at a revision, and events.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod mvccpb {
-    tonic::include_proto!("mvccpb");
+    include!("generated/mvccpb.rs");
 }
 
 /// Raft's entries, messages, hard state and configurations.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod raftpb {
-    tonic::include_proto!("raftpb");
+    include!("generated/raftpb.rs");
 }
 
 /// The frame around a snapshot's metadata on disk.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod snappb {
-    tonic::include_proto!("snappb");
+    include!("generated/snappb.rs");
 }
 
 /// The election service.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod v3electionpb {
-    tonic::include_proto!("v3electionpb");
+    include!("generated/v3electionpb.rs");
 }
 
 /// The lock service.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod v3lockpb {
-    tonic::include_proto!("v3lockpb");
+    include!("generated/v3lockpb.rs");
 }
 
 /// Records of the write-ahead log.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod walpb {
-    tonic::include_proto!("walpb");
+    include!("generated/walpb.rs");
 }

@@ -1,6 +1,6 @@
 //! The table of all RPCs.
 //!
-//! `build.rs` generates [`Method`] from `proto/`, with each method's service, name and kind, and implements
+//! `tests/generated.rs` generates [`Method`] from `proto/`, with each method's service, name and kind, and implements
 //! [`UnaryRequest`] for the request types. The rest is one row in `Method::row`. That match has no wildcard, so an RPC without a
 //! row does not compile.
 
@@ -114,7 +114,7 @@ macro_rules! methods {
     };
 }
 
-include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+include!("generated/methods.rs");
 
 impl Method {
     /// The requirement, the size of the response, the flags, and the JSON paths below `/v3/`.

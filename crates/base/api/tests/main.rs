@@ -3,4 +3,5 @@
 
 mod descriptors;
 mod errors;
+mod generated;
 mod transactions;

@@ -1,7 +1,9 @@
-//! Compiles `proto/` with protox, so that a machine without protoc can build Cairn.
+//! Compiles `proto/` to `src/generated`, or checks that those files are current. They are committed, since the compiler
+//! would add 40 packages to every first build.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, Kind};
@@ -24,15 +26,37 @@ const FILES: [&str; 14] = [
     "walpb/record.proto",
 ];
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
-    println!("cargo:rerun-if-changed=../../../proto");
+#[test]
+fn generated_code_is_current() {
+    let committed = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/generated");
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        generate(&committed).unwrap();
+    }
+    let fresh = tempfile::tempdir().unwrap();
+    generate(fresh.path()).unwrap();
+    let [committed, fresh] = [&*committed, fresh.path()].map(|folder| {
+        let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
+        BTreeMap::from_iter(files.map(|file| (file.file_name(), std::fs::read(file.path()).unwrap())))
+    });
+    assert!(committed.keys().eq(fresh.keys()), "{:?} instead of {:?}", committed.keys(), fresh.keys());
+    for (name, text) in fresh {
+        assert!(
+            committed[&name] == text,
+            "{name:?} is out of date; run `UPDATE_GOLDEN=1 cargo test -p api generated`"
+        );
+    }
+}
+
+fn generate(to: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../proto");
     let files: Vec<PathBuf> = FILES.iter().map(|file| root.join(file)).collect();
     let descriptors = protox::compile(&files, [&root])?;
-    write_descriptors(descriptors.clone())?;
-    write_methods(&descriptors)?;
-    write_log_messages(descriptors.clone())?;
+    std::fs::write(to.join("descriptors.bin"), without_comments(descriptors.clone()))?;
+    std::fs::write(to.join("methods.rs"), methods(&descriptors)?)?;
+    std::fs::write(to.join("log_messages.rs"), log_messages(descriptors.clone())?)?;
     tonic_prost_build::configure()
+        .out_dir(to)
+        .emit_rerun_if_changed(false)
         .bytes(".")
         .extern_path(".etcdserverpb.TxnRequest", "crate::txn_request::TxnRequest")
         .codec_path("crate::codec::MessageCodec")
@@ -43,19 +67,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Leaves the descriptors beside the generated code, without the comments of the files.
-fn write_descriptors(mut descriptors: FileDescriptorSet) -> Result<(), Box<dyn std::error::Error>> {
+/// Encodes the descriptors without the comments of the files.
+fn without_comments(mut descriptors: FileDescriptorSet) -> Vec<u8> {
     use protox::prost_reflect::prost::Message as _;
     for file in &mut descriptors.file {
         file.source_code_info = None;
     }
-    let to = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
-    std::fs::write(to, descriptors.encode_to_vec())?;
-    Ok(())
+    descriptors.encode_to_vec()
 }
 
 /// Lists every RPC for `src/method.rs`: its variant, service, name and kind, and the types of a unary one.
-fn write_methods(descriptors: &FileDescriptorSet) -> Result<(), Box<dyn std::error::Error>> {
+fn methods(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn std::error::Error>> {
     let mut rows = String::new();
     for file in &descriptors.file {
         for service in &file.service {
@@ -84,12 +106,11 @@ fn write_methods(descriptors: &FileDescriptorSet) -> Result<(), Box<dyn std::err
     for (name, kind) in [("Check", "Unary"), ("List", "Unary"), ("Watch", "ServerStream")] {
         writeln!(rows, "Health{name} \"grpc.health.v1.Health\" \"{name}\" {kind};")?;
     }
-    let to = PathBuf::from(std::env::var("OUT_DIR")?).join("methods.rs");
-    Ok(std::fs::write(to, format!("methods! {{\n{rows}}}\n"))?)
+    Ok(format!("methods! {{\n{rows}}}\n"))
 }
 
 /// Lists the fields of every message that an entry of the log can contain, for `src/lenient.rs`.
-fn write_log_messages(descriptors: FileDescriptorSet) -> Result<(), Box<dyn std::error::Error>> {
+fn log_messages(descriptors: FileDescriptorSet) -> Result<String, Box<dyn std::error::Error>> {
     let pool = DescriptorPool::from_file_descriptor_set(descriptors)?;
     let roots = ["etcdserverpb.InternalRaftRequest", "etcdserverpb.Request"];
     let mut messages = Vec::from_iter(roots.into_iter().filter_map(|name| pool.get_message_by_name(name)));
@@ -115,8 +136,7 @@ fn write_log_messages(descriptors: FileDescriptorSet) -> Result<(), Box<dyn std:
         }
         rows.push_str("],\n");
     }
-    let to = PathBuf::from(std::env::var("OUT_DIR")?).join("log_messages.rs");
-    Ok(std::fs::write(to, format!("&[\n{rows}]\n"))?)
+    Ok(format!("&[\n{rows}]\n"))
 }
 
 /// The path of a message such as `.etcdserverpb.HashKVRequest`. prost writes an acronym as a word.
