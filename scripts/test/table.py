@@ -7,6 +7,7 @@ import dataclasses
 import os
 import pathlib
 import shutil
+import tomllib
 from collections.abc import Mapping, Sequence
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -76,7 +77,8 @@ class Suite:
     tools: Sequence[str] = ()
     short: Sequence[Step] = ()
     long: Sequence[Step] = ()
-    # The short form runs before a push that changes a path with one of these prefixes, scripts/test/NAME or tests/NAME/.
+    # The short form runs before a push that changes a crate which names the suite in its `package.metadata.suites`,
+    # scripts/test/NAME, tests/NAME/, or a path with one of these prefixes.
     paths: str = ""
 
 
@@ -202,7 +204,7 @@ SUITES = {
         Step(Tests("cluster", ["upgrade::"], are_long=True), 2, 2, "upgrade", ON_ARM64, ["release"]),
     ]),
     "backups": Suite(["stores"], [Step(BACKUPS, 2.8)], [Step(f"{BACKUPS} object-lock", 0.5, tools=["versitygw"])],
-                     paths="crates/state/backup/ crates/state/moments/ crates/cairn/src/tool/backup scripts/install/stores"),
+                     paths="crates/cairn/src/tool/backup scripts/install/stores"),
     "benches": Suite(RUST, [Step(Tests("benches"), 0.2, LIGHT)], paths="benches/"),
     "bit-flips": Suite(["optimised"], long=[
         Step(Tests("server-tests", ["bit_flips::"]), 3, 1, "member", {"SEED": "$SOAK_SEED", "SEEDS": "5000", **IN_MEMORY},
@@ -211,10 +213,9 @@ SUITES = {
     ]),
     "chart": Suite(["helm"], [Step('scripts/test/chart "$(scripts/install/helm)"', 0.5, LIGHT)],
                    paths="scripts/kubernetes/ scripts/install/helm docs/reference/alerts.yml"),
-    "client": Suite(RUST, [Step(Tests("client"), 0.4, LIGHT)], [Step(Tests("client"), 0.5, LIGHT, variables=THREE)],
-                    paths="crates/member/grpc/ crates/state/lease/"),
+    "client": Suite(RUST, [Step(Tests("client"), 0.4, LIGHT)], [Step(Tests("client"), 0.5, LIGHT, variables=THREE)]),
     "clients": Suite(["clients"], [Step("scripts/test/clients", 0.7, LIGHT)],
-                     paths="proto/ crates/member/grpc/ crates/member/web/src/ crates/net/ports/"),
+                     paths="proto/ crates/member/web/src/"),
     "cluster": Suite(RUST, [
         Step(Tests("cluster", MAIN_JOB), 2.5, 1, "main", ci=True),
         Step(Tests("cluster", without=MAIN_JOB), 8.5, 1, "rest", {"SEED": "$SOAK_SEED"}),
@@ -237,28 +238,23 @@ SUITES = {
              {"CAIRN_RELEASED_BIN": "$CAIRN_OLDER_BIN"}, ["older-release"]),
         *(Step(Tests("cluster", ["takeover::"]), 2, LIGHT, f"etcd-{version}", {"CAIRN_ETCD_BIN_DIR": f"$CACHE/etcd-{version}"},
                [f"etcd-{version}"], release=version == OTHER_ETCDS[0]) for version in OTHER_ETCDS),
-    ], paths="""tests/harness/ crates/raft/ crates/member/engine/ crates/member/peer/ crates/member/duties/ crates/member/replica/
-        crates/member/server/ crates/member/service/ crates/state/apply/ crates/state/auth/ crates/state/backup/
-        crates/state/lease/ crates/state/migrate/ crates/state/moments/ crates/disk/datadir/ crates/net/client/ crates/net/tls/
-        crates/cli/ctl/ crates/cli/devcluster/ crates/base/kubernetes/ crates/base/when/ crates/cairn/src/offline crates/cairn/src/repair.rs"""),
+    ], paths="tests/harness/ crates/cairn/src/offline crates/cairn/src/repair.rs"),
     "conformance": Suite(RUST, [Step(Tests("conformance"), 2.5, ci=True)], [
         Step("scripts/test/conformance", 7, 2, "one", builds="--test=conformance"),
         Step("env -u CAIRN_CLUSTER_ETCD_BIN_DIR scripts/test/conformance --members 3", 7, 1, "three",
              builds="--test=conformance", release=True),
-    ], paths="crates/ proto/ Cargo. scripts/install/etcd scripts/install/prometheus"),
+    ], paths="proto/ Cargo. scripts/install/etcd scripts/install/prometheus"),
     "console": Suite(["chromium", "playwright"], [Step("scripts/test/console", 4.9)],
-                     paths="crates/member/web/ crates/member/grpc/src/inspect crates/cli/faulttest/"),
+                     paths="crates/member/grpc/src/inspect"),
     # The tests with needs of all test binaries that have no row.
     "crates": Suite(RUST, [Step(Tests("crates"), 2.3, LIGHT)],
-                    paths="""crates/cairn/tests/ crates/disk/ crates/member/peer/ crates/member/server/ crates/member/web/tests/
-        crates/base/spread/"""),
+                    paths="crates/cairn/tests/ crates/member/web/tests/"),
     "ctl": Suite(RUST, [Step(Tests("ctl"), 1, ci=True)],
-                 [Step(Tests("ctl", ["words::"]), 1, variables={"SEED": "$SOAK_SEED", "SEEDS": "3000"})],
-                 paths="crates/cli/ctl/ crates/net/client/ crates/base/go/"),
+                 [Step(Tests("ctl", ["words::"]), 1, variables={"SEED": "$SOAK_SEED", "SEEDS": "3000"})]),
     "day": Suite(["etcd", "day"], [Step("scripts/test/day", 1.2)], [
         Step('scripts/test/day --pairs --seed "$SOAK_SEED"', 10),
         Step('scripts/test/day --proxies "$CACHE/proxies"', 0.7, 2, "proxies", tools=["proxies"]),
-    ], paths="crates/base/admission/ crates/net/ports/ crates/member/service/ crates/state/watch/ crates/cli/proxy/"),
+    ]),
     "documentation": Suite(long=[
         Step("cargo doc --workspace --no-deps --locked --quiet --lib --bins --example map", 4, 2,
              variables={"RUSTDOCFLAGS": "-D warnings"}),
@@ -269,7 +265,7 @@ SUITES = {
         Step(f"{ETCD_SUITES} e2e", 12, 2, "e2e"),
         Step(f"{ETCD_SUITES} robustness", 6, 2, "robustness", gate=f"{SERVER} tests/conformance/suites.txt"),
     ]),
-    "failover": Suite(["etcd"], long=[Step('scripts/test/failover --seed "$SOAK_SEED"', 6)], paths="crates/net/client/"),
+    "failover": Suite(["etcd"], long=[Step('scripts/test/failover --seed "$SOAK_SEED"', 6)]),
     "fuzz": Suite(["fuzz"], long=[Step("scripts/test/fuzz", 11, gate=MEMBER)]),
     "guides": Suite(["etcd", "etcd-3.5.1", "docker", "prometheus"], [
         Step(f"scripts/test/guides {BINARY} --part docker", 1.2, LIGHT, "docker", ci=True),
@@ -278,15 +274,14 @@ SUITES = {
         Step(f"scripts/test/guides {BINARY} --part docker && scripts/test/guides {BINARY} --part rest", 5, tools=["machine", "release"]),
         Step(f"scripts/test/guides {BINARY} --part apply", 10, ALONE, "apply", tools=["machine", "release"],
              gate=f"{SERVER} crates/cli/ tests/manual/guides/ scripts/package scripts/debian/ scripts/systemd/"),
-    ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ crates/cli/settings/ scripts/package scripts/debian/
-        scripts/systemd/ scripts/container/ scripts/install/machine"""),
+    ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ scripts/package scripts/debian/ scripts/systemd/
+        scripts/container/ scripts/install/machine"""),
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [
         Step(HISTORIES.format(""), 6, LIGHT, "members", release=True),
         Step(HISTORIES.format("--replicas"), 6, 1, "replicas", release=True),
         Step(HISTORIES.format("--members 5 --rate 300"), 6, 1, "five"),
         Step('scripts/test/linearizability "$LOGS/histories" "$BUILT/planted/debug/cairn"', 3.5, 1, "bugs", tools=["planted"]),
-    ], paths="""scripts/test/linearizability tests/history/ crates/cli/faulttest/ crates/base/judge/ crates/base/linearizability/
-        crates/base/rig/ crates/raft/ crates/member/engine/ crates/member/service/ crates/state/ crates/disk/ Cargo."""),
+    ], paths="scripts/test/linearizability tests/history/ Cargo."),
     "kubeadm": Suite(["kubeadm"], long=[
         Step(f"{KUBEADM} scale restore", 4, 1, "helm", release=True),
         Step(f"{KUBEADM} --except scale restore", 11, ALONE, "rest"),
@@ -303,9 +298,9 @@ SUITES = {
     "log": Suite(RUST, [Step(Tests("log"), 0.6, 1, variables=IN_MEMORY, ci=True)], [
         Step(Tests("log"), 13, 1, variables={"CAIRN_TEST_HISTORIES": HISTORIES_OF_ETCD, "SEED": "$SOAK_SEED", "SEEDS": "5", **IN_MEMORY},
              tools=[f"etcd-{version}" for version in HISTORY_ETCDS], gate=SERVER),
-    ], paths="crates/state/apply/ crates/state/auth/ crates/state/migrate/"),
+    ]),
     "manual": Suite(RUST, [Step(Tests("manual"), 0.4, LIGHT, ci=True)],
-                    paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md crates/cairn/ crates/cli/"),
+                    paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md"),
     "memory": Suite(["production"], long=[
         Step("scripts/test/production --memory", 5, 1, "bounded"),
         Step("scripts/test/production --memory --planted", 5, 1, "planted"),
@@ -314,7 +309,7 @@ SUITES = {
     "move": Suite(["move"], [Step("scripts/test/move --credentials passwords", 0.9)], [
         Step("scripts/test/move", 2, 1, "clients"),
         Step(f"scripts/test/move {KUBERNETES}", 2, 1, "kubernetes", tools=["kubernetes"]),
-    ], paths="crates/member/replica/ crates/member/server/src/replicas tests/day/servers.py"),
+    ], paths="crates/member/server/src/replicas tests/day/servers.py"),
     "packages": Suite(["etcd"], [Step(f"scripts/test/packages {BINARY} --offline", 1.2, LIGHT)], [
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN"', 4, 1, "upgrade", tools=["machine", "release"], release=True),
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN" --git --offline', 12, 2, "git", tools=["release"]),
@@ -333,8 +328,8 @@ SUITES = {
         Step("scripts/test/production --minutes 5 --upgrade --runbooks", 14, ALONE, "runbooks", tools=["release"], release=True),
         Step(KEPT_DATA, 5, 1, "data"),
         Step("scripts/test/production --long", 75, ALONE, tools=["release"]),
-    ], paths="docs/by-hand.md crates/disk/backend/ crates/state/mvcc/ scripts/test/control_plane.py tests/day/servers.py"),
-    "proxy": Suite(RUST, [Step(Tests("proxy"), 0.9)], paths="crates/cli/proxy/ crates/net/ crates/cairn/src/proxies.rs"),
+    ], paths="docs/by-hand.md scripts/test/control_plane.py tests/day/servers.py"),
+    "proxy": Suite(RUST, [Step(Tests("proxy"), 0.9)], paths="crates/cairn/src/proxies.rs"),
     # The Raft crates as strangers get them.
     "publish": Suite(long=[
         Step("cargo publish --dry-run --package cairn-raft --package cairn-raft-io --locked --allow-dirty",
@@ -344,10 +339,7 @@ SUITES = {
     "robustness": Suite(RUST, [Step(Tests("robustness"), 6.2)], [
         Step(Tests("robustness", ["random_requests_and_messages"]), 8, 1, "one", STORMS),
         Step(Tests("robustness", OF_CLUSTERS), 4, 1, "three", THREE),
-    ], paths="""crates/base/spread/
-        tests/harness/ crates/base/admission/ crates/base/platform/ crates/net/ports/ crates/net/discovery/ crates/net/dns/
-        crates/member/grpc/ crates/member/web/src/ crates/member/embed/ crates/state/watch/ crates/state/mvcc/ crates/disk/wal/
-        crates/disk/backend/ crates/cairn/src/serve.rs Cargo."""),
+    ], paths="tests/harness/ crates/member/web/src/ crates/cairn/src/serve.rs Cargo."),
     # All fixed seeds of the models and simulators, of which `cargo test` runs a sample.
     "seeds": Suite(long=[
         Step("cargo test --workspace --locked --tests --no-fail-fast --config=profile.dev.package.sim.opt-level=2",
@@ -367,9 +359,21 @@ SUITES = {
     "workflows": Suite(["actionlint"], [Step('scripts/test/workflows "$(scripts/install/actionlint)"', 0.1, LIGHT, ci=True)],
                        paths=".github/ docs/CHANGELOG.md scripts/release scripts/dev/advisories"),
     "wrappers": Suite([], [Step("scripts/test/wrappers", 0.9, LIGHT)],
-                      paths="crates/cairntest/ crates/cli/devcluster/ scripts/package"),
+                      paths="scripts/package"),
 }
 # fmt: on
+
+
+def suites_of(manifest: pathlib.Path) -> list[str]:
+    return list(tomllib.loads(manifest.read_text())["package"].get("metadata", {}).get("suites", []))
+
+
+# The suites of each crate, by its folder.
+CRATES = {
+    f"{manifest.parent.relative_to(ROOT)}/": suites_of(manifest)
+    for pattern in ("crates/*/Cargo.toml", "crates/*/*/Cargo.toml")
+    for manifest in ROOT.glob(pattern)
+}
 
 
 def steps(are_long: bool) -> list[Step]:
@@ -396,4 +400,4 @@ def affected(path: str) -> frozenset[str]:
         name
         for name, suite in SUITES.items()
         if path.startswith((f"scripts/test/{name}", f"tests/{name}/", *suite.paths.split()))
-    )
+    ).union(*(suites for folder, suites in CRATES.items() if path.startswith(folder)))
