@@ -89,7 +89,9 @@ fn lock_ends_although_its_member_is_gone_when_the_job_ends() {
     let running = machine.start("$0 $@");
     let mut lock =
         cairn(&machine.path(""), &machine.member.client.url(), "lock door --command-timeout=3s --");
-    let mut lock = lock.args(["sh", "-c", &format!("kill -STOP {}", running.id())]).spawn().unwrap();
+    // Its threads stop some time after `kill` has returned.
+    let job = "kill -STOP $0; while grep -h ^State /proc/$0/task/*/status | grep -qv T; do :; done";
+    let mut lock = lock.args(["sh", "-c", job, &running.id().to_string()]).spawn().unwrap();
     testkit::wait_until("the command ends", || lock.try_wait().unwrap().is_some());
     let error = String::from_utf8(lock.wait_with_output().unwrap().stderr).unwrap();
     assert!(error.ends_with("Error: context deadline exceeded\n"), "{error}");
