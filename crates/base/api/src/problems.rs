@@ -51,7 +51,7 @@ macro_rules! problems {
 // A command takes the next step, or else shows what that step needs. It has no placeholder. One that begins with `cairn`
 // accepts the flags of a connection, which `status` and the console add, so that it acts on their cluster.
 problems! {
-    ClusterDown: Critical, "journalctl -u cairn -n 100", "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md.";
+    ClusterDown: Critical, "journalctl -u cairn -u etcd -n 100", "Start the members, or read in their server logs why they exit. If their disks are gone, follow 'All machines are lost' in docs/recover.md.";
     NoLeader: Critical, "cairn status", "Start or reconnect more than half of the voting members. If their machines are gone, follow 'Most machines are lost' in docs/recover.md.";
     MemberDown: Error, "cairn status", "Start it, or check that its address can be reached from here.";
     MemberDisconnected: Error, "cairn status", "Start it, or make it reachable at its peer URL.";
@@ -67,24 +67,24 @@ problems! {
     MemberListsDiffer: Critical, "cairn status", "Do not replace any member yet. Follow 'Members have different member lists' in docs/reference/corruption.md.";
     DiskStalled: Critical, "journalctl -k -n 100", "Check the disk, or stop the member.";
     DiskNearlyFull: Critical, "df -h", "Free or add disk space: a member exits when its disk is full.";
-    DataDamaged: Error, "journalctl -u cairn -n 100", "Check the member's disk. Replace the member unless `--auto-repair` repairs it.";
+    DataDamaged: Error, "journalctl -u cairn -u etcd -n 100", "Check the member's disk. Replace the member unless `--auto-repair` repairs it.";
     QuotaNearlyReached: Error, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
     DiskSlow: Error, "cairn check cluster", "Give the member a faster disk, or its WAL a disk of its own (`--wal-dir`).";
     NoVolume: Error, "docker ps", "Move the data directory onto a persistent volume.";
-    DataElsewhere: Warning, "journalctl -u cairn -n 100", "Stop the member, and move its files or correct its settings.";
+    DataElsewhere: Warning, "journalctl -u cairn -u etcd -n 100", "Stop the member, and move its files or correct its settings.";
     DiskSpaceLow: Warning, "df -h", "Free or add disk space.";
     Repair: Warning, "journalctl -k -n 100", "Check the member's disk. After the repair, delete the directory with the damaged files, which `cairn status` shows.";
     NotCompacted: Warning, "cairn du", "Compact, or set `--auto-compaction-retention`.";
     StillCompressed: Warning, "cairn ctl defrag --command-timeout 1h", "Run `cairn ctl defrag --command-timeout 1h`.";
 
     CertificateExpires: Error, "cairn check cluster", "Renew the certificates before they expire (`cairn init`, then `cairn apply`). Members reload the files without a restart.";
-    CertificateReloadFails: Error, "journalctl -u cairn -n 100", "Correct the file before the next restart.";
+    CertificateReloadFails: Error, "journalctl -u cairn -u etcd -n 100", "Correct the file before the next restart.";
     SecretDiffers: Error, "cairn status", "Give all members the same cluster secret (`cairn apply`).";
     PasswordIgnored: Error, "cairn auth status", "Run `cairn user add root` and `cairn auth enable`, or remove the variable.";
     RevocationsDiffer: Warning, "cairn status", "Give all members and replicas the same revocation lists (`cairn apply`).";
     AuthenticationOff: Warning, "cairn user list", "Run `cairn auth enable`, or delete the users.";
-    TaskBlocked: Error, "journalctl -u cairn -n 100", "Run `cairn status`, which shows the cause and the next step.";
-    TaskPanicked: Error, "journalctl -u cairn --grep panic", "Report this bug with the server log.";
+    TaskBlocked: Error, "journalctl -u cairn -u etcd -n 100", "Run `cairn status`, which shows the cause and the next step.";
+    TaskPanicked: Error, "journalctl -u cairn -u etcd --grep panic", "Report this bug with the server log.";
     AccessLogLosesLines: Error, "df -h", "Check the free space and the speed of the disk that holds the access log.";
     ClocksDiffer: Error, "timedatectl status", "Synchronize the machines' clocks with NTP. Otherwise the times in logs and backups are misleading.";
     MemoryShort: Warning, "cairn top --once", "Find the heavy client with `cairn top`, or add memory.";
@@ -94,12 +94,12 @@ problems! {
     BackupMissing: Error, "cairn status", "Run Cairn with `--backup-url` on every member, or move the leadership to a member that has the flag.";
     BackupFails: Error, "cairn backup now", "Read the leader's server log. Check that it can write to `--backup-url`, and that there is space.";
     BackupOld: Error, "cairn backup now", "Run `cairn backup now`, and read its error.";
-    BackupDrillFails: Error, "journalctl -u cairn --grep drill", "Read the leader's server log, and run `cairn backup verify URL`.";
+    BackupDrillFails: Error, "journalctl -u cairn -u etcd --grep drill", "Read the leader's server log, and run `cairn backup verify URL`.";
     BackupConflict: Error, "cairn status", "Stop the cluster that is a copy, or give it another `--backup-url`. Then run `cairn backup retire` with the ID of its timeline.";
     OldClusterRuns: Error, "cairn status", "Stop the old cluster, and follow 'The old machines return' in docs/recover.md.";
-    BackupUnverified: Warning, "journalctl -u cairn --grep drill", "Read the leader's server log. If the restore drill was skipped, add memory or disk space.";
-    BackupGap: Warning, "journalctl -u cairn --grep backup", "To avoid gaps during longer outages of the backup location, raise `--backup-log-bytes`.";
-    BackupRetentionFails: Warning, "journalctl -u cairn --grep backup", "Give the members permission to delete files at `--backup-url`.";
+    BackupUnverified: Warning, "journalctl -u cairn -u etcd --grep drill", "Read the leader's server log. If the restore drill was skipped, add memory or disk space.";
+    BackupGap: Warning, "journalctl -u cairn -u etcd --grep backup", "To avoid gaps during longer outages of the backup location, raise `--backup-log-bytes`.";
+    BackupRetentionFails: Warning, "journalctl -u cairn -u etcd --grep backup", "Give the members permission to delete files at `--backup-url`.";
     BackupNotRestored: Warning, "cairn status", "Restore the older backups that `cairn status` shows. If you meant to start empty, run `cairn backup retire` with the ID of their timeline.";
     RestoreWouldFail: Warning, "cairn status", "Run `cairn status`, which shows the cause and the next step.";
 
@@ -107,7 +107,7 @@ problems! {
     Fenced: Critical, "cairn replica promote --revert", "Finish the promotion with `cairn replica promote --planned` at the replica, or cancel it with `cairn replica promote --revert`.";
     ReplicaBehind: Warning, "cairn status", "Run `cairn status` with the replica's endpoint, which shows the cause.";
     ReplicaGone: Warning, "cairn status", "Start the replica. If you have removed it, the alert clears after a day.";
-    StandbyUnreachable: Warning, "journalctl -u cairn -n 100", "Set the replica's `--listen-peer-urls` to an address that the members can reach.";
+    StandbyUnreachable: Warning, "journalctl -u cairn -u etcd -n 100", "Set the replica's `--listen-peer-urls` to an address that the members can reach.";
     StandbyUnusable: Warning, "cairn status", "Give the standby a name and URLs of its own (`cairn init --standby HOST`), and make it reachable at those URLs.";
 
     TenantRulesDiffer: Error, "cairn tenant list", "Upgrade any member that runs an earlier release. Then run `cairn tenant set NAME` again with all of the tenant's flags.";
