@@ -88,9 +88,12 @@ impl Error {
             Error::Storage(failure) => (Code::Internal, failure.to_string().into()),
             Error::Malformed(error) => (Code::Internal, error.to_string().into()),
             Error::Interrupted => (Code::Internal, "the read was interrupted".into()),
-            Error::UnexpectedReply => {
-                (Code::Internal, "internal error: the request returned an unexpected type of result".into())
-            }
+            Error::UnexpectedReply => (
+                Code::Internal,
+                "internal error: the request returned an unexpected type of result, and may have taken \
+                 effect. Please report this bug"
+                    .into(),
+            ),
             Error::NameTooLong(length) => {
                 let text = format!(
                     "etcdserver: the name is {length} bytes long, but the limit is {NAME_BYTES} bytes"

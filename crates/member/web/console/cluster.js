@@ -407,7 +407,7 @@ function withoutRoot({ members }, status) {
     table('Members', [['Member'], ['Role'], ['Client URLs', 'wide']], rows),
     empty(
       'More details need the role root',
-      'Health, load and sizes cover all keys and clients. You can browse ',
+      'Health, load and sizes are hidden, because they concern all keys and clients. You can browse ',
       h('a', { href: address('keys') }, 'the keys that you may read'),
       '.',
     ),

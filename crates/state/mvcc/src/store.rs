@@ -180,7 +180,8 @@ impl Writer {
         let Prepared { incoming, mut state, sweep, opened } = prepared;
         if state.current < self.current {
             let what = format!(
-                "the snapshot ends at revision {}, but this member is already at revision {}",
+                "the snapshot ends at revision {}, but this member is already at revision {}, so its data \
+                 differs from the sender's. Keep a copy of the data directory, and replace this member",
                 state.current, self.current
             );
             return Err(ReadError::Storage(backend::Error::Body(what)));

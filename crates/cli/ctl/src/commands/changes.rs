@@ -158,7 +158,7 @@ pub(crate) static COMMANDS: &[Command] = &[
             EXCLUDE,
             EXACT,
             switch("yes", "write without asking"),
-            switch("force", "also write objects that Kubernetes may be unable to use"),
+            switch("force", "also write the Kubernetes objects that the plan holds back as unusable"),
             switch("dry-run", "only print the plan, also on a terminal"),
             text("seen", "the revision or time at which the plan was made; keys written later are skipped")
                 .hidden(),

@@ -246,9 +246,10 @@ fn compared(comparison: Comparison) -> Finding {
         Comparison::Unsupported => {
             (Verdict::Warning, "not compared, because a source runs an earlier release of Cairn".to_owned())
         }
-        Comparison::Unknown(why) => {
-            (Verdict::Failed, format!("cannot compare this replica's data with the cluster's: {why}"))
-        }
+        Comparison::Unknown(why) => (
+            Verdict::Failed,
+            format!("cannot compare this replica's data with the cluster's: {why}. Run the command again"),
+        ),
     }
 }
 
@@ -277,9 +278,12 @@ async fn check_files(member: &Member) -> Result<(), String> {
     let log = member.replication.log.lock().clone();
     let (member, log) = member.this().zip(log).ok_or("it is stopping")?;
     let checked = spawn::blocking(move || Scrubber::new(log, Duration::MAX).check_all(&*member)).await;
-    checked
-        .map_err(|error| error.to_string())?
-        .map_err(|error| format!("the check of its database and WAL has failed: {error}"))
+    checked.map_err(|error| error.to_string())?.map_err(|error| {
+        format!(
+            "the check of its database and WAL has failed: {error}. If a file is damaged, start the replica \
+             with an empty data directory, or promote another replica"
+        )
+    })
 }
 
 async fn peer_url(member: &Member, survey: Option<&Survey>, is_planned: bool) -> Finding {
