@@ -96,7 +96,14 @@ enum Pause {
     ForMeasurement(Measurement),
     /// The next piece of a long frame allocates so many bytes.
     ForPiece(usize),
+    /// A short frame whose previous values may be on the disk.
+    ForFrame(Box<Frame>),
     End(Status),
+}
+
+/// Whether a frame is sent whole, in pieces of at most `limit` bytes.
+fn is_short(frame: &Frame, limit: usize) -> bool {
+    frame.encoded_len() <= limit / 2
 }
 
 fn unreadable(error: HistoryError) -> Status {
@@ -121,6 +128,7 @@ impl Encoder {
                         .map_err(crate::status::of)?;
                 }
                 Some(Pause::ForPiece(bytes)) => Box::pin(self.read_piece(bytes)).await?,
+                Some(Pause::ForFrame(frame)) => Box::pin(self.read_frame(frame)).await?,
                 Some(Pause::End(status)) => return Err(status),
                 None => {}
             }
@@ -171,6 +179,21 @@ impl Encoder {
         if let Some(piece) = piece {
             self.ready = outgoing::charge(piece.map_err(unreadable)?, permit);
         }
+        Ok(())
+    }
+
+    /// Encodes a short frame as one piece, as [`crate::WantsPreviews`] promises.
+    async fn read_frame(&mut self, frame: Box<Frame>) -> Result<(), Status> {
+        let (flow, length) = (self.frames.flow(), frame.encoded_len());
+        let prefix = crate::segments::prefix(length)?;
+        let permit = flow.reserve(Resource::Parts, prefix.len() + length, 0).await?;
+        let read = flow.read_rows(length, frame, move |frame| {
+            let mut piece = Vec::with_capacity(prefix.len() + length);
+            piece.put_slice(&prefix);
+            frame.write_to(&mut piece).map(|()| piece)
+        });
+        let (piece, _) = read.await.map_err(crate::status::of)?;
+        self.ready = outgoing::charge(piece.map_err(unreadable)?.into(), permit);
         Ok(())
     }
 
@@ -265,11 +288,14 @@ impl Encoder {
             let may_read_history = self.step.as_ref().is_some_and(|step| step.left > 0);
             let next = || self.frames.poll_next(context, may_read_history);
             match std::task::ready!(mvcc::without_waiting(self.flow.caches(), next))? {
+                Next::Frame(frame) if frame.reads_history() && is_short(&frame, limit) => {
+                    self.pause = Some(Pause::ForFrame(Box::new(frame)));
+                }
                 Next::Frame(frame) => {
                     if !piece.is_empty() && self.starts.len() < MAX_SEPARATE {
                         self.starts.push_back(piece.len());
                     }
-                    if self.flow.wants_previews && frame.encoded_len() > limit / 2 {
+                    if self.flow.wants_previews && !is_short(&frame, limit) {
                         piece.put_slice(&crate::PREVIEW);
                         self.previewed = Some(Box::new(frame.clone()));
                     }
@@ -290,7 +316,7 @@ impl Encoder {
         let prefix = crate::segments::prefix(length)?;
         piece.reserve(prefix.len() + length.min(limit));
         piece.put_slice(&prefix);
-        match length <= limit / 2 && !frame.reads_history() {
+        match is_short(&frame, limit) && !frame.reads_history() {
             true => frame.write_to(piece).map_err(unreadable)?,
             false => self.long = Some(frame.into_pieces()),
         }

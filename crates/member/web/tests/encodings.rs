@@ -238,6 +238,25 @@ fn each_response_of_a_json_watch_is_one_chunk() {
 }
 
 #[test]
+fn a_resumed_json_watch_gets_previous_values_of_any_length_in_one_chunk() {
+    with_member(async |address, channel| {
+        let mut kv = KvClient::new(channel);
+        for length in (0..40).map(|step| step * 2_000) {
+            kv.put(put("k", length)).await.unwrap();
+            let revision = kv.put(put("k", 1)).await.unwrap().into_inner().header.unwrap().revision;
+            let mut create = all_keys();
+            (create["prev_kv"], create["start_revision"]) = (true.into(), revision.into());
+            let mut watch = Gateway::connect(address).await;
+            watch.post("watch", "HTTP/1.1", json!({"create_request": create})).await;
+            assert_eq!(watch.chunk().await["result"]["created"], true);
+            let response = watch.chunk().await;
+            let previous = &response["result"]["events"][0]["prev_kv"];
+            assert_eq!(previous.get("value").map_or(0, bytes_in), length);
+        }
+    });
+}
+
+#[test]
 fn a_long_json_response_is_one_chunk() {
     with_member(async |address, channel| {
         grant_lease(&channel, 7, 3_600).await;
