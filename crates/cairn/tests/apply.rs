@@ -20,12 +20,10 @@ fn a_run_without_changes_rewrites_no_file() {
     assert_eq!(operator.run(all).unwrap(), before);
 
     operator.run("rm -r first; chmod -R go+rX cairn-cluster").unwrap();
-    let output = operator.run(APPLY).unwrap();
-    assert!(output.contains("world-readable") && output.contains("Delete client.env"), "{output}");
-    operator.run("rm cairn-cluster/client.env; chmod -R go-rwx cairn-cluster").unwrap();
-    operator.run(APPLY).unwrap();
-    let output = operator.run(APPLY).unwrap();
-    assert!(!output.contains("world-readable") && !output.contains("client.env"), "{output}");
+    assert!(operator.run(APPLY).unwrap().contains("world-readable"));
+    operator.run(". cairn-cluster/client.env; test -e \"$ETCDCTL_CACERT\"").expect("the paths follow a move");
+    operator.run("chmod -R go-rwx cairn-cluster").unwrap();
+    assert!(!operator.run(APPLY).unwrap().contains("world-readable"));
 }
 
 #[test]

@@ -177,8 +177,10 @@ impl Folder {
         [&mut members, &mut standbys]
             .iter_mut()
             .for_each(|list| list.retain(|host| machines.contains_key(host)));
-        // Its paths differ in each copy of the folder, and are no reason to rewrite it.
-        if self.client_setting("ETCDCTL_ENDPOINTS") != texts::endpoints(&members) {
+        // Its paths differ in each copy of the folder. While they work, they are no reason to rewrite it.
+        if self.client_setting("ETCDCTL_ENDPOINTS") != texts::endpoints(&members)
+            || !Path::new(&self.client_setting("ETCDCTL_CACERT")).exists()
+        {
             self.write_client(&members)?;
         }
         let prometheus = self.dir.join("prometheus");
@@ -199,23 +201,14 @@ impl Folder {
         all.into_iter().rfind(|one| one.name == name).map(|one| one.value).unwrap_or_default()
     }
 
-    /// What a move or a checkout has done to the folder.
+    /// What a checkout has done to the folder.
     pub(crate) fn warnings(&self) -> String {
-        let (mut text, dir) = (String::new(), crate::quoted(&self.dir.to_string_lossy()));
         let is_open = |path: &Path| path.metadata().is_ok_and(|file| file.permissions().mode() & 0o005 != 0);
-        if [&self.dir, &self.certs, &self.certs.join("ca.key")].iter().all(|path| is_open(path)) {
-            text += &format!(
-                "warning: the private keys of the CAs are world-readable. Run `chmod -R go-rwx {dir}`\n"
-            );
+        if ![&self.dir, &self.certs, &self.certs.join("ca.key")].iter().all(|path| is_open(path)) {
+            return String::new();
         }
-        let ca = self.client_setting("ETCDCTL_CACERT");
-        if !ca.is_empty() && !Path::new(&ca).exists() {
-            text += &format!(
-                "warning: {dir}/{CLIENT} refers to {ca}, which does not exist. Delete {CLIENT}, and run \
-                 `cairn apply` again to regenerate it\n"
-            );
-        }
-        text
+        let dir = crate::quoted(&self.dir.to_string_lossy());
+        format!("warning: the private keys of the CAs are world-readable. Run `chmod -R go-rwx {dir}`\n")
     }
 
     /// Writes `cluster.env` and the history.
