@@ -65,7 +65,7 @@ fn comparison(random: &mut Random) -> Vec<u8> {
         true => ("mod(", random.pick(&["\"7\"", "`7`", "\"+7\"", "\" 7\""]).into()),
         false => ("value(", word(random, &quotes)),
     };
-    let key = [gap(random, 10), &word(random, &quotes), gap(random, 5), b")", gap(random, 90)].concat();
+    let key = [gap(random, 10), &word(random, &quotes), gap(random, 5), b")", space(random)].concat();
     let sign = random.pick(&["=", "!=", "<", ">"]).as_bytes();
     [target.as_bytes(), &key, sign, space(random), &value, gap(random, 20)].concat()
 }
