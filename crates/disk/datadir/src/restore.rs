@@ -231,10 +231,12 @@ impl DataDir {
         missing.into_iter().try_for_each(|dir| self.sync_parent(dir))
     }
 
-    /// Syncs the name of a directory that a killed restore may have created. It has created none in a parent that it cannot open.
-    fn sync_name(&self, dir: &Path) -> Result<(), Error> {
+    /// Syncs the name of a directory that a killed restore may have created. It has created none in a parent that it cannot open,
+    /// or on a file system without syncs, such as a read-only root of squashfs.
+    pub(crate) fn sync_name(&self, dir: &Path) -> Result<(), Error> {
+        let harmless = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::ReadOnlyFilesystem];
         match self.sync_parent(dir) {
-            Err(Error::Io(_, _, error)) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+            Err(Error::Io(_, _, error)) if harmless.contains(&error.kind()) => Ok(()),
             synced => synced,
         }
     }

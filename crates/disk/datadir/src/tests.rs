@@ -116,3 +116,12 @@ fn a_conversion_that_an_earlier_release_left_while_it_changed_the_wal_is_finishe
         );
     }
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_volume_may_be_mounted_on_a_file_system_without_syncs() {
+    let volume = PathBuf::from("/proc/self");
+    let dir = DataDir::new(&volume, None);
+    assert!(dir.sync_parent(&volume).is_err());
+    dir.sync_name(&volume).unwrap();
+}
