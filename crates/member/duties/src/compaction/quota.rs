@@ -88,12 +88,13 @@ pub(crate) async fn monitor_tenants(member: &impl CompactionHost) {
 }
 
 /// Of the members with an alarm, those for which the member `own` may clear it: itself, and those that the cluster does not have.
+/// An alarm of ID 0 was raised by hand, and stays.
 pub fn clearable(mut alarmed: Vec<u64>, own: u64, cluster: &Cluster) -> Vec<u64> {
     let is_gone = |id: &u64| {
         if planted::is("restored-alarm-stays") {
             cluster.removed.contains(id)
         } else {
-            !cluster.members.contains_key(id)
+            *id != 0 && !cluster.members.contains_key(id)
         }
     };
     alarmed.retain(|id| *id == own || is_gone(id));
@@ -157,10 +158,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_alarm_of_another_member_is_left_to_that_member() {
+    fn the_alarms_of_another_member_and_of_an_operator_are_left_to_them() {
         let members = [1, 2].map(|id| (id, apply::Member { id, ..apply::Member::default() }));
         let cluster = Cluster { members: members.into(), removed: [3].into(), ..Cluster::default() };
-        assert_eq!(clearable(vec![0, 1, 2, 3, 4], 1, &cluster), [0, 1, 3, 4]);
+        assert_eq!(clearable(vec![0, 1, 2, 3, 4], 1, &cluster), [1, 3, 4]);
     }
 
     #[test]
