@@ -96,7 +96,7 @@ impl Merged {
     fn head(&self) -> String {
         let members = sheet::count(self.members, "member", "members");
         format!(
-            "{}  {members}, the last {:.0} s: {} requests and events per second\n{}{}\n",
+            "{}  {members}, last {:.0} s: {} requests and events/s\n{}{}\n",
             when::Time::local(moment::now()),
             self.seconds,
             rate(self.total.calls()),
