@@ -189,7 +189,7 @@ async fn machines_with_the_secret_join_and_others_are_told_that_they_lack_it() -
     let mut root = log_in(&a).await?;
     for secret in ["", "the-secret-of-other-ones"] {
         let stranger = Waiting::start(&path.join("x"), "x", &ports[2], &join, secret)?;
-        stranger.says("give this machine the same ETCD_CLUSTER_SECRET")?;
+        stranger.says("give it the same ETCD_CLUSTER_SECRET")?;
     }
     ensure!(root.member_list().await?.members().len() == 2, "nobody has joined");
     let _c = machine_with(path, "c", &ports[2], &join, &[], OURS).await?;

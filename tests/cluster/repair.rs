@@ -664,7 +664,7 @@ async fn a_member_that_cannot_start_is_not_repaired_by_an_emptied_majority() -> 
     }
     cluster.leader_of(&[0, 1]).await?;
     cluster.start_member(2)?;
-    logs(&cluster, 2, "this member's data may be the only copy").await?;
+    logs(&cluster, 2, "its data may be the only copy").await?;
     ensure!(evidence(&data)?.is_empty() && data.join("member/cairn.redb").exists());
     ensure!(roles(&cluster, 0).await? == (3, 0), "it is still a member");
     Ok(())

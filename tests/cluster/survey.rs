@@ -255,7 +255,7 @@ async fn a_standbys_problems_are_seen_at_a_member_and_a_read_replica_fails_no_ch
     let page = says("status", &cluster.endpoints(&[0, standby]), 0, "the same --name as member m0").await?;
     ensure!(page.matches("cannot be reached from the machine").count() == 1, "{page}");
     says("status -w json", &at, 0, "cannot be reached from the machine").await?;
-    let tunnel = says("status", &[at[0].replace("127.0.0.1", "localhost")], 0, "the --name").await?;
+    let tunnel = says("status", &[at[0].replace("127.0.0.1", "localhost")], 0, "the same --name").await?;
     ensure!(["from the machine", "this machine"].iter().all(|words| !tunnel.contains(words)), "{tunnel}");
     says("check cluster", &at, 1, "WRONG  certificates: m0: ").await?;
 

@@ -199,7 +199,7 @@ async fn an_encrypted_object_that_may_be_marked_is_refused() -> Result<()> {
 async fn an_object_of_a_dropped_encryption_key_needs_force() -> Result<()> {
     let mut plane = Plane::start(&[]).await?;
     for (old, others, new, rewritten, problem) in [
-        ("autumn", "secrets/a/1", "winter", "secrets/a/1", "the key aescbc:v1:autumn"),
+        ("autumn", "secrets/a/1", "winter", "secrets/a/1", "the encryption key aescbc:v1:autumn"),
         ("autumn", "secrets/a/1 secrets/a/2", "winter", "secrets/a/1", ""),
         ("autumn", "secrets/a/1 pods/a/1", "winter", "secrets/a/1", "autumn"),
         ("autumn", "pods/a/1", "winter", "pods/a/1", "autumn"),
@@ -227,7 +227,10 @@ async fn an_object_of_a_dropped_encryption_key_needs_force() -> Result<()> {
     plane.play("-db secrets/a/1").await?;
     let all = format!("undo '' --exclude /new/secrets/a/ --to {good}");
     let refused = plane.cairn(&format!("{all} -w json"))?;
-    ensure!(refused.code == 1 && refused.out.contains(r#""reason":"needs the key"#), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.out.contains(r#""reason":"needs the encryption key"#),
+        "{refused:?}"
+    );
     run(&printed_after(&plane.cairn(&format!("{all} --force"))?.ok()?, "To write it: ")?)?.ok()?;
     assert_eq!(count(&mut plane.client, "/new/secrets/shop/").await?, 1);
     Ok(())
@@ -239,8 +242,8 @@ async fn no_two_services_get_one_address() -> Result<()> {
     const RIVAL: &str = r#"services/specs/blog/new={"clusterIP":"10.0.0.7"}"#;
     let mut plane = Plane::start(&[]).await?;
     for (key, later, problem) in [
-        ("", RIVAL, "its IP 10.0.0.7 belongs to"),
-        ("", &format!("web {RIVAL}")[..], "its IP 10.0.0.7 belongs to"),
+        ("", RIVAL, "its IP 10.0.0.7 now belongs to"),
+        ("", &format!("web {RIVAL}")[..], "its IP 10.0.0.7 now belongs to"),
         ("", r#"services/specs/blog/old={"healthCheckNodePort":30080}"#, "node port 30080"),
         ("", r#"services/specs/blog/new={"clusterIP":"10.0.0.70"}"#, ""),
         // The plan deletes this holder.

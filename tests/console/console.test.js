@@ -419,7 +419,7 @@ test('root reads kept history, and other users what is not compacted for them', 
   const console = `${member.url}/console/`;
   const { header } = await member.put('shop/web', pod('nginx:1.26'));
   await page.goto(console);
-  await sees(page, 'The cluster keeps 6 h.');
+  await sees(page, 'The cluster keeps 6 h of history.');
   await sees(page, 'Reaches back to the first revision.');
   await member.call('kv/compaction', { revision: header.revision, physical: true });
   await member.put('shop/web', pod('nginx:1.27'));
