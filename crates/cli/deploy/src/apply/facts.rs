@@ -95,6 +95,8 @@ pub(super) struct Machine {
     /// Whether an archive can be installed, and whether a Debian package.
     pub accepts: [bool; 2],
     pub architecture: String,
+    /// The version of systemd.
+    pub systemd: Option<u32>,
     /// Of the user `cairn`.
     pub uid: Option<u32>,
     pub lacks_address: bool,

@@ -20,6 +20,9 @@ const LISTENERS: [&str; 4] = [
     "ETCD_LISTEN_METRICS_URLS",
 ];
 
+/// The first version with all options and outputs that the steps on a machine use.
+const OLDEST_SYSTEMD: u32 = 239;
+
 /// The plan to approve, and the goal by which the run plans again.
 pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), String> {
     let new = Vec::from_iter(
@@ -56,6 +59,12 @@ pub(super) fn first_plan(goal: &Goal, facts: &Facts) -> Result<(Goal, Plan), Str
 
 fn reasons(goal: &Goal, facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Vec<String> {
     let mut reasons = Vec::from_iter(installation(goal, machine).err());
+    if let Some(version) = machine.systemd.filter(|version| *version < OLDEST_SYSTEMD) {
+        reasons.push(format!(
+            "has systemd {version}, but `cairn apply` needs {OLDEST_SYSTEMD} or newer. Install Cairn there as \
+             docs/by-hand.md describes"
+        ));
+    }
     let variables = machine.environment(config);
     let urls = LISTENERS.iter().flat_map(|name| value(&variables, name).split(',')).flat_map(Url::parse);
     let urls = Vec::from_iter(urls);

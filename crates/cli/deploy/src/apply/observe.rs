@@ -82,6 +82,7 @@ pub(super) fn machine(
             !get("apt").is_empty() && (is_missing || is_debian),
         ],
         architecture: get("architecture"),
+        systemd: get("systemd").split_whitespace().nth(1).and_then(|version| version.parse().ok()),
         uid: get("uid").parse().ok(),
         has_late_clock: get("clock")
             .parse()

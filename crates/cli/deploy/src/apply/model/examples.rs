@@ -161,6 +161,8 @@ fn empty_machines() {
         ("no reachable machine has data, but m3", |c| c.lose_ssh("m3")),
         ("this cluster has run", |c| c.goal.exists = true),
         ("m0: install the files, and start nothing", |c| (c.goal.exists, c.goal.is_files_only) = (true, true)),
+        ("m1 has systemd 219, but", |c| c.machine("m1").systemd = Some(219)),
+        ("m0, m1, m2: install", |c| c.machine("m1").systemd = Some(239)),
         ("m1 is not an address", |c| c.machine("m1").lacks_address = true),
         ("m1 has another program that listens on [::]:2379", |c| _ = c.listen("[::]:2379")),
         ("m1 has another program", |c| _ = c.listen("127.0.0.1:2379")),

@@ -20,6 +20,7 @@ service_facts() {
   fact package dpkg-query --show --showformat="\${Status}" cairn
   fact apt command -v apt-get
   fact architecture uname -m
+  fact systemd systemctl --version
   fact clock date +%s
   fact uid id -u cairn
   fact resolved timeout 3 getent ahosts "$1"
