@@ -34,7 +34,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    # The container provides Rust and glibc, so any runner gives the same packages.
+    # The container provides Rust and the image's libraries, so any runner gives the same packages.
     container: ${{ needs.plan.outputs.builder }}
     steps:
       - uses: actions/checkout@v6
@@ -45,8 +45,11 @@ jobs:
         env:
           DEBIAN_FRONTEND: noninteractive
       - run: rustup component add llvm-tools
+      # For the old glibc.
+      - uses: mamba-org/setup-micromamba@v2
       - run: scripts/dev/advisories --update
       - run: scripts/package
+      - run: scripts/release glibc target/packages
       - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ runner.arch }}

@@ -198,7 +198,7 @@ SUITES = {
                     paths="docs/reference/"),
     "arm64": Suite(["arm64"], long=[
         Step("cargo test --workspace --locked --test smoke", 3, 2, "smoke", ON_ARM64, builds="--test=smoke"),
-        Step('scripts/test/arm64 "$CAIRN_BIN" "$CAIRN_ARM64_BIN"', 2, 2, "data"),
+        Step('scripts/test/arm64 "$CAIRN_BIN" "$CAIRN_ARM64_BIN"', 2, 2, "data", gate=PRODUCT),
         Step(Tests("cluster", ["replicas::directories_of"]), 1, 2, "replicas", ON_ARM64),
         # The last release is built for amd64, so each directory changes its architecture three times.
         Step(Tests("cluster", ["upgrade::"], are_long=True), 2, 2, "upgrade", ON_ARM64, ["release"]),
@@ -310,6 +310,7 @@ SUITES = {
         Step("scripts/test/move", 2, 1, "clients"),
         Step(f"scripts/test/move {KUBERNETES}", 2, 1, "kubernetes", tools=["kubernetes"]),
     ], paths="crates/member/server/src/replicas tests/day/servers.py"),
+    "old-servers": Suite(["etcd"], long=[Step("scripts/test/old-servers", 6, 2, gate=f"{PRODUCT} scripts/install/sysroot")]),
     "packages": Suite(["etcd"], [Step(f"scripts/test/packages {BINARY} --offline", 1.2, LIGHT)], [
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN"', 4, 1, "upgrade", tools=["machine", "release"], release=True),
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN" --git --offline', 12, 2, "git", tools=["release"]),
