@@ -151,6 +151,18 @@ fn commands_have_one_spelling() {
     }
 }
 
+/// RHEL leaves `/usr/local/bin` out of that path.
+#[test]
+fn no_command_relies_on_the_path_of_sudo() {
+    for page in users_pages() {
+        let text = fs::read_to_string(&page).unwrap();
+        for step in crate::page::blocks(&text).into_iter().flat_map(|block| block.steps) {
+            let relies = ["sudo cairn ", "sudo -u etcd cairn ", "sudo -u cairn cairn "];
+            assert!(!relies.iter().any(|words| step.command.contains(words)), "{}", page.display());
+        }
+    }
+}
+
 #[test]
 fn ids_checksums_and_numbers_are_no_commits() {
     let text = "5b93d97e (fbcf692) defaced --plan 3df57ba9 --cluster cdf818194e3a8c32 64000000 Ed25519";

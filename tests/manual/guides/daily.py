@@ -48,7 +48,7 @@ def undo(operator: Machine, member: Machine) -> None:
     as_service = verify.commands()[0].removesuffix("backup verify")
     from_backup = UNDO.block("From a backup", "--backup-url").for_cairn_service()
     member.execute(
-        from_backup.replace("sudo -u cairn cairn ", as_service).replace(r"--backup-url \S+", "--from-backup")
+        from_backup.replace(r'sudo -u cairn ".*?" ', as_service).replace(r"--backup-url \S+", "--from-backup")
     )
     assert operator.run(orders) == "order 1\norder 2\n"
     assert member.run("find /run ~ -name root.key") == ""
