@@ -7,5 +7,6 @@
 mod client;
 mod compare;
 mod golden;
+mod retries;
 mod surroundings;
 mod words;

@@ -249,21 +249,26 @@ impl Client {
         repeat: Repeat,
         until: Option<Instant>,
     ) -> BoxFuture<'_, Result<Response<Bytes>, Error>> {
-        const NEED_LOGIN: [api::Error; 3] =
-            [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
+        const NEED_LOGIN: [api::Error; 2] = [api::Error::InvalidAuthToken, api::Error::UserEmpty];
         let question = Bytes::from(question);
         Box::pin(async move {
             let mut attempts = Attempts::new(self, method, repeat, until);
-            let mut logins = if self.has_password() { 1..ATTEMPTS } else { 0..0 };
+            let mut retries = 1..ATTEMPTS;
+            // A change of users or roles can also overtake a request that has a certificate instead of a token.
+            // A token that the user has given cannot be renewed.
+            let is_stale = |error: &Error| {
+                self.inner.settings.token.is_empty() && error.is(api::Error::AuthOldRevision)
+                    || self.has_password() && NEED_LOGIN.iter().any(|known| error.is(*known))
+            };
             loop {
                 let result =
                     attempts.run(|connection| self.ask_at(connection, method, question.clone(), until)).await;
-                let is_stale =
-                    result.as_ref().is_err_and(|error| NEED_LOGIN.iter().any(|known| error.is(*known)));
-                if !is_stale || logins.next().is_none() {
+                if !result.as_ref().is_err_and(is_stale) || retries.next().is_none() {
                     return result;
                 }
-                self.log_in(until).await?;
+                if self.has_password() {
+                    self.log_in(until).await?;
+                }
             }
         })
     }
