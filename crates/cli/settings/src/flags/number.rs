@@ -6,7 +6,7 @@ const SYNTAX: &str = "parse error";
 const RANGE: &str = "value out of range";
 
 /// Parses an integer: an optional sign, if `min` is negative, then decimal digits, or digits after `0x`, `0o`, `0b`
-/// or `0`. Prefixed digits may be separated by underscores.
+/// or `0`. Digits may be separated by underscores.
 ///
 /// # Errors
 /// etcd's message if `text` is no integer or not in `min..=max`.
@@ -24,7 +24,10 @@ pub(crate) fn integer(text: &str, min: i128, max: i128) -> Result<i128, &'static
         [b'0', _, ..] => (8, &lower[1..]),
         _ => (10, lower.as_str()),
     };
-    let body = if radix == 10 { body.to_owned() } else { without_underscores(body)? };
+    if lower.starts_with('_') {
+        return Err(SYNTAX);
+    }
+    let body = without_underscores(body)?;
     if body.is_empty() || !body.chars().all(|digit| digit.is_digit(radix)) {
         return Err(SYNTAX);
     }
@@ -71,6 +74,8 @@ mod tests {
         let cases = [
             ("0", Ok(0)),
             ("1000", Ok(1000)),
+            ("1_000", Ok(1000)),
+            ("_1", Err(SYNTAX)),
             ("0x10", Ok(16)),
             ("0X1_0", Ok(16)),
             ("0b101", Ok(5)),
@@ -83,7 +88,6 @@ mod tests {
             ("", Err(SYNTAX)),
             ("0x", Err(SYNTAX)),
             ("08", Err(SYNTAX)),
-            ("1_000", Err(SYNTAX)),
             ("1e3", Err(SYNTAX)),
             (" 1", Err(SYNTAX)),
         ];
