@@ -121,8 +121,8 @@ pub(crate) async fn demand_once_shared(member: &Member) {
             has_warned = true;
             tracing::warn!(
                 members = strangers.join(","),
-                "the peer port still accepts unsigned requests, because the listed members are down or lack \
-                 the cluster secret; start them with the same ETCD_CLUSTER_SECRET"
+                "the peer port still accepts unsigned requests, because the listed members are down, run \
+                 etcd or lack the cluster secret; run Cairn there, with the same ETCD_CLUSTER_SECRET"
             );
         }
         tokio::time::sleep(LOOK).await;
