@@ -196,6 +196,7 @@ def upgrade(site: Site) -> None:
 def expect_version_of_package(machine: Machine) -> None:
     version = machine.run("dpkg-deb --field cairn_*.deb Version").strip()
     assert machine.run("dpkg-query --show cairn").split() == ["cairn", version]
-    machine.run("test /proc/$(systemctl show -P MainPID cairn)/exe -ef /usr/bin/cairn")
+    # The package does not wait for the restart that it requests, so the old process may have been the healthy one.
+    machine.run("test /proc/$(systemctl show -P MainPID cairn)/exe -ef /usr/bin/cairn  # repeat until it has restarted")
     row = f"^{machine.name} .* {version.removesuffix('~')} "
     machine.run(f"cairn status | grep '{row}'  # repeat until the member responds in time")
