@@ -15,8 +15,13 @@ import sys
 
 # The numbers of system calls. `finit_module` is the last one of Linux 3.10.
 CALLS = {
-    "x86_64": {"finit_module": 313, "fcntl": 72, "prctl": 157, "madvise": 28, "setsockopt": 54, "openat": 257},
-    "aarch64": {"finit_module": 273, "fcntl": 25, "prctl": 167, "madvise": 233, "setsockopt": 208, "openat": 56},
+    "finit_module": {"x86_64": 313, "aarch64": 273},
+    "fcntl": {"x86_64": 72, "aarch64": 25},
+    "madvise": {"x86_64": 28, "aarch64": 233},
+    "mlockall": {"x86_64": 151, "aarch64": 230},
+    "openat": {"x86_64": 257, "aarch64": 56},
+    "prctl": {"x86_64": 157, "aarch64": 167},
+    "setsockopt": {"x86_64": 54, "aarch64": 208},
 }
 # Instructions of classic BPF.
 LOAD, EQUAL, GREATER, HAS_BIT, RETURN = 0x20, 0x15, 0x25, 0x45, 0x06
@@ -30,6 +35,8 @@ LATER_ARGUMENTS = [
     # MADV_FREE, and from MADV_WIPEONFORK on.
     ("madvise", 2, EQUAL, 8, errno.EINVAL),
     ("madvise", 2, GREATER, 17, errno.EINVAL),
+    # MCL_ONFAULT.
+    ("mlockall", 0, HAS_BIT, 4, errno.EINVAL),
     # TCP_NOTSENT_LOWAT.
     ("setsockopt", 2, EQUAL, 25, errno.ENOPROTOOPT),
     # O_TMPFILE.
@@ -45,7 +52,8 @@ def instruction(code: int, value: int, skip_if_false: int = 0) -> bytes:
 
 
 def program() -> list[bytes]:
-    calls, number = CALLS[platform.machine()], instruction(LOAD, 0)
+    calls = {call: numbers[platform.machine()] for call, numbers in CALLS.items()}
+    number = instruction(LOAD, 0)
     lines = [number, instruction(GREATER, calls["finit_module"], 1), instruction(RETURN, FAIL | errno.ENOSYS)]
     for call, position, comparison, value, error in LATER_ARGUMENTS:
         lines += [number, instruction(EQUAL, calls[call], 3), instruction(LOAD, 16 + 8 * position)]
