@@ -27,7 +27,6 @@ pub(super) fn wanted(
     tenant: &Tenant,
     asked: Asked,
 ) -> Vec<Permission> {
-    let range = |one: &Permission| KeyRange::from_request(&one.key, &one.range_end);
     let inside =
         |one: &Permission, tenant: &Tenant| range(one).intersection(&KeyRange::prefix(&tenant.prefix));
     let permission = |kind: Type, key, range_end| Permission { perm_type: kind.into(), key, range_end };
@@ -41,7 +40,6 @@ pub(super) fn wanted(
     let kind = on_prefix(found, tenant).or(moved).or(is_new.then_some(Type::Readwrite));
 
     let mut wanted = found.to_vec();
-    // A role gets its prefix last, so one that has it is not left from an interrupted move.
     let is_in_place =
         before.is_some_and(|before| before.prefix == tenant.prefix) && on_prefix(found, tenant).is_some();
     if asked.prefix && !is_in_place || is_new {
@@ -60,4 +58,45 @@ pub(super) fn wanted(
         wanted.extend(kind.map(|kind| permission(kind, tenant.prefix.clone(), prefix_end(&tenant.prefix))));
     }
     wanted
+}
+
+fn range(permission: &Permission) -> KeyRange {
+    KeyRange::from_request(&permission.key, &permission.range_end)
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Change<'a> {
+    Grant(&'a Permission),
+    Revoke(&'a Permission),
+}
+
+/// The steps from `found` to `wanted`. Revocations come first, since a repeated command takes a role with the tenant's prefix for
+/// complete. But running clients must keep the keys that are in both the old and the new prefix.
+pub(super) fn changes<'a>(found: &'a [Permission], wanted: &'a [Permission]) -> Vec<Change<'a>> {
+    let granted = || wanted.iter().filter(|one| !found.contains(one));
+    let (late, early): (Vec<_>, Vec<_>) = found
+        .iter()
+        .filter(|one| !wanted.contains(one))
+        .partition(|old| granted().any(|new| !range(old).intersection(&range(new)).is_empty()));
+    let [early, late] = [early, late].map(|revoked| revoked.into_iter().map(Change::Revoke));
+    early.chain(granted().map(Change::Grant)).chain(late).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Change::{Grant, Revoke};
+    use super::*;
+
+    #[test]
+    fn a_move_revokes_first_unless_the_prefixes_share_keys() {
+        let [shop, orders, blog] = ["/shop/", "/shop/orders/", "/blog/"].map(|prefix| Permission {
+            perm_type: Type::Readwrite.into(),
+            key: prefix.into(),
+            range_end: prefix_end(prefix.as_bytes()),
+        });
+        for (old, new) in [(&shop, &orders), (&orders, &shop)] {
+            let (found, wanted) = ([old.clone(), blog.clone()], [new.clone()]);
+            assert_eq!(changes(&found, &wanted), [Revoke(&blog), Grant(new), Revoke(old)]);
+        }
+    }
 }

@@ -12,7 +12,7 @@ use api::etcdserverpb::{
 };
 use api::key_range::prefix_end;
 
-use super::permissions::{self, Asked};
+use super::permissions::{self, Asked, Change};
 use crate::base::client::Error;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::{sheet, shell};
@@ -125,22 +125,26 @@ pub(super) async fn grant(
     Ok(())
 }
 
-/// Revokes first: a repeated command takes a role with the tenant's prefix for complete.
 async fn replace_permissions(
     cluster: &Cluster,
     role: &str,
     found: &[Permission],
     wanted: &[Permission],
 ) -> Result<(), Error> {
-    for revoked in found.iter().filter(|one| !wanted.contains(one)) {
-        let Permission { key, range_end, .. } = revoked.clone();
-        cluster.ask(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end }).await?;
-        eprintln!("Revoked the permission {} from role {role}.", shown(revoked));
-    }
-    for missing in wanted.iter().filter(|one| !found.contains(one)) {
-        cluster
-            .ask(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(missing.clone()) })
-            .await?;
+    for change in permissions::changes(found, wanted) {
+        match change {
+            Change::Grant(granted) => {
+                let perm = Some(granted.clone());
+                cluster.ask(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm }).await?;
+            }
+            Change::Revoke(revoked) => {
+                let Permission { key, range_end, .. } = revoked.clone();
+                cluster
+                    .ask(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end })
+                    .await?;
+                eprintln!("Revoked the permission {} from role {role}.", shown(revoked));
+            }
+        }
     }
     Ok(())
 }
