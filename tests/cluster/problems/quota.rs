@@ -98,6 +98,17 @@ async fn a_member_that_is_down_is_named_as_the_reason_why_writes_do_not_resume()
     ended(&mut cluster, Kind::QuotaReached).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_alarm_of_no_member_is_said_to_stay() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(1)).await?;
+    let channel = tonic::transport::Channel::from_shared(cluster.endpoint(0))?.connect().await?;
+    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+    MaintenanceClient::new(channel).alarm(AlarmRequest { action, member_id: 0, alarm }).await?;
+    let problem = raised(&cluster, 0, Kind::QuotaReached, "It stays until").await?;
+    paste(&cluster, 0, &problem.command)?.ok()?;
+    ended(&mut cluster, Kind::QuotaReached).await
+}
+
 async fn restart_each(cluster: &mut Cluster, flag: &str) -> Result<()> {
     cluster.flags_mut().push(flag.to_owned());
     for index in cluster.indexes() {

@@ -36,7 +36,10 @@ fn resumption(member: &Member) -> String {
         |id: &u64| *id != member.id() && cluster.members.contains_key(id) && !member.replication.is_replica();
     let peers: Vec<u64> =
         alarms.get(AlarmType::Nospace.into()).map(|alarm| alarm.member_id).filter(is_peer).collect();
-    if let Some(id) = peers.iter().copied().find(|id| member.peers().runs_etcd(*id)) {
+    if alarms.get(AlarmType::Nospace.into()).any(|alarm| alarm.member_id == 0) {
+        "The database has free space, but a client has raised the alarm. It stays until `cairn alarm disarm`."
+            .to_owned()
+    } else if let Some(id) = peers.iter().copied().find(|id| member.peers().runs_etcd(*id)) {
         let who = name(member, id);
         format!(
             "Member {who} runs etcd, which never clears its alarm by itself. After a compaction, defragment {who}, \
