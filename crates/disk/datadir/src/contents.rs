@@ -89,7 +89,8 @@ impl Listing {
         let data = match (contains(&self.member, crate::DATABASE), has_segments(&self.wal)) {
             (false, _) if contains(&self.snapshots, crate::ETCD_DATABASE) => Data::Etcd,
             (true, true) => Data::Complete,
-            (false, true) if has_run => Data::LostDatabase,
+            // Without its database, `snap` is all that etcd leaves in `member` beside a separate WAL.
+            (false, true) if has_run || contains(&self.member, "snap") => Data::LostDatabase,
             (false, true) => Data::OnlyWal,
             (_, false) if has_run => Data::LostWal,
             (_, false) if self.member.is_empty() => Data::None,
@@ -217,6 +218,7 @@ mod tests {
             ("member/wal/0.wal", Data::LostDatabase, Member, true),
             ("member/cairn.redb->gone member/wal/0.wal", Data::LostDatabase, Member, true),
             ("member/directory-ids ../log/0.wal", Data::LostDatabase, Member, true),
+            ("member/snap/ ../log/0.wal", Data::LostDatabase, Member, true),
             ("member/snap/db", Data::Etcd, Member, false),
             ("member/snap/db member/wal/0.wal .cairn-taking-over/cairn.redb", Data::Etcd, Member, false),
             (
