@@ -64,6 +64,13 @@ class Case(NamedTuple):
     def places_with_data(self) -> int:
         return sum(holding not in NO_DATA for holding in (self.subject, self.rival))
 
+    @property
+    def has_two_faults(self) -> bool:
+        """The subject is unfinished or damaged, and another place of the same settings has files too."""
+        near = [holding for _, holding in self.places()[1 + ("unrelated" in self.spot) :]]
+        is_faulty = ":" in self.subject or "without" in self.subject
+        return is_faulty and any(holding not in ("absent", "empty", "empty member/") for holding in near)
+
     def others(self) -> dict[str, Path]:
         today, literal = SPELLINGS[self.spelling]
         found = {"literal text": self.cwd / literal} if literal else {}

@@ -154,7 +154,9 @@ def fault(case: Case, released: Outcome, first: Outcome, second: Outcome) -> str
     has_refused_no_data = "there is data in both" in released.reason and not case.places_with_data
     # In an image, 0.6.0 overlooks the member at an absolute path while its repair has moved it aside.
     is_overlooked = first.member == "repaired" and case.places_with_data == 2 and case.image != "no image"
-    if released.verb == "serves" and first != released and not is_fetched_again and not is_overlooked:
+    # After two faults in two places, 0.6.0 can overlook one place, or use its WAL for the other.
+    is_safe = case.has_two_faults and (first.verb == "refuses" or first.member == released.member)
+    if released.verb == "serves" and first != released and not (is_fetched_again or is_overlooked or is_safe):
         return "the member of the last release is not served"
     if first.verb == EMPTY and released.verb != EMPTY and not (has_refused_no_data and case.from_snapshot == "no"):
         return "only this release serves an empty cluster"
