@@ -198,6 +198,17 @@ impl Facts {
         all.filter(|(_, server)| server.is_ready && !server.is_replica)
     }
 
+    /// Asks the servers. They do not respond at one instant, so a machine that joins meanwhile can seem to be another cluster.
+    /// They are therefore asked again, for a few times, while their lists of members differ.
+    pub(super) fn ask_servers(&mut self, mut ask: impl FnMut() -> BTreeMap<String, Result<Server, String>>) {
+        for _ in 0..4 {
+            self.servers = ask();
+            if self.serving().all(|(_, one)| self.serving().all(|(_, other)| one.members == other.members)) {
+                break;
+            }
+        }
+    }
+
     pub(super) fn quorum(&self) -> Option<&Server> {
         self.serving().next().map(|(_, server)| server)
     }
@@ -412,4 +423,24 @@ pub(super) fn is_majority(voters: &Hosts, counts: impl Fn(&String) -> bool) -> b
 
 pub(super) fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_that_joins_between_two_responses_is_in_all_lists() {
+        let server = |hosts: &[&str]| {
+            let members = hosts.iter().map(|host| ((*host).to_owned(), 1)).collect();
+            Ok(Server { is_ready: true, members, ..Server::default() })
+        };
+        let mut lists_of_a = [&["a"][..], &["a", "b"]].into_iter();
+        let mut facts = Facts { machines: BTreeMap::new(), servers: BTreeMap::new(), has_snapshot: false };
+        facts.ask_servers(|| {
+            let of_a = lists_of_a.next().expect("servers that agree are not asked again");
+            BTreeMap::from([("a".to_owned(), server(of_a)), ("b".to_owned(), server(&["a", "b"]))])
+        });
+        assert!(facts.serving().all(|(_, server)| server.members.len() == 2));
+    }
 }

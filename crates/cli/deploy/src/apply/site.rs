@@ -174,12 +174,10 @@ impl World for Site<'_> {
                 .collect::<Result<_, String>>()
         })?;
         machines.extend(self.reused.iter().map(|host| (host.clone(), Ok(Machine::default()))));
-        let asked = self.sessions.keys().filter(|host| !self.silent.contains(*host));
-        Ok(Facts {
-            machines,
-            servers: self.cluster.observe(&Vec::from_iter(asked)),
-            has_snapshot: self.has_snapshot,
-        })
+        let asked = Vec::from_iter(self.sessions.keys().filter(|host| !self.silent.contains(*host)));
+        let mut facts = Facts { machines, servers: BTreeMap::new(), has_snapshot: self.has_snapshot };
+        facts.ask_servers(|| self.cluster.observe(&asked));
+        Ok(facts)
     }
 
     fn upload(&mut self, hosts: &Hosts, facts: &Facts) -> Result<(), String> {
