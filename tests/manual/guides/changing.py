@@ -105,6 +105,9 @@ def standbys(site: Site) -> None:
     operator.run("cairn init --promoted")
     # `cairn init` names each machine after its address.
     operator.execute(REPLICAS.block("Move").replace(r"\bm4\b", "10.0.0.4"))
+    # A standby that joins by itself after the plan was printed needs another step than the planned one.
+    voters = "cairn member list --endpoints https://10.0.0.4:2379 | grep -c ', started, .*, false$'"
+    operator.run(f"{voters} | grep -x 3 # repeat until the other standbys have joined")
     operator.execute(REPLICAS.block(WITH_INIT, "--promoted\n…\n$ cairn apply"))
     assert ["ETCD_REPLICA_OF" in environment(machine) for machine in site.machines] == [True] * 3 + [False] * 3
     cluster.refuse("newest copy", f"--dir {stale}")
