@@ -44,6 +44,14 @@ def finish(failed: bool = False) -> NoReturn:
     sys.exit(1 if failed else SKIPPED if skipped else 0)
 
 
+def output(*command: str | pathlib.Path, given: str = "") -> str:
+    """The standard output of a command that must succeed."""
+    done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=HUNG, check=False)
+    if done.returncode != 0:
+        raise RuntimeError(f"{' '.join(map(str, command))}: {done.stdout}{done.stderr}")
+    return done.stdout
+
+
 def isolate() -> None:
     """Starts this script again in a network namespace of its own, and returns there."""
     # `exec` keeps the process ID, so an inherited variable does not count.

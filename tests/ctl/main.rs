@@ -8,5 +8,6 @@ mod client;
 mod compare;
 mod golden;
 mod retries;
+mod stub;
 mod surroundings;
 mod words;

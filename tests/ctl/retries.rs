@@ -4,7 +4,6 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Result, ensure};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::Status;
 
 #[test]
@@ -19,15 +18,7 @@ fn a_write_that_a_change_of_roles_has_overtaken_is_repeated_unless_its_token_is_
         Ok(status.into_http())
     }
 
-    let runtime = tokio::runtime::Runtime::new()?;
-    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?;
-    let endpoint = listener.local_addr()?.to_string();
-    runtime.spawn(async move {
-        while let Ok((socket, _)) = listener.accept().await {
-            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-            tokio::spawn(server.serve_connection(TokioIo::new(socket), hyper::service::service_fn(refuse)));
-        }
-    });
+    let (_runtime, endpoint) = crate::stub::serve(refuse)?;
     let folder = tempfile::tempdir()?;
     for program in [tests::etcd_binaries().join("etcdctl"), crate::client::link(folder.path(), "etcdctl")?] {
         for (token, expected) in

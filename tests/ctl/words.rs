@@ -13,7 +13,6 @@ use bytes::{BufMut as _, Bytes};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message as _;
 use testkit::Random;
 use tests::support::with_each;
@@ -143,15 +142,7 @@ fn run(program: &Path, endpoint: &str, command: &str, input: &[u8]) -> Result<(S
 #[test]
 #[ignore = "needs etcd"]
 fn both_clients_split_generated_lines_alike() -> Result<()> {
-    let runtime = tokio::runtime::Runtime::new()?;
-    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?;
-    let endpoint = listener.local_addr()?.to_string();
-    runtime.spawn(async move {
-        while let Ok((socket, _)) = listener.accept().await {
-            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-            tokio::spawn(server.serve_connection(TokioIo::new(socket), hyper::service::service_fn(echo)));
-        }
-    });
+    let (_runtime, endpoint) = crate::stub::serve(echo)?;
     let folder = tempfile::tempdir()?;
     let (theirs, ours) =
         (tests::etcd_binaries().join("etcdctl"), crate::client::link(folder.path(), "etcdctl")?);
