@@ -171,7 +171,7 @@ fn digits_of(text: &str, base: u32) -> Result<u64, &'static str> {
         [b'0', b'o', _, ..] => (8, lower[2..].replace('_', "")),
         [b'0', b'b', _, ..] => (2, lower[2..].replace('_', "")),
         [b'0', _, ..] => (8, lower[1..].replace('_', "")),
-        [b'1'..=b'9', ..] => (10, lower.replace('_', "")),
+        [b'1'..=b'9', .., b'0'..=b'9'] if !lower.contains("__") => (10, lower.replace('_', "")),
         _ => (10, lower.clone()),
     };
     if digits.is_empty() || !digits.chars().all(|digit| digit.is_digit(base)) {
@@ -223,6 +223,7 @@ mod tests {
     fn numbers_are_read_and_durations_shown_as_go_does() {
         assert_eq!(int("-0x10", 0), Ok(-16));
         assert_eq!(int("1_000_000", 0), Ok(1_000_000));
+        assert!(int("1_", 0).is_err() && int("1__0", 0).is_err());
         assert_eq!(int("7f", 16), Ok(127));
         assert_eq!(int("x", 10).unwrap_err(), "strconv.ParseInt: parsing \"x\": invalid syntax");
         let far = "strconv.ParseInt: parsing \"ffffffffffffffff\": value out of range";
