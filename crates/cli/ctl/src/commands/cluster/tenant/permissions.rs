@@ -60,6 +60,12 @@ pub(super) fn wanted(
     wanted
 }
 
+/// The permissions that cover the tenant's prefix and further keys. An operator has granted them, or an interrupted move has left them.
+pub(super) fn wider<'a>(role: &'a [Permission], tenant: &Tenant) -> impl Iterator<Item = &'a Permission> {
+    let prefix = KeyRange::prefix(&tenant.prefix);
+    role.iter().filter(move |one| range(one) != prefix && range(one).intersection(&prefix) == prefix)
+}
+
 fn range(permission: &Permission) -> KeyRange {
     KeyRange::from_request(&permission.key, &permission.range_end)
 }
@@ -98,5 +104,8 @@ mod tests {
             let (found, wanted) = ([old.clone(), blog.clone()], [new.clone()]);
             assert_eq!(changes(&found, &wanted), [Revoke(&blog), Grant(new), Revoke(old)]);
         }
+        let interrupted = [shop.clone(), orders.clone(), blog];
+        let tenant = Tenant { prefix: orders.key, ..Tenant::default() };
+        assert_eq!(Vec::from_iter(wider(&interrupted, &tenant)), [&shop]);
     }
 }

@@ -84,6 +84,12 @@ pub(super) async fn grant(
     };
     let wanted = permissions::wanted(&found, before, tenant, asked);
     replace_permissions(cluster, &role, &found, &wanted).await?;
+    for kept in permissions::wider(&wanted, tenant).filter(|_| asked.prefix).map(self::shown) {
+        eprintln!(
+            "Role {role} keeps the permission {kept}, which covers more than the tenant's prefix. If it is \
+             left from an earlier prefix, remove it with `cairn role revoke-permission`."
+        );
+    }
     let is_granted = match cluster.ask(AuthUserGetRequest { name: user.clone() }).await {
         Err(error) if error.is(api::Error::UserNotFound) && !asked.user => {
             eprintln!(
