@@ -20,6 +20,13 @@ pub(super) fn on_prefix(role: &[Permission], tenant: &Tenant) -> Option<Type> {
     role.iter().find(|one| one.key == tenant.prefix && one.range_end == end).map(Permission::perm_type)
 }
 
+/// The permission that a role has only during a move, for a key that nobody writes. Without it, a repeated command could not tell what
+/// an interrupted one has left from an operator's grants.
+pub(super) fn move_marker() -> Permission {
+    let key = Bytes::from_static(b"cairn-tenant-move-unfinished");
+    Permission { perm_type: Type::Read.into(), key, range_end: Bytes::new() }
+}
+
 /// The permissions that replace `found`, in the order in which to grant them. `before` is the tenant, if it had a user.
 pub(super) fn wanted(
     found: &[Permission],
@@ -32,9 +39,11 @@ pub(super) fn wanted(
     let permission = |kind: Type, key, range_end| Permission { perm_type: kind.into(), key, range_end };
     let counter = compaction_counter(&tenant.name);
     let is_counter = |one: &Permission| one.key == counter && one.range_end.is_empty();
+    let marker = move_marker();
     // Any permission in the prefix shows that the role is as an operator wants it.
-    let is_set_up = before
-        .is_some_and(|before| found.iter().any(|one| !is_counter(one) && !inside(one, before).is_empty()));
+    let is_set_up = before.is_some_and(|before| {
+        found.iter().any(|one| !is_counter(one) && *one != marker && !inside(one, before).is_empty())
+    });
     let is_new = asked.user && !is_set_up;
     let moved = before.filter(|_| asked.prefix).and_then(|before| on_prefix(found, before));
     let kind = on_prefix(found, tenant).or(moved).or(is_new.then_some(Type::Readwrite));
@@ -42,13 +51,16 @@ pub(super) fn wanted(
     let mut wanted = found.to_vec();
     let is_in_place =
         before.is_some_and(|before| before.prefix == tenant.prefix) && on_prefix(found, tenant).is_some();
-    if asked.prefix && !is_in_place || is_new {
+    let is_resumed = (asked.prefix || asked.user) && found.contains(&marker);
+    if asked.prefix && !is_in_place || is_new || is_resumed {
         let is_former = |one: &Permission| {
             before.is_some_and(|before| {
                 before.prefix != tenant.prefix && range(one) == KeyRange::prefix(&before.prefix)
             })
         };
-        wanted.retain(|one| is_counter(one) || inside(one, tenant) == range(one) && !is_former(one));
+        wanted.retain(|one| {
+            is_counter(one) || inside(one, tenant) == range(one) && !is_former(one) && *one != marker
+        });
     }
     // Before the prefix, so that a command that is interrupted in between can be repeated.
     if is_new && kind == Some(Type::Readwrite) && !found.iter().any(is_counter) {
@@ -60,52 +72,93 @@ pub(super) fn wanted(
     wanted
 }
 
-/// The permissions that cover the tenant's prefix and further keys. An operator has granted them, or an interrupted move has left them.
-pub(super) fn wider<'a>(role: &'a [Permission], tenant: &Tenant) -> impl Iterator<Item = &'a Permission> {
-    let prefix = KeyRange::prefix(&tenant.prefix);
-    role.iter().filter(move |one| range(one) != prefix && range(one).intersection(&prefix) == prefix)
-}
-
 fn range(permission: &Permission) -> KeyRange {
     KeyRange::from_request(&permission.key, &permission.range_end)
 }
 
-#[derive(Debug, PartialEq)]
-pub(super) enum Change<'a> {
-    Grant(&'a Permission),
-    Revoke(&'a Permission),
+#[derive(Debug)]
+pub(super) enum Change {
+    Grant(Permission),
+    Revoke(Permission),
 }
 
-/// The steps from `found` to `wanted`. Revocations come first, since a repeated command takes a role with the tenant's prefix for
-/// complete. But running clients must keep the keys that are in both the old and the new prefix.
-pub(super) fn changes<'a>(found: &'a [Permission], wanted: &'a [Permission]) -> Vec<Change<'a>> {
-    let granted = || wanted.iter().filter(|one| !found.contains(one));
-    let (late, early): (Vec<_>, Vec<_>) = found
-        .iter()
-        .filter(|one| !wanted.contains(one))
-        .partition(|old| granted().any(|new| !range(old).intersection(&range(new)).is_empty()));
-    let [early, late] = [early, late].map(|revoked| revoked.into_iter().map(Change::Revoke));
-    early.chain(granted().map(Change::Grant)).chain(late).collect()
+/// The steps from `found` to `wanted`. Grants come first, so that running clients keep the keys that are in both the old and the new
+/// prefix. The [`move_marker`] lasts until the last revocation.
+pub(super) fn changes(found: &[Permission], wanted: &[Permission]) -> Vec<Change> {
+    let marker = move_marker();
+    let only_in = |these: &[Permission], others: &[Permission]| {
+        Vec::from_iter(these.iter().filter(|one| !others.contains(one) && **one != marker).cloned())
+    };
+    let (mut granted, mut revoked) = (only_in(wanted, found), only_in(found, wanted));
+    let needs_marker = !granted.is_empty() && !revoked.is_empty() && !found.contains(&marker);
+    if needs_marker {
+        granted.insert(0, marker.clone());
+    }
+    if needs_marker || found.contains(&marker) && !wanted.contains(&marker) {
+        revoked.push(marker);
+    }
+    granted.into_iter().map(Change::Grant).chain(revoked.into_iter().map(Change::Revoke)).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Change::{Grant, Revoke};
     use super::*;
 
-    #[test]
-    fn a_move_revokes_first_unless_the_prefixes_share_keys() {
-        let [shop, orders, blog] = ["/shop/", "/shop/orders/", "/blog/"].map(|prefix| Permission {
-            perm_type: Type::Readwrite.into(),
-            key: prefix.into(),
-            range_end: prefix_end(prefix.as_bytes()),
-        });
-        for (old, new) in [(&shop, &orders), (&orders, &shop)] {
-            let (found, wanted) = ([old.clone(), blog.clone()], [new.clone()]);
-            assert_eq!(changes(&found, &wanted), [Revoke(&blog), Grant(new), Revoke(old)]);
+    const PREFIXES: [&str; 4] = ["/shop/", "/shop/orders/", "/blog/", "c"];
+    const WHOLE_LINE: Asked = Asked { user: true, prefix: true };
+
+    fn tenant(prefix: &'static str) -> Tenant {
+        Tenant { name: "shop".to_owned(), prefix: prefix.into(), ..Tenant::default() }
+    }
+
+    fn permission(kind: Type, prefix: &'static str) -> Permission {
+        Permission { perm_type: kind.into(), key: prefix.into(), range_end: prefix_end(prefix.as_bytes()) }
+    }
+
+    /// The role before a command, and after each of its steps.
+    fn states(role: &[Permission], before: &Tenant, tenant: &Tenant, asked: Asked) -> Vec<Vec<Permission>> {
+        let (mut role, mut states) = (role.to_vec(), vec![role.to_vec()]);
+        for change in changes(&role, &wanted(&role, Some(before), tenant, asked)) {
+            match change {
+                Change::Grant(granted) => role.push(granted),
+                Change::Revoke(revoked) => role.retain(|one| *one != revoked),
+            }
+            states.push(role.clone());
         }
-        let interrupted = [shop.clone(), orders.clone(), blog];
-        let tenant = Tenant { prefix: orders.key, ..Tenant::default() };
-        assert_eq!(Vec::from_iter(wider(&interrupted, &tenant)), [&shop]);
+        states
+    }
+
+    fn covers(role: &[Permission], keys: &KeyRange) -> bool {
+        keys.is_empty() || role.iter().any(|one| range(one).intersection(keys) == *keys)
+    }
+
+    #[test]
+    fn a_move_that_is_interrupted_anywhere_and_repeated_leaves_nothing_outside_the_new_prefix() {
+        let moves = PREFIXES.into_iter().flat_map(|old| PREFIXES.map(|new| (old, new)));
+        for (old, new) in moves.filter(|(old, new)| old != new) {
+            let (before, after, keys) = (tenant(old), tenant(new), KeyRange::prefix(&new.into()));
+            let shared = keys.intersection(&KeyRange::prefix(&old.into()));
+            let role = [permission(Type::Readwrite, old), permission(Type::Read, "/shared/")];
+            for interrupted in states(&role, &before, &after, WHOLE_LINE) {
+                let mut end = states(&interrupted, &after, &after, WHOLE_LINE).pop().unwrap_or_default();
+                end.retain(|one| one.key != compaction_counter("shop"));
+                let case = format!("{old} to {new}: {interrupted:?}, and then {end:?}");
+                assert!(covers(&interrupted, &shared), "running clients fail: {case}");
+                assert!(end.iter().all(|one| range(one).intersection(&keys) == range(one)), "{case}");
+                assert!(!end.contains(&move_marker()), "{case}");
+                // Before the grant, a role with a permission in the prefix counts as set up, and the command prints the grant.
+                let is_set_up = !shared.is_empty() && on_prefix(&interrupted, &after).is_none();
+                assert!(covers(&end, &keys) || is_set_up, "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_role_that_has_its_prefix_keeps_a_wider_permission_and_other_flags_resume_no_move() {
+        let orders = tenant("/shop/orders/");
+        let mut role = vec![permission(Type::Read, "/shop/"), permission(Type::Readwrite, "/shop/orders/")];
+        assert_eq!(states(&role, &orders, &orders, WHOLE_LINE), [role.clone()]);
+        role.push(move_marker());
+        assert_eq!(states(&role, &orders, &orders, Asked { user: false, prefix: false }), [role]);
     }
 }

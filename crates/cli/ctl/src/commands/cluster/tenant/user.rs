@@ -84,12 +84,6 @@ pub(super) async fn grant(
     };
     let wanted = permissions::wanted(&found, before, tenant, asked);
     replace_permissions(cluster, &role, &found, &wanted).await?;
-    for kept in permissions::wider(&wanted, tenant).filter(|_| asked.prefix).map(self::shown) {
-        eprintln!(
-            "Role {role} keeps the permission {kept}, which covers more than the tenant's prefix. If it is \
-             left from an earlier prefix, remove it with `cairn role revoke-permission`."
-        );
-    }
     let is_granted = match cluster.ask(AuthUserGetRequest { name: user.clone() }).await {
         Err(error) if error.is(api::Error::UserNotFound) && !asked.user => {
             eprintln!(
@@ -140,7 +134,7 @@ async fn replace_permissions(
     for change in permissions::changes(found, wanted) {
         match change {
             Change::Grant(granted) => {
-                let perm = Some(granted.clone());
+                let perm = Some(granted);
                 cluster.ask(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm }).await?;
             }
             Change::Revoke(revoked) => {
@@ -148,7 +142,9 @@ async fn replace_permissions(
                 cluster
                     .ask(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end })
                     .await?;
-                eprintln!("Revoked the permission {} from role {role}.", shown(revoked));
+                if revoked != permissions::move_marker() {
+                    eprintln!("Revoked the permission {} from role {role}.", shown(&revoked));
+                }
             }
         }
     }
