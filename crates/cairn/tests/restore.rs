@@ -555,6 +555,23 @@ fn an_emptied_wal_directory_is_filled_and_not_replaced() {
 }
 
 #[test]
+fn a_restore_to_an_existing_directory_and_the_first_start_keep_its_neighbours() {
+    let backup = Backup::new();
+    let own_files = ["data.restoring/file", "data.downloading/file", "wal.restoring/file"];
+    for directory in ["data", "wal", "data.restoring", "data.downloading", "wal.restoring"] {
+        fs::create_dir(backup.path(directory)).unwrap();
+    }
+    for file in own_files {
+        fs::write(backup.path(file), "an operator's").unwrap();
+    }
+    let mut what = Restore { wal_dir: Some(backup.path("wal")), ..backup.to("data") };
+    what.members.remove("b");
+    run(&what).unwrap();
+    drop(serving(member(backup.dir.path(), &[]).arg("--wal-dir=wal")));
+    assert_eq!(own_files.map(|file| backup.path(file).exists()), [true; 3]);
+}
+
+#[test]
 fn a_start_finishes_a_restore_that_has_moved_only_its_wal() {
     for built in ["data.restoring", "data/.restoring"] {
         let backup = Backup::new();

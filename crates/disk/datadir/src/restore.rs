@@ -22,6 +22,9 @@ pub(crate) const BUILDING: &str = ".restoring";
 /// The suffix of the directory in which a state is rebuilt from scheduled backups.
 pub(crate) const DOWNLOADING: &str = ".downloading";
 
+/// The empty file that tells a working directory from an operator's directory of that name. It is created first, and removed last.
+const MARKER: &str = ".cairn-workspace";
+
 /// The only segment of a restored WAL.
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
@@ -46,7 +49,11 @@ impl Workspace {
             _ => Error::Io("lock", path.clone(), error),
         })?;
         place.empty(&path)?;
-        Ok(Workspace { place: place.clone(), path, was_left, _lock })
+        let marker = path.join(MARKER);
+        let workspace = Workspace { place: place.clone(), path, was_left, _lock };
+        place.fs.create(&marker).map_err(Error::io("create", &marker))?;
+        place.sync(&workspace.path)?;
+        Ok(workspace)
     }
 
     /// Where it is.
@@ -60,7 +67,7 @@ impl Drop for Workspace {
         // After a failure, the next restore or start removes what is left.
         let _ = match self.place.is_committed_in(&self.path) {
             Ok(false) if self.was_left && !self.place.has_database() => self.place.empty(&self.path),
-            Ok(false) => self.place.remove_all(&self.path),
+            Ok(false) => self.place.remove_workspace(&self.path),
             Ok(true) | Err(_) => Ok(()),
         };
     }
@@ -203,10 +210,19 @@ impl DataDir {
 
     /// Removes the working directories that no restore uses. One that stays harms no member.
     fn remove_workspaces(&self) {
-        let all = [(&self.root, BUILDING), (&self.root, DOWNLOADING), (&self.wal, BUILDING)];
-        for path in all.into_iter().flat_map(|(target, suffix)| workspaces(target, suffix)) {
-            let _ = self.fs.lock(&path).map(|_lock| self.remove_all(&path));
+        for (target, suffix) in [(&self.root, BUILDING), (&self.root, DOWNLOADING), (&self.wal, BUILDING)] {
+            let [within, beside] = workspaces(target, suffix);
+            let is_own = |names: Vec<String>| names.is_empty() || names.iter().any(|name| name == MARKER);
+            let beside = self.list(&beside).is_ok_and(is_own).then_some(beside);
+            for path in [within].into_iter().chain(beside) {
+                let _ = self.fs.lock(&path).map(|_lock| self.remove_workspace(&path));
+            }
         }
+    }
+
+    fn remove_workspace(&self, dir: &Path) -> Result<(), Error> {
+        self.empty(dir)?;
+        self.remove_all(dir)
     }
 
     /// Renames the directory `from`. An existing `to` may be a mount point, so it gets the contents instead.
@@ -217,11 +233,17 @@ impl DataDir {
         self.list(from)?.iter().try_for_each(|name| self.rename(&from.join(name), &to.join(name)))
     }
 
+    /// Removes the contents of a working directory.
     fn empty(&self, dir: &Path) -> Result<(), Error> {
-        self.list(dir)?.iter().map(|name| dir.join(name)).try_for_each(|path| match self.kind(&path)? {
-            Some(Kind::Directory) => self.remove_all(&path),
-            _ => self.fs.remove(&path).map_err(Error::io("remove", &path)),
-        })
+        let remove = |name: &String| {
+            let path = dir.join(name);
+            match self.kind(&path)? {
+                Some(Kind::Directory) => self.remove_all(&path),
+                _ => self.fs.remove(&path).map_err(Error::io("remove", &path)).and_then(|()| self.sync(dir)),
+            }
+        };
+        let (marker, others): (Vec<_>, Vec<_>) = self.list(dir)?.into_iter().partition(|name| name == MARKER);
+        others.iter().chain(&marker).try_for_each(remove)
     }
 
     /// Creates a directory with its parents, and makes its name durable.
