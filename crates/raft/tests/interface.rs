@@ -327,6 +327,7 @@ fn all_public_items_keep_their_shape() {
     assert_eq!((flags, conf_state.is_voter(NodeId(1))), ([false; 3], true));
     assert_eq!(conf_state.clone().normalized().unwrap().members(), [NodeId(1)]);
     let change = Change { kind: ChangeKind::AddNode, node: NodeId(2) };
+    assert_eq!(Change::add_voter(NodeId(2)), change);
     let old = ConfChange { id: 1, change, context: [].into() };
     let new = ConfChangeV2::from(change);
     assert_eq!(conf_state.changed(&new), conf_state.changed(&old.clone().into()));

@@ -207,6 +207,17 @@ fn a_list_of_founders_that_contradicts_itself_is_refused() {
     }
 }
 
+/// Only a voter of the old majority that is not in the new one can wait to become a learner.
+#[test]
+fn a_misplaced_future_learner_is_refused_and_named() {
+    let [stays, leaves, stranger] = [0xa1, 0xb2, 0xc3].map(NodeId);
+    let joint = ConfState { voters_outgoing: vec![stays, leaves], ..ConfState::of([stays]) };
+    let demoting = |id| ConfState { learners_next: vec![id], ..joint.clone() }.normalized();
+    assert!(demoting(leaves).is_ok());
+    assert_eq!(demoting(stays), Err(MembershipError::Inconsistent(stays)));
+    assert!(demoting(stranger).unwrap_err().to_string().ends_with("inconsistent for member c3"));
+}
+
 #[test]
 fn a_member_that_forwards_nothing_says_so() {
     let mut cluster = cluster();

@@ -4,7 +4,8 @@ use api::authpb::Permission;
 use api::authpb::permission::Type;
 use api::etcdserverpb::AuthRoleGrantPermissionRequest;
 use api::key_range::KeyRange;
-use auth::{Access, Auth, Caller, Error, Readable, Store};
+use auth::{Access, Auth, Caller, Damaged, Error, Loader, Ranges, Readable, Store};
+use backend::Table;
 use bytes::Bytes;
 use testkit::Random;
 
@@ -54,12 +55,21 @@ fn all_checks_agree_with_that_of_a_single_key() {
             assert_eq!(after.is_same(&before), is_same);
         }
         for user in ["ann", "root", "unknown"] {
+            assert!(readable(&auth, user).is_same(&readable(&auth, user)), "{user}");
             let readable = readable(&auth, user);
             for access in [Access::Read, Access::Write] {
                 auth.read(|store| compare(store, user, access, &readable));
             }
         }
     });
+}
+
+fn grant(store: &mut Store, role: &str, kind: Type, key: &str, range_end: &str) -> Permission {
+    let [key, range_end] = [key, range_end].map(|text| Bytes::from(text.to_owned()));
+    let new = Permission { perm_type: kind.into(), key, range_end };
+    let request = AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(new.clone()) };
+    store.grant_permission(&request).unwrap();
+    new
 }
 
 /// As in etcd, a grant replaces only the first permission with its key.
@@ -74,9 +84,64 @@ fn permissions_that_a_grant_would_not_replace_add_up() {
         ("c", Type::Write, Some(Type::Readwrite)),
         ("b", Type::Read, None),
     ] {
-        let new = Permission { perm_type: kind.into(), key: "a".into(), range_end: range_end.into() };
-        let request = AuthRoleGrantPermissionRequest { name: "r".into(), perm: Some(new.clone()) };
-        store.grant_permission(&request).unwrap();
+        let new = grant(&mut store, "r", kind, "a", range_end);
         assert_eq!(store.permission_kept_beside("r", &new), kept.map(i32::from), "{new:?}");
     }
+}
+
+/// Go sorts up to 12 elements by insertion, which keeps the order of equal keys.
+#[test]
+fn the_order_of_permissions_with_one_key_is_unknown_in_a_role_with_more_than_12() {
+    let mut store = Store::default();
+    store.add_role("r").unwrap();
+    grant(&mut store, "r", Type::Write, "a", "b");
+    let second = grant(&mut store, "r", Type::Read, "a", "c");
+    for count in 3..=14 {
+        let alone = grant(&mut store, "r", Type::Write, &format!("k{count}"), "");
+        let kinds = Vec::from_iter((count > 12).then_some(second.perm_type));
+        assert_eq!(store.permissions_in_unknown_order("r", &second), kinds, "{count}");
+        assert!(store.permissions_in_unknown_order("r", &alone).is_empty(), "{count}");
+    }
+}
+
+/// `ann` has the roles `one` and `two`, and lacks `other`. Each role has two permissions.
+fn three_roles() -> Store {
+    let mut store = crate::tokens::users().read(Store::clone);
+    for role in ["one", "two", "other"] {
+        store.add_role(role).unwrap();
+        grant(&mut store, role, Type::Read, "abc", "defgh");
+        grant(&mut store, role, Type::Write, "xy", "");
+    }
+    store.grant_role("ann", "one").and_then(|()| store.grant_role("ann", "two")).unwrap();
+    store
+}
+
+#[test]
+fn a_user_has_only_the_granted_roles_and_their_permissions() {
+    let store = three_roles();
+    assert_eq!(["one", "two", "other"].map(|role| store.has_role("ann", role)), [true, true, false]);
+    assert_eq!(["ann", "unknown"].map(|user| store.count_permissions(user)), [4, 0]);
+}
+
+/// The server reserves this much memory before it builds a list.
+#[test]
+fn the_size_of_a_list_includes_its_elements_and_their_bytes() {
+    let store = three_roles();
+    let names = ["ann", "root", "one", "two", "other"];
+    assert_eq!(store.list_bytes(None), names.len() * size_of::<String>() + names.concat().len());
+    assert_eq!(store.list_bytes(Some("one")), 2 * size_of::<Permission>() + "abcdefghxy".len());
+}
+
+#[test]
+fn a_permission_for_one_key_is_not_empty() {
+    assert!(!Ranges::union([(&Bytes::from("a"), &Bytes::new())]).is_empty());
+}
+
+#[test]
+fn an_unknown_row_is_ignored_and_a_short_revision_is_refused() {
+    let mut loader = Loader::default();
+    assert_eq!(loader.row(Table::Auth, b"authRevision", &[7]), Err(Damaged));
+    loader.row(Table::Auth, b"authRevision", &7u64.to_be_bytes()).unwrap();
+    loader.row(Table::Auth, b"unknown", &9u64.to_be_bytes()).unwrap();
+    assert_eq!(loader.finish().revision(), 7);
 }

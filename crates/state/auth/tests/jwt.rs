@@ -58,6 +58,7 @@ fn tokens_are_verified_with_the_public_key() {
         assert_eq!(checks.caller(&token, NOW), ann, "{method} {private}");
         assert_eq!(signs.caller(&token, NOW), ann, "{method} {private}");
         assert_eq!(Jwt::revision_of(&token), Some(7));
+        assert_eq!(signs.weakness(), None, "{method} {private}");
         assert_eq!(checks.caller(&token, NOW + Duration::from_secs(299)), ann);
         assert_eq!(checks.caller(&token, NOW + Duration::from_secs(300)), None, "five minutes are over");
         // With any letter changed, the token is invalid.
@@ -73,6 +74,7 @@ fn tokens_are_verified_with_the_public_key() {
             assert_eq!(checks.sign("ann", 7, NOW), Err(Error::VerifyOnly), "{method}");
         }
     }
+    assert_eq!(Error::VerifyOnly.message(), "auth: token signing attempted with verify-only key");
 }
 
 #[test]
@@ -221,6 +223,9 @@ fn keys_of_all_forms_sign_tokens() {
         let checks = Jwt::new(&[("sign-method", method), ("pub-key", public)], data).unwrap();
         let token = signs.sign("ann", 7, NOW).unwrap();
         assert_eq!(checks.caller(&token, NOW).unwrap().user, "ann", "{private}");
+        // These RSA keys have a size or an exponent for which signing is not constant-time.
+        let warns = signs.weakness().is_some_and(|warning| warning.contains("not constant-time"));
+        assert_eq!(warns, private.starts_with("rsa"), "{private}");
     }
     let locked = Jwt::new(&[("sign-method", "ES256"), ("priv-key", "locked.key")], data).unwrap_err();
     assert!(locked.contains("locked.key") && locked.contains("openssl pkey"), "{locked}");

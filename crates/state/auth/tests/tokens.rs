@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::authpb::UserAddOptions;
 use api::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest};
-use auth::{Auth, Caller, Ends, Error, Store};
+use auth::{Auth, Caller, Ends, Error, SimpleTokens, Store, hash_plain_password};
 
 const NOW: Duration = Duration::from_secs(1);
 
@@ -57,6 +57,7 @@ fn an_identity_outlives_its_token_and_not_its_password() {
     let ann = auth.identify(false, caller).unwrap();
     let by_certificate = auth.identify(true, caller).unwrap();
     let nobody = auth.identify(false, || Ok(Caller::default())).unwrap();
+    assert_eq!((ann.user(), ann.is_nobody(), nobody.is_nobody()), ("ann", false, true));
     let user = |identity| auth.read(|store| store.caller(identity)).map(|caller| caller.user);
     auth.tokens(|tokens| tokens.clear());
     change_password(&auth, "root");
@@ -65,6 +66,45 @@ fn an_identity_outlives_its_token_and_not_its_password() {
     assert_eq!(user(&ann), Err(Error::InvalidToken));
     assert_eq!(user(&by_certificate), Ok("ann".to_owned()), "a certificate is no password");
     assert!(auth.identify(false, caller).is_err());
+    assert_eq!(auth.read(|store| store.caller(&nobody)), Ok(Caller::default()));
+    auth.change(Store::disable);
+    assert_eq!(user(&ann), Ok(String::new()), "without authentication, no call has a user");
+}
+
+#[test]
+fn only_a_caller_without_name_and_revision_is_nobody() {
+    for (user, revision, expected) in [("", 0, true), ("", 7, false), ("ann", 0, false), ("ann", 7, false)] {
+        assert_eq!(Caller { user: user.into(), revision }.is_nobody(), expected, "{user}@{revision}");
+    }
+}
+
+#[test]
+fn a_login_removes_only_the_expired_tokens() {
+    let (mut tokens, at) = (SimpleTokens::new(Duration::from_secs(10)), Duration::from_secs);
+    assert!(tokens.is_empty());
+    tokens.assign("ann", "a", 1, at(0));
+    let bob = tokens.assign("bob", "b", 2, at(5));
+    tokens.assign("eve", "c", 3, at(10));
+    assert_eq!((tokens.len(), tokens.is_empty()), (2, false));
+    assert_eq!(tokens.user(&bob, at(10)).as_deref(), Some("bob"));
+}
+
+#[test]
+fn debug_output_has_no_password_hash() {
+    let auth = users();
+    let ann = auth.identify(false, || Ok(Caller { user: "ann".into(), revision: 4 })).unwrap();
+    assert_eq!(format!("{ann:?}"), r#"Identity("ann")"#);
+    assert_eq!(format!("{auth:?}"), "Auth { enabled: true, revision: 4 }");
+    assert_eq!(auth.read(|store| format!("{store:?}")), "Store { enabled: true, revision: 4, users: 2 }");
+}
+
+#[test]
+fn an_entry_with_a_hash_or_without_a_password_is_not_hashed() {
+    for (password, given) in [("", ""), ("", "aGFzaA=="), ("secret", "aGFzaA==")] {
+        let mut hashed = given.to_owned();
+        hash_plain_password(&mut password.to_owned(), &mut hashed, [1, 2]);
+        assert_eq!(hashed, given, "{password:?}");
+    }
 }
 
 #[test]
