@@ -1,8 +1,8 @@
 //! Tenants and floors are replicated state. They survive whatever keys survive, and no floor falls.
 
-use api::cairnpb::ChangeTenantRequest;
+use api::cairnpb::{ChangeTenantRequest, Cut};
 use api::etcdserverpb::alarm_request::AlarmAction;
-use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, PutRequest};
+use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, InternalRaftRequest, PutRequest};
 use api::raft_request::{self, Command};
 use apply::tenancy::{RaiseFloor, Tenancy, TenancyChange};
 use apply::{ChangeFence, FenceAction, Member, Options, Rejection, StateChange, Succession};
@@ -16,6 +16,10 @@ fn run(member: &mut TestMember, command: impl Command) -> Result<(), Rejection> 
 
 fn put() -> PutRequest {
     PutRequest { key: "/shop/a".into(), ..PutRequest::default() }
+}
+
+fn compact(revision: i64) -> CompactionRequest {
+    CompactionRequest { revision, physical: false }
 }
 
 fn keep(seconds: u64) -> StateChange {
@@ -140,6 +144,77 @@ fn a_shortage_does_not_count_skipped_revisions_as_history() {
 }
 
 #[test]
+fn skipped_revisions_are_forgotten_once_all_are_compacted() {
+    for (compacted, is_skipped) in [(1_009, true), (1_010, false)] {
+        let mut member = with_tenants().restore(founder(), Some(1_000));
+        run(&mut member, compact(compacted)).unwrap();
+        let member = member.restore(founder(), Some(1_000));
+        assert_eq!(tenancy(&member).is_skipped(1_009), is_skipped, "compacted to {compacted}");
+    }
+}
+
+#[test]
+fn the_reason_of_a_cut_is_reported_until_a_later_compaction_or_until_no_history_is_kept() {
+    let after_cut = || {
+        let mut member = with_tenants();
+        let cut = TenancyChange::Cut(Cut { revision: 2, reason: "full".into() });
+        run(&mut member, StateChange::from(cut)).unwrap();
+        run(&mut member, compact(2)).unwrap();
+        member
+    };
+    let (mut compacted, mut switched_off) = (after_cut(), after_cut());
+    assert_eq!(tenancy(&compacted).reason_of_cut(&compacted.shared.store), Some("full"));
+    run(&mut compacted, compact(3)).unwrap();
+    run(&mut switched_off, keep(0)).unwrap();
+    for member in [compacted, switched_off] {
+        assert_eq!(tenancy(&member).reason_of_cut(&member.shared.store), None);
+    }
+}
+
+#[test]
+fn floors_are_enforced_while_compaction_is_deferred_and_until_it_has_caught_up() {
+    let mut member = TestMember::new(Options::default());
+    (2..=10).for_each(|_| run(&mut member, put()).unwrap());
+    // Whether the tenancy is on, and whether there are floors.
+    let steps = [
+        (set("shop", ""), (true, false)),
+        (set("shop", "ann"), (true, true)),
+        (remove("shop"), (false, false)),
+        (keep(60), (true, true)),
+        (raise("", 5), (true, true)),
+        (keep(0), (false, true)),
+    ];
+    for (change, expected) in steps {
+        run(&mut member, change.clone()).unwrap();
+        let tenancy = tenancy(&member);
+        assert_eq!((tenancy.is_on(), tenancy.has_floors(&member.shared.store)), expected, "after {change:?}");
+    }
+    for (revision, expected) in [(4, true), (5, false), (6, false)] {
+        run(&mut member, compact(revision)).unwrap();
+        assert_eq!(tenancy(&member).has_floors(&member.shared.store), expected, "compacted to {revision}");
+    }
+}
+
+#[test]
+fn a_member_that_reads_changes_as_empty_checkpoints_has_the_same_sum() {
+    let (mut member, mut earlier_release) = (with_tenants(), with_tenants());
+    for change in [keep(90), raise("ann", 9), set("new", "eve"), remove("shop")] {
+        run(&mut member, change).unwrap();
+        earlier_release.request(InternalRaftRequest {
+            lease_checkpoint: Some(Default::default()),
+            ..Default::default()
+        });
+    }
+    assert_eq!(member.shared.sums.marks(), earlier_release.shared.sums.marks());
+}
+
+#[test]
+fn a_user_name_may_have_1024_bytes() {
+    let mut member = TestMember::new(Options::default());
+    assert_eq!(run(&mut member, set("shop", &"u".repeat(1_024))), Ok(()));
+}
+
+#[test]
 fn a_floor_rises_with_the_errors_of_a_compaction() {
     let mut member = with_tenants();
     assert_eq!(run(&mut member, raise("ann", 7)), Err(Rejection::Compacted));
@@ -203,7 +278,7 @@ fn no_row_is_left_when_all_is_switched_off_and_compacted() {
     assert_eq!(rows(&member).len(), 6, "the history, two tenants and three floors");
     run(&mut member, remove("shop")).unwrap();
     run(&mut member, remove("blog")).unwrap();
-    run(&mut member, CompactionRequest { revision: 8, physical: false }).unwrap();
+    run(&mut member, compact(8)).unwrap();
     run(&mut member, keep(0)).unwrap();
     let member = member.restart();
     assert_eq!((rows(&member), tenancy(&member), floors(&member)), (Vec::new(), Tenancy::default(), [8; 3]));
