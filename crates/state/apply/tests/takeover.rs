@@ -1,14 +1,21 @@
 //! A takeover ends with the members that a model of etcd has after the same log.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Cursor;
 
+use api::etcdserverpb::{InternalRaftRequest, Request};
+use api::membershippb::{
+    Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest,
+};
+use api::raft_request;
 use api::raftpb::{ConfChange, ConfChangeType as Type};
-use apply::{ChangeContext, Member, Membership, Options, Rejection, StoredMembers, to_json};
+use apply::{ChangeContext, Machine, Member, Membership, Options, Rejection, StoredMembers, to_json};
+use backend::{Backend, Storage};
 use prost::Message as _;
-use raft::{Entry, EntryKind, Index, Term};
+use raft::{Entry, EntryKind, Index, Snapshot, Term};
 use testkit::Random;
 
-use crate::support::TestMember;
+use crate::support::{TestMember, snapshot};
 
 /// etcd logs every change, and checks it when it applies the entry.
 #[derive(Clone, Default)]
@@ -62,15 +69,23 @@ impl Etcd {
     }
 
     fn stored(&self) -> StoredMembers {
+        self.stored_with_rows_of(self)
+    }
+
+    fn stored_with_rows_of(&self, rows: &Etcd) -> StoredMembers {
         let key = |id: &u64| format!("{id:x}").into_bytes();
-        let members = self.members.iter().map(|(id, member)| (key(id), to_json(member).to_vec())).collect();
-        let removed = self.removed.iter().map(|id| (key(id), b"removed".to_vec())).collect();
+        let members = rows.members.iter().map(|(id, member)| (key(id), to_json(member).to_vec())).collect();
+        let removed = rows.removed.iter().map(|id| (key(id), b"removed".to_vec())).collect();
         let ids = |learner| {
             Vec::from_iter(self.members.values().filter(|one| one.is_learner == learner).map(|one| one.id))
         };
         let conf_state = format!(r#"{{"voters":{:?},"learners":{:?}}}"#, ids(false), ids(true));
         StoredMembers::read(&members, &removed, Some(conf_state.as_bytes())).unwrap()
     }
+}
+
+fn entry(kind: EntryKind, data: &[u8]) -> Entry {
+    Entry { term: Term(1), index: Index(1), kind, data: data.into() }
 }
 
 /// Replays a log of which the database has the first entries. Returns the members after those, and after the rest.
@@ -121,6 +136,118 @@ fn a_promotion_that_etcd_has_refused_makes_no_voter() {
     etcd.promote(2);
     etcd.members = members;
     assert_eq!(take_over(&etcd, &etcd).map(Result::err), [None, None]);
+}
+
+/// The update of its URL has made the learner a voter in its row, but not in Raft.
+#[test]
+fn the_promotion_of_an_updated_learner_is_refused_behind_the_database() {
+    let mut database = Etcd::founded(1);
+    database.add(2, 2, true);
+    let mut promoted = database.clone();
+    promoted.promote(2);
+    let (mut members, stored) = (Membership::default(), database.stored_with_rows_of(&promoted));
+    promoted.log.iter().for_each(|entry| _ = members.predict(entry, &stored, 1).unwrap());
+    assert_eq!(members.confirmed(&stored).err(), None);
+}
+
+#[test]
+fn only_a_new_learner_beside_another_one_is_doubtful() {
+    let mut etcd = Etcd::founded(2);
+    for (id, is_learner) in [(2, true), (3, true), (3, true), (2, false)] {
+        etcd.add(id, id, is_learner);
+    }
+    etcd.promote(3);
+    etcd.add(3, 3, false);
+    let (mut members, stored) = (Membership::default(), etcd.stored());
+    let doubtful = etcd.log.iter().filter(|entry| members.follow(entry, &stored).unwrap());
+    assert_eq!(Vec::from_iter(doubtful.map(|entry| entry.index)), [Index(3)]);
+}
+
+#[test]
+fn a_refused_learner_that_is_retried_as_a_voter_is_promoted_as_etcd_would_write_it() {
+    let mut etcd = Etcd::founded(1);
+    for (id, is_learner) in [(2, true), (3, true), (3, false)] {
+        etcd.add(id, id, is_learner);
+    }
+    let (mut members, stored) = (Membership::default(), etcd.stored());
+    let corrections =
+        Vec::from_iter(etcd.log.iter().map(|entry| members.predict(entry, &stored, 1).unwrap()));
+    etcd.log.pop();
+    etcd.promote(3);
+    assert_eq!(corrections, [None, None, None, etcd.log.pop()]);
+}
+
+#[test]
+fn since_3_6_the_database_overrules_the_log_unless_it_contradicts_itself() {
+    let (mut etcd, mut database) = (Etcd::founded(1), Etcd::founded(1));
+    database.add(2, 2, true);
+    let version = raft_request::encode(1, &ClusterVersionSetRequest { ver: "3.6.0".into() });
+    etcd.log.push(entry(EntryKind::Normal, &version));
+    let (mut members, stored) = (Membership::default(), database.stored());
+    etcd.log.iter().for_each(|entry| _ = members.follow(entry, &stored).unwrap());
+    assert_eq!(members.version(), Some("3.6.0"));
+    assert!(members.clone().confirmed(&database.stored_with_rows_of(&etcd)).is_err());
+    assert_eq!(members.confirmed(&stored).err(), None);
+}
+
+#[test]
+fn a_takeover_from_a_snapshot_keeps_later_names_and_only_an_active_downgrade() {
+    for enabled in [true, false] {
+        let (etcd, mut source) = (Etcd::founded(1), TestMember::new(Options::default()));
+        source.apply(EntryKind::ConfChange, &etcd.log[0].data);
+        source.machine.seal();
+        let taken = apply::snapshot::take(&source.backend).unwrap();
+        let first = Snapshot { meta: taken.meta().clone(), data: taken.members().unwrap().into() };
+        let mut members = Membership::of_snapshot(&first).unwrap();
+        let member_attributes = Some(Attributes { name: "m1".into(), client_urls: Vec::new() });
+        for data in [
+            raft_request::encode(1, &ClusterMemberAttrSetRequest { member_id: 1, member_attributes }),
+            raft_request::encode(2, &DowngradeInfoSetRequest { enabled, ver: "3.6.0".into() }),
+        ] {
+            members.follow(&source.entry(EntryKind::Normal, &data), &etcd.stored()).unwrap();
+            source.apply(EntryKind::Normal, &data);
+        }
+        source.machine.seal();
+
+        let dir = tempfile::tempdir().unwrap();
+        let backend =
+            Backend::open(Storage::File(dir.path().join("db")), backend::Options::default()).unwrap();
+        let body = Cursor::new(snapshot(&source.backend).0);
+        apply::take_over(&backend, body, source.machine.applied(), &members).unwrap();
+        let cluster = Machine::open(backend, Options::default()).unwrap().1.cluster.get();
+        assert_eq!((cluster.members[&1].name.as_str(), cluster.downgrade.is_some()), ("m1", enabled));
+    }
+}
+
+#[test]
+fn an_entry_that_would_stop_the_member_is_not_admitted() {
+    assert!(Membership::default().admits(&entry(EntryKind::ConfChangeV2, b"")).is_err());
+}
+
+fn v2_version() -> Request {
+    let [method, path, val] = ["PUT", "/0/version", "3.5.0"].map(|text| Some(text.to_owned()));
+    Request { id: Some(1), method, path, val, ..Request::default() }
+}
+
+#[test]
+fn v2_requests_are_recognized_plain_and_wrapped() {
+    let wrapped = InternalRaftRequest { v2: Some(v2_version()), ..InternalRaftRequest::default() };
+    for (kind, data, is_v2) in [
+        (EntryKind::Normal, v2_version().encode_to_vec(), true),
+        (EntryKind::Normal, wrapped.encode_to_vec(), true),
+        (EntryKind::Normal, raft_request::encode(1, &ClusterVersionSetRequest::default()), false),
+        (EntryKind::Normal, Vec::new(), false),
+        (EntryKind::ConfChange, wrapped.encode_to_vec(), false),
+    ] {
+        assert_eq!(apply::is_v2(&entry(kind, &data)), is_v2, "{kind:?} {data:?}");
+    }
+}
+
+#[test]
+fn a_v2_request_that_compares_an_index_is_rejected() {
+    let request = Request { prev_index: Some(1), ..v2_version() }.encode_to_vec();
+    let applied = TestMember::new(Options::default()).apply(EntryKind::Normal, &request);
+    assert_eq!(applied.outcome.err(), Some(Rejection::Unsupported("V2")));
 }
 
 #[test]
