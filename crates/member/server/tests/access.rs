@@ -32,7 +32,7 @@ async fn put_as(member: &Member, caller: &Caller) -> Outcome {
 }
 
 /// Creates `root`, and `ann` without permissions, and enables authentication.
-async fn set_up(member: Arc<Member>) {
+pub(crate) async fn set_up(member: Arc<Member>) {
     user(&member, "root", "rootpw").await;
     user(&member, "ann", "annpw").await;
     let grant = AuthUserGrantRoleRequest { user: "root".to_owned(), role: "root".to_owned() };

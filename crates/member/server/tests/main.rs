@@ -9,5 +9,6 @@ mod corruption;
 mod forged_messages;
 mod maintenance;
 mod member;
+mod membership;
 mod support;
 mod wrong_disks;
