@@ -34,7 +34,10 @@ fn of(test_member: &mut TestMember, user: &str, request: Entry) -> String {
 fn at(test_member: &mut TestMember, user: &str, auth_revision: u64, request: Entry) -> String {
     let header = RequestHeader { id: 7, username: user.into(), auth_revision };
     let entry = Entry { header: Some(header), ..request }.encode_to_vec();
-    show::applied(&test_member.apply(EntryKind::Normal, &entry)).trim_end().to_owned()
+    let checked = permission::check_entry(&test_member.shared, &entry[..].into());
+    let said = show::applied(&test_member.apply(EntryKind::Normal, &entry)).trim_end().to_owned();
+    assert!(checked.is_err() || !said.contains("permission denied"), "the check before the log agrees");
+    said
 }
 
 fn add_user(name: &str) -> Entry {
@@ -492,4 +495,21 @@ fn damaged_rows_are_refused_in_snapshots_and_at_the_start() {
         apply::Machine::open(test_member.backend.clone(), test_member.options),
         Err(Failure::Damaged { table: "authUsers", .. })
     ));
+}
+
+#[test]
+fn a_user_may_read_a_role_that_it_has() {
+    let get = Entry { auth_role_get: Some(AuthRoleGetRequest { role: "r".into() }), ..Default::default() };
+    let said = of(&mut test_member(), "ann", get);
+    assert!(said.starts_with("@1 Permissions("), "{said}");
+}
+
+#[test]
+fn a_fence_stops_changes_of_users_and_not_reads() {
+    let mut test_member = TestMember::new(Options::default());
+    let raise = api::raft_request::encode(1, &apply::ChangeFence { replica: 9, ..Default::default() });
+    assert!(test_member.apply(EntryKind::Normal, &raise).outcome.is_ok());
+    assert_eq!(test_member.request(add_user("ann")).outcome, Err(apply::Rejection::Fenced));
+    let list = Entry { auth_user_list: Some(AuthUserListRequest {}), ..Default::default() };
+    assert_eq!(of(&mut test_member, "", list), "@1 Users([])");
 }

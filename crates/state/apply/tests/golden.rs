@@ -144,6 +144,19 @@ impl Script {
                     .map(|(table, key, value)| format!("{} {}: {}\n", table.name(), row(&key), row(&value)))
                     .collect();
             }
+            "marks" => {
+                let marks = test_member.shared.sums.marks();
+                return format!("{:?}\n", Vec::from_iter(marks.iter().map(|mark| mark.index)));
+            }
+            "try" => {
+                assert_eq!(words.next(), "txn");
+                let shared = &test_member.shared;
+                return match apply::txn::check_against(&shared.store, &shared.lessor, &words.txn()) {
+                    Ok(()) => "fine\n".into(),
+                    Err(ReadFailure::Rejected(rejection)) => format!("error: {rejection}\n"),
+                    Err(ReadFailure::Failed(failure)) => panic!("{failure}"),
+                };
+            }
             "raft" => return format!("{:?}\n", test_member.machine.conf_state()),
             "check" => {
                 let checked = match words.op() {

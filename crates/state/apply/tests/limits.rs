@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::support::dsl::tokens;
 use crate::support::{TestMember, encode};
 use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
@@ -12,6 +13,7 @@ use api::etcdserverpb::{
 };
 use api::limits::{NAME_BYTES, TXN_ANSWER_BYTES, TXN_DEPTH_IN_LOG, TXN_STACK_BYTES};
 use api::membershippb::ClusterVersionSetRequest;
+use api::mvccpb::KeyValue;
 use api::raftpb::{ConfChange, ConfChangeType};
 use apply::{ChangeContext, Member, Options, Quota, ReadFailure, Rejection, Reply, admit, to_json};
 use prost::Message;
@@ -128,16 +130,22 @@ fn write(put: PutRequest) -> InternalRaftRequest {
 fn an_answer_that_takes_too_much_memory_is_not_built() {
     const VALUE: usize = 1 << 20;
     let mut test_member = TestMember::new(Options::default());
-    assert!(test_member.request(write(put("a", VALUE))).outcome.is_ok());
+    // Once it is read and decoded, the record occupies exactly `VALUE` bytes.
+    let PutRequest { key, value, .. } = put("a", VALUE);
+    let record = KeyValue { key, value, create_revision: 2, mod_revision: 2, version: 1, lease: 0 };
+    let beside_value = record.encoded_len() - VALUE + size_of::<KeyValue>();
+    assert!(test_member.request(write(put("a", VALUE - beside_value))).outcome.is_ok());
+    assert!(test_member.request(write(put("short", 1))).outcome.is_ok());
     let op = |request| RequestOp { request: Some(request) };
     let reads = |times| {
         vec![op(Request::RequestRange(RangeRequest { key: "a".into(), ..RangeRequest::default() })); times]
     };
     let txn = |success| TxnRequest { success, ..TxnRequest::default() };
     let entry = |txn| InternalRaftRequest { txn: Some(txn), ..InternalRaftRequest::default() };
-    let most = TXN_ANSWER_BYTES / VALUE - 1;
+    let most = TXN_ANSWER_BYTES / VALUE;
     assert!(test_member.request(entry(txn(reads(most)))).outcome.is_ok());
-    let mut too_much = reads(most + 2);
+    let mut too_much = reads(most);
+    too_much.push(op(tokens("get short").op()));
     let refused = apply::txn::read_only(&test_member.shared.store, &txn(too_much.clone()));
     assert!(matches!(refused, Err(ReadFailure::Rejected(Rejection::ReadTooLarge))), "{refused:?}");
     too_much.push(op(Request::RequestPut(put("b", 1))));
@@ -166,6 +174,21 @@ fn a_long_response_is_read_on_demand_at_the_revision_of_its_operation() {
     let reply = test_member.request(InternalRaftRequest { txn, ..Default::default() }).outcome.unwrap();
     let apply::Body::Long(long) = reply.body else { panic!("the records were read") };
     assert!(long.outline.size() + long.memory() < 1_000, "{long:?}");
+    assert!(long.memory() >= 6 * 16, "each of the six records is listed in 16 bytes");
+    let size = apply::Body::Long(long.clone()).size();
+
+    // Long responses are equal if their outlines, slots and lengths are.
+    assert_eq!(long, long.clone());
+    let changes: [fn(&mut apply::LongBody); 3] = [
+        |long| long.outline = apply::Body::Nothing,
+        |long| long.lists[0].0 += 1,
+        |long| long.lists[0].1 = Arc::clone(&long.lists[1].1),
+    ];
+    for change in changes {
+        let mut other = long.clone();
+        change(&mut other);
+        assert_ne!(long, other);
+    }
 
     // A compaction removes the rows before the response is read.
     assert!(test_member.request(write(put("b", 3))).outcome.is_ok());
@@ -179,6 +202,7 @@ fn a_long_response_is_read_on_demand_at_the_revision_of_its_operation() {
     test_member.backend.flush().unwrap();
 
     let apply::Body::Txn(response) = long.read().unwrap() else { panic!("no transaction") };
+    assert!(size.abs_diff(response.encoded_len()) < 100, "the size was estimated as {size}");
     use api::etcdserverpb::response_op::Response;
     let lengths = response.responses.into_iter().map(|op| match op.response.unwrap() {
         Response::ResponseRange(range) => range.kvs.iter().map(|kv| kv.value.len()).collect(),
@@ -212,6 +236,10 @@ fn a_comparison_reads_a_long_range_in_parts() {
     let _ = test_member.request(write(put("l", 2)));
     assert!(all_are_x(&test_member, "l"));
     assert!(!all_are_x(&test_member, "\0"), "the last one has two");
+    let whole = planted::work::of(|| assert!(all_are_x(&test_member, "l")));
+    let _ = test_member.request(write(put("k0000", 2)));
+    let first = planted::work::of(|| assert!(!all_are_x(&test_member, "l")));
+    assert!(first < whole / 2, "the first part decides: {first} units of work, and {whole} for all parts");
 }
 
 /// A member that has reached its quota gets a smaller state, and has room again at once.
@@ -229,4 +257,65 @@ fn the_quota_is_compared_with_the_state_that_a_snapshot_brought() {
     let mut full = small.install_on(full);
     assert!(full.request(write(put("b", 1))).outcome.is_ok());
     assert!(full.shared.quota.admits(1, full.backend.size_in_use()), "and before a proposal");
+}
+
+/// The numbers are those of etcd.
+#[test]
+fn a_write_must_stay_below_the_quota() {
+    assert_eq!(apply::quota::put_cost(&put("key", 10)), 256 + 3 + 10);
+    assert_eq!(Quota::from_flag(0).limit(), Some(2_147_483_648));
+    assert!(Quota::from_flag(100).admits(9, 90));
+    assert!(!Quota::from_flag(100).admits(10, 90));
+}
+
+#[test]
+fn a_full_store_accepts_only_the_compaction_counter_of_kubernetes() {
+    let counts = |txn: &str| apply::quota::counts(&tokens(txn).txn());
+    assert!(counts("if version k = 3 { put k 17 } else { get k }"));
+    for other in [
+        "if mod k = 3 { put k 17 }",
+        "if version j = 3 { put k 17 }",
+        "if version k..l = 3 { put k 17 }",
+        "if version k = 3 { put k 17 lease=1 }",
+        "if version k = 3 { put k 1x }",
+        "if version k = 3 { put k 17 } else { put k 18 }",
+        &format!("if version k = 3 {{ put k {} }}", "1".repeat(65)),
+    ] {
+        assert!(!counts(other), "{other}");
+    }
+}
+
+/// An entry with the transaction of these operations.
+fn txn_of(operations: &str) -> InternalRaftRequest {
+    InternalRaftRequest { txn: Some(tokens(&format!("{{ {operations} }}")).txn()), ..Default::default() }
+}
+
+/// The quotas of tenants rely on this bound between two measurements.
+#[test]
+fn the_growth_covers_the_new_records_and_little_more() {
+    let mut test_member = TestMember::new(Options::default());
+    let entry = encode(txn_of(&String::from_iter((0..100).map(|number| format!("put k{number} v;")))));
+    let (_, events) = test_member.apply(EntryKind::Normal, &entry).events.unwrap();
+    let records: usize = events.iter().map(|event| event.record.len()).sum();
+    let most = entry.len() as u64 + 100 * apply::quota::RECORD_NUMBERS;
+    let growth = test_member.shared.growth.load(std::sync::atomic::Ordering::Acquire);
+    assert!((records as u64..=most).contains(&growth), "{growth} for records of {records} bytes");
+}
+
+/// Only 4,096 moves between leases wait for the commit, and neighbours with the same lease count as one.
+#[test]
+fn a_deletion_of_many_keys_detaches_them_all_from_their_leases() {
+    let mut test_member = TestMember::new(Options::default());
+    for id in [1, 2] {
+        let lease_grant = Some(api::etcdserverpb::LeaseGrantRequest { id, ttl: 60 });
+        assert!(
+            test_member.request(InternalRaftRequest { lease_grant, ..Default::default() }).outcome.is_ok()
+        );
+    }
+    let puts = (0..4_200).map(|number| format!("put k{number:04} v lease={};", 1 + number % 2));
+    assert!(test_member.request(txn_of("put a v lease=1; put b v")).outcome.is_ok());
+    assert!(test_member.request(txn_of(&(String::from_iter(puts) + "delete a.."))).outcome.is_ok());
+    for id in [1, 2] {
+        assert_eq!(test_member.shared.lessor.lock().keys(lease::LeaseId(id)).unwrap().len(), 0);
+    }
 }

@@ -151,15 +151,16 @@ impl<'a> Tokens<'a> {
         };
         let value = self.next();
         let number = || value.parse::<i64>().unwrap();
+        let is_unknown = target == "unknown";
         let (target, union) = match target {
             "version" => (CompareTarget::Version, TargetUnion::Version(number())),
             "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number())),
             "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number())),
             "lease" => (CompareTarget::Lease, TargetUnion::Lease(number())),
-            "value" => (CompareTarget::Value, TargetUnion::Value(bytes(value))),
+            "value" | "unknown" => (CompareTarget::Value, TargetUnion::Value(bytes(value))),
             other => panic!("no such target: {other}"),
         };
-        let (result, target) = (result as i32, target as i32);
+        let (result, target) = (result as i32, if is_unknown { 99 } else { target as i32 });
         Compare { result, target, key, range_end, target_union: Some(union) }
     }
 }
