@@ -3,12 +3,17 @@
 
 mod against_model;
 mod authentication;
+mod cluster;
 mod golden;
 mod growth;
 mod limits;
 mod own_entries;
+mod promotion;
+mod reads;
 mod repairs;
 mod replicas;
+mod snapshots;
+mod sums;
 mod support;
 mod takeover;
 mod tenancy;
