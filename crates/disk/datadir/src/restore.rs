@@ -221,7 +221,10 @@ impl DataDir {
     }
 
     fn remove_workspace(&self, dir: &Path) -> Result<(), Error> {
-        self.empty(dir)?;
+        // A link is not followed.
+        if self.kind(dir)? == Some(Kind::Directory) {
+            self.empty(dir)?;
+        }
         self.remove_all(dir)
     }
 

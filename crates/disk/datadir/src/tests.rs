@@ -308,6 +308,7 @@ fn a_start_removes_the_workspace_that_a_restore_could_not_but_no_directory_of_th
     stage_restore(&failing).commit().unwrap();
     drop(scratch);
     assert_eq!(dir.unfinished_restore(), Some(temporary.path().join("data.downloading")));
+    std::os::unix::fs::symlink("../log.restoring", dir.root().join(".downloading")).unwrap();
     dir.recover().unwrap();
     assert_eq!(dir.unfinished_restore(), None);
     assert!(operators.exists());
