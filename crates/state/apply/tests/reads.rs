@@ -39,6 +39,7 @@ fn beside_compactions(read: impl Fn(&Shared)) {
         while !writer.is_finished() {
             read(&shared);
         }
+        read(&shared);
     });
 }
 
