@@ -44,11 +44,6 @@ impl Unfinished {
     pub fn path(&self) -> &Path {
         &self.path
     }
-
-    /// Leaves the path alone.
-    pub fn keep(mut self) {
-        self.is_removed_on_drop = false;
-    }
 }
 
 impl Drop for Unfinished {
