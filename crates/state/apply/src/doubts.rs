@@ -97,10 +97,8 @@ impl Doubts {
     ) -> Option<Correction> {
         let change = (entry.kind == EntryKind::ConfChange).then(|| read_change(&entry.data).ok())??;
         let (id, learners) = (change.change.node.0, cluster.count_learners());
-        // A doubtful learner that a retry has promoted may still be a learner on etcd.
-        let is_beside_learner = learners > 0 || self.0.iter().any(|id| cluster.members.contains_key(id));
         match change.change.kind {
-            ChangeKind::AddLearnerNode if is_beside_learner && cluster.clone().change(&change).is_ok() => {
+            ChangeKind::AddLearnerNode if learners > 0 && cluster.clone().change(&change).is_ok() => {
                 match ask(id) {
                     Evidence::Absent => {}
                     Evidence::Limit(most) if learners >= most => {}
