@@ -10,6 +10,7 @@
 //! | adds a voter with the ID of such a learner | has it as a voter: the entry promotes it | is refused |
 //!
 //! The second row is a retry within the same second, which gets the same ID. etcd had refused the first attempt, but lists the ID.
+//! Or it has refused the retry, and promoted the learner later. So after such a retry, any new learner may be beside another one.
 //!
 //! The evidence comes from etcd's database in a takeover, and from its running members in a mixed cluster. The entry is replaced by
 //! a corrected one before the machine sees it, so applying remains a function of the state and the entry.
@@ -83,9 +84,14 @@ fn replaced(
     Entry { data: change.encode_to_vec().into(), ..entry.clone() }
 }
 
-/// The doubtful learners that were added.
+/// What earlier entries have left in doubt.
 #[derive(Clone, Debug, Default)]
-pub struct Doubts(BTreeSet<u64>);
+pub struct Doubts {
+    /// The doubtful learners that were added.
+    learners: BTreeSet<u64>,
+    /// Whether a retry has promoted one of them.
+    has_promoted: bool,
+}
 
 impl Doubts {
     /// The correction of the entry that `cluster` applies next, if it needs one. `ask` is called only for a doubtful entry.
@@ -97,23 +103,24 @@ impl Doubts {
     ) -> Option<Correction> {
         let change = (entry.kind == EntryKind::ConfChange).then(|| read_change(&entry.data).ok())??;
         let (id, learners) = (change.change.node.0, cluster.count_learners());
+        let may_have_learner = learners > 0 || self.has_promoted;
         match change.change.kind {
-            ChangeKind::AddLearnerNode if learners > 0 && cluster.clone().change(&change).is_ok() => {
+            ChangeKind::AddLearnerNode if may_have_learner && cluster.clone().change(&change).is_ok() => {
                 match ask(id) {
                     Evidence::Absent => {}
                     Evidence::Limit(most) if learners >= most => {}
                     Evidence::Limit(_) => return None,
                     Evidence::Learner | Evidence::Voter | Evidence::Removed => {
-                        self.0.insert(id);
+                        self.learners.insert(id);
                         return None;
                     }
                 }
                 Some(Correction::refusal(entry, change.id))
             }
-            ChangeKind::AddNode if self.0.contains(&id) && !is_promotion(&change) => {
-                let is_learner = cluster.members.get(&id)?.is_learner;
-                (is_learner && ask(id) == Evidence::Voter)
-                    .then(|| Correction::promotion(entry, change.id, id))
+            ChangeKind::AddNode if self.learners.contains(&id) && !is_promotion(&change) => {
+                let promotes = cluster.members.get(&id)?.is_learner && ask(id) == Evidence::Voter;
+                self.has_promoted |= promotes;
+                promotes.then(|| Correction::promotion(entry, change.id, id))
             }
             _ => None,
         }

@@ -127,6 +127,21 @@ fn a_takeover_has_the_members_of_etcd() {
     sample.reached("refused learners", refused, 5_000);
 }
 
+/// Both learners are retried as voters. etcd refuses the first as a learner, and the second as a voter.
+#[test]
+fn a_learner_that_seems_promoted_by_a_retry_still_counts_for_the_limit() {
+    let mut etcd = Etcd::founded(1);
+    etcd.add(2, 2, true);
+    for (id, former) in [(3, 2), (4, 3)] {
+        etcd.add(id, id, true);
+        etcd.add(id, id, false);
+        etcd.remove(former);
+    }
+    etcd.add(5, 5, true);
+    etcd.promote(4);
+    assert_eq!(take_over(&etcd, &etcd).map(Result::err), [None, None]);
+}
+
 /// Some releases refuse it after an update of the learner, and 3.5.1 does not record that update in its database.
 #[test]
 fn a_promotion_that_etcd_has_refused_makes_no_voter() {
@@ -158,6 +173,8 @@ fn only_a_new_learner_beside_another_one_is_doubtful() {
     }
     etcd.promote(3);
     etcd.add(3, 3, false);
+    etcd.promote(2);
+    etcd.add(4, 4, true);
     let (mut members, stored) = (Membership::default(), etcd.stored());
     let doubtful = etcd.log.iter().filter(|entry| members.follow(entry, &stored).unwrap());
     assert_eq!(Vec::from_iter(doubtful.map(|entry| entry.index)), [Index(3)]);
