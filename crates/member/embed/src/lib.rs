@@ -137,6 +137,8 @@ pub fn start_with<T>(
     let ports = MemberPorts::new(Arc::clone(&member), listeners, ports, move || {
         set_serving.send_replace(true);
     });
+    let closed = ports.clone();
+    server.send_clients_away_with(move || closed.close());
     let prepared = before_serving();
     let served = server.serve(move |shard| -> Serving {
         let (ports, on_thread_start) = (ports.clone(), on_thread_start.clone());

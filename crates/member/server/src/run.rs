@@ -73,6 +73,7 @@ pub struct Server {
     follower: Option<JoinHandle<()>>,
     /// The first shard, which ends after all others.
     shards: Option<JoinHandle<()>>,
+    send_clients_away: Option<Box<dyn FnOnce() + Send + Sync>>,
     stop_flushing: Arc<AtomicBool>,
     stop_compacting: Arc<AtomicBool>,
     stop_clock: Arc<AtomicBool>,
@@ -186,6 +187,7 @@ impl Server {
             backup: None,
             follower: None,
             shards: None,
+            send_clients_away: None,
             stop_flushing: Arc::clone(&stop_flushing),
             stop_compacting: Arc::clone(&stop_compacting),
             stop_clock: Arc::clone(&stop_clock),
@@ -253,6 +255,12 @@ impl Server {
         Ok(())
     }
 
+    /// Sets what [`Server::stop`] calls before any stream ends. A client that saw its watch end first would log in here once more, and
+    /// resume the watch with a token that the next process does not know.
+    pub fn send_clients_away_with(&mut self, send_away: impl FnOnce() + Send + Sync + 'static) {
+        self.send_clients_away = Some(Box::new(send_away));
+    }
+
     /// Stops the member, in limited time: the leadership is transferred, streams end, connections end once their calls
     /// are served, committed entries are applied and flushed, and the WAL is closed.
     ///
@@ -267,6 +275,9 @@ impl Server {
         if !crate::is_superseded(&member) {
             wait(duties::leadership::hand_over(&*member));
             wait(duties::identity::note_stop(&*member));
+        }
+        if let Some(send_away) = self.send_clients_away.take() {
+            send_away();
         }
         member.phases.stopping.set();
         join(self.shards.take());
@@ -387,8 +398,6 @@ impl Shards {
         };
         let end_streams = async {
             member.stopping().await;
-            // `serve` learns of the stop first.
-            tokio::task::yield_now().await;
             member.engine().mailboxes()[number].post_stop();
         };
         let (next, ..) = tokio::join!(start_next, tasks, (self.serve)(number), end_streams);

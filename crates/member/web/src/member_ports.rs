@@ -98,21 +98,19 @@ impl MemberPorts {
     }
 
     /// Runs on runtime thread `shard`. The first thread accepts: at once from other members and for
-    /// metrics, and from clients once the member is ready. It ends when the member has stopped and all connections have ended.
+    /// metrics, and from clients once the member is ready. There, it ends when the member has stopped and all connections have ended.
     pub fn serve(self, shard: usize) -> Serving {
         Box::pin(self.serve_shard(shard))
     }
 
+    /// Asks all clients to send no more requests.
+    pub fn close(&self) {
+        self.0.connections.close();
+    }
+
     async fn serve_shard(self, shard: usize) {
-        let connections = &self.0.connections;
-        // The shard ends its watches after this, so the GOAWAY comes first. Otherwise a client would log in here once more,
-        // and resume its watch with a token that the next process does not know.
-        let close = async {
-            self.0.member.stopping().await;
-            connections.close();
-        };
         let listeners = self.0.accepting.lock().take_if(|_| shard == 0);
-        let Some(listeners) = listeners else { return close.await };
+        let Some(listeners) = listeners else { return };
         let (dealer, queue) = queue();
         server::serve_peers(Arc::clone(&self.0.member), listeners.peer);
         tokio::spawn(self.0.answer.services().clone().monitor_leader());
@@ -123,14 +121,10 @@ impl MemberPorts {
             self.accept(&dealer, Port { listener, protocols: Protocols::Http, answer }, false);
         }
         tokio::spawn(self.clone().accept_clients(dealer, listeners.client, listeners.http));
-        let stop = async {
-            close.await;
-            server::requests_abandoned(&self.0.member).await;
-        };
         tokio::select! {
             biased;
-            () = connections.serve(queue) => {}
-            () = stop => {}
+            () = self.0.connections.serve(queue) => {}
+            () = server::requests_abandoned(&self.0.member) => {}
         }
     }
 
