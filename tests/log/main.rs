@@ -13,6 +13,8 @@ mod state;
 mod wire;
 
 use anyhow::{Context as _, Result};
+use etcd_client::Permission;
+use tests::Server;
 use tests::support::count;
 
 use crate::history::{Etcd, History};
@@ -39,6 +41,26 @@ async fn members_have_the_state_of_etcd_after_the_same_entries() -> Result<()> {
                 figures.with_context(|| format!("CAIRN_TEST_HISTORIES={name} SEED={seed}"))?
             );
         }
+    }
+    Ok(())
+}
+
+/// Members that took over etcd's data keep its order of the permissions. So a grant may not depend on that order, even without etcd.
+#[tokio::test]
+async fn a_grant_to_a_large_role_replaces_a_permission_at_any_position() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    let mut client = tests::connect(&[server.endpoint()], tests::TIMEOUT).await?;
+    client.role_add("large").await?;
+    for end in 'c'..='o' {
+        client.role_grant_permission("large", Permission::read("a").with_range_end(end.to_string())).await?;
+    }
+    for end in ["o", "c"] {
+        let wider = Permission::read_write("a").with_range_end(end);
+        client.role_grant_permission("large", wider.clone()).await?;
+        let mut permissions = client.role_get("large").await?.permissions();
+        permissions.retain(|one| one.range_end() == end.as_bytes());
+        assert_eq!(permissions, [wider]);
     }
     Ok(())
 }

@@ -131,8 +131,8 @@ pub async fn role_add(
 ///
 /// etcd's members update only the first permission with the same key, and otherwise add one, so an old permission for the same
 /// range could remain. If that permits more than the new one, it is revoked by an entry right before the grant. Nothing else is
-/// revoked, because watches can end between the two entries. The exception is a large role beside etcd, whose members may have another
-/// permission first.
+/// revoked, because watches can end between the two entries. The exception is a large role: a member that runs etcd, or has its data
+/// from etcd, may have another permission first.
 pub async fn role_grant_permission(
     host: &impl ServiceHost,
     call: &Call,
@@ -142,13 +142,12 @@ pub async fn role_grant_permission(
     let new = request.perm.clone().unwrap_or_default();
     beside_etcd::check_name(host, &request.name)?;
     request.perm.iter().try_for_each(|new| beside_etcd::check_permission(host, call, new))?;
-    let (kept, mut unordered) = host.shared().auth.read(|store| {
+    let (kept, unordered) = host.shared().auth.read(|store| {
         (
             store.permission_kept_beside(&request.name, &new),
             store.permissions_in_unknown_order(&request.name, &new),
         )
     });
-    unordered.retain(|_| host.oldest_etcd().is_some());
     let header = if kept == Some(new.perm_type) || unordered == [new.perm_type] {
         // An entry would add a copy.
         Reader::of(host, call, &[Need::Root])?;
