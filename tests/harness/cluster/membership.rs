@@ -8,6 +8,7 @@ use etcd_client::{Client, MemberAddOptions};
 
 use super::plan::QUICK_ELECTIONS;
 use super::{Cluster, System};
+use crate::support::get;
 use crate::wait::wait_for;
 
 impl Cluster {
@@ -47,6 +48,12 @@ impl Cluster {
     /// If the cluster refuses it.
     pub async fn add(&mut self, system: System, learner: bool) -> Result<usize> {
         let through = self.running();
+        // As on etcd, a member cannot join before the first leader has set the cluster's version.
+        let has_version = |&index: &usize| {
+            get(self.members[index].client.number(), "/version")
+                .is_ok_and(|response| !response.body.contains("not_decided"))
+        };
+        wait_for("the cluster has a version", async || through.iter().any(has_version).then_some(())).await?;
         let index = self.new_member(system, "existing")?;
         let advertised = self.members[index].advertised();
         let options = MemberAddOptions::new();
