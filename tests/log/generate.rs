@@ -231,8 +231,10 @@ impl<'a> Generator<'a> {
             _ => self.random.pick(&[0, 1, 1, 2, 7]),
         };
         let id = self.random.pick(&[0, 7, self.state.members[0].id]);
+        // etcd 3.4 would store an alarm without a member and a type under the empty key.
+        let stops_etcd = kind > 2 && self.etcd < (3, 6, 0) || (id, kind) == (0, 0) && self.etcd < (3, 5, 0);
         vec![match self.random.below(8) {
-            0..=3 => request(AlarmAction::Activate, id, kind).meets_bug_if(kind > 2 && self.etcd < (3, 6, 0)),
+            0..=3 => request(AlarmAction::Activate, id, kind).meets_bug_if(stops_etcd),
             4..=5 if kind == 1 => {
                 of(PutRequest { key: "a".into(), value: vec![0; QUOTA].into(), ..Default::default() })
             }
