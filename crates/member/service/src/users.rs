@@ -131,8 +131,8 @@ pub async fn role_add(
 ///
 /// etcd's members update only the first permission with the same key, and otherwise add one, so an old permission for the same
 /// range could remain. If that permits more than the new one, it is revoked by an entry right before the grant. Nothing else is
-/// revoked, because watches can end between the two entries. The exception is a large role: a member that runs etcd, or has its data
-/// from etcd, may have another permission first.
+/// revoked, because watches can end between the two entries. The exception is a role for which another member may have another
+/// permission first: any role beside etcd, and a large one afterwards.
 pub async fn role_grant_permission(
     host: &impl ServiceHost,
     call: &Call,
@@ -142,10 +142,11 @@ pub async fn role_grant_permission(
     let new = request.perm.clone().unwrap_or_default();
     beside_etcd::check_name(host, &request.name)?;
     request.perm.iter().try_for_each(|new| beside_etcd::check_permission(host, call, new))?;
+    let has_etcd = host.oldest_etcd().is_some();
     let (kept, unordered) = host.shared().auth.read(|store| {
         (
             store.permission_kept_beside(&request.name, &new),
-            store.permissions_in_unknown_order(&request.name, &new),
+            store.permissions_in_unknown_order(&request.name, &new, has_etcd),
         )
     });
     let header = if kept == Some(new.perm_type) || unordered == [new.perm_type] {

@@ -383,13 +383,14 @@ impl Store {
             .reduce(|a, b| if a == b { a } else { Type::Readwrite.into() })
     }
 
-    /// The kinds of a role's permissions for exactly this range, if etcd's members may have another permission with that key first. Go's
-    /// sort keeps the order of equal keys only in short lists.
-    pub fn permissions_in_unknown_order(&self, role: &str, new: &Permission) -> Vec<i32> {
+    /// The kinds of a role's permissions for exactly this range, if other members may have another permission with that key first.
+    /// etcd's sort does not keep the order of equal keys, and a member that takes over its data inherits the result. Without etcd, a
+    /// short list counts as ordered: Go has sorted those stably since 1.19.
+    pub fn permissions_in_unknown_order(&self, role: &str, new: &Permission, has_etcd: bool) -> Vec<i32> {
         const SORTED_STABLY: usize = 12;
         let all = self.roles.get(role).map_or(&[][..], |role| &role.key_permission);
         let with_key = all.iter().filter(|known| known.key == new.key);
-        let is_unknown = all.len() > SORTED_STABLY && with_key.clone().count() > 1;
+        let is_unknown = (has_etcd || all.len() > SORTED_STABLY) && with_key.clone().count() > 1;
         with_key
             .filter(|known| is_unknown && known.range_end == new.range_end)
             .map(|known| known.perm_type)

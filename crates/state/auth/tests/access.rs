@@ -89,9 +89,8 @@ fn permissions_that_a_grant_would_not_replace_add_up() {
     }
 }
 
-/// Go sorts up to 12 elements by insertion, which keeps the order of equal keys.
 #[test]
-fn the_order_of_permissions_with_one_key_is_unknown_in_a_role_with_more_than_12() {
+fn the_order_of_permissions_with_one_key_is_unknown_beside_etcd_or_in_a_role_with_more_than_12() {
     let mut store = Store::default();
     store.add_role("r").unwrap();
     grant(&mut store, "r", Type::Write, "a", "b");
@@ -99,8 +98,9 @@ fn the_order_of_permissions_with_one_key_is_unknown_in_a_role_with_more_than_12(
     for count in 3..=14 {
         let alone = grant(&mut store, "r", Type::Write, &format!("k{count}"), "");
         let kinds = Vec::from_iter((count > 12).then_some(second.perm_type));
-        assert_eq!(store.permissions_in_unknown_order("r", &second), kinds, "{count}");
-        assert!(store.permissions_in_unknown_order("r", &alone).is_empty(), "{count}");
+        assert_eq!(store.permissions_in_unknown_order("r", &second, false), kinds, "{count}");
+        assert_eq!(store.permissions_in_unknown_order("r", &second, true), [second.perm_type], "{count}");
+        assert!(store.permissions_in_unknown_order("r", &alone, true).is_empty(), "{count}");
     }
 }
 
