@@ -128,7 +128,8 @@ impl<'a> Generator<'a> {
             7..=9 => vec![add(true), add(!self.has_room_for_voter)],
             10 if self.has_room_for_voter => vec![add(false)],
             10..=14 => vec![of(MemberRemoveRequest { id })],
-            15..=16 => {
+            // That release panics at its next start if the member is removed later.
+            15..=16 if self.etcd != (3, 6, 0) => {
                 let makes_voter = is_learner && self.is_before(&[(3, 5, 31), (3, 6, 12)]);
                 let panics = url == NO_URL;
                 vec![
