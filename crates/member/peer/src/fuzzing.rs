@@ -13,6 +13,10 @@ use crate::framing::{Broken, Decoder, Encoder, Input, Kind, Received};
 use crate::identity;
 use crate::snapshot;
 
+/// The IDs of the members at the two ends of a stream.
+const LOCAL: u64 = 2;
+const REMOTE: u64 = 1;
+
 /// Reads `input` as a stream or as a request, by its first byte.
 ///
 /// # Panics
@@ -42,8 +46,11 @@ fn stream(input: &[u8]) {
             Received::Message(message) => Some(message),
             Received::Heartbeat | Received::Refused(_) => None,
         })
-        // Any message is read from a stream of appends, but only appends are written to one.
-        .filter(|message| kind == Kind::Message || matches!(message.body, RaftBody::Append { .. }))
+        // Any message is read from a stream of appends, but only appends between its two ends are written to one.
+        .filter(|message| {
+            let is_append = matches!(message.body, RaftBody::Append { .. });
+            kind == Kind::Message || is_append && (message.to.0, message.from.0) == (LOCAL, REMOTE)
+        })
         .collect();
     let mut encoder = Encoder::new(kind);
     let mut again = BytesMut::new();
@@ -56,7 +63,7 @@ fn stream(input: &[u8]) {
 }
 
 fn read(kind: Kind, pieces: impl IntoIterator<Item = Bytes>) -> (Vec<Received>, Option<Broken>) {
-    let mut input = Input::new(Decoder::new(kind, 2, 1));
+    let mut input = Input::new(Decoder::new(kind, LOCAL, REMOTE));
     let mut all = Vec::new();
     for piece in pieces {
         if let Err(broken) = input.feed(piece, |said| all.push(said)) {
