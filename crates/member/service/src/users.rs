@@ -132,7 +132,7 @@ pub async fn role_add(
 /// etcd's members update only the first permission with the same key, and otherwise add one, so an old permission for the same
 /// range could remain. If that permits more than the new one, it is revoked by an entry right before the grant. Nothing else is
 /// revoked, because watches can end between the two entries. The exception is a role for which another member may have another
-/// permission first: any role beside etcd, and a large one afterwards.
+/// permission first: any role beside etcd, and a large one in every cluster.
 pub async fn role_grant_permission(
     host: &impl ServiceHost,
     call: &Call,

@@ -385,7 +385,7 @@ impl Store {
 
     /// The kinds of a role's permissions for exactly this range, if other members may have another permission with that key first.
     /// etcd's sort does not keep the order of equal keys, and a member that takes over its data inherits the result. Without etcd, a
-    /// short list counts as ordered: Go has sorted those stably since 1.19.
+    /// short list counts as ordered, to spare its watches. `docs/reference/clusters.md` has the case in which that is wrong.
     pub fn permissions_in_unknown_order(&self, role: &str, new: &Permission, has_etcd: bool) -> Vec<i32> {
         const SORTED_STABLY: usize = 12;
         let all = self.roles.get(role).map_or(&[][..], |role| &role.key_permission);
