@@ -342,7 +342,34 @@ mod tests {
             // The first of several merged mappings takes precedence.
             ("x-a: &a {name: b}\nx-b: &b {name: c}\n<<: [*a, *b]", "name", "b", 0),
             ("grpc-keepalive-interval: 30000000000", "grpc-keepalive-interval", "30s", 0),
+            // A tag includes the comma behind it. Elsewhere, `!` is an ordinary character.
+            ("cipher-suites: [a, !RC4, b]", "cipher-suites", "a,b", 0),
+            ("cipher-suites: [a!, '!b', \"!c\", !!str d]", "cipher-suites", "a!,!b,!c,d", 0),
+            ("name: a!b,c", "name", "a!b,c", 0),
+            ("name: !<tag:yaml.org,2002:str> a", "name", "a", 0),
+            // The last line needs no line break.
+            ("name: |\n  ü!,", "name", "ü!,", 0),
+            ("name: >-\r\n  a\r\n  b", "name", "a b", 0),
+            ("name: |\n  a\n", "name", "a\n", 0),
+            ("name: |\n  a\n ", "name", "a\n", 0),
+            ("name: |\n  ü!,\n#", "name", "ü!,\n", 0),
+            ("name: \"a\\n\"", "name", "a\n", 0),
         ]);
+    }
+
+    #[test]
+    fn no_short_text_causes_a_panic() {
+        let tags = ("x-a: [", ["!", ",", "<", ">", "a", " ", "'", "]"]);
+        let ends = ("x-a: ", ["|\n ", ">", "\"", "\\", "a", " ", "\n", "\r"]);
+        for (start, parts) in [tags, ends] {
+            for number in 0..parts.len().pow(4) {
+                let chosen = (0..4).map(|digit| parts[number / parts.len().pow(digit) % parts.len()]);
+                let file = format!("{start}{}", chosen.collect::<String>());
+                if let Err(message) = read("c.yml", file.as_bytes(), &mut Vec::new()) {
+                    assert!(message.starts_with("c.yml, line "), "{file}: {message}");
+                }
+            }
+        }
     }
 
     #[test]
@@ -469,6 +496,7 @@ mod tests {
             ),
             ("name: *a", 1, "the alias *a is undefined; define the anchor &a before it"),
             ("name: &a [*a]", 1, "the alias *a is undefined; define the anchor &a before it"),
+            ("name: !a,b", 1, "a value that begins with ! is a YAML tag; put the value in quotes"),
             ("<<: 5", 1, "the merge key << requires a mapping or a list of mappings"),
             ("\n[a]: b", 2, "a key must be a string, not a list or a mapping"),
             ("name: [a]", 1, "name: expected a string, found a list"),

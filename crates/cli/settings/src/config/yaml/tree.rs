@@ -8,14 +8,18 @@
 //! is ten.
 
 use std::collections::HashMap;
+use std::io::Cursor;
 use std::rc::Rc;
 
-use libyaml_safer::{EventData, Parser, ScalarStyle};
+use libyaml_safer::{EventData, Parser, ScalarStyle, SequenceStyle};
 
 /// The maximum depth of a file. A configuration has four levels.
 const MAX_DEPTH: usize = 64;
 
 const TAG: &str = "tag:yaml.org,2002:";
+
+/// Stands for a `!` that the parser must not see. Unicode reserves this character for such a use.
+const HIDDEN_TAG: &str = "\u{fdd0}";
 
 /// A value in the file.
 #[derive(Debug)]
@@ -69,17 +73,25 @@ pub(super) type Fault = (u64, String);
 
 /// The documents of a file, each with its root.
 pub(super) struct Documents<'a> {
-    parser: Parser<&'a [u8]>,
+    parser: Parser<Cursor<String>>,
     /// The anchors of the current document.
     anchors: HashMap<String, Rc<Node>>,
     text: &'a str,
+    /// The offset of a line break that was added to the last line, unless that is blank.
+    added_break: Option<u64>,
 }
 
 impl<'a> Documents<'a> {
     pub(super) fn new(text: &'a str) -> Documents<'a> {
+        let mut input = hide_tags_before_commas(text);
+        let added_break = (!text.trim_end_matches(' ').ends_with(['\n', '\r'])).then_some(input.len() as u64);
+        // libyaml-safer 0.3 panics if the input ends within a block scalar or an escape.
+        if !text.ends_with('\n') {
+            input.push('\n');
+        }
         let mut parser = Parser::new();
-        parser.set_input(text.as_bytes());
-        Documents { parser, anchors: HashMap::new(), text }
+        parser.set_input(Cursor::new(input));
+        Documents { parser, anchors: HashMap::new(), text, added_break }
     }
 
     /// Parses the next document; None at the end of the file.
@@ -101,7 +113,16 @@ impl<'a> Documents<'a> {
 
     fn event(&mut self) -> Result<(u64, EventData), Fault> {
         match self.parser.parse() {
-            Ok(event) => Ok((event.start_mark.line + 1, event.data)),
+            Ok(mut event) => {
+                // Only a block scalar includes the break of its last line.
+                if let EventData::Scalar { value, .. } = &mut event.data
+                    && self.added_break.is_some_and(|at| event.end_mark.index > at)
+                    && value.ends_with('\n')
+                {
+                    value.pop();
+                }
+                Ok((event.start_mark.line + 1, event.data))
+            }
             Err(error) => {
                 let line = error.problem_mark().map_or(1, |mark| mark.line + 1);
                 Err((line, format!("invalid YAML: {}{}", error.problem(), self.hint(line))))
@@ -134,7 +155,7 @@ impl<'a> Documents<'a> {
             EventData::Scalar { anchor, tag, value, style, .. } => {
                 (anchor, scalar(line, value, tag.as_deref(), style == ScalarStyle::Plain)?)
             }
-            EventData::SequenceStart { anchor, .. } => (anchor, Data::List(self.list(depth)?)),
+            EventData::SequenceStart { anchor, style, .. } => (anchor, Data::List(self.list(style, depth)?)),
             EventData::MappingStart { anchor, .. } => (anchor, Data::Map(self.map(depth)?)),
             _ => (None, Data::Null),
         };
@@ -145,11 +166,14 @@ impl<'a> Documents<'a> {
         Ok(node)
     }
 
-    fn list(&mut self, depth: usize) -> Result<Vec<Rc<Node>>, Fault> {
+    fn list(&mut self, style: SequenceStyle, depth: usize) -> Result<Vec<Rc<Node>>, Fault> {
         let mut items = Vec::new();
         loop {
             match self.event()? {
                 (_, EventData::SequenceEnd) => return Ok(items),
+                // For etcd, `!RC4,` in `[a, !RC4, b]` is the tag of `b`, which has no effect.
+                (_, EventData::Scalar { value, style: ScalarStyle::Plain, .. })
+                    if style == SequenceStyle::Flow && value.starts_with(HIDDEN_TAG) => {}
                 (line, event) => items.push(self.node(line, event, depth + 1)?),
             }
         }
@@ -182,6 +206,23 @@ impl<'a> Documents<'a> {
     }
 }
 
+/// Hides each `!` that may begin a tag with a comma right behind it, since libyaml-safer 0.3 panics at such a tag.
+fn hide_tags_before_commas(text: &str) -> String {
+    let mut hidden = String::with_capacity(text.len());
+    for word in text.split_inclusive(char::is_whitespace) {
+        // A verbatim tag such as `!<tag:yaml.org,2002:str>` may contain commas.
+        let (comma, after_verbatim) = (word.rfind(','), word.rfind(">,"));
+        for (at, letter) in word.char_indices() {
+            let end = if word[at..].starts_with("!<") { after_verbatim } else { comma };
+            match letter == '!' && end.is_some_and(|end| at < end) {
+                true => hidden.push_str(HIDDEN_TAG),
+                false => hidden.push(letter),
+            }
+        }
+    }
+    hidden
+}
+
 /// The null value, or a scalar.
 fn scalar(line: u64, value: String, tag: Option<&str>, is_plain: bool) -> Result<Data, Fault> {
     let tag = tag.map(|tag| tag.strip_prefix(TAG).unwrap_or(tag));
@@ -191,7 +232,10 @@ fn scalar(line: u64, value: String, tag: Option<&str>, is_plain: bool) -> Result
         }
         Some("null") => Ok(Data::Null),
         None if is_plain && matches!(value.as_str(), "" | "~" | "null" | "Null" | "NULL") => Ok(Data::Null),
-        _ => Ok(Data::Scalar(value)),
+        _ if is_plain && value.starts_with(HIDDEN_TAG) => {
+            Err((line, "a value that begins with ! is a YAML tag; put the value in quotes".to_owned()))
+        }
+        _ => Ok(Data::Scalar(value.replace(HIDDEN_TAG, "!"))),
     }
 }
 
