@@ -19,10 +19,12 @@ const REVOKES_PER_TICK: usize = 2_000;
 /// The most checkpoints proposed in one tick, all in one entry (etcd's number).
 const CHECKPOINTS_PER_TICK: usize = 1_000;
 
-/// The number of leases that may be revoked while `gap` entries are committed and not applied. Clients are refused at
-/// [`MAX_GAP`], which revocations alone must not reach.
-fn revokes(gap: u64) -> usize {
-    let room = usize::try_from((MAX_GAP / 2).saturating_sub(gap)).unwrap_or(usize::MAX);
+/// The number of leases that may be revoked while `gap` entries are committed and not applied, and `revoking` revocations are
+/// proposed and not applied. Clients are refused at [`MAX_GAP`], which revocations alone must not reach when a slow sync
+/// commits them all at once. Uncommitted entries of clients do not count, or many writers would stop all expiry.
+fn revokes(gap: u64, revoking: usize) -> usize {
+    let waiting = gap.max(revoking as u64);
+    let room = usize::try_from((MAX_GAP / 2).saturating_sub(waiting)).unwrap_or(usize::MAX);
     room.min(REVOKES_PER_TICK)
 }
 
@@ -42,11 +44,7 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     if stall.pauses_leases && !planted::is("waits-count") {
         return;
     }
-    let limit = match engine.shared.cluster.get().lineage.fence {
-        // It would refuse the revocations.
-        Some(_) => 0,
-        None => revokes(engine.status.committed().saturating_sub(engine.status.applied())),
-    };
+    let is_fenced = engine.shared.cluster.get().lineage.fence.is_some();
     // The end of a lease deletes its keys, whatever their permissions are.
     let caller = internal_caller(&engine.shared.auth);
     let may_checkpoint = may_checkpoint(host) && !stall.skips_checkpoints;
@@ -54,7 +52,10 @@ pub fn tick<H: Host>(host: &H, stalled: bool) {
     // Bound to this term: if another member leads by then, it knows of renewals that this one does not, and this one's
     // knowledge must not end a lease.
     let term = engine.primary_term();
-    lessor.note_backlog(now, engine.status.committed(), engine.status.applied());
+    let (committed, applied) = (engine.status.committed(), engine.status.applied());
+    lessor.note_backlog(now, committed, applied);
+    // A fenced cluster would refuse the revocations.
+    let limit = if is_fenced { 0 } else { revokes(committed.saturating_sub(applied), lessor.revoking()) };
     let mut proposals: Vec<Proposal> = lessor
         .expired(now, limit)
         .into_iter()
@@ -123,8 +124,8 @@ mod tests {
 
     #[test]
     fn revocations_leave_room_for_clients() {
-        assert_eq!(revokes(0), REVOKES_PER_TICK);
-        assert_eq!(revokes(MAX_GAP / 2 - 7), 7);
-        assert_eq!((revokes(MAX_GAP / 2), revokes(u64::MAX)), (0, 0));
+        assert_eq!(revokes(0, 0), REVOKES_PER_TICK);
+        assert_eq!(revokes(MAX_GAP / 2 - 7, 0), 7);
+        assert_eq!((revokes(MAX_GAP / 2, 0), revokes(u64::MAX, 0)), (0, 0));
     }
 }

@@ -194,6 +194,34 @@ fn writes_watches_and_leases_work_without_raft() {
 }
 
 #[test]
+fn revocations_do_not_pile_up_while_nothing_is_committed() {
+    let limit = usize::try_from(engine::MAX_GAP / 2).unwrap();
+    let leader = Follower::new();
+    engine::set_leadership(&leader, Leadership { term: 1, leader: ID, leads: true });
+    leader.commit([]);
+    for id in (1..).take(limit + 100) {
+        leader.commit(raft_request::encode(0, &LeaseGrantRequest { id, ttl: 10 }));
+    }
+    let revocations_in = |ticks| {
+        let tick = |_| {
+            leader.now.set(leader.now.get() + Duration::from_millis(100));
+            engine::tick(&leader, false);
+            leader.take_inputs().proposals
+        };
+        let proposals = (0..ticks).flat_map(tick).map(|proposal| proposal.data);
+        let revokes = |data: &[u8]| raft_request::decode(data).unwrap().lease_revoke.is_some();
+        proposals.filter(|data| revokes(data)).collect::<Vec<_>>()
+    };
+    assert_eq!(revocations_in(115).len(), limit);
+
+    // Those were lost, and are proposed again after three seconds.
+    let again = revocations_in(30);
+    assert_eq!(again.len(), limit);
+    again.into_iter().for_each(|data| leader.commit(data));
+    assert_eq!(revocations_in(1).len(), 100);
+}
+
+#[test]
 fn a_read_waits_for_its_index_however_late_that_arrives() {
     let follower = Follower::new();
     let result = Rc::default();

@@ -129,6 +129,8 @@ struct Primary {
     backlog: Backlog,
     expiries: Schedule,
     checkpoints: Schedule,
+    /// The leases that [`Lessor::expired`] has returned, each with the time of its retry.
+    revoking: Vec<(LeaseId, Duration)>,
 }
 
 impl Primary {
@@ -306,6 +308,7 @@ impl Lessor {
             backlog: Backlog::default(),
             expiries: Schedule::default(),
             checkpoints: Schedule::default(),
+            revoking: Vec::new(),
         };
         let mut slots = Vec::with_capacity(self.leases.len());
         // The nanoseconds differ from term to term, also across restarts.
@@ -404,6 +407,7 @@ impl Lessor {
         let mut expired = Vec::new();
         let Some(primary) = &mut self.primary else { return expired };
         let now = primary.backlog.horizon(primary.clock.tick(now));
+        primary.revoking.retain(|(id, retry)| *retry > now && self.leases.contains_key(id));
         while expired.len() < limit {
             let Some(Slot { id, generation, .. }) = primary.expiries.pop_due(now) else { break };
             let Some(lease) = self.leases.get(&id).filter(|lease| lease.generation == generation) else {
@@ -412,12 +416,20 @@ impl Lessor {
             let at = if lease.deadline > now {
                 lease.deadline // The lease was renewed.
             } else {
+                let at = now.saturating_add(self.config.revoke_retry);
                 expired.push(id);
-                now.saturating_add(self.config.revoke_retry)
+                primary.revoking.push((id, at));
+                at
             };
             primary.expiries.push(Slot { at, id, generation });
         }
         expired
+    }
+
+    /// The number of leases that [`Lessor::expired`] has returned, and that are neither revoked nor due for a retry.
+    pub fn revoking(&self) -> usize {
+        let returned = self.primary.iter().flat_map(|primary| &primary.revoking);
+        returned.filter(|(id, _)| self.leases.contains_key(id)).count()
     }
 
     /// Up to `limit` due checkpoints, to be written to the log: a lease and its remaining seconds, rounded
