@@ -34,8 +34,8 @@ pub(crate) fn ask_etcd(member: &Member, learner: u64) -> Evidence {
         tracing::info!(
             "learner-id" = format!("{learner:x}"),
             ?evidence,
-            "a Raft log entry adds a second learner, which etcd may reject; applying the entry in the same \
-             way as the members that run etcd"
+            "a Raft log entry adds a learner that etcd may reject; applying the entry in the same way \
+             as the members that run etcd"
         );
     }
     evidence
