@@ -142,7 +142,7 @@ impl<'a> Generator<'a> {
     }
 
     fn user(&mut self) -> Vec<Request> {
-        let (name, role) = (self.random.weighted(&USERS).to_owned(), self.random.weighted(&ROLES).to_owned());
+        let (name, role) = (self.name(&USERS), self.name(&ROLES));
         let is_root = name == "root";
         let password = if is_root || self.random.percent(70) { PASSWORD } else { OTHER_PASSWORD }.to_owned();
         let options = self
@@ -166,8 +166,16 @@ impl<'a> Generator<'a> {
         (self.random.pick(&KEYS).into(), end.into())
     }
 
+    /// A history with downgrades ends on etcd 3.7, which cannot start with a name that is not UTF-8.
+    fn name(&mut self, names: &[(usize, &'static str)]) -> String {
+        match self.random.weighted(names) {
+            LATIN_1 if self.has_downgrades => "rene".to_owned(),
+            name => name.to_owned(),
+        }
+    }
+
     fn role(&mut self) -> Vec<Request> {
-        let role = self.random.weighted(&ROLES).to_owned();
+        let role = self.name(&ROLES);
         let (key, range_end) = self.range();
         let is_empty = !matches!(&range_end[..], [] | [0]) && range_end <= key;
         vec![match self.random.below(14) {
