@@ -57,6 +57,8 @@ pub(crate) struct Generator<'a> {
     pub(crate) random: &'a mut Random,
     pub(crate) state: &'a State,
     pub(crate) etcd: Version,
+    /// Whether a release of 3.6 runs now or later.
+    pub(crate) has_etcd_3_6: bool,
     pub(crate) has_downgrades: bool,
     /// Peer URLs at which no member ever starts.
     pub(crate) vacant_urls: &'a [String],
@@ -128,9 +130,10 @@ impl<'a> Generator<'a> {
             7..=9 => vec![add(true), add(!self.has_room_for_voter)],
             10 if self.has_room_for_voter => vec![add(false)],
             10..=14 => vec![of(MemberRemoveRequest { id })],
-            // That release panics at its next start if the member is removed later.
-            15..=16 if self.etcd != (3, 6, 0) => {
-                let makes_voter = is_learner && self.is_before(&[(3, 5, 31), (3, 6, 12)]);
+            // If the member is removed later, etcd 3.6 skips the update when it replays its log, and may then decide later changes
+            // otherwise than before. 3.6.0 panics instead.
+            15..=16 if !self.has_etcd_3_6 => {
+                let makes_voter = is_learner && self.etcd < (3, 5, 31);
                 let panics = url == NO_URL;
                 vec![
                     of(MemberUpdateRequest { id, peer_ur_ls: vec![url] }).meets_bug_if(makes_voter || panics),

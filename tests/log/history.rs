@@ -72,6 +72,7 @@ impl fmt::Display for Figures {
 pub(crate) struct History {
     cluster: Cluster,
     etcd: Etcd,
+    has_etcd_3_6: bool,
     has_downgrades: bool,
     random: Random,
     vacant: Vec<Port>,
@@ -105,6 +106,7 @@ impl History {
         let mut history = History {
             cluster: Cluster::prepare(plan)?,
             etcd: releases[0].clone(),
+            has_etcd_3_6: releases.iter().any(|release| release.version.1 == 6),
             has_downgrades: random.one_in(3),
             random,
             vacant: (0..4).map(|_| Port::reserve()).collect::<Result<_, _>>()?,
@@ -265,6 +267,7 @@ impl History {
             random: &mut self.random,
             state: &self.state,
             etcd: self.etcd.version,
+            has_etcd_3_6: self.has_etcd_3_6,
             has_downgrades: self.has_downgrades,
             vacant_urls: &Vec::from_iter(self.vacant.iter().map(Port::url)),
             has_room_for_voter: voters > 1 && voters == self.running.len(),
