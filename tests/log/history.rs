@@ -178,9 +178,13 @@ impl History {
         self.etcd = older;
         all.into_iter().try_for_each(|index| self.stop(index))?;
 
-        self.cluster.set_data_directory(0, &forced);
-        self.cluster.flags_mut().push("--force-new-cluster".to_owned());
-        self.take_over_alone().await.context("the takeover of a forced new cluster")?;
+        // etcd 3.5.0 panics at its start if it has removed a member of its last snapshot.
+        let has_snapshots = self.cluster.flags_mut().iter().any(|flag| flag.starts_with("--snapshot-count"));
+        if !(has_snapshots && self.etcd.version == (3, 5, 0)) {
+            self.cluster.set_data_directory(0, &forced);
+            self.cluster.flags_mut().push("--force-new-cluster".to_owned());
+            self.take_over_alone().await.context("the takeover of a forced new cluster")?;
+        }
         self.restore(&backup)?;
         self.take_over_alone().await.context("the takeover of a restored etcd")
     }
