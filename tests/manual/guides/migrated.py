@@ -87,11 +87,22 @@ class Migrated:
         machine.run(f"export EDITOR='sed -i $r{machine.home}/printed'")
         machine.execute(start)
 
-    def add(self, machine: Machine) -> None:
+    def add_learner(self, machine: Machine) -> Block:
+        """Returns the block that promotes it."""
         add, start, promote = CHANGE.below("Add a machine")
         output = self.operator.execute(for_machine(add, 4, machine))
         self.start_as_printed(machine, output, start)
-        self.operator.execute(promote.replace(MEMBER_ID, re.findall(r"Member +(\w+) added", output)[0]))
+        return promote.replace(MEMBER_ID, re.findall(r"Member +(\w+) added", output)[0])
+
+    def add(self, machine: Machine) -> None:
+        self.operator.execute(self.add_learner(machine))
+
+    def add_to_promoted_standby(self, machine: Machine) -> None:
+        """The leader promotes the learner before a person could."""
+        ((promote, _),) = self.add_learner(machine).steps()
+        health = f"cairn endpoint health --endpoints https://{machine.address}:2379"
+        until("the learner is promoted", lambda: self.operator.attempt(health)[0] == 0)
+        assert self.operator.attempt(promote)[1].endswith("can only promote a learner member\n")
 
     def restore_file(self, block: Block) -> None:
         for machine in self.members:
@@ -254,5 +265,5 @@ def use_a_standby(cluster: Migrated) -> None:
     for machine in cluster.members:
         machine.run(f"sed -i /^ETCD_REPLICA_OF/d {SETTINGS}")
     for machine in others:
-        cluster.add(machine)
+        cluster.add_to_promoted_standby(machine)
     cluster.check()
