@@ -1,12 +1,12 @@
-//! What earlier releases took and gave, which every later one takes and gives too.
+//! What the releases since 0.7.0 took and gave, which every later one takes and gives too.
 //!
 //! `releases/` has a file for each of them, written once:
 //!
 //! ```text
-//! CAIRN=/path/to/its/cairn RELEASE=0.1.0 cargo test --workspace --test binary -- --ignored record
+//! CAIRN=/path/to/its/cairn RELEASE=0.7.0 cargo test --workspace --test binary -- --ignored releases::record
 //! ```
 //!
-//! That of 1981263 also has what stood in the tables and golden files of its tests.
+//! That of 0.7.0 also has further command lines, keys and fields of that release, which the command does not try.
 //!
 //! | line | what it says |
 //! |---|---|
@@ -20,8 +20,7 @@
 //! | `metric NAME counter LABELS` | `/metrics` had it |
 //! | `log member-id` | the log of a member that starts and ends had that field |
 //!
-//! A line that is no longer true, since it was a mistake, stands in `corrected.txt` below the reason. A `*` stands for
-//! anything.
+//! To change one of these on purpose, delete its line, and give the upgrade step in the changelog.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -335,24 +334,13 @@ fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases")
 }
 
-/// The recorded lines of all releases, without those that were mistakes.
+/// The recorded lines of all releases.
 fn recorded() -> BTreeSet<String> {
-    let read = |path: PathBuf| std::fs::read_to_string(path).unwrap();
-    let corrected = read(directory().join("corrected.txt"));
-    let corrected: Vec<(&str, &str)> = corrected
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .map(|line| line.split_once('*').unwrap_or((line, "")))
-        .collect();
-    let is_corrected =
-        |line: &String| corrected.iter().any(|(head, tail)| line.starts_with(head) && line.ends_with(tail));
     let files = std::fs::read_dir(directory()).unwrap().map(|entry| entry.unwrap().path());
-    let lines: BTreeSet<String> = files
-        .filter(|path| !path.ends_with("corrected.txt"))
-        .flat_map(|path| read(path).lines().map(str::to_owned).collect::<Vec<_>>())
-        .collect();
+    let text: String = files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
+    let lines: BTreeSet<String> = text.lines().map(str::to_owned).collect();
     assert!(lines.len() > 500, "the records of earlier releases are missing");
-    lines.into_iter().filter(|line| !is_corrected(line)).collect()
+    lines
 }
 
 /// The lines of one kind, without it.
