@@ -64,13 +64,6 @@ class Case(NamedTuple):
     def places_with_data(self) -> int:
         return sum(holding not in NO_DATA for holding in (self.subject, self.rival))
 
-    @property
-    def has_two_faults(self) -> bool:
-        """The subject is unfinished or damaged, and another place of the same settings has files too."""
-        near = [holding for _, holding in self.places()[1 + ("unrelated" in self.spot) :]]
-        is_faulty = ":" in self.subject or "without" in self.subject
-        return is_faulty and any(holding not in ("absent", "empty", "empty member/") for holding in near)
-
     def others(self) -> dict[str, Path]:
         today, literal = SPELLINGS[self.spelling]
         found = {"literal text": self.cwd / literal} if literal else {}
@@ -197,7 +190,7 @@ LINE: Mapping[str, Sequence[str]] = {
 }
 LAYOUT: Mapping[str, Sequence[str]] = {
     "subject": list(HOLDINGS),
-    "rival": ["absent", *NO_DATA, "0.6.0", "etcd", "restored", "restore within: built"],
+    "rival": ["absent", *NO_DATA, "released", "marked", "etcd", "restored", "restore within: built"],
     "rest": ["absent"] * 6 + NO_DATA,
     "wal": ["inside", "inside", "flag", "relative flag", "dropped flag", "link"],
     "link": ["none", "none", "none", "data directory", "member"],

@@ -1,7 +1,7 @@
 """What a place can hold. Each directory is made once as an *original*, and the others are copies with files moved or removed.
 
-etcd and the last release write the originals. Those of earlier builds are the repository's fixtures. Releases 0.1.0 to 0.5.0 have
-the same names of files as 0.6.0, which therefore stands for those that have no fixture.
+etcd and the last release write the originals. Those of builds of 0.1.0 are the repository's fixtures. Releases up to 0.6.0 have the
+same names of files as the last one, except for the mark. So only the originals named "marked" keep it, and the others stand for those.
 """
 
 import contextlib
@@ -22,9 +22,10 @@ from suite import member_flags
 ORIGINALS = WORK / "originals"
 # The key that tells a member from the others begins with this.
 NAME = "member:"
+MARK = "member/named-by-settings"
 # The peer URL of the source of a replica, and the original of that source.
 SOURCE = "http://127.0.0.1:32380"
-SOURCES = {"replica of 0.1.0": "promoted", "replica of 0.6.0": "source"}
+SOURCES = {"replica of 0.1.0": "promoted", "replica of the last release": "source"}
 SECRET = {"ETCD_CLUSTER_SECRET": "the-secret-of-this-cluster"}
 AWAITS_REPAIR = "waiting until the cluster takes this member back"
 # The cluster of the member under repair. The others have their client ports just below these.
@@ -94,6 +95,11 @@ def make_originals() -> None:
             damaged.expect("in use by another process")
         for one in others:
             one.stop()
+    for mark in made.glob(f"*/{MARK}"):
+        mark.unlink()
+    for owner in ("subject", "rival"):
+        copy(made / f"released-{owner}", made / f"marked-{owner}")
+        (made / f"marked-{owner}" / MARK).touch()
     copy(made, ORIGINALS)
 
 
@@ -157,7 +163,7 @@ def member(original: str, place: Place, without: str = "") -> None:
 
 
 def restore(step: str, is_inside: bool, place: Place) -> None:
-    """The steps of offline/staging.rs in 0.6.0. It builds within a directory that exists, and otherwise beside it."""
+    """The steps of offline/staging.rs in the last release. It builds within a directory that exists, and otherwise beside it."""
     staging = place.staging(".downloading" if step == "downloading" else ".restoring", is_inside)
     staging.mkdir(parents=True)
     if step in ("downloading", "begun"):
@@ -231,11 +237,12 @@ HOLDINGS: dict[str, Callable[[Place], None]] = {
     # Only the applied index in the database tells it from a failed start.
     "fbcf692 without WAL": of(member, "fbcf692", without="*.wal"),
     "0.1.0, promoted": of(member, "promoted"),
-    "0.6.0": of(member, "released-{}"),
-    "0.6.0 without WAL": of(member, "released-{}", without="*.wal"),
-    "0.6.0 without database": of(member, "released-{}", without="cairn.redb"),
+    "released": of(member, "released-{}"),
+    "marked": of(member, "marked-{}"),
+    "released without WAL": of(member, "released-{}", without="*.wal"),
+    "released without database": of(member, "released-{}", without="cairn.redb"),
     "replica of 0.1.0": of(member, "following"),
-    "replica of 0.6.0": of(member, "replica"),
+    "replica of the last release": of(member, "replica"),
     "restored": of(member, "restored-{}"),
     "restored without WAL": of(member, "restored-{}", without="*.wal"),
     **{f"restore beside: {step}": of(restore, step, False) for step in ["downloading", "begun", "built", "WAL moved"]},

@@ -29,6 +29,7 @@ from cases import Case, choose
 from holdings import (
     AWAITS_REPAIR,
     HOLDINGS,
+    MARK,
     NAME,
     ORIGINALS,
     PEERS,
@@ -44,16 +45,17 @@ from suite import finish, skip
 
 Result = TypeVar("Result")
 HERE = Path(__file__).resolve().parent
-MARK = "member/named-by-settings"
 # The key that the first start of a case writes, and the second must have.
 WRITTEN = "written"
 # A process that logs one of these needs another machine.
 WAITS = ["waiting for a source of --replica-of", "waiting for the cluster"]
-# Known faults of 0.6.0, which a sample may miss.
+# Cases that have found a fault, which a sample may miss.
 FIXED = [
     Case(image="Cairn's volume", from_snapshot="yes", subject="failed start"),
-    Case("variable", "/srv/data", "Cairn's volume", spot="at Bitnami's data", subject="0.6.0", rival="empty member/"),
-    Case(image="Cairn's volume", spot="at etcd's image", subject="0.6.0", rival="empty member/"),
+    Case(
+        "variable", "/srv/data", "Cairn's volume", spot="at Bitnami's data", subject="released", rival="empty member/"
+    ),
+    Case(image="Cairn's volume", spot="at etcd's image", subject="released", rival="empty member/"),
 ]
 
 
@@ -145,20 +147,9 @@ def fault(case: Case, released: Outcome, first: Outcome, second: Outcome) -> str
     """The rule that these outcomes break, if any."""
     if "fails" in (first.verb, second.verb) and released.verb != "fails":
         return "a start crashes, hangs or loses a write"
-    # 0.6.0 takes any `member` in an image for data. So it can fetch a second replica into an empty one, and refuses two.
-    subject = str(case.places()[0][0])
-    is_own_replica = (
-        case.is_replica and first.member == released.member and first.database.startswith((subject, "/disk/"))
-    )
-    is_fetched_again = is_own_replica and first.database != released.database and case.image != "no image"
-    has_refused_no_data = "there is data in both" in released.reason and not case.places_with_data
-    # In an image, 0.6.0 overlooks the member at an absolute path while its repair has moved it aside.
-    is_overlooked = first.member == "repaired" and case.places_with_data == 2 and case.image != "no image"
-    # After two faults in two places, 0.6.0 can overlook one place, or use its WAL for the other.
-    is_safe = case.has_two_faults and (first.verb == "refuses" or first.member == released.member)
-    if released.verb == "serves" and first != released and not (is_fetched_again or is_overlooked or is_safe):
+    if released.verb == "serves" and first != released:
         return "the member of the last release is not served"
-    if first.verb == EMPTY and released.verb != EMPTY and not (has_refused_no_data and case.from_snapshot == "no"):
+    if first.verb == EMPTY and released.verb != EMPTY:
         return "only this release serves an empty cluster"
     # Once one member writes to the directory of another's WAL, that one looks complete too.
     shares_wal = case.places_with_data == 2 and case.wal != "inside" and second.verb == "refuses"
@@ -238,7 +229,7 @@ MARKED: dict[str, Callable[[], None]] = {
         f"a trial{', also after a rollback,' * is_rolled_back} does not replace a named directory ({holding})": (
             functools.partial(a_trial_does_not_replace_the_named_directory, holding, member, is_rolled_back)
         )
-        for holding, member in [("absent", ""), ("0.6.0", "released-subject"), ("etcd", "etcd-subject")]
+        for holding, member in [("absent", ""), ("released", "released-subject"), ("etcd", "etcd-subject")]
         for is_rolled_back in (False, True)
     },
     "a restore in a misread place is still found": a_restore_in_a_misread_place_is_still_found,
