@@ -147,9 +147,8 @@ TOOLS = {
     "move": Tool(["scripts/test/move", "--install"]),
     "production": Tool(["scripts/test/production", "--install"]),
     "recipes": Tool(["scripts/test/recipes", "--install"]),
-    "release": Tool(["scripts/install/release", "0.6.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.6.0/cairn"),
-    "release-0.2.0": Tool(["scripts/install/release", "0.2.0"]),
-    "older-release": Tool(["scripts/install/release", "0.1.0"], "CAIRN_OLDER_BIN", CACHE / "cairn-0.1.0/cairn"),
+    "release": Tool(["scripts/install/release", "0.7.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.7.0/cairn"),
+    "release-0.6.0": Tool(["scripts/install/release", "0.6.0"]),
     "optimised": Tool(["cargo", *OPTIMISED.split(), "--locked"]),
     "planted": Tool(["cargo", *PLANTED_SERVER.split(), f"--target-dir={TARGET}/planted", "--locked"]),
     "etcd-suites": Tool(["scripts/test/etcd-suites", "--install"]),
@@ -185,7 +184,7 @@ CHAOS = {
 STORMS = {"CAIRN_TEST_REQUESTS_TURNS": "20", "CAIRN_TEST_REQUESTS_SEED": "$SOAK_SEED"}
 # The other modules are about a lone member's directory, name or version, or about its connections alone.
 OF_CLUSTERS = ["bad_input::", "expiry::", "extremes::", "forgers::", "kill::", "quota::", "settings::", "shutdown::"]
-WITH_LAST_RELEASE = ["upgrade::", "a_tree_of_two_releases", "siblings_of_two"]
+WITH_LAST_RELEASE = ["upgrade::", "two_releases", "released_backups::"]
 # The main job of a cluster: under faults, with etcdctl, beside etcd, and on the data of a release.
 MAIN_JOB = ["failover::", "partitions::", "processes::", "reads::", "watches::", "etcdctl::"]
 MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_of"]
@@ -225,17 +224,12 @@ SUITES = {
         Step(Tests("cluster", ["the_alarm_ends_by_itself"], are_long=True), 1.2, LIGHT, "quota-off"),
         Step(Tests("cluster", ["check_of_performance"], are_long=True), 1, ALONE, "check-perf"),
         Step(Tests("cluster", ["the_leadership_leaves_a_distant"], are_long=True), 0.7, ALONE, "placement", release=True),
-        Step(Tests("cluster", [*WITH_LAST_RELEASE, "released_backups::"], are_long=True), 2, LIGHT, "upgrade",
-             tools=["release"], release=True),
+        Step(Tests("cluster", WITH_LAST_RELEASE, are_long=True), 2, LIGHT, "upgrade", tools=["release"], release=True),
         Step(Tests("cluster", ["grown::"], are_long=True), 3, 2, "grown", {"CAIRN_CLUSTER_ETCD_BIN_DIR": "$CACHE/etcd-3.5.37"},
              ["etcd-3.5.37"], gate=f"{SERVER} crates/cli/ctl/"),
-        Step(Tests("cluster", ["a_release_has_split"], are_long=True), 2, 1, "split", tools=["release"], gate=f"{SERVER} crates/cli/ctl/"),
-        # That release has no compression and no write rates, and replicas of it read only etcd's snapshots.
-        Step(Tests("cluster", [*WITH_LAST_RELEASE, "compression::", "write_rates_wait"], are_long=True), 2, LIGHT,
-             "release-0.2.0", {"CAIRN_RELEASED_BIN": "$CACHE/cairn-0.2.0/cairn"}, ["release-0.2.0"]),
-        # That release has no tenants, and its members do not become replicas after a handover.
-        Step(Tests("cluster", ["two_releases"], are_long=True), 2, LIGHT, "older-release",
-             {"CAIRN_RELEASED_BIN": "$CAIRN_OLDER_BIN"}, ["older-release"]),
+        # Only releases up to 0.6.0 produce the differing member lists that it mends.
+        Step(Tests("cluster", ["a_release_has_split"], are_long=True), 2, 1, "split",
+             {"CAIRN_RELEASED_BIN": "$CACHE/cairn-0.6.0/cairn"}, ["release-0.6.0"], gate=f"{SERVER} crates/cli/ctl/"),
         *(Step(Tests("cluster", ["takeover::"]), 2, LIGHT, f"etcd-{version}", {"CAIRN_ETCD_BIN_DIR": f"$CACHE/etcd-{version}"},
                [f"etcd-{version}"], release=version == OTHER_ETCDS[0]) for version in OTHER_ETCDS),
     ], paths="tests/harness/ crates/cairn/src/offline crates/cairn/src/repair.rs"),

@@ -1,6 +1,5 @@
 //! Clusters in which some members compress their values.
 
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -93,40 +92,6 @@ async fn members_and_replicas_store_a_snapshot_as_their_own_flag_says() -> Resul
     cluster.wait_for_same_data(&[0, member]).await?;
     cluster.kill(0)?;
     assert!(!is_compressed(&cluster, 0)?);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it needs release 0.2.0 in CAIRN_RELEASED_BIN"]
-async fn an_earlier_release_refuses_a_compressed_file_until_it_is_defragmented() -> Result<()> {
-    let released =
-        PathBuf::from(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?);
-    let mut cluster = filled().await?;
-    let hash = async |cluster: &Cluster, index| -> Result<u32> {
-        Ok(cluster.client(&[index]).await?.hash_kv(0).await?.hash())
-    };
-    let truth = hash(&cluster, 0).await?;
-    switch_off(&mut cluster);
-    let replica = cluster.expect_replica(&[0])?;
-    cluster.set_binary(replica, Some(released.clone()));
-    cluster.restart(replica).await?;
-    assert_eq!(hash(&cluster, replica).await?, truth, "it is sent etcd's format");
-    cluster.kill(replica)?;
-
-    cluster.terminate(0).await?;
-    let before = database(&cluster, 0)?;
-    cluster.set_binary(0, Some(released.clone()));
-    cluster.start_member(0)?;
-    assert!(!cluster.ended(0).await?.success());
-    assert!(database(&cluster, 0)? == before);
-
-    cluster.set_binary(0, None);
-    cluster.restart(0).await?;
-    cluster.client(&[0]).await?.defragment().await?;
-    cluster.terminate(0).await?;
-    cluster.set_binary(0, Some(released));
-    cluster.restart(0).await?;
-    assert_eq!(hash(&cluster, 0).await?, truth);
     Ok(())
 }
 

@@ -574,11 +574,6 @@ async fn a_cluster_and_a_standby_of_two_releases_move_in_both_directions() -> Re
         let (is_ok, text) = cairn(&cluster, to, "replica promote --planned")?;
         assert!(is_ok, "{text}");
         cluster.client(&[to]).await?.put("key", round.to_string(), None).await?;
-        // The earlier release neither names its URL in a handover, nor becomes a replica by itself.
-        cluster.terminate(from).await?;
-        // A promoted replica ignores sources that it had before.
-        cluster.set_sources(from, &[to, reader]);
-        cluster.start_member(from)?;
         for at in [from, reader] {
             assert_eq!(value(&cluster, at, "key").await?, Some(round.to_string()));
         }

@@ -1,7 +1,5 @@
 //! `--keep-history` and tenants, as clients see them. `tenant_commands.rs` has the command line.
 
-use std::path::PathBuf;
-
 use anyhow::{Context as _, Result, ensure};
 use api::cairnpb::inspect_client::InspectClient;
 use api::cairnpb::{ChangeTenantRequest, MomentRequest, OverviewRequest, OverviewResponse};
@@ -592,41 +590,6 @@ async fn a_member_that_returns_to_etcd_too_early_is_reported_and_its_rules_can_b
     until(&cluster, 2, "it has the new quota", |overview| overview.tenants[0].quota == 20_000).await
 }
 
-fn released() -> Result<Option<PathBuf>> {
-    Ok(Some(std::env::var_os("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?.into()))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
-async fn with_two_releases_nothing_is_switched_on() -> Result<()> {
-    let mut cluster = Cluster::prepare(plan(3, &[]))?;
-    cluster.set_binary(2, released()?);
-    is_refused_beside(start_with_flag_on_two(cluster).await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "scripts/soak runs it: it needs release 0.2.0 in CAIRN_RELEASED_BIN"]
-async fn write_rates_wait_for_the_upgrade_and_allow_a_rollback() -> Result<()> {
-    let mut cluster = Cluster::start(plan(3, &[KEEP])).await?;
-    let limited = ChangeTenantRequest { write_rate: Some(100_000), ..tenant("a", 10_000) };
-    change(&cluster, 0, limited.clone()).await?;
-    cluster.terminate(2).await?;
-    cluster.set_binary(2, released()?);
-    cluster.restart(2).await?;
-    let refusal = change(&cluster, 0, limited).await.unwrap_err().to_string();
-    assert!(refusal.contains("write rates, but member m2 runs etcd or an earlier release"), "{refusal}");
-    assert!(!cairn(&cluster, 2, "tenant set a --write-rate 1MB")?.0);
-    change(&cluster, 0, tenant("b", 10_000)).await?;
-    let mut client = cluster.client(&[2]).await?;
-    write_history(&mut client).await?;
-    client.compact(5, None).await?;
-    for member in cluster.indexes() {
-        has_rules_and_floors(&cluster, member).await?;
-    }
-    assert_eq!(overview(&cluster, 0).await?.tenants[0].write_rate, 100_000);
-    cluster.wait_for_same_data(&[0, 1, 2]).await.map(drop)
-}
-
 /// A cluster that has kept history and had a tenant, and has switched both off as the manual says.
 async fn switched_off() -> Result<Cluster> {
     let mut cluster = Cluster::start(plan(3, &[KEEP])).await?;
@@ -656,22 +619,5 @@ async fn history_is_removed_once_no_member_asks_for_it() -> Result<()> {
     let cluster = switched_off().await?;
     cluster.client(&[0]).await?.compact(6, None).await?;
     assert_eq!(overview(&cluster, 0).await?.compact_revision, 6);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
-async fn with_two_releases_a_cluster_that_has_switched_off_is_rolled_back() -> Result<()> {
-    let mut cluster = switched_off().await?;
-    for index in cluster.indexes() {
-        cluster.kill(index)?;
-        cluster.set_binary(index, released()?);
-        cluster.restart(index).await?;
-        let mut client = cluster.client(&[index]).await?;
-        assert_eq!(refusal(client.get("k", at(4)).await).1, COMPACTED);
-        client.put("/a/k", vec![0; 20_000], None).await?;
-        cluster.wait_for_same_data(&[0, 1, 2]).await?;
-        assert!(client.alarm(AlarmAction::Get, AlarmType::None, None).await?.alarms().is_empty());
-    }
     Ok(())
 }

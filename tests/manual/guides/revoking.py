@@ -167,18 +167,11 @@ def adopt(site: Site) -> None:
     members = [install(site, "apt install", "earlier") for _ in range(3)]
     for machine in members:
         machine.execute(BY_HAND.block("Install", "/srv/backups"))
-    steps = printed(
-        operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups")
-    )
-    # A folder of 0.6.0 or later is reduced to what 0.5.0 wrote.
-    if not (operator.home / "cairn-cluster/machines.json").exists():
-        operator.execute(steps)
-        # The machines keep certificates that the folder has lost.
-        operator.run(f"{released} init")
-    else:
-        operator.run("(cd cairn-cluster; rm -f */*.crl {.,certs}/*.json; sed -i /CRL_FILE/d *.env */*.env)")
-        operator.execute(BY_HAND.block("Copy"))
-        operator.execute(BY_HAND.block("Start", "ssh"))
+    operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups")
+    # The folder is reduced to what 0.5.0 wrote.
+    operator.run("(cd cairn-cluster; rm -f */*.crl {.,certs}/*.json; sed -i /CRL_FILE/d *.env */*.env)")
+    operator.execute(BY_HAND.block("Copy"))
+    operator.execute(BY_HAND.block("Start", "ssh"))
     cluster.admit_users(members)
     cluster.start_writing()
     standby = install(site, "apt install", "earlier")
