@@ -13,4 +13,5 @@ mod releases;
 mod restore;
 mod revoke;
 mod starts;
+mod stored;
 mod workspace;
