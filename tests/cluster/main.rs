@@ -38,6 +38,7 @@ mod repair;
 mod replicas;
 mod restore_if_empty;
 mod runbooks;
+mod scaling;
 mod scheduled_backups;
 mod secret;
 mod split;

@@ -130,8 +130,13 @@ impl server::Launcher for Launcher<'_> {
                     &self.config.member.wal_dir().to_string_lossy(),
                 );
             }
-            Step::Search | Step::AwaitCluster | Step::Found | Step::Join | Step::Follow | Step::Refuse(_) => {
-            }
+            Step::Search
+            | Step::SearchAsSuccessor
+            | Step::AwaitCluster
+            | Step::Found
+            | Step::Join
+            | Step::Follow
+            | Step::Refuse(_) => {}
             _ => _ = self.extension.get_or_insert_with(systemd::extend_start_timeout),
         }
     }

@@ -37,6 +37,8 @@ pub enum Replacement {
     ToEtcd,
     /// The repair that began at this time: `member-damaged-TIME`.
     Repair(String),
+    /// The removal of the member with this ID, whose machine joins again: `member-removed-ID`.
+    Removal(u64),
     /// A new replica, or an exported copy. `member` is missing or empty, so nothing is kept.
     Create,
 }
@@ -48,7 +50,7 @@ impl Replacement {
             Self::ToCairn => ".cairn-taking-over".to_owned(),
             Self::ToEtcd => ".cairn-exporting".to_owned(),
             Self::Create => "member.fetching".to_owned(),
-            Self::Repair(_) => format!(".{}", self.kept()),
+            Self::Repair(_) | Self::Removal(_) => format!(".{}", self.kept()),
         }
     }
 
@@ -60,7 +62,7 @@ impl Replacement {
     /// The final name of the old directory.
     fn kept(&self) -> String {
         match self {
-            Self::Repair(_) => format!("member-{}", self.kept_wal()),
+            Self::Repair(_) | Self::Removal(_) => format!("member-{}", self.kept_wal()),
             Self::ToCairn | Self::ToEtcd | Self::Create => self.kept_wal(),
         }
     }
@@ -71,6 +73,7 @@ impl Replacement {
             Self::ToCairn => "etcd-before-cairn".to_owned(),
             Self::ToEtcd => "cairn-before-etcd".to_owned(),
             Self::Repair(time) => format!("damaged-{time}"),
+            Self::Removal(id) => format!("removed-{id:x}"),
             Self::Create => "before-creation".to_owned(),
         }
     }
@@ -81,7 +84,11 @@ impl Replacement {
 
     /// The replacement that has kept old files under this name beside `member`.
     fn of_kept(name: &str) -> Option<Replacement> {
-        name.strip_prefix("member-damaged-").map(|time| Self::Repair(time.to_owned()))
+        match name.strip_prefix("member-")?.split_once('-')? {
+            ("damaged", time) => Some(Self::Repair(time.to_owned())),
+            ("removed", id) => u64::from_str_radix(id, 16).ok().map(Self::Removal),
+            _ => None,
+        }
     }
 
     /// True if a replacement has this name beside `member` from its commit until all is done.
@@ -261,6 +268,17 @@ impl DataDir {
         let converted = self.converted()?;
         converted.iter().try_for_each(|dir| self.remove_all(dir))?;
         Ok(converted)
+    }
+
+    /// Deletes the files that were [kept](Replacement::Removal) of the removed members that `is_obsolete` selects by their IDs.
+    pub fn delete_removed(&self, is_obsolete: impl Fn(u64) -> bool) -> Result<(), Error> {
+        for why in self.list(&self.root)?.iter().filter_map(|name| Replacement::of_kept(name)) {
+            if matches!(why, Replacement::Removal(id) if is_obsolete(id)) {
+                let Kept { member, wal } = self.kept(&why);
+                wal.iter().chain([&member]).try_for_each(|dir| self.remove_all(dir))?;
+            }
+        }
+        Ok(())
     }
 
     /// True if Cairn leaves this name beside `member`, and a start would not take it for a member.

@@ -48,6 +48,10 @@ pub enum StateFile {
     RestoreHeld,
     /// A marker: at the member's first start, its settings named this directory. So no release has chosen it by misreading them.
     NamedBySettings,
+    /// The `--rejoin-token` with which the cluster last had this member.
+    RejoinToken,
+    /// With that flag, the ID of this member once it has learned of its removal.
+    Removed,
 }
 
 /// The last field of a JSON object whose file cannot have a second line, because earlier releases would reject that.
@@ -75,6 +79,8 @@ impl StateFile {
             Self::Forced => "forced",
             Self::RestoreHeld => "restore-held",
             Self::NamedBySettings => "named-by-settings",
+            Self::RejoinToken => "rejoin-token",
+            Self::Removed => "removed",
         }
     }
 

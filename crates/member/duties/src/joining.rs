@@ -15,9 +15,11 @@
 //! | `search` | what a machine without data, or with damaged data, does until it has a place in a cluster |
 //! | `admission` | what the leader does for machines that join, and for learners |
 //! | `repair` | what the leader does for damaged members |
+//! | `removed` | when the directory of a removed member may join again |
 
 mod admission;
 mod bootstrap;
+pub mod removed;
 mod repair;
 mod search;
 

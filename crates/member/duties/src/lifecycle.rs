@@ -68,6 +68,7 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Duty
             return fail(failure);
         }
         host.note_caught_up();
+        crate::joining::removed::settle(host).await;
         publish(host).await;
         tokio::join!(
             optional(host, "cluster version", || versions::monitor(host)),

@@ -60,6 +60,8 @@ pub struct DutySettings {
     /// The peer URLs of `--join`.
     #[serde(skip)]
     pub join: Vec<String>,
+    /// `--rejoin-token`: see [`crate::joining::removed`].
+    pub rejoin_token: String,
     /// The host in `client_urls` was not given, but taken from the machine's routes at the start.
     #[serde(skip)]
     pub is_client_host_detected: bool,

@@ -27,6 +27,8 @@ pub struct Directory {
     pub is_repairing: bool,
     /// A restore to it is running or was interrupted.
     pub is_restoring: bool,
+    /// The ID of its member, if that was removed and `--rejoin-token` has changed since.
+    pub predecessor: Option<u64>,
     /// Its last start had `--force-new-cluster`.
     pub was_forced: bool,
     /// The `--replica-of` with which it became a member. That flag is ignored while it names no other source.
@@ -94,6 +96,10 @@ pub enum Step {
     Search,
     /// The same, once a member has confirmed that it continues the data of this replica.
     SearchWithData,
+    /// The same, if a running cluster confirms the removal of the [predecessor](Directory::predecessor).
+    SearchAsSuccessor,
+    /// Set the data of that removed member aside.
+    SetAside,
     /// Restore the newest backup as a cluster of one. If that fails, the start begins again: a cluster may have returned.
     Restore,
     /// Pause, and begin again: the flags say that the cluster exists, but no machine has it.
@@ -165,6 +171,7 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
     let joins = flags.has_join && !directory.was_member && !is_told_to_follow && !has_moved;
     let is_for_members = flags.force_new_cluster || !(has_sources || joins);
     let restores = flags.restore_if_empty && (!flags.is_after_first || planted::is("every-founder-restores"));
+    let succeeds = directory.predecessor.is_some() && joins && !flags.force_new_cluster;
     match (directory.role, directory.data, answer) {
         (_, _, None) if directory.is_repairing                   => Step::Repair,
         (Promoting, ..)                                          => Step::Promote,
@@ -184,6 +191,9 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
         (Following, _, Some(Answer::Admitted))                   => Step::JoinWithData,
         (Following, _, Some(Answer::NoCluster))                  => Refuse(ReplicasDirectory),
         (Following, ..)                                          => Step::SearchWithData,
+        (Member, Data::Complete, None) if succeeds               => Step::SearchAsSuccessor,
+        (Member, Data::Complete, Some(Answer::Admitted))
+            if succeeds                                          => Step::SetAside,
         (_, Data::Complete, None)
             if flags.force_new_cluster && directory.was_forced   => Step::AwaitMembers,
         (_, Data::Complete, _)                                   => Step::Resume,

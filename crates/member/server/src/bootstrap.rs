@@ -211,6 +211,9 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     }
     let mut files = MemberFiles { config, dir, remotes: Vec::new() };
     let stored = startup::recover(&mut files, &config.duties, &backend, machine_options(config));
+    if let Err(OpenError::Startup(StartupError::Removed(id))) = stored {
+        duties::joining::removed::record_removal(&files.dir, &config.duties.rejoin_token, id);
+    }
     let StoredMember { id, cluster_id, mut machine, shared, mut wal, mut log, log_start } =
         stored.map_err(|error| error.into_start_error(config))?;
     backend.set_wal_disk(backend::pace::Disk::at(&config.wal_dir()));

@@ -4,13 +4,15 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use api::cairnpb::Promotion;
-use datadir::{Contents, Data, DataDir, Listing, StateFile};
+use datadir::{Contents, Data, DataDir, Listing, Replacement, StateFile};
+use duties::joining::removed;
 use duties::start::{self, Answer, Directory, Flags, Step};
 use replica::Learned;
 
 use crate::bootstrap::{StartError, forgotten_force, mismatch, or_warn, takeover};
 use crate::calls::members;
 use crate::config::{ClusterState, Config};
+use crate::duty_host::PeerClient;
 use crate::replicas::directory;
 use crate::replicas::record::{Record, Stage};
 
@@ -103,6 +105,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
         let (found, record) = read(config)?;
         let step = start::next_step(&found, Flags { is_existing, ..flags(config) }, answer.as_ref());
         let replica = || record.clone().expect("only a replica takes this step");
+        let predecessor = || found.predecessor.expect("only a removed member takes this step");
         launcher.begin(step);
         if matches!(step, Step::Found | Step::Join | Step::Resume | Step::Follow) {
             // An operator has decided, or the machine has found its cluster.
@@ -111,6 +114,9 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                 // Opening the member reports a disk that fails.
                 let _ = config.dir().create().and_then(|()| config.dir().mark(StateFile::NamedBySettings));
             }
+        }
+        if matches!(step, Step::Found | Step::Join) && config.dir().create().is_ok() {
+            removed::record_membership(&config.dir(), &config.duties.rejoin_token);
         }
         match step {
             Step::Repair => {
@@ -125,6 +131,15 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                 launcher.wait(Box::pin(directory::check_join(config, &replica())))?;
                 answer = Some(launcher.search(config)?);
             }
+            Step::SearchAsSuccessor => {
+                let peers = PeerClient::new(&config.peer_tls, &config.duties.secret);
+                answer =
+                    Some(match members::wait(removed::is_confirmed(&peers, &config.duties, predecessor())) {
+                        Some(true) => launcher.search(config)?,
+                        _ => Answer::NoCluster,
+                    });
+            }
+            Step::SetAside => set_aside(&config.dir(), predecessor())?,
             Step::Restore => answer = launcher.restore(config)?,
             Step::AwaitCluster => {
                 launcher.await_cluster(config)?;
@@ -156,6 +171,17 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::Refuse(why) => return Err(mismatch::explain(config, why, found.is_member(flags(config)))),
         }
     }
+}
+
+fn set_aside(dir: &DataDir, id: u64) -> Result<(), datadir::Error> {
+    let _lock = dir.lock()?;
+    let kept = dir.stage(Replacement::Removal(id))?.commit()?;
+    tracing::warn!(
+        "removed-member-id" = format!("{id:x}"),
+        path = %kept.member.display(),
+        "moved the data of a removed member aside, because this machine joins as a new member"
+    );
+    Ok(())
 }
 
 /// True if another start can overcome this error by a repair, which is then recorded.
@@ -231,6 +257,7 @@ fn read(config: &Config) -> Result<(Directory, Option<Record>), StartError> {
         has_handed_over: dir.has(StateFile::HandedOver)?,
         was_forced: dir.has(StateFile::Forced)?,
         is_repairing: duties::repair::rejoin::is_repairing(config, &config.duties),
+        predecessor: removed::predecessor(&dir, &config.duties.rejoin_token),
         former_sources,
     };
     Ok((directory, record))

@@ -79,6 +79,11 @@ fn only_dead_members_are_replaced_and_one_at_a_time() {
 }
 
 #[test]
+fn a_removed_member_returns_in_a_new_pod_and_only_there() {
+    run_scenario("scaling", 1..7);
+}
+
+#[test]
 fn members_that_return_late_lose_no_event_and_shorten_no_lease() {
     run_scenario("late-snapshot", 1..5);
     run_scenario("deposed-leaders", 1..5);

@@ -29,7 +29,8 @@ struct Case {
 
 /// Every replacement, with every place of the WAL, on every kind of file system.
 fn cases() -> impl Iterator<Item = Case> {
-    let whys = [Replacement::ToCairn, Replacement::ToEtcd, Replacement::Repair("t".into())];
+    let whys =
+        [Replacement::ToCairn, Replacement::ToEtcd, Replacement::Repair("t".into()), Replacement::Removal(7)];
     whys.into_iter().flat_map(|why| {
         let places = [Wal::Inside, Wal::Flag, Wal::Link].into_iter();
         let all = places

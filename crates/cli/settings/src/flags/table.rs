@@ -216,6 +216,8 @@ pub const FLAGS: &[Flag] = &[
         "Host names or peer URLs of the cluster's machines; use the same list on all of them. A machine without data creates the cluster with the others or joins it, replacing its former member if there is one. Replaces --initial-cluster. Enables --auto-promote and --auto-replace unless they are set to false."),
     row(CAIRNS, "cluster-size", Unsigned, "0", Active,
         "Number of machines, from the start of the --join list, that create the cluster. 0 means all of them, and requires at least two."),
+    row(CAIRNS, "rejoin-token", Text, "", Active,
+        "Identifies this deployment of the data directory; the Helm chart passes the UID of the pod. With --join, a removed member that starts with another token than before joins as a new member, and its old data is deleted. Without a token, a removed member stays removed."),
     row(CAIRNS, "preferred-leaders", List, "", Active,
         "Names of the members that should be the leader, in order of preference. Another member is the leader only while none of these can be. Give all members the same list."),
     row(CAIRNS, "replica-of", List, "", Active,

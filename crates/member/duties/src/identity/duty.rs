@@ -40,7 +40,7 @@ pub trait IdentityHost: RepairHost {
 /// The identity of a running member, which the thread of its peers and its tasks share.
 pub struct SharedIdentity {
     identity: Mutex<Identity>,
-    pub(super) dir: DataDir,
+    pub(crate) dir: DataDir,
     /// A peer has sent a request.
     pub(super) news: Notify,
     /// The origin as it was on disk at the start.

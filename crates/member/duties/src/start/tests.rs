@@ -6,7 +6,8 @@ const ROLES: [Role; 6] =
     [Role::Member, Role::Fetched, Role::Following, Role::Diverged, Role::Promoting, Role::Promoted];
 const DATA: [Data; 7] =
     [Data::None, Data::Unused, Data::OnlyWal, Data::Complete, Data::LostWal, Data::LostDatabase, Data::Etcd];
-const OPTIONS: [&str; 14] = [
+const OPTIONS: [&str; 15] = [
+    "removed",
     "restoring",
     "was-forced",
     "existing",
@@ -42,6 +43,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         was_member: has("was-member"),
         has_handed_over: has("handed-over"),
         was_forced: has("was-forced"),
+        predecessor: has("removed").then_some(7),
         is_repairing: has("repairing"),
         is_restoring: has("restoring"),
         former_sources: source("former-source"),
@@ -62,7 +64,10 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
                 answer = Some(reply);
             }
             Step::Repair => answer = Some(&Answer::RepairBlocked),
-            Step::Search | Step::SearchWithData | Step::AwaitMembers => answer = Some(reply),
+            Step::Search | Step::SearchWithData | Step::SearchAsSuccessor | Step::AwaitMembers => {
+                answer = Some(reply)
+            }
+            Step::SetAside => directory = Directory { data: Data::None, ..member(Role::Member) },
             Step::Restore if has("backups") => (directory, answer) = (member(Role::Member), None),
             Step::Restore => answer = Some(&Answer::NoBackups),
             Step::TakeOver => directory.data = Data::Complete,
@@ -106,6 +111,10 @@ fn each_kind_of_start_has_its_steps() {
         (Member, Complete, "join", NoCluster, "[Resume]"),
         (Member, Complete, "repairing", Admitted, "[Repair, Join]"),
         (Member, Complete, "repairing", NoCluster, "[Repair, Resume]"),
+        (Member, Complete, "join removed", Admitted, "[SearchAsSuccessor, SetAside, Join]"),
+        (Member, Complete, "join removed restore backups", NoCluster, "[SearchAsSuccessor, Resume]"),
+        (Member, Complete, "join removed force", Admitted, "[Resume]"),
+        (Member, Complete, "removed", Admitted, "[Resume]"),
         (Member, Etcd, "join", NoCluster, "[TakeOver, Resume]"),
         (Member, Etcd, "no-takeover", NoCluster, "[Refuse(EtcdsDirectory)]"),
         (Member, Data::LostWal, "join", Admitted, "[Refuse(LostWal)]"),
@@ -153,7 +162,11 @@ fn every_start_ends_and_none_replaces_the_data_of_a_member() {
                         false
                     }
                     Step::Found | Step::Restore => is_new && reply == Answer::NoCluster,
-                    Step::Join => (is_new || options.contains(&"repairing")) && reply == Answer::Admitted,
+                    Step::Join => {
+                        (is_new || options.contains(&"repairing") || taken.contains(&Step::SetAside))
+                            && reply == Answer::Admitted
+                    }
+                    Step::SetAside => options.contains(&"removed") && reply == Answer::Admitted,
                     Step::Fetch => is_new || role == Role::Diverged,
                     Step::Retire => options.contains(&"handed-over"),
                     Step::TakeOver => !options.contains(&"no-takeover"),

@@ -164,6 +164,8 @@ fn mark_removed(member: &Member) {
             "server error"
         );
         tracing::warn!("data-dir used by this member must be removed");
+        let config = member.config();
+        duties::joining::removed::record_removal(&config.dir(), &config.duties.rejoin_token, member.id());
     }
 }
 

@@ -75,6 +75,8 @@ pub(crate) enum Outcome {
     Cluster(ClusterToJoin),
     /// An attempt to restore has ended. The names of the founders, in case there are no backups.
     ReadBackups(Vec<String>),
+    /// Whether a cluster confirms the removal of the machine's member.
+    Removal(bool),
     Rejoined(Result<Option<Grant>, RejoinError>),
     /// The process has reported that it cannot be repaired, and exits.
     NotRepaired,

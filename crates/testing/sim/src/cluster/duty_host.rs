@@ -108,6 +108,7 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
     let max_learners = if joins { 1 + usize::from(may_lose_two) } else { 3 };
     DutySettings {
         is_client_host_detected: false,
+        rejoin_token: String::new(),
         name: name.map_or_else(|| format!("m{machine}"), str::to_owned),
         peer_urls: vec![peer_url(machine)],
         client_urls: vec![format!("http://m{machine}:2379")],

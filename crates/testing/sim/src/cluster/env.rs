@@ -56,6 +56,8 @@ pub(crate) struct Env {
     pub(crate) shard_wait: Time,
     /// `repair.json`, by machine.
     pub(crate) records: Vec<RecordFile>,
+    /// `--rejoin-token`, by machine.
+    pub(crate) rejoin_tokens: Vec<String>,
     /// The bodies with which processes without a running member respond on their peer ports, by machine.
     pub(crate) placeholders: BTreeMap<usize, Bytes>,
     /// What each process presents to its peers.
@@ -97,6 +99,7 @@ impl Env {
             sync_delay: vec![0; machines],
             apply_delay: vec![0; machines],
             shard_wait: 0,
+            rejoin_tokens: vec![String::new(); machines],
             records: (0..machines).map(|_| RecordFile::default()).collect(),
             placeholders: BTreeMap::new(),
             headers: BTreeMap::new(),

@@ -20,7 +20,7 @@ use std::time::Duration;
 use apply::Member;
 use bytes::Bytes;
 use clock::Clock as _;
-use duties::joining::{Applicant, ClusterToJoin};
+use duties::joining::{Applicant, ClusterToJoin, removed};
 use duties::start::{Answer, Step};
 use http::Request;
 use raft::NodeId;
@@ -148,6 +148,8 @@ impl JoinDriver<'_> {
             return match outcome {
                 Outcome::Cluster(found) => self.start_member(machine, found),
                 Outcome::ReadBackups(names) => self.world.end_restore(machine, names),
+                Outcome::Removal(true) => self.start_search(machine),
+                Outcome::Removal(false) => self.world.start(machine),
                 Outcome::Rejoined(decision) => self.world.repairs().repair_decided(machine, decision),
                 Outcome::NotRepaired => {
                     self.world.repairs().exit_unrepaired(machine);
@@ -223,6 +225,9 @@ impl JoinDriver<'_> {
             ClusterToJoin::Bootstrap(_) => (Answer::NoCluster, Step::Found),
             _ => (Answer::Admitted, Step::Join),
         };
+        if self.world.next_step(machine, Some(&answer)) == Step::SetAside {
+            self.remove_disk(machine);
+        }
         let step = self.world.next_step(machine, Some(&answer));
         ensure!(step == expected, "machine {machine} takes the step {step:?} after {answer:?}");
         let (id, founders) = match found {
@@ -253,6 +258,7 @@ impl JoinDriver<'_> {
         };
         self.world.slots[machine].identity = Some(Identity { id, cluster_id, founders, name: Some(name) });
         self.world.env.machines.insert(id, machine);
+        self.world.with_token(machine, removed::record_membership);
         self.world.start(machine)
     }
 

@@ -315,6 +315,7 @@ impl Member {
         let quota = apply::quota::Quota::from_flag(plan.quota.unwrap_or(0));
         let machine_options = apply::Options { lease, quota, ..apply::Options::default() };
         let mut flags = duty_host::settings(plan, process_id.0, identity.name.as_deref());
+        flags.rejoin_token.clone_from(&env.rejoin_tokens[process_id.0]);
         if plan.tenants {
             flags.keep_history = Duration::from_secs([0, 0, 0, 3, 10][random.below(5) as usize]);
         }

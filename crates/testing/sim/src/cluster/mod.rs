@@ -130,6 +130,7 @@ mod request_handler;
 mod requests;
 mod restores;
 mod round_trips;
+mod scaling;
 pub mod seeds;
 mod service_host;
 mod sim_thread;
@@ -151,7 +152,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 35] = [
+const SCENARIOS: [(&str, Scenario); 36] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("distance", distance::run),
     ("bad-links", bad_links::run),
@@ -166,6 +167,7 @@ const SCENARIOS: [(&str, Scenario); 35] = [
     ("deposed-leaders", late_members::resume_deposed_leaders),
     ("join", |seed| healing::run(seed).map(drop)),
     ("replacements", healing::replace_members),
+    ("scaling", scaling::run),
     ("repair", |seed| repairs::run(seed).map(drop)),
     ("cold-damage", repairs::cold_damage),
     ("slow-disks", bad_disks::slow),

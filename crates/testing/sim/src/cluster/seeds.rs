@@ -149,6 +149,7 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("lost-disk-keeps-its-id", "join", "a member that lost its disk returns under its id"),
     ("replace-the-living", "replacements", "a machine replaces a member that runs, by its name"),
     ("two-join-at-once", "replacements", "a machine is admitted while another one joins"),
+    ("restart-undoes-removal", "scaling", "a removed member joins again although its token has not changed"),
     ("promote-too-early", "storm", "a learner gets its vote without having the log"),
     ("two-repairs-at-once", "repair", "a member is removed for its repair while another one is being repaired"),
     ("repaired-learner-votes", "repair", "a learner returns from its repair with a vote"),

@@ -11,6 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
 use datadir::StateFile;
+use duties::joining::removed;
 use duties::start::{Answer, Data, Directory, Flags, Step, next_step};
 use engine::Pause;
 
@@ -220,8 +221,13 @@ impl World {
         }
         if let MemberEvent::Removed(id) = event {
             if self.slots[machine].identity.as_ref().is_some_and(|identity| identity.id == id) {
-                self.slots[machine].removed = true;
                 self.power_off(machine, false);
+                if self.with_token(machine, |dir, token| removed::record_removal(dir, token, id)).is_some() {
+                    // The kubelet restarts the container.
+                    self.env.queue.after(SECOND, Event::Start(machine));
+                    return Ok(());
+                }
+                self.slots[machine].removed = true;
                 if self.joining.is_some() {
                     let process_id = self.env.process_on(machine);
                     let soon = self.env.random.below(15 * SECOND);
@@ -363,6 +369,7 @@ impl World {
         match self.next_step(machine, None) {
             Step::Repair => self.repairs().start_rejoin(machine),
             Step::Search => self.joins().start_search(machine),
+            Step::SearchAsSuccessor => self.confirm_removal(machine),
             Step::Resume => self.start(machine),
             step => Err(Violation(format!("machine {machine} begins with the step {step:?}"))),
         }
@@ -374,6 +381,7 @@ impl World {
         let directory = Directory {
             data: if has_data { Data::Complete } else { Data::None },
             is_repairing: self.repairs().is_repairing(machine),
+            predecessor: self.with_token(machine, removed::predecessor).flatten(),
             ..Directory::default()
         };
         let flags = Flags {

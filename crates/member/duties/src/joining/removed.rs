@@ -1,0 +1,81 @@
+//! `--rejoin-token`: how the data directory of a removed member joins again, as when a StatefulSet shrinks and grows.
+//!
+//! The token names one deployment of a directory, such as a pod. A removal holds for the deployment that was the member, however
+//! often its process restarts. A later deployment joins as a new member, and a machine without a token stays removed.
+//!
+//! | when | what |
+//! |---|---|
+//! | the member is admitted, and whenever it becomes ready | it stores its token |
+//! | it learns of its removal, which may be long afterwards | it stores its ID, and exits |
+//! | a start has another token, and a running cluster does not list that ID | it asks for admission, like an empty machine |
+//! | it is admitted | it sets the old data aside |
+//! | it has caught up, and its cluster has removed that ID | it deletes the old data |
+//!
+//! Every other start is that of the old member. So the directory never founds a cluster, and a member that only believed itself
+//! removed goes on. Data of another cluster, such as the one before all other disks were lost, may be the last copy, and are kept.
+
+use datadir::{DataDir, Error, StateFile};
+use futures_util::future::join_all;
+
+use super::{Probe, probe};
+use crate::identity::IdentityHost;
+use crate::{DutySettings, Transport};
+
+/// Records that the cluster has this deployment as a member.
+pub fn record_membership(dir: &DataDir, token: &str) {
+    if !token.is_empty() {
+        let written = dir.write(StateFile::RejoinToken, &token);
+        log_failure(written.and_then(|()| dir.remove(StateFile::Removed)));
+    }
+}
+
+/// Records that the member `id`, which has this directory, was removed.
+pub fn record_removal(dir: &DataDir, token: &str, id: u64) {
+    if !token.is_empty() {
+        log_failure(dir.write(StateFile::Removed, &id));
+    }
+}
+
+/// The ID of the removed member that has this directory, if a start with `token` may join in its place.
+pub fn predecessor(dir: &DataDir, token: &str) -> Option<u64> {
+    if token.is_empty() {
+        return None;
+    }
+    let id = dir.read(StateFile::Removed).ok()??;
+    let stored: Option<String> = dir.read(StateFile::RejoinToken).ok()?;
+    (stored.as_deref() != Some(token) || planted::is("restart-undoes-removal")).then_some(id)
+}
+
+/// True if a cluster serves at the other addresses of `--join`, and none of its members there lists the member `id`.
+pub async fn is_confirmed(network: &impl Transport, settings: &DutySettings, id: u64) -> bool {
+    let mut probes = Vec::new();
+    for url in &settings.join {
+        if !settings.peer_urls.contains(url) {
+            probes.push(probe(network, url));
+        }
+    }
+    let probes = join_all(probes).await;
+    let serving = || probes.iter().filter_map(Probe::member).filter(|known| known.has_served());
+    serving().next().is_some() && serving().flat_map(|known| &known.members).all(|member| member.id != id)
+}
+
+/// Records the token of a member that has caught up, and deletes the data of its predecessors in this cluster.
+pub(crate) async fn settle(host: &impl IdentityHost) {
+    let token = host.settings().rejoin_token.clone();
+    if token.is_empty() {
+        return;
+    }
+    let (dir, cluster) = (host.shared_identity().dir.clone(), host.cluster());
+    let work = host.with_files(move |_, _| {
+        record_membership(&dir, &token);
+        log_failure(dir.delete_removed(|id| cluster.removed.contains(&id)));
+    });
+    // It fails only when the member stops.
+    let _ = work.await;
+}
+
+fn log_failure(result: Result<(), Error>) {
+    if let Err(error) = result {
+        tracing::warn!(%error, "cannot update the data directory for --rejoin-token; check the disk");
+    }
+}
