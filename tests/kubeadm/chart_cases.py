@@ -110,6 +110,11 @@ def scale(node: Node) -> None:
         release.helm(f"install {CHART} {QUICK} --set replicaCount=1", 1)
         writer = Writer(release)
         release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=5", 5)
+        five = claims(node)
+        release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=3")
+        release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=5", 5)
+        expect(claims(node) == five, "removed members return with their volumes")
+        expect(not node.run("find volumes -name 'member-*'"), "their old data is deleted")
         release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=3")
         old = node.get("pvc data-cairn-1")["spec"]["volumeName"]
         node.run(block("kubernetes.md", "delete pod cairn-1"))
@@ -117,7 +122,46 @@ def scale(node: Node) -> None:
         expect(node.get("pvc data-cairn-1")["spec"]["volumeName"] != old, "a member has a new volume")
         # A member that is left behind here would cost the quorum.
         release.helm("rollback cairn 1", 1)
+        release.helm("rollback cairn 3")
         writer.finish()
+
+
+def pause(node: Node) -> None:
+    """`kubectl scale` and `member remove`, in a release with the values of the first chart."""
+
+    def scale_to(pods: int) -> None:
+        node.run(f"kubectl scale statefulset cairn --replicas {pods}")
+        until(f"{pods} pods exist", lambda: len(node.get("pods")["items"]) == pods)
+
+    def ids() -> dict[str, int]:
+        listed = json.loads(release.etcdctl("member list --write-out=json"))["members"]
+        return {member.get("name", ""): member["ID"] for member in listed}
+
+    def restarts() -> int:
+        return int(node.get("pod cairn-2")["status"]["containerStatuses"][0]["restartCount"])
+
+    with namespace(node, "pause", volumes=3) as release:
+        release.helm(f"install {CHART} --values scripts/kubernetes/first-values.yaml {QUICK}")
+        release.etcdctl("put owner ann")
+        volumes, members = claims(node), ids()
+        for pods in (0, 2):
+            scale_to(pods)
+            scale_to(3)
+            release.settle()
+            expect(ids() == members, f"the same members return from {pods} pods")
+
+        before = restarts()
+        release.etcdctl(f"member remove {members['cairn-2']:x}")
+        until("the container has restarted twice", lambda: restarts() >= before + 2)
+        expect(len(ids()) == 2, "a removed member stays out while its pod remains")
+        node.run("kubectl delete pod cairn-2")
+        release.settle()
+
+        scale_to(2)
+        release.etcdctl(f"member remove {ids()['cairn-2']:x}")
+        scale_to(3)
+        release.settle()
+        expect(claims(node) == volumes and release.keys() == ["owner"], "the volumes and the data are the same")
 
 
 def tls(node: Node) -> None:
@@ -204,4 +248,4 @@ def earlier(node: Node) -> None:
         expect(release.keys() == ["a"] and not claims(node) & old, "new volumes have the earlier state")
 
 
-CASES = (scale, tls, earlier, restore, rollout)
+CASES = (scale, pause, tls, earlier, restore, rollout)

@@ -69,9 +69,8 @@ persistence:
   size: 8Gi
   annotations: {}
 
-# A removed member cannot rejoin with its old data, so scaling down deletes its volume.
+# What `helm uninstall` does with the volumes. Scaling always keeps them.
 persistentVolumeClaimRetentionPolicy:
-  whenScaled: Delete
   whenDeleted: Retain
 
 # The flag --keep-history of members and read replicas, such as 6h: `cairn undo` reaches so far back, although clients compact.

@@ -28,7 +28,10 @@ spec:
   selector:
     matchLabels: {{ include "cairn.selector" . | nindent 6 }}
   {{- if .Values.persistence.enabled }}
-  persistentVolumeClaimRetentionPolicy: {{ toYaml .Values.persistentVolumeClaimRetentionPolicy | nindent 4 }}
+  persistentVolumeClaimRetentionPolicy:
+    {{- /* Kubernetes cannot tell a pause from a removal. Reused values of earlier charts have Delete, which was their default. */}}
+    whenScaled: Retain
+    whenDeleted: {{ (.Values.persistentVolumeClaimRetentionPolicy | default dict).whenDeleted | default "Retain" }}
   {{- end }}
   template:
     metadata: {{- include "cairn.podMetadata" (dict "root" . "selector" "cairn.selector") | nindent 6 }}
@@ -86,6 +89,11 @@ spec:
           {{- end }}
           env:
             {{- include "cairn.identityVariables" . | trim | nindent 12 }}
+            # A new pod may join with the volume of a removed member. Images before this flag ignore the variable.
+            - name: ETCD_REJOIN_TOKEN
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.uid
             {{- if $backup.caSecret }}
             # Trusted in addition to the public CAs in the image.
             - {name: SSL_CERT_FILE, value: /certs/backup/ca.crt}
