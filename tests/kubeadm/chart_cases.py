@@ -111,6 +111,7 @@ def scale(node: Node) -> None:
         writer = Writer(release)
         release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=5", 5)
         five = claims(node)
+        node.run(f"helm upgrade {CHART} {QUICK} --dry-run=server | grep 'replicas: 5'")
         release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=3")
         release.helm(f"upgrade {CHART} --reuse-values --set replicaCount=5", 5)
         expect(claims(node) == five, "removed members return with their volumes")
@@ -184,6 +185,9 @@ def tls(node: Node) -> None:
         certificate, login = "--cert=tls.crt --key=tls.key", "--user=root:secret"
         release.client = f"{server} {certificate} {login}"
         release.etcdctl("put owner ann")
+        refusal = node.run(f"! helm upgrade {CHART} {QUICK} 2>&1")
+        forgotten = [value.split("=")[0] for value in values.split(",")[:2]] + ["auth.rbac.rootPassword"]
+        expect(all(value in refusal for value in forgotten), "an upgrade without the earlier values names them")
         release.helm(f"upgrade {CHART} --reuse-values {QUICK}")
         expect(release.keys() == ["owner"], "the key survives an update, which repeats the Job")
         expect(

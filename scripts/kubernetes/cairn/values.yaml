@@ -2,8 +2,12 @@
 # A new value also needs its default in `cairn.addedValues` (templates/_helpers.tpl), for `helm upgrade --reuse-values`.
 
 # The number of members. Change it with `helm upgrade --reuse-values`: new members join, and surplus ones are removed from
-# the cluster before their pods stop.
-replicaCount: 3
+# the cluster before their pods stop. Empty means as many as the release has, and 3 for a new one.
+replicaCount: ""
+
+# An upgrade fails if it would remove a protection, such as TLS or backups, and names the entry that allows it, such as
+# `backups: true`. An entry counts only in the upgrade that sets or changes it.
+allowRemoval: {}
 
 # The number of read replicas. They serve all clients behind the Service NAME-replicas, and have no vote. They get the
 # members' settings, except for the liveness probe and the rules that spread pods, and keep no volume: a new pod fetches the
@@ -74,6 +78,7 @@ persistentVolumeClaimRetentionPolicy:
   whenDeleted: Retain
 
 # The flag --keep-history of members and read replicas, such as 6h: `cairn undo` reaches so far back, although clients compact.
+# 0 ends it.
 keepHistory: ""
 
 backup:
@@ -92,10 +97,12 @@ backup:
   # A Secret with the CA of the bucket's server under the key ca.crt.
   caSecret: ""
   # A Secret with encryption keys, and their names in it. The first key encrypts; the others decrypt older backups.
+  # To end the encryption, put `none` first: [none, OLD] with the Secret, or [none] without it.
   keySecret: ""
   keyNames: [key]
   # The flag --restore-if-empty: if all volumes are empty, the members restore the newest backup instead of starting without data.
-  restoreIfEmpty: false
+  # true enables it, and false ends it.
+  restoreIfEmpty: ""
 
 # Objects for the Prometheus Operator. Give them the labels that your Prometheus selects, such as `release`.
 metrics:

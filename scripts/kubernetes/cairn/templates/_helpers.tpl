@@ -4,16 +4,18 @@ so every template begins by including this.
 */}}
 {{- define "cairn.defaults" -}}
 {{- $_ := merge .Values (include "cairn.addedValues" . | fromYaml) -}}
+{{- if not (include "cairn.given" .Values.replicaCount) -}}
+{{- $_ := set .Values "replicaCount" (get (include "cairn.runningSettings" . | fromJson) "cluster-size" | default 3 | int) -}}
+{{- end -}}
 {{- end -}}
 
 {{- define "cairn.addedValues" -}}
 auth:
   members: {existingSecretKey: cluster-secret}
   peer: {commonName: ""}
-backup: {keyNames: [key], restoreIfEmpty: false}
+backup: {keyNames: [key]}
 serviceAccount: {name: ""}
 readReplicas: 0
-keepHistory: ""
 metrics: {podMonitor: {enabled: false}, prometheusRule: {enabled: false}}
 jobs: {podAnnotations: {}, podLabels: {}}
 {{- end -}}

@@ -111,9 +111,8 @@ Earlier charts always passed the CA, and their default of `false` survives in re
 such a release to everyone, so it keeps its flags for as long as its pods have --client-cert-auth=false.
 */}}
 {{- define "cairn.requiresCertificates" -}}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "cairn.fullname" .) -}}
-{{- $containers := dig "spec" "template" "spec" "containers" list ($running | default dict) -}}
-{{- if or (ne (toString .Values.auth.client.enableAuthentication) "false") (contains "--client-cert-auth=false" (toJson $containers)) -}}
+{{- $running := get (include "cairn.runningSettings" . | fromJson) "client-cert-auth" -}}
+{{- if or (ne (toString .Values.auth.client.enableAuthentication) "false") (eq $running "false") -}}
 yes
 {{- end -}}
 {{- end -}}
@@ -148,6 +147,39 @@ yes
 {{- end }}
 {{- end -}}
 
+{{- define "cairn.memberFlags" -}}
+{{- $clients := include "cairn.scheme" (dict "root" . "kind" "client") }}
+{{- $peers := include "cairn.scheme" (dict "root" . "kind" "peer") }}
+{{- $domain := include "cairn.domain" . }}
+{{- $ports := .Values.service.ports }}
+{{- $backup := .Values.backup -}}
+- --name=$(POD_NAME)
+- --data-dir=/var/lib/cairn/data
+- --join={{ include "cairn.peerUrls" . }}
+- --cluster-size={{ .Values.replicaCount }}
+- --listen-peer-urls={{ $peers }}://0.0.0.0:{{ $ports.peer }}
+- --initial-advertise-peer-urls={{ $peers }}://$(POD_NAME).{{ $domain }}:{{ $ports.peer }}
+- --listen-client-urls={{ $clients }}://0.0.0.0:{{ $ports.client }}
+- --advertise-client-urls={{ $clients }}://$(POD_NAME).{{ $domain }}:{{ $ports.client }}
+- --listen-metrics-urls=http://0.0.0.0:{{ $ports.metrics }}
+{{- with include "cairn.tlsFlags" . | trim }}{{ . | nindent 0 }}{{ end }}
+{{- if $backup.existingClaim }}
+- --backup-url=file:///backups
+{{- end }}
+{{- range $flag, $value := dict "url" $backup.url "schedule" $backup.schedule "retention" $backup.retention "compression" $backup.compression "drill-schedule" $backup.drillSchedule }}
+{{- if include "cairn.given" $value }}
+{{- /* YAML reads `off` as false. */}}
+- {{ printf "--backup-%s=%s" $flag (ternary "off" (include "cairn.plain" $value) (eq (toString $value) "false")) | quote }}
+{{- end }}
+{{- end }}
+{{- with $backup.restoreIfEmpty }}
+- --restore-if-empty={{ . }}
+{{- end }}
+{{- if or $backup.keySecret (and (has "none" $backup.keyNames) (or $backup.url $backup.existingClaim)) }}
+- --backup-key-file={{ range $at, $key := $backup.keyNames }}{{ if $at }},{{ end }}{{ if ne (toString $key) "none" }}/backup-keys/{{ end }}{{ $key }}{{ end }}
+{{- end }}
+{{- end -}}
+
 {{- define "cairn.identityVariables" -}}
 - name: POD_NAME
   valueFrom:
@@ -164,8 +196,8 @@ yes
 {{- end -}}
 
 {{- define "cairn.extraVariables" -}}
-{{- with .Values.keepHistory }}
-- {{ toJson (dict "name" "ETCD_KEEP_HISTORY" "value" (toString .)) }}
+{{- if include "cairn.given" .Values.keepHistory }}
+- {{ toJson (dict "name" "ETCD_KEEP_HISTORY" "value" (toString (.Values.keepHistory | default 0))) }}
 {{- end }}
 {{- range .Values.extraEnvVars }}
 {{- $variable := . }}

@@ -1,12 +1,10 @@
 {{- include "cairn.defaults" . }}
-{{- $clients := include "cairn.scheme" (dict "root" . "kind" "client") }}
-{{- $peers := include "cairn.scheme" (dict "root" . "kind" "peer") }}
 {{- $name := include "cairn.fullname" . }}
-{{- $domain := include "cairn.domain" . }}
 {{- $ports := .Values.service.ports }}
 {{- if lt (int .Values.replicaCount) 1 }}
 {{- fail "replicaCount has to be 1 or more; `helm uninstall` stops all members and keeps their volumes" }}
 {{- end }}
+{{- $annotations := include "cairn.checkProtections" . }}
 {{- $backup := .Values.backup }}
 {{- if and $backup.url $backup.existingClaim }}
 {{- fail "set either backup.url or backup.existingClaim" }}
@@ -14,12 +12,17 @@
 {{- fail "a folder in a pod is not shared and is lost with it; set backup.existingClaim instead of a file:// URL" }}
 {{- else if and (not $backup.url) (not $backup.existingClaim) (or $backup.schedule $backup.retention $backup.compression $backup.drillSchedule $backup.credentialsSecret $backup.caSecret $backup.keySecret $backup.restoreIfEmpty) }}
 {{- fail "the backup values have no effect without backup.url or backup.existingClaim" }}
+{{- else if and $backup.keySecret (not (without $backup.keyNames "none")) }}
+{{- fail "backup.keySecret has no effect without a key in backup.keyNames; add --set 'backup.keyNames={key}'" }}
+{{- else if and (not $backup.keySecret) (has "none" $backup.keyNames) (without $backup.keyNames "none") }}
+{{- fail "the old keys in backup.keyNames need backup.keySecret" }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{ include "cairn.labels" . | nindent 4 }}
+  annotations: {{- $annotations | nindent 4 }}
 spec:
   replicas: {{ .Values.replicaCount }}
   serviceName: {{ $name }}-headless
@@ -57,32 +60,7 @@ spec:
         {{- /* values.yaml explains the delay. minReadySeconds would not hold back a drain, since disruption budgets ignore it. */}}
         - {{ include "cairn.container" (dict "root" . "delay" (ternary 35 0 (gt (int .Values.replicaCount) 1))) | indent 10 | trim }}
           # The same for every member.
-          args:
-            - --name=$(POD_NAME)
-            - --data-dir=/var/lib/cairn/data
-            - --join={{ include "cairn.peerUrls" . }}
-            - --cluster-size={{ .Values.replicaCount }}
-            - --listen-peer-urls={{ $peers }}://0.0.0.0:{{ $ports.peer }}
-            - --initial-advertise-peer-urls={{ $peers }}://$(POD_NAME).{{ $domain }}:{{ $ports.peer }}
-            - --listen-client-urls={{ $clients }}://0.0.0.0:{{ $ports.client }}
-            - --advertise-client-urls={{ $clients }}://$(POD_NAME).{{ $domain }}:{{ $ports.client }}
-            - --listen-metrics-urls=http://0.0.0.0:{{ $ports.metrics }}
-            {{- with include "cairn.tlsFlags" . | trim }}{{ . | nindent 12 }}{{ end }}
-            {{- if $backup.existingClaim }}
-            - --backup-url=file:///backups
-            {{- end }}
-            {{- range $flag, $value := dict "url" $backup.url "schedule" $backup.schedule "retention" $backup.retention "compression" $backup.compression "drill-schedule" $backup.drillSchedule }}
-            {{- if include "cairn.given" $value }}
-            {{- /* YAML reads `off` as false. */}}
-            - {{ printf "--backup-%s=%s" $flag (ternary "off" (include "cairn.plain" $value) (eq (toString $value) "false")) | quote }}
-            {{- end }}
-            {{- end }}
-            {{- with $backup.restoreIfEmpty }}
-            - --restore-if-empty={{ . }}
-            {{- end }}
-            {{- if $backup.keySecret }}
-            - --backup-key-file=/backup-keys/{{ join ",/backup-keys/" $backup.keyNames }}
-            {{- end }}
+          args: {{- include "cairn.memberFlags" . | nindent 12 }}
           {{- with $backup.credentialsSecret }}
           envFrom:
             - secretRef: {name: {{ include "cairn.text" . }}}
