@@ -39,6 +39,7 @@ fn commands_with_a_free_name_work_without_ctl() -> Result<()> {
         ("cairn -w table member list", 0, "PEER ADDRS"),
         ("cairn endpoint health --cluster", 0, "is healthy"),
         ("cairn snapshot save a.db && cairn snapshot status a.db", 0, "Snapshot saved at a.db"),
+        ("echo own > b; ln -s b b.db.part; cairn snapshot save b.db && cat b.db.part", 0, "\nown\n"),
         ("cairn lease grant 60", 0, "granted with TTL(60s)"),
         ("cairn user add ann:hers", 0, "User ann created"),
         ("cairn lock door -- sh -c 'echo held; exit 7'", 7, "held"),

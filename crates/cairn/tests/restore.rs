@@ -490,6 +490,7 @@ fn an_empty_directory_may_be_restored_to_and_the_log_may_be_in_another() {
     let backup = Backup::new();
     // The remains of an earlier attempt, and what mkfs makes.
     fs::create_dir_all(backup.path("a").join(".restoring").join("member").join("wal")).unwrap();
+    fs::write(backup.path("a/.restoring/.cairn-workspace"), "").unwrap();
     fs::create_dir(backup.path("a").join("lost+found")).unwrap();
     let wal_dir = backup.path("logs").join("wal");
     run(&Restore { wal_dir: Some(wal_dir.clone()), ..backup.to("a") }).unwrap();
@@ -544,6 +545,7 @@ fn an_emptied_wal_directory_is_filled_and_not_replaced() {
         for remains in ["lost+found", ".restoring/wal"] {
             fs::create_dir_all(log.join(remains)).unwrap();
         }
+        fs::write(log.join(".restoring/.cairn-workspace"), "").unwrap();
         let inode = log.metadata().unwrap().ino();
         let what = Restore { wal_dir: Some(log.clone()), ..backup.to("a") };
         run(&what).unwrap();
@@ -569,6 +571,67 @@ fn a_restore_to_an_existing_directory_and_the_first_start_keep_its_neighbours() 
     run(&what).unwrap();
     drop(serving(member(backup.dir.path(), &[]).arg("--wal-dir=wal")));
     assert_eq!(own_files.map(|file| backup.path(file).exists()), [true; 3]);
+}
+
+#[test]
+fn a_restore_goes_on_beside_whatever_has_the_name_of_a_working_directory() {
+    let beside = ["data.restoring", "data.downloading", "wal.restoring"];
+    let within = ["data/.restoring", "data/.downloading", "wal/.restoring"];
+    for names in [beside, within] {
+        for kind in ["file", "directory", "member", "link", "link to nothing", "link to a workspace"] {
+            let backup = Backup::new();
+            // A database as the source needs both working directories.
+            run(&backup.to("source")).unwrap();
+            fs::copy(backup.path("source/member/cairn.redb"), backup.path("copy.redb")).unwrap();
+            fs::create_dir(backup.path("backups")).unwrap();
+            let mut own = Vec::new();
+            for path in names.map(|name| backup.path(name)) {
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                if kind.starts_with("link") {
+                    let target = backup.path(if kind == "link to nothing" { "nothing" } else { "backups" });
+                    std::os::unix::fs::symlink(target, &path).unwrap();
+                }
+                let file = match kind {
+                    "directory" | "link" => path.join("snapshot.db"),
+                    "member" => path.join("member/cairn.redb"),
+                    "link to a workspace" => path.join(".cairn-workspace"),
+                    _ => path,
+                };
+                if kind != "link to nothing" {
+                    fs::create_dir_all(file.parent().unwrap()).unwrap();
+                    fs::write(&file, "an operator's").unwrap();
+                }
+                own.push(file);
+            }
+            let (snapshot, wal_dir) = (backup.path("copy.redb"), Some(backup.path("wal")));
+            run(&Restore { snapshot, wal_dir, ..backup.to("data") }).unwrap();
+            assert!(own.iter().all(|file| file.symlink_metadata().is_ok()), "{kind} at {names:?}");
+            assert!(!names.iter().any(|name| backup.path(&format!("{name}-cairn")).exists()), "{kind}");
+            assert_eq!(keys(&open(&backup.path("data")).1, 0).unwrap(), [named("a", 2), named("b", 4)]);
+        }
+    }
+    let backup = Backup::new();
+    ["a.restoring", "a.restoring-cairn"].iter().for_each(|name| fs::write(backup.path(name), "own").unwrap());
+    assert!(run(&backup.to("a")).unwrap_err().to_string().contains("a.restoring-cairn: "));
+}
+
+#[test]
+fn status_and_hashkv_fail_unless_the_checksum_matches_or_is_absent() {
+    let backup = Backup::new();
+    let whole = fs::read(backup.file()).unwrap();
+    let passes = |bytes: &[u8]| {
+        fs::write(backup.file(), bytes).unwrap();
+        let (file, progress) = (backup.file(), &mut |_, _, _| {});
+        [status(&file, progress).is_ok(), hash_kv(&file, 0, progress).is_ok()]
+    };
+    for at in (0..whole.len()).step_by(1_999).chain([whole.len() - 1]) {
+        let mut damaged = whole.clone();
+        damaged[at] ^= 1;
+        assert_eq!(passes(&damaged), [false; 2], "byte {at}");
+    }
+    for cut in [0, 1, 31, 32, 33, 4096, 4096 + 32] {
+        assert_eq!(passes(&whole[..whole.len() - cut]), [cut == 0 || cut == 32; 2], "{cut} bytes cut");
+    }
 }
 
 #[test]

@@ -13,6 +13,19 @@ use super::error::Error;
 /// The bytes of one read.
 const STEP: usize = 128 << 10;
 
+/// As [`check_during`], but also accepts a database without a checksum, which consists of whole pages.
+pub(super) fn check_if_present<T>(
+    path: &Path,
+    mut file: &File,
+    work: impl FnOnce() -> Result<T, Error>,
+) -> Result<T, Error> {
+    match file.seek(SeekFrom::End(0)).map_err(Error::io("read", path))? {
+        length if digest::is_present(length) => check_during(path, file, work),
+        length if digest::is_absent(length) => work(),
+        _ => work().and(Err(Error::PartialDigest)),
+    }
+}
+
 /// Runs `work`, whose result counts only if the file is intact.
 pub(super) fn check_during<T>(
     path: &Path,

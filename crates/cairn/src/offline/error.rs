@@ -24,6 +24,8 @@ pub enum Error {
     Database(bolt::Error),
     /// The file has no SHA-256 at its end.
     NoDigest,
+    /// What follows the database is shorter or longer than a SHA-256.
+    PartialDigest,
     /// The SHA-256 at the end does not match: the stored one, and the computed one.
     Digest([u8; bolt::digest::LENGTH], [u8; bolt::digest::LENGTH]),
     /// An invalid row of the database.
@@ -85,6 +87,10 @@ impl fmt::Display for Error {
             Error::Kind { path, what, hint } => write!(f, "{} {what}: {hint}", path.display()),
             Error::Database(error) => write!(f, "{error}"),
             Error::NoDigest => f.write_str("snapshot missing hash but --skip-hash-check=false"),
+            Error::PartialDigest => f.write_str(
+                "the file does not end with a whole sha256 checksum: it was truncated or extended after it \
+                 was saved. Use another copy",
+            ),
             Error::Digest(stored, found) => {
                 write!(f, "expected sha256 {}, got {}", bytes(stored), bytes(found))?;
                 f.write_str(

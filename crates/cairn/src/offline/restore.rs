@@ -26,7 +26,7 @@ use raft::{HardState, SnapshotMeta, Term};
 use wal::{RealDisk, Wal};
 
 use super::error::Error;
-use super::{checksum, kind, temporary};
+use super::{checksum, kind};
 
 /// What to restore. The names and URLs of the members are already checked.
 #[derive(Clone, Debug, Default)]
@@ -104,7 +104,10 @@ pub(crate) struct RestoreScratch {
 impl RestoreScratch {
     pub(crate) fn new(options: &Restore) -> Result<RestoreScratch, Error> {
         let dir = options.place().restore_scratch()?;
-        Ok(RestoreScratch { _emptied_on_signals: Unfinished::contents(dir.path().to_owned()), dir })
+        Ok(RestoreScratch {
+            _emptied_on_signals: Unfinished::contents(dir.path().to_owned(), Workspace::abandon),
+            dir,
+        })
     }
 
     fn path(&self) -> &Path {
@@ -157,7 +160,7 @@ pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Er
     let staged = options.place().stage_restore()?;
     let workspaces = staged.workspaces().iter();
     let _emptied_on_signals =
-        Vec::from_iter(workspaces.map(|dir| Unfinished::contents(dir.path().to_owned())));
+        Vec::from_iter(workspaces.map(|dir| Unfinished::contents(dir.path().to_owned(), Workspace::abandon)));
     let new = staged.dir();
 
     let mut write = || write_store(options, &file, new, &founders, progress);
@@ -262,7 +265,7 @@ fn is_free(dir: &Path, wal: Option<&Path>) -> bool {
                 let leads_to = |wal: &Path| resolve(&entry.path()).is_ok_and(|path| wal.starts_with(path));
                 // A new ext4 volume is not empty.
                 name == "lost+found"
-                    || name.starts_with(temporary::PREFIX)
+                    || name.starts_with(ctl::scratch::PREFIX)
                     || DataDir::is_leftover(&name)
                     || (name != "member" && wal.is_some_and(leads_to))
             })

@@ -11,7 +11,7 @@ use mvcc::Revision;
 use prost::Message as _;
 
 use super::error::Error;
-use super::{kind, temporary};
+use super::{checksum, kind, temporary};
 
 /// The status of a backup, with etcd's names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,11 +28,11 @@ pub struct Status {
     pub version: String,
 }
 
-/// Reads the whole file. As in etcd, a SHA-256 at its end is not checked. Uses memory for all keys.
+/// Reads the whole file. Unlike etcdutl, it checks a SHA-256 at its end. Uses memory for all keys.
 ///
 /// # Errors
 /// The file is no database, is damaged, or has invalid rows.
-pub fn status(path: &Path, mut progress: Progress<'_>) -> Result<Status, Error> {
+pub fn status(path: &Path, progress: Progress<'_>) -> Result<Status, Error> {
     path.metadata().map_err(Error::io("stat", path))?;
     let file = File::open(path).map_err(Error::io("open", path))?;
     if kind::is_cairn_database(&file) {
@@ -40,6 +40,10 @@ pub fn status(path: &Path, mut progress: Progress<'_>) -> Result<Status, Error> 
         return status(&migrate::rescue(path, None, scratch.path())?.snapshot, progress);
     }
     kind::check(path, &file)?;
+    checksum::check_if_present(path, &file, || read(path, &file, progress))
+}
+
+fn read(path: &Path, file: &File, mut progress: Progress<'_>) -> Result<Status, Error> {
     let file = ProgressReader::new(file, Phase::Reading, &mut progress).map_err(Error::io("read", path))?;
     let mut reader = Reader::open(file).map_err(Error::Database)?;
     let names: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();

@@ -230,7 +230,7 @@ fn save(call: &Call) -> Result<String, Failure> {
             let dir =
                 Path::new(to).parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
             let scratch =
-                temporary::Scratch::within(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+                ctl::scratch::Scratch::within(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
             (scratch, PathBuf::from(to))
         }
     };

@@ -43,6 +43,12 @@ pub fn is_present(length: u64) -> bool {
     length % 512 == LENGTH as u64
 }
 
+/// Whether a file of `length` bytes has nothing behind its pages.
+#[must_use]
+pub fn is_absent(length: u64) -> bool {
+    length.is_multiple_of(512)
+}
+
 /// Checks the digest at the end of `file`, and returns the length of the database before it.
 ///
 /// # Errors

@@ -230,6 +230,8 @@ mod tests {
             ("repair.json member/", Data::None, BeingReplaced, true),
             (".restoring/", Data::None, Restoring, false),
             ("../data.downloading/", Data::None, Restoring, false),
+            ("../data.restoring-cairn/.cairn-workspace", Data::None, Restoring, false),
+            ("../data.restoring/snapshot.db", Data::None, Presence::None, false),
             ("../data.restoring/member/cairn.redb ../log/0.wal", Data::OnlyWal, Restoring, false),
         ] {
             let found = contents(paths);

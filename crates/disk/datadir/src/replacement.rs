@@ -254,11 +254,14 @@ impl DataDir {
     /// The directories in which conversions have kept the old files.
     pub fn converted(&self) -> Result<Vec<PathBuf>, Error> {
         let kept = [Replacement::ToCairn.kept(), Replacement::ToEtcd.kept()];
+        // As `keep` names them. An operator's copy or archive has another suffix.
+        let is_kept = |name: &String| {
+            let (stem, number) = name.split_once('.').unwrap_or((name, "1"));
+            kept.iter().any(|kept| kept == stem) && number.parse::<u16>().is_ok()
+        };
         let mut found = Vec::new();
         for dir in [&self.member, &self.wal] {
-            let names =
-                self.list(dir)?.into_iter().filter(|name| kept.iter().any(|kept| name.starts_with(kept)));
-            found.extend(names.map(|name| dir.join(name)));
+            found.extend(self.list(dir)?.into_iter().filter(is_kept).map(|name| dir.join(name)));
         }
         Ok(found)
     }
@@ -286,7 +289,7 @@ impl DataDir {
         let record = Path::new(StateFile::RepairInProgress.name());
         Replacement::of_kept(name).is_some()
             || name == Replacement::Create.building()
-            || [restore::BUILDING, restore::DOWNLOADING].contains(&name)
+            || restore::is_working_name(name)
             // Earlier releases keep the files of a member there when it becomes a replica.
             || name.starts_with("member.handed-over-")
             || name.starts_with(StateFile::RestoreHeld.name())

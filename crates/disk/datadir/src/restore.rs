@@ -3,6 +3,8 @@
 //! The member is built in `DATA/.restoring`, or in `DATA.restoring` if the data directory does not exist. A WAL that is outside of the
 //! data directory, or on a disk within it, is built in the same way in or beside its own directory.
 //!
+//! A restore uses and removes only [its own](DataDir::is_workspace) directories. If anything else has such a name, it adds `-cairn`.
+//!
 //! | step | after a crash |
 //! |---|---|
 //! | build and sync | no new member starts, until a restore is repeated or the operator removes that directory |
@@ -17,10 +19,13 @@ use wal::Guard;
 use crate::{DataDir, Error, Kind, StateFile, found};
 
 /// The suffix of directories under construction.
-pub(crate) const BUILDING: &str = ".restoring";
+const BUILDING: &str = ".restoring";
 
 /// The suffix of the directory in which a state is rebuilt from scheduled backups.
-pub(crate) const DOWNLOADING: &str = ".downloading";
+const DOWNLOADING: &str = ".downloading";
+
+/// What follows either suffix, in the order of preference.
+const ENDINGS: [&str; 2] = ["", "-cairn"];
 
 /// The empty file that tells a working directory from an operator's directory of that name. It is created first, and removed last.
 const MARKER: &str = ".cairn-workspace";
@@ -41,8 +46,7 @@ impl Workspace {
     /// Creates it beside `target`, or within an existing one, which may be a mount point. Removes the files of an earlier attempt.
     fn new(place: &DataDir, target: &Path, suffix: &str) -> Result<Workspace, Error> {
         let [within, beside] = workspaces(target, suffix);
-        let path = if place.size(target)?.is_some() { within } else { beside };
-        let was_left = place.exists(&path)?;
+        let (path, was_left) = place.choose(if place.size(target)?.is_some() { within } else { beside })?;
         place.create_all(&path)?;
         let _lock = place.fs.lock(&path).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => Error::InUse(path.clone()),
@@ -59,6 +63,11 @@ impl Workspace {
     /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Removes the contents of the one at `path` on this machine, for a process that ends without dropping it.
+    pub fn abandon(path: &Path) -> std::io::Result<()> {
+        Ok(DataDir::new(path, None).empty(path)?)
     }
 }
 
@@ -140,8 +149,11 @@ impl DataDir {
 
     /// The working directory of a restore that is running or was interrupted.
     pub fn unfinished_restore(&self) -> Option<PathBuf> {
-        let mut all = [BUILDING, DOWNLOADING].into_iter().flat_map(|suffix| workspaces(&self.root, suffix));
-        all.find(|path| matches!(self.kind(path), Ok(Some(Kind::Directory))))
+        let all = [BUILDING, DOWNLOADING].into_iter().flat_map(|suffix| workspaces(&self.root, suffix));
+        // The service's user cannot read what root has left. A member that lacks the marker may be meant for this directory too.
+        all.flatten()
+            .filter(|path| self.is_directory(path))
+            .find(|path| self.is_workspace(path).unwrap_or(true) || self.is_directory(&path.join("member")))
     }
 
     /// The random number that a restore has written into `member` and, in little-endian order, into the first sector of the WAL.
@@ -159,8 +171,9 @@ impl DataDir {
 
     /// Finishes a restore that was interrupted after its commit.
     pub(crate) fn recover_restore(&self) -> Result<(), Error> {
-        for built in workspaces(&self.root, BUILDING) {
-            if self.is_committed_in(&built).unwrap_or(false)
+        for built in workspaces(&self.root, BUILDING).into_iter().flatten() {
+            if self.is_directory(&built)
+                && self.is_committed_in(&built).unwrap_or(false)
                 && let Ok(_lock) = self.fs.lock(&built)
             {
                 tracing::info!(path = %built.display(), "finishing an interrupted restore");
@@ -211,21 +224,44 @@ impl DataDir {
     /// Removes the working directories that no restore uses. One that stays harms no member.
     fn remove_workspaces(&self) {
         for (target, suffix) in [(&self.root, BUILDING), (&self.root, DOWNLOADING), (&self.wal, BUILDING)] {
-            let [within, beside] = workspaces(target, suffix);
-            let is_own = |names: Vec<String>| names.is_empty() || names.iter().any(|name| name == MARKER);
-            let beside = self.list(&beside).is_ok_and(is_own).then_some(beside);
-            for path in [within].into_iter().chain(beside) {
+            let paths = workspaces(target, suffix).into_iter().flatten();
+            for path in paths.filter(|path| self.is_workspace(path).unwrap_or(false)) {
                 let _ = self.fs.lock(&path).map(|_lock| self.remove_workspace(&path));
             }
         }
     }
 
     fn remove_workspace(&self, dir: &Path) -> Result<(), Error> {
-        // A link is not followed.
-        if self.kind(dir)? == Some(Kind::Directory) {
-            self.empty(dir)?;
-        }
+        self.empty(dir)?;
         self.remove_all(dir)
+    }
+
+    /// True for a directory that has the marker, or is empty as before and after the marker. A link is never one.
+    fn is_workspace(&self, path: &Path) -> Result<bool, Error> {
+        if !self.is_directory(path) {
+            return Ok(false);
+        }
+        let names = self.list(path)?;
+        Ok(names.is_empty() || names.iter().any(|name| name == MARKER))
+    }
+
+    fn is_directory(&self, path: &Path) -> bool {
+        matches!(self.kind(path), Ok(Some(Kind::Directory)))
+    }
+
+    /// The working directory that an earlier restore has left at one of these paths, and true; or else a free path, and false.
+    fn choose(&self, paths: [PathBuf; 2]) -> Result<(PathBuf, bool), Error> {
+        if let Some(left) = paths.iter().find(|path| self.is_workspace(path).unwrap_or(false)) {
+            return Ok((left.clone(), true));
+        }
+        for path in &paths {
+            if !self.exists(path)? {
+                return Ok((path.clone(), false));
+            }
+        }
+        let [_, last] = paths;
+        let why = "the restore needs this name for its working directory. Rename what is there, and retry";
+        Err(Error::Io("mkdir", last, std::io::Error::new(ErrorKind::AlreadyExists, why)))
     }
 
     /// Renames the directory `from`. An existing `to` may be a mount point, so it gets the contents instead.
@@ -267,9 +303,19 @@ impl DataDir {
     }
 }
 
-/// Where the working directory for `target` may be: within it, and beside it.
-fn workspaces(target: &Path, suffix: &str) -> [PathBuf; 2] {
-    let mut name = target.file_name().unwrap_or_default().to_os_string();
-    name.push(suffix);
-    [target.join(suffix), target.with_file_name(name)]
+/// Where the working directory for `target` may be: the paths within it, and those beside it.
+fn workspaces(target: &Path, suffix: &str) -> [[PathBuf; 2]; 2] {
+    let names = ENDINGS.map(|ending| format!("{suffix}{ending}"));
+    let beside = |name: String| {
+        let mut whole = target.file_name().unwrap_or_default().to_os_string();
+        whole.push(name);
+        target.with_file_name(whole)
+    };
+    [names.clone().map(|name| target.join(name)), names.map(beside)]
+}
+
+/// True if a working directory within its target may have this name.
+pub(crate) fn is_working_name(name: &str) -> bool {
+    let mut endings = [BUILDING, DOWNLOADING].into_iter().filter_map(|suffix| name.strip_prefix(suffix));
+    endings.any(|ending| ENDINGS.contains(&ending))
 }

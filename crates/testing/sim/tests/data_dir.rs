@@ -178,6 +178,8 @@ struct Restore {
     wal: &'static str,
     /// The directory that exists before.
     existing: &'static str,
+    /// The operator has these directories, and links to `/log/backups`, under the names that a restore prefers.
+    neighbours: [&'static [&'static str]; 2],
 }
 
 impl Restore {
@@ -186,9 +188,19 @@ impl Restore {
 
     fn all() -> impl Iterator<Item = Restore> {
         let wals = ["/data/d/member/wal", "/data/d/logs/wal", "/log", "/log/new/wal"];
-        let usual =
-            wals.into_iter().flat_map(|wal| ["/data", "/data/d"].map(|existing| Restore { wal, existing }));
-        usual.chain([Restore { wal: "/data/d/disk", existing: "/data/d/disk" }])
+        let alone = |wal, existing| Restore { wal, existing, neighbours: [&[], &[]] };
+        let usual = wals.into_iter().flat_map(move |wal| ["/data", "/data/d"].map(|dir| alone(wal, dir)));
+        usual.chain([
+            alone("/data/d/disk", "/data/d/disk"),
+            Restore {
+                neighbours: [&["/data/d.restoring", "/log/wal.restoring"], &["/data/d.downloading"]],
+                ..alone("/log/wal", "/data")
+            },
+            Restore {
+                neighbours: [&["/data/d/.downloading"], &["/data/d/.restoring"]],
+                ..alone("/data/d/member/wal", "/data/d")
+            },
+        ])
     }
 
     fn open(self, disk: &Disk) -> (Tree, DataDir) {
@@ -203,6 +215,12 @@ impl Restore {
         if self.existing != "/data" {
             dir.mark(StateFile::RepairInProgress).unwrap();
         }
+        let [directories, links] = self.neighbours;
+        for path in directories.iter().chain(links.first().map(|_| &"/log/backups")).map(Path::new) {
+            tree.create_dir(path).unwrap();
+            write(&tree, &path.join("own"), "the operator's").unwrap();
+        }
+        links.iter().for_each(|path| tree.link(Path::new("/log/backups"), Path::new(path)).unwrap());
         disk.image()
     }
 
@@ -226,6 +244,9 @@ impl Restore {
     fn recover(self, disk: &Disk) -> bool {
         let (tree, dir) = self.open(disk);
         dir.recover().unwrap();
+        for path in self.neighbours.concat() {
+            assert_eq!(tree.list(Path::new(path)).unwrap(), ["own"], "{self:?}");
+        }
         let found = dir.contents().unwrap();
         if found.data == Data::None {
             return false;

@@ -34,8 +34,8 @@ impl Unfinished {
         Unfinished { path, is_removed_on_drop: true }
     }
 
-    /// A directory that its owner removes. A signal only empties it, so that it records the interruption.
-    pub fn contents(path: PathBuf) -> Unfinished {
+    /// A directory that its owner removes. A signal only calls `empty`, so that the directory records the interruption.
+    pub fn contents(path: PathBuf, empty: fn(&Path) -> io::Result<()>) -> Unfinished {
         list().push((path.clone(), empty));
         Unfinished { path, is_removed_on_drop: false }
     }
@@ -105,8 +105,4 @@ fn is_ignored(signal: i32) -> bool {
 
 fn remove(path: &Path) -> io::Result<()> {
     if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
-}
-
-fn empty(dir: &Path) -> io::Result<()> {
-    fs::read_dir(dir)?.try_for_each(|entry| remove(&entry?.path()))
 }

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use api::etcdserverpb::{SnapshotRequest, SnapshotResponse};
@@ -11,12 +12,13 @@ use bolt::digest::Digest;
 use futures_util::stream;
 use go::{show_duration, system_words};
 
-use crate::base::cleanup::{self, Unfinished};
+use crate::base::cleanup::Unfinished;
 use crate::base::client::{Answers, Client, Error};
 use crate::base::command::{Call, is_borrowed};
 use crate::base::failure::{Failure, INTERRUPTED, is_terminal};
 use crate::base::log::{Field, info};
 use crate::base::output::{self, text};
+use crate::base::scratch::Scratch;
 use crate::connection::waiting;
 
 /// The length of the SHA-256 at the end of the stream.
@@ -40,8 +42,6 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
     let is_piped = is_cairn && path == "-";
     if is_piped {
         output::require_redirection()?;
-    } else if is_cairn {
-        cleanup::on_signals()?;
     }
     let until = tokio::time::Instant::now() + call.timeout();
     waiting::for_member(&call, &settings)
@@ -49,10 +49,18 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
         .map_err(|failure| Failure { code: INTERRUPTED, ..failure })?;
     let saving = async {
         let client = Client::connect(&settings).await.map_err(|error| error.to_string())?;
-        match is_piped {
-            true => download(&client, endpoint, &mut io::stdout()).await,
-            false => save_file(&client, endpoint, &path).await,
+        if is_piped {
+            return download(&client, endpoint, &mut io::stdout()).await;
         }
+        if !is_cairn {
+            return save_file(&client, endpoint, &path, format!("{path}.part")).await;
+        }
+        // A file or a link with etcdctl's name for the download may be the operator's.
+        let dir = Path::new(&path).parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = dir.unwrap_or(Path::new("."));
+        let scratch = Scratch::within(dir)
+            .map_err(|error| format!("cannot write to {}: {}", dir.display(), error.kind()))?;
+        save_file(&client, endpoint, &path, scratch.path().join("part").display().to_string()).await
     };
     let saved = match is_limited {
         true => tokio::time::timeout_at(until, saving).await.unwrap_or(Err(Error::Late.to_string())),
@@ -66,9 +74,8 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
     if version.is_empty() { Ok(()) } else { text(&format!("Server version {version}\n")) }
 }
 
-/// Downloads the state to a file beside `path`, syncs it, and renames it. Returns the server's version.
-async fn save_file(client: &Client, endpoint: &str, path: &str) -> Result<String, String> {
-    let part = format!("{path}.part");
+/// Downloads the state to `part`, syncs it, and renames it to `path`. Returns the server's version.
+async fn save_file(client: &Client, endpoint: &str, path: &str, part: String) -> Result<String, String> {
     let mut file = File::options()
         .write(true)
         .create(true)
