@@ -247,6 +247,54 @@ pub(super) fn package(path: &str, bytes: &[u8]) -> Option<Package> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::os::unix::fs::PermissionsExt as _;
+
+    /// Runs `is_mounted` on a machine where `folder` belongs to `owner`, and is on `mount`: a mount point, a type and a source directory.
+    fn is_mounted(folder: &str, mount: &str, owner: &str) -> bool {
+        let tools = tempfile::tempdir().unwrap();
+        let point = mount.split(' ').next().unwrap();
+        let uid = if owner == "root" { 0 } else { 379 };
+        for (name, script) in [
+            ("findmnt", format!("case $1 in -rno) echo {mount} ;; *) [ \"$2\" = {point} ] ;; esac")),
+            ("stat", format!("case $2 in %u) echo {uid} ;; *) echo {owner}:{uid}:{owner} ;; esac")),
+            ("realpath", "echo \"$2\"".to_owned()),
+            ("timeout", "shift 3; exec \"$@\"".to_owned()),
+        ] {
+            let path = tools.path().join(name);
+            std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        let script = format!("{}\nPATH=$0:$PATH; is_mounted {folder}", include_str!("remote/facts.sh"));
+        std::process::Command::new("sh").args(["-c", &script]).arg(tools.path()).status().unwrap().success()
+    }
+
+    #[test]
+    fn a_local_disk_is_no_share_unless_the_operator_has_chosen_it() {
+        let points =
+            ["/", "/srv", "/var", "/mnt", "/mnt/resource", "/media/ephemeral0", "/data", "/mnt/ssd0"];
+        for (point, kind) in points.into_iter().zip(["ext4", "xfs", "tmpfs", "btrfs"].into_iter().cycle()) {
+            let (folder, mount) =
+                (format!("{}/cairn", point.trim_end_matches('/')), format!("{point} {kind} /"));
+            assert!(!is_mounted(&folder, &mount, "root"), "{mount}");
+            assert!(is_mounted(&folder, &mount, "cairn"), "{mount}");
+            assert_eq!(is_mounted(&folder, &format!("{point} nfs4 /"), "root"), point != "/", "{point}");
+        }
+        for (folder, mount, expected) in [
+            ("/mnt", "/mnt ext4 /", false),
+            ("/var/mnt/backups", "/var xfs /ostree/deploy/var", false),
+            ("/opt/backups", "/opt btrfs /@/opt", false),
+            ("/mnt/backups", "/mnt/backups ext4 /", true),
+            ("/disk", "/disk xfs /", true),
+            ("/srv/backups/cairn", "/srv/backups ext4 /", true),
+            ("/share/cairn", "/share ext4 /of/the/host", true),
+            ("/share/cairn", "/share fuse.glusterfs /", true),
+        ] {
+            assert_eq!(is_mounted(folder, mount, "root"), expected, "{folder} on {mount}");
+        }
+    }
+
     #[test]
     fn sockets_are_read_as_linux_prints_them() {
         for (text, expected) in [

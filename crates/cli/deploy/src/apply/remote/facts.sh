@@ -68,8 +68,9 @@ data_facts() {
   fact origin cat -- "$1/member/origin"
 }
 
-# FOLDER. All that fstab lists at or above it must be mounted. On a disk of the system, the operator must have given it away,
-# or have given the nearest folder that exists to the user or the group cairn. A share can hang.
+# FOLDER. All that fstab lists at or above it must be mounted. A local file system counts only if it was mounted for the backups: at the
+# folder, at one named backups, or as a bind mount, and not where systems have a disk of their own or a temporary one. Otherwise the
+# operator must have given the folder away, or have given the nearest folder that exists to the user or the group cairn. A share can hang.
 is_mounted() {
   # shellcheck disable=SC2016
   timeout -s KILL 5 sh -c 'folder=$(realpath -m "$0") at=$folder
@@ -79,8 +80,13 @@ is_mounted() {
     done
     at=$folder
     until [ -e "$at" ]; do at=$(dirname "$at"); done
-    set -- $(findmnt -rno TARGET,FSTYPE -T "$at" | tail -n 1)
-    [ "$1" != / ] && { [ "$1" = "$folder" ] || ! echo "$1 $2" | grep -qxE "(/srv|/var|/sysroot) (ext.|xfs|btrfs|zfs|tmpfs)"; } ||
+    set -- $(findmnt -rno TARGET,FSTYPE,FSROOT -T "$at" | tail -n 1)
+    is_for_backups() {
+      case $2 in ext? | xfs | btrfs | zfs | f2fs | jfs | bcachefs | *fat | ntfs* | fuseblk | overlay | *tmpfs | ramfs) ;; *) return 0 ;; esac
+      case $1 in /srv | /var | /sysroot | /mnt | /var/mnt | /mnt/resource | /media/ephemeral*) return 1 ;; */backups) return 0 ;; esac
+      findmnt --mountpoint "$folder" || { [ "$3" != / ] && [ "$2" != btrfs ]; }
+    }
+    [ "${1:-/}" != / ] && is_for_backups "$@" ||
       [ "$(stat -c %u "$folder")" -gt 0 ] || stat -c %U:%u:%G "$at" | grep -qE "^cairn:|:379:|:cairn\$"' "$1" > /dev/null 2>&1 9>&-
 }
 
