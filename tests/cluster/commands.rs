@@ -139,7 +139,7 @@ async fn a_printed_command_works_on_its_own_cluster_and_on_no_other() -> Result<
     let client = &mut meant.client().await?;
     put(client, "/app/precious", "v").await?;
     client.delete("/app/precious", None).await?;
-    let line = run(&format!("cairn --endpoints {} undo /app/ --to 2", meant.endpoint()))?.ok()?;
+    let line = run(&format!("cairn --endpoints {} undo /app/ --to 2 --dry-run", meant.endpoint()))?.ok()?;
     let line = printed_after(&line, "To write it: ")?;
     for (server, refusal) in [(&other, "but this command is for cluster"), (&twin, "do not match --plan")] {
         let client = &mut server.client().await?;
@@ -173,12 +173,12 @@ async fn a_printed_command_destroys_and_writes_no_other_values_than_those_of_its
             }
         }
         for (command, label) in
-            [(&*format!("undo {key} --to {}", seen - 1), "To write it: "), ("log", "undo: ")]
+            [(&*format!("undo {key} --to {} --dry-run", seen - 1), "To write it: "), ("log", "undo: ")]
         {
             let line = run(&format!("cairn {command} --endpoints {}", meant.endpoint()))?.ok()?;
             let line = printed_after(&line, label)?;
             run(&line.replace(&meant.endpoint(), &twin.endpoint()))?.fails_with("do not match --plan")?;
-            run(&line.replace(" --yes", ""))?.ok()?;
+            run(&line.replace(" --yes", " --dry-run"))?.ok()?;
         }
     }
     Ok(())
@@ -191,7 +191,7 @@ async fn a_command_uses_the_named_member_that_has_its_rpc() -> Result<()> {
         Cluster::start(Plan { systems: vec![System::Etcd, System::Cairn], ..Plan::of(0) }).await?;
     cluster.leader().await?;
     put(&mut cluster.client(&[0]).await?, "/a/1", "v").await?;
-    for command in ["du", "log", "history /a/1", "undo /a --to 1"] {
+    for command in ["du", "log", "history /a/1", "undo /a --to 1 --dry-run"] {
         let line = format!("cairn {command} --endpoints {}", cluster.endpoints(&[0, 1]).join(","));
         // Under load, a member can be too slow to be considered.
         wait_for(command, async || run(&line).ok()?.ok().ok()).await?;
@@ -509,7 +509,7 @@ async fn the_answers_of_a_member_that_may_be_corrupt_are_not_current() -> Result
         "get /a",
         "get /a --at 2",
         "log",
-        "undo /a --to 2",
+        "undo /a --to 2 --dry-run",
     ];
     let at = |members: &[usize]| {
         format!("--endpoints {} --command-timeout 1m --dial-timeout 1m", cluster.endpoints(members).join(","))
@@ -572,7 +572,7 @@ async fn endpoints_of_two_clusters_with_one_id_are_refused() -> Result<()> {
         put(&mut server.client().await?, "/a", name).await?;
     }
     let (second_address, _) = tunnel(meant.client_port()).await?;
-    for command in ["status", "undo /a --to 1", "get /a", "put /b 1"] {
+    for command in ["status", "undo /a --to 1 --dry-run", "get /a", "put /b 1"] {
         let line = format!(
             "cairn {command} --command-timeout 1m --dial-timeout 1m --endpoints {}",
             meant.endpoint()
@@ -620,5 +620,32 @@ fn a_flag_wins_over_its_variable_except_in_etcdctl() -> Result<()> {
     ensure!(format!("{ran:?}").contains("Password"), "it has used the password of ann: {ran:?}");
     let ran = run(&format!("{variables} cairn ctl lease list {flags}"))?;
     ensure!(ran.code == 1 && ran.err.contains("conflicting environment variable"), "{ran:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_health_of_a_cluster_includes_a_voter_that_has_never_started() -> Result<()> {
+    let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn; 2], ..Plan::of(0) }).await?;
+    cluster.leader().await?;
+    let cairn = |line: &str| {
+        run(&format!(
+            "cairn {line} --command-timeout 1m --dial-timeout 1m --endpoints {}",
+            cluster.endpoint(0)
+        ))
+    };
+    // A member accepts a change only once it has been connected to the others for a while.
+    let add = async |flags: &str| {
+        wait_for(flags, async || cairn(&format!("member add {flags}")).ok()?.ok().ok()).await
+    };
+    add("learner --learner --peer-urls http://127.0.0.1:1").await?;
+    cairn("endpoint health --cluster")?.ok()?;
+    add("voter --peer-urls http://127.0.0.1:2").await?;
+    let ran = cairn("endpoint health --cluster")?;
+    ran.fails_with("unhealthy cluster")?;
+    let lines = format!("{}{}", ran.out, ran.err);
+    ensure!(lines.contains("http://127.0.0.1:2 is unhealthy") && lines.contains("never started"), "{lines}");
+    assert_eq!([" is healthy", " is unhealthy"].map(|text| lines.matches(text).count()), [2, 1]);
+    cairn("endpoint health")?.ok()?;
+    cairn("ctl endpoint health --cluster")?.ok()?;
     Ok(())
 }

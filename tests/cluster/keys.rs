@@ -281,7 +281,7 @@ async fn an_export_is_imported_elsewhere_and_undone() -> Result<()> {
     desk.ok("export /a/ > own")?;
     desk.ok("ctl get /a/ --prefix -w json > etcdctl")?;
     for file in ["own", "etcdctl --from-prefix /a/"] {
-        let plan = desk.ok(&format!("import {file} --to-prefix /b/"))?;
+        let plan = desk.ok(&format!("import {file} --to-prefix /b/ --dry-run"))?;
         ensure!(
             plan.contains("change     /b/x\n17 would be created, 1 would be changed, 0 unchanged."),
             "{plan}"
@@ -365,6 +365,51 @@ async fn a_file_that_cannot_be_imported_changes_nothing() -> Result<()> {
     ensure!(desk.ok("import names --yes --to-prefix /t --empty-values")?.contains("1 created"));
     desk.file(&["/a", "/b"], &"v".repeat(20_800))?;
     desk.ok("import f --yes").map(drop)
+}
+
+#[tokio::test]
+async fn import_and_undo_succeed_only_if_nothing_that_was_asked_for_is_left_unwritten() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let client = &mut desk.server.client().await?;
+    let lease = client.lease_grant(3600, None).await?.id();
+    desk.file(&["/a"], "good")?;
+    let good = put(client, "/a", "good").await?;
+    for (value, lease, codes) in [("good", 0, [0, 0]), ("bad", 0, [1, 0]), ("bad", lease, [1, 1])] {
+        for command in ["import f".to_owned(), format!("undo /a --to {good}")] {
+            client.put("/a", value, Some(PutOptions::new().with_lease(lease))).await?;
+            for (flags, code) in
+                [("--dry-run", 0), ("", codes[0]), ("-w json", codes[0]), ("--yes", codes[1])]
+            {
+                assert_eq!(desk.ok("get /a --print-value-only")?.trim(), value);
+                let ran = desk.run(&format!("{command} {flags}"))?;
+                assert_eq!(ran.code, code, "{command} {flags}: {ran:?}");
+            }
+            assert_eq!(desk.ok("get /a --print-value-only")? == "good\n", codes[1] == 0);
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_incomplete_file_is_imported_only_on_request() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let client = &mut desk.server.client().await?;
+    for key in ["/a/1", "/a/2"] {
+        put(client, key, "v").await?;
+    }
+    for (limit, to) in [(1, "/b/"), (2, "/c/")] {
+        desk.ok(&format!("ctl get /a/ --prefix --limit {limit} -w json > f"))?;
+        let import = format!("import f --from-prefix /a/ --to-prefix {to}");
+        if limit == 1 {
+            desk.run(&format!("{import} --yes"))?.fails_with("--partial")?;
+            assert_eq!(count(client, to).await?, 0);
+            desk.paste(&desk.ok(&format!("{import} --partial --dry-run"))?, "To write it: ")?;
+        } else {
+            desk.ok(&format!("{import} --yes"))?;
+        }
+        assert_eq!(count(client, to).await?, limit);
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -68,7 +68,7 @@ async fn a_prefix_is_put_back_and_later_writes_stay() -> Result<()> {
     client.lease_revoke(ends).await?;
 
     let to = wanted_revision.to_string();
-    let dry = printed(&cluster, &["undo", "/shop/", "--to", &to, "--include-leased"])?;
+    let dry = printed(&cluster, &["undo", "/shop/", "--to", &to, "--include-leased", "--dry-run"])?;
     ensure!(dry.contains("leave out    /shop/session  (its lease "), "{dry}");
     let line = printed_after(&dry, "To write it: ")?;
     assert!(!shop(client, 0).await?.contains_key(&b"/shop/0"[..]), "a dry run writes nothing");
@@ -125,7 +125,7 @@ async fn locks_keep_their_holders_and_named_keys_stay_inside_the_prefix() -> Res
     };
 
     let undo = format!("cairn undo /shop/ --to {good} --seen {seen} --endpoints {}", server.endpoint());
-    let step = run(&format!("{undo} -w json"))?.ok()?;
+    let step = run(&format!("{undo} -w json --dry-run"))?.ok()?;
     let step: Value = serde_json::from_str(step.lines().next().context("a step")?)?;
     assert_eq!((&step["seen"], &step["reason"]), (&seen.into(), &"written later".into()));
     run(&format!("{undo} --yes --overwrite /shop/x,b"))?
@@ -358,17 +358,18 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let undo = format!("cairn undo /shop/ --to {good} --endpoints {}", server.endpoint());
     run(&undo)?.fails_with("--backup-url")?;
     let undo = format!("{undo} --from-backup {url}");
-    let plan = wait_for("the increment", async || run(&undo).ok()?.ok().ok()).await?;
+    let plan = wait_for("the increment", async || run(&format!("{undo} --dry-run")).ok()?.ok().ok()).await?;
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
     run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
     let elsewhere = tempfile::tempdir()?;
     let link = elsewhere.path().join("ann:hidden@proxy");
     std::os::unix::fs::symlink(url.trim_start_matches("file://"), &link)?;
     let with_password = |line: &str| run(&format!("ETCD_BACKUP_URL=file://{} {line}", link.display()));
-    let shown = with_password(&undo.replace(&url, ""))?;
+    let shown = with_password(&undo.replace(&url, "--dry-run"))?;
     ensure!(!format!("{shown:?}").contains("hidden"), "{shown:?}");
     let again =
-        with_password(printed_after(&shown.ok()?, "To write it: ")?.trim_end_matches(" --yes"))?.ok()?;
+        with_password(&printed_after(&shown.ok()?, "To write it: ")?.replace(" --yes", " --dry-run"))?
+            .ok()?;
     ensure!(again.contains("200 would be put back"), "{again}");
     // A compaction hides whether a missing key was created and deleted again.
     let line = printed_after(&plan, "To write it: ")?;
@@ -628,7 +629,7 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
         put(client, key, "new").await?;
         wanted.insert(key.to_owned(), "new".to_owned());
     }
-    let stuck = cairn("undo --namespace shop")?.ok()?;
+    let stuck = cairn("undo --namespace shop --dry-run")?.ok()?;
     ensure!(
         stuck.contains(&format!("revision {good}: 2 would be put back, 2 changed, 0 deleted")),
         "{stuck}"
@@ -651,8 +652,8 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     assert_eq!(entries("--namespace shop --exclude /registry/p --exclude /registry/n")?, 5);
     assert_eq!(cairn(&format!("diff --kind secrets --from {good}"))?.ok()?, format!("+ {OTHER}\n"));
     ensure!(!cairn("log --kind leases")?.ok()?.contains("undo"));
-    ensure!(cairn(&format!("undo --kind leases --to {good}"))?.ok()?.contains("1 deleted"));
-    let all = cairn(&format!("undo /registry/ --to {good}"))?.ok()?;
+    ensure!(cairn(&format!("undo --kind leases --to {good} --dry-run"))?.ok()?.contains("1 deleted"));
+    let all = cairn(&format!("undo /registry/ --to {good} --dry-run"))?.ok()?;
     ensure!(all.contains("1 Lease or Event is left alone") && !all.contains(LEASE), "{all}");
 
     let line = printed_after(&cairn(&format!("log {CLAIM}"))?.ok()?, "undo: ")?;
@@ -692,7 +693,7 @@ async fn a_held_lease_is_left_alone_under_any_etcd_prefix() -> Result<()> {
     }
     assert_eq!(count(client, "/kubernetes.io/").await?, 2);
     for named in ["/kubernetes.io/leases/", "/kubernetes.io/ --kind leases"] {
-        ensure!(cairn(&format!("undo {named} --to {good}"))?.contains("1 deleted"), "{named}");
+        ensure!(cairn(&format!("undo {named} --to {good} --dry-run"))?.contains("1 deleted"), "{named}");
     }
     Ok(())
 }
@@ -712,9 +713,9 @@ async fn an_undo_outlasts_a_deletion_that_is_under_way() -> Result<()> {
     }
     put(client, NAMESPACE, &object(true)).await?;
     client.delete(early.as_str(), None).await?;
-    let alone = cairn(&format!("undo --kind secrets --to {good} --force"))?.ok()?;
+    let alone = cairn(&format!("undo --kind secrets --to {good} --force --dry-run"))?.ok()?;
     ensure!(alone.contains(&format!("will be deleted again, because it belongs to {NAMESPACE}")), "{alone}");
-    let plan = cairn("undo --namespace shop")?.ok()?;
+    let plan = cairn("undo --namespace shop --dry-run")?.ok()?;
     ensure!(plan.contains("1 would be put back, 1 changed") && !plan.contains("again"), "{plan}");
 
     // The controller goes on, and other clients write too.
@@ -748,7 +749,7 @@ async fn a_deleted_owner_is_refused_and_misspelled_names_get_a_warning() -> Resu
     let dependent = object(false).replace(r#""name":"a""#, &format!(r#""ownerReferences":[{reference}]"#));
     let good = put(client, DEPENDENT, &dependent).await?;
     let is_doomed = |selection: &str| {
-        let Ran { code, out: plan, .. } = cairn(&format!("undo {selection} --to {good}"))?;
+        let Ran { code, out: plan, .. } = cairn(&format!("undo {selection} --to {good} --dry-run"))?;
         ensure!(plan.contains(&format!("put back     {DEPENDENT}")), "{plan}");
         assert_eq!(
             code == 1,
@@ -796,7 +797,7 @@ async fn a_namespace_comes_back_from_a_backup_of_any_moment_of_its_deletion() ->
     cairn("backup now")?.ok()?;
     client.compact(after, None).await?;
 
-    let undo = |to: i64| cairn(&format!("undo --namespace shop --to {to} {url}"));
+    let undo = |to: i64| cairn(&format!("undo --namespace shop --to {to} {url} --dry-run"));
     ensure!(undo(after)?.err.contains("choose an earlier --to"));
     let plan = wait_for("the increment", async || undo(during).ok()?.ok().ok()).await?;
     run(&printed_after(&plan, "To write it: ")?)?.ok()?;

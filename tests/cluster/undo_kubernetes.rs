@@ -126,7 +126,7 @@ async fn an_encrypted_deletion_is_found_from_the_history_or_chosen() -> Result<(
         let end = plane.play(deletion).await?;
         if is_certain {
             let as_in_the_log =
-                plane.cairn(&format!("undo {} {flags} --to {}", plane.root, end - 1))?.ok()?;
+                plane.cairn(&format!("undo {} {flags} --to {} --dry-run", plane.root, end - 1))?.ok()?;
             ensure!(as_in_the_log.contains(&format!("To revision {good}:")), "{life}: {as_in_the_log}");
             plane.expect(flags, "").await?;
         } else {
@@ -152,7 +152,7 @@ async fn an_encrypted_deletion_that_is_under_way_is_stopped() -> Result<()> {
     let mut wanted = plane.state().await?;
     let during = plane.play("!ns -sa").await?;
     plane.expect(&format!("--kind sa --to {good}"), "will be deleted again").await?;
-    let plan = plane.cairn("undo --namespace shop")?.ok()?;
+    let plan = plane.cairn("undo --namespace shop --dry-run")?.ok()?;
     plane.play("-db !pvc !ns configmaps/shop/edited").await?;
     wanted[0] = plane.state().await?.remove(0);
     plane.expect(&format!("--to {during}"), "marked for deletion").await?;
@@ -231,7 +231,7 @@ async fn an_object_of_a_dropped_encryption_key_needs_force() -> Result<()> {
         refused.code == 1 && refused.out.contains(r#""reason":"needs the encryption key"#),
         "{refused:?}"
     );
-    run(&printed_after(&plane.cairn(&format!("{all} --force"))?.ok()?, "To write it: ")?)?.ok()?;
+    run(&printed_after(&plane.cairn(&format!("{all} --force --dry-run"))?.ok()?, "To write it: ")?)?.ok()?;
     assert_eq!(count(&mut plane.client, "/new/secrets/shop/").await?, 1);
     Ok(())
 }

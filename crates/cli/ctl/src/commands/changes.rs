@@ -53,8 +53,9 @@ If Kubernetes may be unable to use an object, the plan says why, and nothing is
 written without --force.
 
 On a terminal it shows the plan and asks. Otherwise it needs --yes; without it,
-it prints the plan and the command that writes it. An interrupted undo prints
-the command that resumes it, and a finished one the command that reverses it.
+it prints the plan and the command that writes it, and exits with 1. --dry-run
+prints the same, and exits with 0. An interrupted undo prints the command that
+resumes it, and a finished one the command that reverses it.
 Paste these commands unchanged: --seen, --plan, --only and --written tie them
 to the plan that was shown.
 

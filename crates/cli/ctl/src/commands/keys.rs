@@ -105,8 +105,9 @@ const IMPORT_HELP: &str = r#"Writes the keys from `cairn export`, `etcdctl get -
 It also reads the list that `jq .kvs` prints, and Consul's /v1/kv/?recurse.
 The file - is standard input. Other keys stay as they are.
 
-On a terminal it shows the plan and asks. Otherwise it needs --yes. The exit code
-is 1 if a key was skipped because of a lease or a later write."#;
+On a terminal it shows the plan and asks. Otherwise it needs --yes. Except with
+--dry-run, the exit code is 1 if the plan was not written, or if a key was
+skipped because of a lease or a later write."#;
 
 const IMPORT: Command = Command {
     usage: "import <file>",
@@ -121,6 +122,7 @@ const IMPORT: Command = Command {
         text("ttl", "attach the keys that had a lease to a new lease with this TTL"),
         switch("without-lease", "make the keys that had a lease permanent"),
         switch("include-leased", "also change keys that have a live lease, which they keep"),
+        switch("partial", "accept a file that lacks some keys of its range, as after etcdctl's --limit"),
         switch("empty-values", "accept a file from etcdctl in which all values are empty"),
         flag("max-txn-ops", Kind::Uint32, "128", "maximum number of operations in a transaction"),
     ],

@@ -12,6 +12,8 @@ use crate::connection::link::failure;
 /// Changes that are not written yet.
 pub(crate) trait Plan {
     fn has_writes(&self) -> bool;
+    /// The failure for the keys that are asked for and skipped, if there are any.
+    fn shortfall(&self) -> Option<Failure>;
     /// Prints the changes.
     fn show(&self) -> Result<(), Failure>;
     /// Refuses a plan that would stop halfway.
@@ -27,8 +29,8 @@ pub(crate) enum Consent {
     InAdvance,
     /// By an answer to the plan.
     Answered,
-    /// The plan was only shown.
-    Withheld,
+    /// The plan was only shown, because of `--dry-run` or because there is nothing to change.
+    NotNeeded,
 }
 
 /// Checks the flags that all these commands have.
@@ -64,7 +66,7 @@ pub(crate) fn say(is_json: bool, text: &str) -> Result<(), Failure> {
     output::text(text)
 }
 
-/// Shows the plan and asks, as far as the flags and the terminal call for it. Fails if the answer is no.
+/// Shows the plan and asks, as far as the flags and the terminal call for it. Fails if changes are asked for and will not be written.
 pub(crate) async fn obtain(
     call: &Call,
     cluster: &Cluster,
@@ -82,7 +84,14 @@ pub(crate) async fn obtain(
         if plan.has_writes() {
             say(is_json, &format!("To write it: {}\n", plan.command()))?;
         }
-        return Ok(Consent::Withheld);
+        if call.flags.is_set("dry-run") {
+            return Ok(Consent::NotNeeded);
+        }
+        if plan.has_writes() {
+            let why = "nothing was written: add --yes to write this plan, or --dry-run to only print it";
+            return Err(Failure::new(ERROR, why));
+        }
+        return plan.shortfall().map_or(Ok(Consent::NotNeeded), Err);
     }
     plan.check().await?;
     plan.show()?;

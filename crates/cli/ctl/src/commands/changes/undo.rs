@@ -87,7 +87,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
             undo.check_obstacles().await?;
             undo.steps.iter().map(|step| (step.key.clone(), step.action)).collect()
         }
-        Consent::Withheld => return Ok(()),
+        Consent::NotNeeded => return Ok(()),
     };
     undo.run(&shown).await
 }
@@ -249,7 +249,8 @@ impl<'a> Undo<'a> {
 
     /// The refusal of a command whose `--seen` is compacted.
     fn outdated(&self, given: i64) -> Failure {
-        let line = self.line(self.to, self.seen, self.sum, self.choices(), false);
+        let flags = [self.choices(), vec!["--dry-run".to_owned()]].concat();
+        let line = self.line(self.to, self.seen, self.sum, flags, false);
         let why = format!(
             "the plan was made at revision {given}, which is now compacted, and the keys may have changed \
              since"
@@ -335,7 +336,7 @@ impl<'a> Undo<'a> {
             return Ok(());
         }
         let why = "the command was edited, or this is another cluster with the same ID. To see a new plan, \
-                   run the command without --plan and --yes";
+                   run the command with --dry-run instead of --plan and --yes";
         Err(Failure::new(
             ERROR,
             format!("nothing was done: the keys to undo do not match --plan {given}: {why}"),
@@ -515,15 +516,18 @@ impl<'a> Undo<'a> {
             ));
         }
         outlasted?;
-        let shortfall = report::shortfall(done, self.seen);
-        shortfall
-            .map_or(Ok(()), |keys| Err(Failure::new(ERROR, format!("not everything was undone: {keys}"))))
+        self.shortfall().map_or(Ok(()), Err)
     }
 }
 
 impl Plan for Undo<'_> {
     fn has_writes(&self) -> bool {
         self.steps.iter().any(|step| step.action.writes())
+    }
+
+    fn shortfall(&self) -> Option<Failure> {
+        report::shortfall(&self.steps, self.seen)
+            .map(|keys| format!("not everything was undone: {keys}").into())
     }
 
     async fn check(&self) -> Result<(), Failure> {

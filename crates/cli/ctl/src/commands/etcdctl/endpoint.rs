@@ -4,14 +4,14 @@ use std::time::Instant;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{
-    AlarmRequest, AlarmType, HashKvRequest, MemberListRequest, RangeRequest, StatusRequest,
+    AlarmRequest, AlarmType, HashKvRequest, Member, MemberListRequest, RangeRequest, StatusRequest,
 };
 use futures_util::future::join_all;
 use go::show_duration;
 use tokio::time::Instant as Until;
 
 use crate::base::client::{Client, Settings};
-use crate::base::command::Call;
+use crate::base::command::{Call, is_borrowed};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::{Health, Printable};
 
@@ -23,18 +23,43 @@ pub(crate) async fn endpoints(call: &Call, settings: &Settings) -> Result<Vec<St
     if !call.flags.is_set("cluster") {
         return Ok(settings.endpoints.clone());
     }
+    Ok(client_urls(members(call, settings).await?))
+}
+
+fn client_urls(members: Vec<Member>) -> Vec<String> {
+    members.into_iter().flat_map(|member| member.client_ur_ls).collect()
+}
+
+async fn members(call: &Call, settings: &Settings) -> Result<Vec<Member>, Failure> {
     let client = Client::connect(settings).await?;
     let until = Some(Until::now() + call.timeout());
     let members = client.ask(MemberListRequest { linearizable: true }, until).await.map_err(|error| {
         let message = "failed to fetch endpoints from etcd cluster member list";
         Failure::new(ERROR, format!("{message}: {error}"))
     })?;
-    Ok(members.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+    Ok(members.members)
+}
+
+/// The result for a voter that has never started. It counts towards the quorum, but has no client URL to ask.
+fn unstarted(member: &Member) -> Option<Health> {
+    (member.client_ur_ls.is_empty() && !member.is_learner).then(|| Health {
+        endpoint: member.peer_ur_ls.join(","),
+        healthy: false,
+        took: String::new(),
+        error: format!("member {:x} is a voter, but has never started; start it or remove it", member.id),
+    })
 }
 
 pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
     let (settings, output) = call.settings().await?;
-    let endpoints = endpoints(&call, &settings).await?;
+    // etcdctl skips such voters.
+    let (endpoints, absent) = if call.flags.is_set("cluster") && is_borrowed(call.command()) {
+        let members = members(&call, &settings).await?;
+        let absent = Vec::from_iter(members.iter().filter_map(unstarted));
+        (client_urls(members), absent)
+    } else {
+        (endpoints(&call, &settings).await?, Vec::new())
+    };
     let timeout = call.timeout();
     let settings = &settings;
     let asked = endpoints.into_iter().map(|endpoint| async move {
@@ -54,6 +79,7 @@ pub(crate) async fn health(mut call: Call) -> Result<(), Failure> {
         health
     });
     let mut all = join_all(asked).await;
+    all.extend(absent);
     // Healthy endpoints come first.
     all.sort_by_key(|health| !health.healthy);
     output.show(&Printable::Health(&all))?;

@@ -92,7 +92,7 @@ pub(super) async fn import(mut call: Call) -> Result<(), Failure> {
     import.plan().await?;
     import.warn();
     match consent::obtain(&call, &cluster, is_json, &import).await? {
-        Consent::Withheld => consent::say(is_json, "Nothing was written.\n"),
+        Consent::NotNeeded => consent::say(is_json, "Nothing was written.\n"),
         Consent::InAdvance | Consent::Answered => import.run(ttl).await,
     }
 }
@@ -283,16 +283,17 @@ impl<'a> Import<'a> {
                 format!("{why}; the import stopped after {done} of {all} keys. To resume: {resume}"),
             ));
         }
-        match report::shortfall(&self.decisions) {
-            Some(keys) => Err(Failure::from(format!("not everything was imported: {keys}"))),
-            None => Ok(()),
-        }
+        self.shortfall().map_or(Ok(()), Err)
     }
 }
 
 impl Plan for Import<'_> {
     fn has_writes(&self) -> bool {
         self.largest.is_some()
+    }
+
+    fn shortfall(&self) -> Option<Failure> {
+        report::shortfall(&self.decisions).map(|keys| format!("not everything was imported: {keys}").into())
     }
 
     /// What it overwrites comes last, so that it is on the screen with the question.

@@ -45,6 +45,8 @@ pub(super) struct About {
     pub(super) revision: Option<i64>,
     /// False for the output of `etcdctl get --keys-only`.
     pub(super) has_values: bool,
+    /// The file says that its range has more keys than it lists.
+    pub(super) is_partial: bool,
     pub(super) notes: BTreeSet<&'static str>,
 }
 
@@ -129,7 +131,12 @@ fn list(
 pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw> {
     let mut scanner = Scanner::new(input)?;
     let mut about = About::default();
-    let mut entries = |scanner: &mut Scanner<'_>, format| list(scanner, format, &mut about, visit);
+    let mut listed = 0;
+    let mut counted = |entry| {
+        listed += 1;
+        visit(entry)
+    };
+    let mut entries = |scanner: &mut Scanner<'_>, format| list(scanner, format, &mut about, &mut counted);
     let mut outer = Fields::new();
     match scanner.peek()? {
         Some(b'[') => entries(&mut scanner, None)?,
@@ -165,9 +172,8 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw
     if !outer.contains_key("kvs") && !outer.contains_key("keys") && integer(outer.get("count")) > Some(0) {
         return Err(scanner.flaw("the file has only a count and no keys; export again without --count-only"));
     }
-    if outer.get("more") == Some(&Value::Bool(true)) {
-        about.notes.insert("the file was exported with --limit, so the keys beyond that limit are missing");
-    }
+    about.is_partial =
+        outer.get("more") == Some(&Value::Bool(true)) || integer(outer.get("count")) > Some(listed);
     about.prefix = either(&outer, "prefix").ok().flatten().unwrap_or_default();
     about.revision = outer.get("revision").and_then(Value::as_i64);
     Ok(about)
@@ -328,6 +334,22 @@ mod tests {
         assert!(entries(br#"{"header":{"revision":2},"count":3}"#).is_err());
         assert!(entries(b"null\n").unwrap().is_empty());
         assert!(entries(b"name: a\n").is_err());
+    }
+
+    #[test]
+    fn a_file_is_partial_if_it_says_that_there_are_more_keys() {
+        for keys in 0..3 {
+            let list = vec![r#"{"key":"YQ==","value":"YQ=="}"#; keys].join(",");
+            for (count, more) in (0..4).flat_map(|count| [(count, false), (count, true)]) {
+                for file in [
+                    format!(r#"{{"kvs":[{list}],"more":{more},"count":{count}}}"#),
+                    format!(r#"{{"count":"{count}","more":{more},"kvs":[{list}]}}"#),
+                ] {
+                    let about = read(&mut file.as_bytes(), &mut |_| Ok(())).unwrap();
+                    assert_eq!(about.is_partial, more || count > keys, "{file}");
+                }
+            }
+        }
     }
 
     #[test]

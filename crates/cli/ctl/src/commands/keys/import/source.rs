@@ -70,6 +70,14 @@ impl Source {
             copy.write_all(&record).map_err(|error| no_copy(&error))
         });
         let about = about.map_err(|flaw| refusal(name, flaw.line, &flaw.why))?;
+        if about.is_partial && !flags.is_set("partial") {
+            return Err(Failure::from(format!(
+                "nothing was written: {name} is incomplete: it has {}, but its field \"more\" or \"count\" \
+                 shows that the range has more. Export it again without --limit, or add --partial to import \
+                 only these keys",
+                sheet::count(seen.len(), "key", "keys")
+            )));
+        }
         seen.sort_unstable();
         if let Some(pair) = seen.windows(2).find(|pair| (pair[0].0, pair[0].1) == (pair[1].0, pair[1].1)) {
             return Err(refusal(
