@@ -95,7 +95,7 @@ fn summary(exported: &Exported, at: &Path) -> String {
 /// `migrate clean`.
 pub(super) fn clean(call: &Call) -> Result<String, Failure> {
     let dirs = member_dirs(call)?;
-    let kept = dirs.recover().and_then(|()| dirs.converted()).map_err(failure)?;
+    let kept = migrate::dispensable(&dirs).map_err(failure)?;
     let kept: Vec<String> = kept.iter().map(|path| path.display().to_string()).collect();
     if call.flags.is_set("dry-run") {
         return Ok(kept.iter().map(|path| format!("Would remove {path}\n")).collect());

@@ -125,7 +125,7 @@ pub use open::has_applied_entries;
 pub use pairs::PAIRS_MAGIC;
 pub use redb::StorageBackend;
 pub use removal::Repacking;
-pub use scrub::ScrubCursor;
+pub use scrub::{ScrubCursor, check_file};
 pub use tables::{Consistent, Row, RowKey, Seal, Table, TableOp, row_key};
 pub use tombstones::Tombstones;
 pub use view::View;

@@ -110,6 +110,8 @@ pub(crate) struct Header {
     pub(crate) system: Option<Link>,
     /// Whether the first commit of the file never finished.
     pub(crate) is_uncommitted: bool,
+    /// The bytes of the file, with its free pages. redb does not open a shorter file.
+    pub(crate) length: u64,
 }
 
 impl Header {
@@ -130,7 +132,9 @@ impl Header {
             false => secondary.into_iter().chain(primary).max_by_key(|slot| slot.transaction),
         };
         let Slot { tables, system, .. } = slot.ok_or(Damage::Header("the last commit fails its checksum"))?;
-        Ok(Header { tables, system, is_uncommitted })
+        let [regions, pages] = [24, 28].map(|at| length(bytes, at).unwrap_or_default() as u64);
+        let length = (1 + regions * REGION + pages).saturating_mul(PAGE as u64);
+        Ok(Header { tables, system, is_uncommitted, length })
     }
 }
 

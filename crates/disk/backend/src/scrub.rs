@@ -11,7 +11,7 @@ use crate::StoreFile;
 use crate::dictionaries::{self, DICTIONARIES, NO_DICTIONARY, decompress};
 use crate::error::{Error, io_failed, read_failed};
 use crate::pace::Disk;
-use crate::page::{Damage, Header, Link, PAGE, Page};
+use crate::page::{Damage, Header, Link, MAGIC, PAGE, Page};
 use crate::tables::{Field, ROWS, RowKey, Stored, decode_row, row_damaged};
 use crate::values::VALUES;
 use redb::TableHandle as _;
@@ -96,46 +96,75 @@ impl StoreFile<'_> {
         let reader = Reader::new(&read_at);
         let header = reader.header()?;
         if *from == ScrubCursor::default() {
-            for (_, root) in reader.tables(header.system)? {
-                reader.walk(root, None, &mut |_| Ok(None))?;
-            }
+            reader.check_system(header)?;
         }
         let length = writer.medium.length();
         drop((hurry, writer));
-        let tables = reader.tables(header.tables)?;
-        reader.budget.set(bytes);
-        let mut values = Values {
-            blocks: Lookup::new(&reader, root_of(&tables, VALUES.name())),
-            dictionary_root: root_of(&tables, DICTIONARIES.name()),
-            dictionaries: BTreeMap::new(),
-        };
-        let is_left = |table: &Vec<u8>| *table >= from.table && table != VALUES.name().as_bytes();
-        let mut tables = tables.into_iter().filter(|(table, _)| is_left(table)).peekable();
-        while let Some((table, root)) = tables.next() {
-            let after = from.after.as_deref().filter(|_| table == from.table);
-            let mut left = if after.is_some() { from.left } else { length };
-            let has_rows = table == ROWS.name().as_bytes();
-            let after = reader.walk(root, after, &mut |page| {
-                for (key, value) in page.entries().filter(|(key, _)| !has_rows || Some(*key) > after) {
-                    let row = <&RowKey>::try_from(key).ok().filter(|_| has_rows);
-                    let apart = row.map_or(Ok(0), |row| values.check(row, value))?;
-                    left = left.saturating_sub((key.len() + value.len() + apart) as u64);
-                    // The values of one page may be much longer than a step.
-                    if apart > 0 && reader.is_spent() {
-                        return Ok(Some(key.to_vec()));
-                    }
-                }
-                Ok(None)
-            })?;
-            if after.is_some() && left > 0 {
-                return Ok(Some(ScrubCursor { table, after, left }));
-            }
-            if let Some((next, _)) = tables.peek().filter(|_| reader.is_spent()) {
-                return Ok(Some(ScrubCursor { table: next.clone(), ..ScrubCursor::default() }));
-            }
-        }
-        Ok(None)
+        check_tables(&reader, header, length, from, bytes)
     }
+}
+
+/// Checks the last commit of the store in `file` completely. Neither locks nor changes the file, so a commit by another process can
+/// look like damage.
+///
+/// # Errors
+/// The file is truncated, or has a damaged or unreadable page or value.
+pub fn check_file(file: &File) -> Result<(), Error> {
+    let read_at = |bytes: &mut [u8], at| file.read_exact_at(bytes, at);
+    let reader = Reader::new(&read_at);
+    let mut magic = [0; MAGIC.len()];
+    if read_at(&mut magic, 0).is_err() || magic != MAGIC {
+        return Err(Damage::Header("the file does not begin with redb's magic number").into());
+    }
+    let header = reader.header()?;
+    if file.metadata().map_err(|error| read_failed(0, &error))?.len() < header.length {
+        return Err(Error::Corrupt("the file was truncated".to_owned()));
+    }
+    reader.check_system(header)?;
+    check_tables(&reader, header, u64::MAX, &ScrubCursor::default(), usize::MAX).map(drop)
+}
+
+/// One step of a scrub in Cairn's tables, in a file of `length` bytes.
+fn check_tables(
+    reader: &Reader<'_>,
+    header: Header,
+    length: u64,
+    from: &ScrubCursor,
+    bytes: usize,
+) -> Result<Option<ScrubCursor>, Error> {
+    let tables = reader.tables(header.tables)?;
+    reader.budget.set(bytes);
+    let mut values = Values {
+        blocks: Lookup::new(reader, root_of(&tables, VALUES.name())),
+        dictionary_root: root_of(&tables, DICTIONARIES.name()),
+        dictionaries: BTreeMap::new(),
+    };
+    let is_left = |table: &Vec<u8>| *table >= from.table && table != VALUES.name().as_bytes();
+    let mut tables = tables.into_iter().filter(|(table, _)| is_left(table)).peekable();
+    while let Some((table, root)) = tables.next() {
+        let after = from.after.as_deref().filter(|_| table == from.table);
+        let mut left = if after.is_some() { from.left } else { length };
+        let has_rows = table == ROWS.name().as_bytes();
+        let after = reader.walk(root, after, &mut |page| {
+            for (key, value) in page.entries().filter(|(key, _)| !has_rows || Some(*key) > after) {
+                let row = <&RowKey>::try_from(key).ok().filter(|_| has_rows);
+                let apart = row.map_or(Ok(0), |row| values.check(row, value))?;
+                left = left.saturating_sub((key.len() + value.len() + apart) as u64);
+                // The values of one page may be much longer than a step.
+                if apart > 0 && reader.is_spent() {
+                    return Ok(Some(key.to_vec()));
+                }
+            }
+            Ok(None)
+        })?;
+        if after.is_some() && left > 0 {
+            return Ok(Some(ScrubCursor { table, after, left }));
+        }
+        if let Some((next, _)) = tables.peek().filter(|_| reader.is_spent()) {
+            return Ok(Some(ScrubCursor { table: next.clone(), ..ScrubCursor::default() }));
+        }
+    }
+    Ok(None)
 }
 
 /// Opens a file so that reads bypass the page cache, where the file system can do that. A cached copy would hide
@@ -264,6 +293,12 @@ impl<'a> Reader<'a> {
         let header =
             self.read(0, PAGE, &mut buffer)?.first_chunk().expect("a page is longer than the header");
         Ok(Header::parse(header)?)
+    }
+
+    /// Checks redb's own tables.
+    fn check_system(&self, header: Header) -> Result<(), Error> {
+        let tables = self.tables(header.system)?;
+        tables.into_iter().try_for_each(|(_, root)| self.walk(root, None, &mut |_| Ok(None)).map(drop))
     }
 
     /// The names and roots of the tables in a catalog, in the order of the names.

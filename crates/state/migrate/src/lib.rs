@@ -23,6 +23,9 @@
 //! rest at the next start.
 #![forbid(unsafe_code)]
 
+mod clean;
+#[cfg(test)]
+mod clean_tests;
 mod database_file;
 mod digest;
 mod error;
@@ -41,6 +44,7 @@ mod takeover;
 mod test_member;
 mod v2_keys;
 
+pub use clean::dispensable;
 pub use database_file::check_complete;
 pub use error::Error;
 pub use etcd::is_unused;

@@ -1,0 +1,115 @@
+//! Decides whether a member can do without the files that its conversions have kept.
+//!
+//! It can if its present database is readable from end to end. The check takes no lock, so the member may run. Both databases keep
+//! the pages of their last commit until the next one, which changes the beginning of the file. So an error proves damage if the
+//! beginning has stayed the same. If it changes during every attempt, a busy member is using the database.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use datadir::{DataDir, FileSystem as _, Local};
+
+use crate::error::Error;
+use crate::etcd;
+
+const ATTEMPTS: usize = 3;
+
+/// These bytes contain redb's header, and both meta pages of bbolt at any page size.
+const BEGINNING: u64 = 128 << 10;
+
+/// The directories with the old files of conversions, for [`DataDir::remove_converted`].
+///
+/// # Errors
+/// There are some, and they may hold the last readable database.
+pub fn dispensable(dirs: &DataDir) -> Result<Vec<PathBuf>, Error> {
+    dirs.recover()?;
+    let kept = dirs.converted()?;
+    let Some(first) = kept.first() else { return Ok(kept) };
+    let verdict = if dirs.has_database() {
+        check(&dirs.database(), &kept, read_cairn)
+    } else if dirs.has_etcd_database() {
+        check(&dirs.etcd_database(), &kept, read_etcd)
+    } else {
+        Err("the member's database is missing or empty".to_owned())
+    };
+    // A start that finds no database creates one before it fails.
+    let is_new = !has_data(dirs) && kept.iter().any(|old| has_data(&dirs.with_member(old.clone())));
+    let verdict =
+        verdict.and(if is_new { Err("the member's database has no data".to_owned()) } else { Ok(()) });
+    let refusal = |why| {
+        let advice = "Nothing was deleted. Restore or replace the member first";
+        Error::refused(
+            first,
+            format!("this may be the last readable copy of the data, since {why}. {advice}"),
+        )
+    };
+    verdict.map_err(refusal).map(|()| kept)
+}
+
+/// False if no entry was ever applied to the database of this member.
+fn has_data(dirs: &DataDir) -> bool {
+    match dirs.has_database() {
+        true => backend::has_applied_entries(&dirs.database()),
+        false => dirs.has_etcd_database() && !etcd::is_unused(&dirs.etcd_database()),
+    }
+}
+
+/// Reads a database.
+type Read = fn(&Path) -> Result<(), Box<dyn std::error::Error>>;
+
+/// Says why `database` cannot take the place of `kept`.
+fn check(database: &Path, kept: &[PathBuf], read: Read) -> Result<(), String> {
+    let name = database.display();
+    let unreadable = |error: &dyn std::error::Error| format!("{name} cannot be read ({error})");
+    let resolve = |path: &Path| Local::SYNCED.resolve(path).map_err(|error| unreadable(&error));
+    for dir in kept {
+        if resolve(database)?.starts_with(resolve(dir)?) {
+            return Err(format!("{name} is a link to the old files"));
+        }
+    }
+    let beginning = || {
+        let mut bytes = Vec::new();
+        let read = File::open(database).and_then(|file| file.take(BEGINNING).read_to_end(&mut bytes));
+        read.map(|_| bytes).map_err(|error| unreadable(&error))
+    };
+    for _ in 0..ATTEMPTS {
+        let before = beginning()?;
+        let Err(error) = read(database) else { return Ok(()) };
+        if beginning()? == before {
+            return Err(unreadable(&*error));
+        }
+    }
+    Ok(())
+}
+
+fn read_cairn(database: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    Ok(backend::check_file(&File::open(database)?)?)
+}
+
+fn read_etcd(database: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    let mut reader = bolt::Reader::open(File::open(database)?)?;
+    for bucket in Vec::from_iter(reader.buckets().map(<[u8]>::to_vec)) {
+        reader.for_each(&bucket, |_, _| Ok::<(), bolt::Error>(()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn an_error_is_no_damage_while_a_member_commits_during_every_read() -> std::io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let overtaken: Read = |path| {
+            File::options().append(true).open(path)?.write_all(b"commit")?;
+            Err("torn".into())
+        };
+        assert_eq!(check(file.path(), &[], overtaken), Ok(()));
+        assert!(check(file.path(), &[], |_| Err("torn".into())).is_err());
+        Ok(())
+    }
+}
