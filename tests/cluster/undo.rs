@@ -517,7 +517,7 @@ async fn undoing_an_undo_keeps_what_other_clients_wrote_before_and_meanwhile() -
     assert_eq!(left, ["/shop/1", "/shop/4", "/shop/new"].map(str::as_bytes));
     let wider = printed_after(&report, " instead: ")?;
     ensure!(report.contains("does not cover 2 keys") && !wider.contains("--yes"), "{report}");
-    ensure!(run(&wider)?.ok()?.contains("3 deleted"));
+    ensure!(run(&format!("{wider} --dry-run"))?.ok()?.contains("3 deleted"));
     Ok(())
 }
 
@@ -661,7 +661,8 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     let claim = run(&format!("{line} --force"))?.ok()?;
     assert_eq!(registry(client).await?[CLAIM], object(false));
     run(&printed_after(&claim, "To undo this undo: ")?)?.ok()?;
-    let plan = run(&printed_after(&cairn(&format!("log {NAMESPACE}"))?.ok()?, "undo: ")?)?.ok()?;
+    let line = printed_after(&cairn(&format!("log {NAMESPACE}"))?.ok()?, "undo: ")?;
+    let plan = run(&format!("{line} --dry-run"))?.ok()?;
     let done = run(&printed_after(&plan, "To write it: ")?)?.ok()?;
     assert_eq!(registry(client).await?, wanted);
     run(&printed_after(&done, "To undo this undo: ")?)?.ok()?;

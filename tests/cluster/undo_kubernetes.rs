@@ -285,7 +285,8 @@ async fn the_command_in_the_log_brings_a_container_back_whole_under_any_root() -
             ensure!(alone.code == 1 && alone.out.contains("would be restored without 1 object"), "{alone:?}");
             let line = printed_after(&plane.cairn("log -n 1")?.ok()?, "undo: ")?;
             plane.play("example.com/gadgets/other/new").await?;
-            let done = run(&printed_after(&run(&line)?.ok()?, "To write it: ")?)?.ok()?;
+            let plan = run(&format!("{line} --dry-run"))?.ok()?;
+            let done = run(&printed_after(&plan, "To write it: ")?)?.ok()?;
             ensure!(done.contains("2 put back, 0 changed, 0 deleted"), "{done}");
             plane.play("-example.com/gadgets/other/new").await?;
             assert_eq!(plane.state().await?, wanted);
