@@ -143,10 +143,15 @@ async fn clients_see_the_same_compaction_with_kept_history_and_tools_read_below_
 
     assert_eq!(kept(&keeping, 2, 3).await?, "3");
     assert!(kept(&plain, 0, 3).await.is_err() && overview(&plain, 0).await?.history.is_none());
-    keeping.client(&[2]).await?.compact(4, Some(CompactionOptions::new().with_physical())).await?;
-    assert!(kept(&keeping, 2, 3).await.is_err(), "a physical compaction is real");
+    keeping.client(&[2]).await?.compact(6, Some(CompactionOptions::new().with_physical())).await?;
+    for line in ["ctl compaction --physical 7", "compact 8"] {
+        ensure!(cairn(&keeping, 2, line)?.0, "{line}");
+    }
+    assert_eq!(kept(&keeping, 2, 3).await?, "3", "as in etcd, --physical only waits");
+    ensure!(cairn(&keeping, 2, "compact --physical 4")?.0);
+    assert!(kept(&keeping, 2, 3).await.is_err(), "Cairn's own command erases");
     let history = overview(&keeping, 2).await?.history.unwrap();
-    assert_eq!(history.floor, 5);
+    assert_eq!(history.floor, 8);
     Ok(())
 }
 
@@ -427,6 +432,8 @@ async fn the_user_of_a_tenant_compacts_for_itself_alone() -> Result<()> {
     assert_eq!(watch_from(&mut b, "compact_rev_key", 9).await?, Ok(11));
     assert_eq!(root.get("compact_rev_key", None).await?.count(), 0);
     b.compact(5, Some(CompactionOptions::new().with_physical())).await?;
+    let (is_done, said) = cairn(&cluster, 0, "compact --physical 6 --user b:secret")?;
+    ensure!(!is_done && said.contains("needs the role root"), "{said}");
     root.compact(3, None).await?;
     assert!(refusal(c.compact(9, None).await).1.contains("permission denied"));
     for (client, floor) in [(&mut a, 7), (&mut b, 5), (&mut c, 3), (&mut root, 3)] {

@@ -421,7 +421,9 @@ test('root reads kept history, and other users what is not compacted for them', 
   await page.goto(console);
   await sees(page, 'The cluster keeps 6 h of history.');
   await sees(page, 'Reaches back to the first revision.');
-  await member.call('kv/compaction', { revision: header.revision, physical: true });
+  const erase = JSON.stringify({ revision: header.revision, physical: true });
+  const asTool = { 'Grpc-Metadata-Cairn-Kept-History': 'true' };
+  assert.ok((await fetch(`${member.url}/v3/kv/compaction`, { method: 'POST', headers: asTool, body: erase })).ok);
   await member.put('shop/web', pod('nginx:1.27'));
   await member.put('shop/web', pod('nginx:1.28'));
   const { revision } = (await member.put('other', 'x')).header;

@@ -6,7 +6,7 @@ use crate::binary_size;
 use crate::cairnpb::{OverviewResponse, Tenant};
 
 /// The metadata with which a user with the role `root` reads below its compaction floor, as far as history is kept. Its value is
-/// ignored. It applies to ranges and transactions, and exempts writes from write rates.
+/// ignored. It applies to ranges and transactions, exempts writes from write rates, and makes a physical compaction erase kept history.
 pub const KEPT_HISTORY_HEADER: &str = "cairn-kept-history";
 
 /// The key with which kube-apiservers agree on compactions. It is the only one outside of their `--etcd-prefix`.

@@ -328,8 +328,8 @@ async fn read_txn_locally(
     Ok(KvReply { header: header(host, revision), body, permit })
 }
 
-/// `KV/Compact`. While history is kept it raises the caller's floor. Only root's physical compaction is real then, since runbooks
-/// use it to free space.
+/// `KV/Compact`. While history is kept it raises the caller's floor. In etcd, `physical` only means to wait, so it erases kept history
+/// only together with the metadata of `cairn compact --physical`.
 pub async fn compact(
     host: &impl ServiceHost,
     call: &Call,
@@ -339,7 +339,9 @@ pub async fn compact(
     let _in_flight = flow::admit_call(host, call, b"", || 0)?;
     let (cluster, caller) = (host.shared().cluster.get(), access::caller(host, call)?);
     access::allow_compaction(host, &cluster, &caller)?;
-    if !request.physical || cluster.tenancy.tenants().of_user(&caller.user).is_some() {
+    if request.physical && call.wants_kept_history {
+        access::allow(host, &caller, &[permission::Need::Root])?;
+    } else {
         if let Some(raise) = cluster.tenancy.raise_floor(&caller.user, request.revision) {
             return Ok(CompactionResponse { header: Some(execute(host, call, raise).await?.0) });
         }

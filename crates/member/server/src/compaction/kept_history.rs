@@ -99,8 +99,8 @@ pub fn kept_history(member: &Member) -> Option<KeptHistory> {
         (Some(obstacle), _) if asked > tenancy.keep_history() => obstacle.to_string(),
         (_, Some(reason)) if is_short => reason.to_owned(),
         (_, None) if is_short => {
-            "older revisions were already compacted: before --keep-history had its current value, by a \
-             compaction with --physical, or because the quota was reached"
+            "older revisions were already compacted: before --keep-history had its current value, by `cairn \
+             compact --physical`, or because the quota was reached"
                 .to_owned()
         }
         _ => String::new(),

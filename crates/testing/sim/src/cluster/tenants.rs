@@ -133,8 +133,10 @@ async fn admit_user(thread: &Thread<'_>, method: Method, user: &str) -> Result<C
 
 /// Whether a compaction succeeds or is refused as compacted, its caller's floor has reached its revision.
 async fn compact(thread: &Thread<'_>, user: &str, revision: i64) -> Result<(), Error> {
-    let request = CompactionRequest { revision, physical: thread.env(|env| env.random.one_in(6)) };
-    let result = kv::compact(thread, &admit_user(thread, Method::Compact, user).await?, request).await;
+    let request = CompactionRequest { revision, physical: thread.env(|env| env.random.one_in(3)) };
+    let mut call = admit_user(thread, Method::Compact, user).await?;
+    call.wants_kept_history = thread.env(|env| env.random.one_in(2));
+    let result = kv::compact(thread, &call, request).await;
     if let Ok(_) | Err(Error::Rejected(Rejection::Compacted)) = result {
         check(thread, |env| {
             let floor = env.checks.floors.current().of(user);

@@ -14,7 +14,7 @@ use futures_util::stream;
 use go::flags::{Flag, Flags, Kind};
 use go::{int, quote, text};
 
-use crate::base::command::Call;
+use crate::base::command::{Call, is_borrowed};
 use crate::base::failure::{BAD_FEATURE, ERROR, Failure};
 use crate::base::flags::{flag, int as number, switch, text as words};
 use crate::base::output::{Format, Printable, line};
@@ -297,7 +297,14 @@ pub(crate) async fn compaction(mut call: Call) -> Result<(), Failure> {
     };
     let revision = int(revision, 10).map_err(|message| Failure::new(ERROR, message))?;
     let physical = call.flags.is_set("physical");
-    let connected = call.connect().await?;
-    connected.ask(CompactionRequest { revision, physical }).await?;
+    let erases = physical && is_borrowed(call.command());
+    let (settings, _) = call.settings().await?;
+    let until = Some(tokio::time::Instant::now() + call.timeout());
+    let client = call.client(&client::Settings { reads_kept_history: erases, ..settings }).await?;
+    client.ask(CompactionRequest { revision, physical }, until).await.map_err(|error| {
+        let advice = "; --physical also erases kept history, which needs the role root";
+        let is_denied = erases && error.is(api::Error::PermissionDenied);
+        format!("{error}{}", if is_denied { advice } else { "" })
+    })?;
     line(&format!("compacted revision {revision}"))
 }
