@@ -13,6 +13,7 @@ mod dev;
 mod downgrade;
 mod etcdctl;
 mod failover;
+mod forgotten_flags;
 mod grown;
 mod isolation;
 mod join;

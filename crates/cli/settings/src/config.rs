@@ -180,8 +180,10 @@ impl Config {
         checks::directories(&given)?;
         let gates = given.text("feature-gates");
         let config: Config = given.read()?;
+        let backup = backups::new(&given, notes)?;
         let member = server::Config {
             duties: server::DutySettings {
+                backups: backup.as_ref().map(server::Backups::protection).unwrap_or_default(),
                 auto_compaction,
                 initial_corrupt_check: gates::is_on(&gates, "InitialCorruptCheck"),
                 compact_hash_check: gates::is_on(&gates, "CompactHashCheck"),
@@ -196,7 +198,7 @@ impl Config {
             features: gates::list(&gates),
             extensive_metrics: given.text("metrics") == "extensive",
             traces: settled::traces(&given)?,
-            backup: backups::new(&given, notes)?,
+            backup,
             replica_of,
             ..config.member
         };

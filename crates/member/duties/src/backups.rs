@@ -6,14 +6,15 @@
 use std::time::Duration;
 
 use backend::LongValues;
-use backup::{Control, Error, Route, UNREACHABLE};
+use backup::{Control, Error, Protection, Route};
 use clock::Clock;
 use engine::Engine;
+use futures_util::future::join_all;
 use mvcc::{HashKv, Store};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use crate::calls::keep_history;
+use crate::calls::{keep_history, placement};
 use crate::{LocalMember, MembershipHost};
 
 /// How long the writer waits for a read round.
@@ -23,10 +24,13 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// 30 seconds that Kubernetes and the systemd unit allow.
 pub const LAST_UPLOAD: Duration = Duration::from_secs(18);
 
+/// The time that is left afterwards for the last writes. A leader whose backups are failing tries its upload only for so long.
+pub const LAST_WRITES: Duration = Duration::from_secs(5);
+
 /// Begins the stop of a member's writer. A leader first writes an increment, so that little is left once it has closed its connections.
 pub async fn wind_down(host: &impl LocalMember, control: &Control) {
     if host.raft().is_leader() && !has_handed_over(host.engine()) {
-        let limit = if control.status().failures == 0 { LAST_UPLOAD } else { UNREACHABLE };
+        let limit = if control.status().failures == 0 { LAST_UPLOAD } else { LAST_WRITES };
         // A round needs a quorum, and there is none when all members stop. The writer reports what is missing in the end.
         let _ = clock::timeout(host, limit, control.flush()).await;
     }
@@ -35,7 +39,7 @@ pub async fn wind_down(host: &impl LocalMember, control: &Control) {
 
 /// Lets the writer save the rest and end, once the member acknowledges nothing any more. Its stop has lasted for `elapsed`.
 pub fn finish(control: &Control, elapsed: Duration) {
-    control.finish(LAST_UPLOAD.saturating_sub(elapsed) + UNREACHABLE);
+    control.finish(LAST_UPLOAD.saturating_sub(elapsed) + LAST_WRITES);
 }
 
 /// See [`backup::Source::has_handed_over`].
@@ -68,6 +72,15 @@ pub async fn should_register(host: &impl MembershipHost, id: u64) -> bool {
     let cluster = host.cluster();
     let Some(voter) = cluster.members.get(&id).filter(|other| !other.is_learner) else { return false };
     keep_history::request(host, voter).await.is_ok_and(|response| response.log_level >= 2)
+}
+
+/// See [`backup::Source::other_voters`].
+pub async fn other_voters(host: &impl MembershipHost) -> Vec<Protection> {
+    let cluster = host.cluster();
+    let peers = connected_peers(host);
+    let voters = peers.iter().filter_map(|id| cluster.members.get(id)).filter(|other| !other.is_learner);
+    let reports = join_all(voters.map(|voter| placement::request(host, voter))).await;
+    reports.into_iter().flatten().filter_map(|report| report.backups).collect()
 }
 
 /// The writer's request for a read round. It makes one at a time.

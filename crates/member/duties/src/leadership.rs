@@ -8,7 +8,8 @@
 //! A leader that does not hear from a majority within an election timeout steps down (CheckQuorum). One that is shut down, is
 //! removed, or whose disk does not answer for an election timeout transfers its leadership first ([`hand_over`]): it brings its
 //! successor up to date and tells it to campaign at once. So does a leader that cannot apply entries, or to which no other
-//! member can connect (`fitness`), and one that reaches fewer voters than another member, or its quorum much more slowly (`placement`).
+//! member can connect (`fitness`), and one that reaches fewer voters than another member, or its quorum much more slowly, or that
+//! lacks the key of the backups (`placement`).
 //! One ranking chooses the successor in all these cases.
 //!
 //! When a leader's process dies, its kernel closes the connections. The peers' thread sees that within milliseconds and tells

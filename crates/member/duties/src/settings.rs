@@ -109,6 +109,9 @@ pub struct DutySettings {
     pub auto_compaction: AutoCompaction,
     /// `--keep-history`: how long versions are kept after a client has compacted them.
     pub keep_history: Duration,
+    /// `--backup-key-file` and `--backup-retention`, as far as other members need to know them.
+    #[serde(skip)]
+    pub backups: backup::Protection,
     /// `--corrupt-check-time`: the interval at which the leader compares all members' data; zero means never.
     #[serde(rename = "corrupt-check-time")]
     pub corrupt_check: Duration,

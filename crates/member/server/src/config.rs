@@ -237,6 +237,11 @@ pub struct Backups {
 }
 
 impl Backups {
+    /// What a member without the flags for the key and the retention inherits from this one.
+    pub fn protection(&self) -> backup::Protection {
+        backup::Protection { has_key_file: self.keys.is_given(), retention: self.plan.retention }
+    }
+
     /// The backups of all clusters at the URL.
     pub fn store(&self) -> backup::Store {
         backup::Store { root: self.to.clone(), keys: self.keys.clone(), cluster: None, report: |_| () }

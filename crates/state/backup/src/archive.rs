@@ -67,11 +67,6 @@ impl Archive {
         Archive { zstd, ..self }
     }
 
-    /// Whether it was opened with a key.
-    pub fn has_keys(&self) -> bool {
-        self.keys.first().is_some()
-    }
-
     /// The clusters that have backups below a folder.
     ///
     /// # Errors

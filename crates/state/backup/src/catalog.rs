@@ -61,6 +61,13 @@ pub(crate) fn parse_beginning(file: &str) -> Option<(i64, &str)> {
     Some((revision.parse().ok()?, after))
 }
 
+/// The file names in a folder, and when each was written.
+async fn list_files(archive: &Archive, folder: &str) -> Result<BTreeMap<String, i64>, Error> {
+    let file =
+        |object: Object| (object.name.rsplit('/').next().unwrap_or_default().to_owned(), object.written);
+    Ok(archive.objects.list(folder).await?.into_iter().map(file).collect())
+}
+
 /// A manifest that could be read.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
@@ -181,10 +188,15 @@ impl Catalog {
 
     /// Lists the manifests and the markers, and reads none.
     pub(crate) async fn of_names(archive: &Archive) -> Result<Catalog, Error> {
-        let file =
-            |object: Object| (object.name.rsplit('/').next().unwrap_or_default().to_owned(), object.written);
-        let markers: BTreeMap<_, _> = archive.objects.list(PUBLISHED).await?.into_iter().map(file).collect();
-        let written: BTreeMap<_, _> = archive.objects.list(MANIFESTS).await?.into_iter().map(file).collect();
+        Catalog::with_markers(archive, list_files(archive, PUBLISHED).await?).await
+    }
+
+    /// Lists the manifests, after the markers. Without those, a manifest that is lost goes unnoticed.
+    pub(crate) async fn with_markers(
+        archive: &Archive,
+        markers: BTreeMap<String, i64>,
+    ) -> Result<Catalog, Error> {
+        let written = list_files(archive, MANIFESTS).await?;
         let files: BTreeSet<&String> = markers.keys().chain(written.keys()).collect();
         let mut names: Vec<Name> = files.into_iter().filter_map(|file| Name::parse(file)).collect();
         // A leader of the first release keeps the history of the manifest that it continues.

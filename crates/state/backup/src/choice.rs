@@ -185,7 +185,7 @@ impl Choice {
             false => Doubt::OtherId(other.cluster, other.timeline, other.end),
         }));
         let full = &found.route.full;
-        if self.archive.has_keys() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {
+        if self.archive.keys.encrypts() && full.stored.as_ref().is_some_and(|stored| stored.key.is_none()) {
             doubts.push(Doubt::Unencrypted(full.name.clone()));
         }
         let revision = found.moment.revision;

@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn every_form_decodes_to_the_original_and_stays_within_its_bound() {
-        let keys = Keys(vec![Key::of(&[7; 32])]);
+        let keys = Keys::of([[7; 32]]);
         let text: Vec<u8> = (0..FRAME + 999).map(|at| (at / 50 % 7) as u8).collect();
         let noise: Vec<u8> =
             (0..3_000_u32).flat_map(|at| crate::manifest::sha256(&at.to_le_bytes())).collect();

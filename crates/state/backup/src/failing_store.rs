@@ -29,6 +29,9 @@ pub struct FailingStore {
     pub refuses_deletes: AtomicBool,
     /// The bytes of all objects from which on this client cannot write; 0 for no limit.
     pub capacity: AtomicU64,
+    /// How much longer than other requests a listing lasts for this client, on tokio's clock.
+    #[cfg(test)]
+    pub(crate) listing_delay: Mutex<std::time::Duration>,
     /// What this client has asked for.
     pub usage: Arc<Mutex<Usage>>,
 }
@@ -58,6 +61,8 @@ impl FailingStore {
             is_lost: Box::new(move || Box::pin(is_lost())),
             refuses_deletes,
             capacity: AtomicU64::new(0),
+            #[cfg(test)]
+            listing_delay: Mutex::default(),
             usage: Arc::default(),
         }
     }
@@ -159,8 +164,14 @@ impl ObjectStore for FailingStore {
         let (request, listed, answer) =
             (self.pass(), self.inner.list_with_offset(prefix, offset), self.pass());
         let usage = Arc::clone(&self.usage);
+        #[cfg(test)]
+        let delay = *self.listing_delay.lock();
         let listing = async move {
             request.await?;
+            #[cfg(test)]
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             let mut found: Vec<Result<ObjectMeta>> = listed.collect().await;
             usage.lock().requests += 1 + found.len() / 1_000;
             usage.lock().names += found.len();

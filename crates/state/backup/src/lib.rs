@@ -26,15 +26,18 @@
 //! 2. **Reported means restorable.** The status and the listed ranges include only what has all its objects, and the leader
 //!    restores its own backups on a schedule.
 //! 3. **Nothing deletes what a kept moment needs**, whatever runs at the same time.
-//! 4. **A planned stop loses nothing.** Each member that stops saves all that it has applied.
+//! 4. **A missing flag lowers no protection.** A member without a key or a retention neither writes clear text into encrypted
+//!    backups, nor deletes what they were to keep.
+//! 5. **A planned stop loses nothing.** Each member that stops saves all that it has applied.
 //!
 //! None of them needs conditional writes, locks or correct clocks. `tests/model.rs` checks the first three under concurrent faults,
-//! and the simulator's `planned-stop` checks the last.
+//! `tests/protection.rs` the fourth, and the simulator's `planned-stop` checks the last.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `writer`, `session`, `drill` | when a leader writes, which timeline it writes, and how it proves its backups |
 //! | `tail` | what each member adds when it stops |
+//! | `protection` | what a member without `--backup-key-file` or `--backup-retention` does |
 //! | `survey`, `members` | how much of the folder a leader reads, and whether all members share it |
 //! | `attempts` | why a job waits after a process has died during it |
 //! | `source`, `control` | what the writer needs from its member, and what it offers |
@@ -76,6 +79,7 @@ mod origin;
 mod original;
 mod planted;
 mod predecessor;
+mod protection;
 mod proxy;
 mod prune;
 mod pruning;
@@ -115,6 +119,7 @@ pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
 pub use original::Original;
 pub use predecessor::unrestored;
+pub use protection::Protection;
 pub use prune::{Removed, Surplus, retire};
 pub use replay::{DECOMPRESSING, Progress, Rebuilt, rebuild, rehearse, save};
 pub use retention::Retention;
@@ -127,7 +132,7 @@ pub use thread::on_thread;
 pub use timeline::{Route, Target, Timeline};
 pub use unattended::{EmptyMachine, Unattended};
 pub use verify::{Verified, verify};
-pub use writer::{Plan, UNREACHABLE, Unsaved, run};
+pub use writer::{Plan, SILENCE, Unsaved, run};
 
 #[cfg(test)]
 mod tests;

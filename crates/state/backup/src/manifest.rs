@@ -25,6 +25,7 @@ use moments::{Moment, Period, Span};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::retention::Retention;
 
 /// The folders below a cluster's.
 pub(crate) const MANIFESTS: &str = "manifest";
@@ -242,6 +243,9 @@ pub struct Manifest {
     /// The members when it was written. Absent up to release 0.5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) members: Vec<Member>,
+    /// The retention of its writer. Absent up to release 0.7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) retention: Option<Retention>,
 }
 
 /// An object that a manifest lists: its name, and how it is stored.
@@ -267,6 +271,7 @@ impl Manifest {
             displaced_at: None,
             uptime: None,
             members: Vec::new(),
+            retention: None,
         }
     }
 

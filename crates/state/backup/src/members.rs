@@ -38,7 +38,7 @@ impl Pauses {
     }
 }
 
-fn name(member: u64) -> String {
+pub(crate) fn name(member: u64) -> String {
     format!("{MEMBERS}/{member:016x}")
 }
 

@@ -37,6 +37,12 @@ pub(crate) enum Fault {
     OnlyLeaderSaves,
     /// An unattended restore waits for the manifest of a dead leader's last increment.
     AwaitsDeadLeader,
+    /// A stopping member takes any manifest with a higher index and revision for its cluster's.
+    TrustsAnyLaterManifest,
+    /// A member without a key writes clear text into encrypted backups.
+    ForgetsEncryption,
+    /// A leader without a retention prunes by the default.
+    ForgetsRetention,
 }
 
 #[cfg(test)]

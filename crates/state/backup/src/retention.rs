@@ -3,21 +3,25 @@
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::error::Error;
 use crate::schedule::seconds;
 
 const DAY: i64 = 86_400;
 
 /// What is kept. A full backup that any of the rules wants stays; the newest one always does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
     /// So many of the newest.
     pub newest: usize,
     /// Every moment of the last so many seconds in which the cluster ran.
     pub all: i64,
     /// One of each of so many days.
+    #[serde(rename = "daily")]
     pub days: usize,
     /// One of each of so many weeks.
+    #[serde(rename = "weekly")]
     pub weeks: usize,
 }
 
@@ -59,7 +63,10 @@ impl FromStr for Retention {
 impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Retention { newest, all, days, weeks } = self;
-        write!(f, "newest={newest},all={all}s,daily={days},weekly={weeks}")
+        let units = [(DAY, 'd'), (3_600, 'h'), (60, 'm')];
+        let (unit, symbol) = units.into_iter().find(|(unit, _)| all % unit == 0).unwrap_or((1, 's'));
+        let all = if *all > 0 { format!(",all={}{symbol}", all / unit) } else { String::new() };
+        write!(f, "newest={newest}{all},daily={days},weekly={weeks}")
     }
 }
 
@@ -75,6 +82,16 @@ pub(crate) struct Dated {
 }
 
 impl Retention {
+    /// The retention that keeps what either of two keeps.
+    pub(crate) fn union(self, other: Retention) -> Retention {
+        Retention {
+            newest: self.newest.max(other.newest),
+            all: self.all.max(other.all),
+            days: self.days.max(other.days),
+            weeks: self.weeks.max(other.weeks),
+        }
+    }
+
     /// The positions of the backups that are not kept, of which the oldest comes first. A clock that jumps adds days and weeks, but
     /// no age, so the backup of a day or a week expires only if its age agrees.
     pub(crate) fn surplus(&self, backups: &[Dated]) -> Vec<usize> {
@@ -120,6 +137,15 @@ mod tests {
                 rule.parse::<Retention>().unwrap().surplus(&real.chain(jumps).collect::<Vec<_>>()),
                 [0]
             );
+        }
+    }
+
+    #[test]
+    fn a_retention_is_printed_as_a_value_of_its_flag() {
+        assert_eq!(Retention::default().to_string(), "newest=5,all=2d,daily=7,weekly=4");
+        for text in ["3", "all=90d", "all=36h,weekly=2", "all=90m", "all=61s"] {
+            let retention: Retention = text.parse().unwrap();
+            assert_eq!(retention.to_string().parse::<Retention>().unwrap(), retention);
         }
     }
 

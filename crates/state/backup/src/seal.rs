@@ -37,22 +37,37 @@ impl std::fmt::Debug for Key {
     }
 }
 
+/// The first item of a list of key files that turns encryption off.
+const NONE: &str = "none";
+
 /// The keys of a cluster's backups. The first one encrypts, and all of them decrypt.
 #[derive(Clone, Debug, Default)]
-pub struct Keys(pub(crate) Vec<Key>);
+pub struct Keys {
+    list: Vec<Key>,
+    /// True if the operator has turned encryption off, so that the keys only decrypt.
+    is_off: bool,
+}
 
 impl Keys {
-    /// Reads a comma-separated list of key files. An empty list means no encryption.
+    /// Reads a comma-separated list of key files. It may be empty, or begin with `none`.
     ///
     /// # Errors
     /// A file is missing or too short.
     pub fn read(files: &str) -> Result<Keys, Error> {
         // The name of a single file may contain a comma.
         let files = if Path::new(files).exists() { vec![files] } else { files.split(',').collect() };
-        if files == [""] {
-            return Ok(Keys::default());
-        }
-        files.into_iter().map(|file| Key::read(Path::new(file))).collect::<Result<_, _>>().map(Keys)
+        let (is_off, files) = match &files[..] {
+            [""] => return Ok(Keys::default()),
+            [NONE, files @ ..] => (true, files),
+            files => (false, files),
+        };
+        let list = files.iter().map(|file| Key::read(Path::new(file))).collect::<Result<_, _>>()?;
+        Ok(Keys { list, is_off })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of(keys: impl IntoIterator<Item = [u8; SHORTEST_KEY]>) -> Keys {
+        Keys { list: keys.into_iter().map(|key| Key(key.to_vec())).collect(), is_off: false }
     }
 
     /// Whether new objects are encrypted.
@@ -60,23 +75,28 @@ impl Keys {
         self.first().is_some()
     }
 
+    /// Whether the operator has chosen a key, or `none`.
+    pub fn is_given(&self) -> bool {
+        self.is_off || self.encrypts()
+    }
+
     /// The key that encrypts new objects.
     pub(crate) fn first(&self) -> Option<&Key> {
-        self.0.first()
+        self.list.first().filter(|_| !self.is_off)
     }
 
     /// Whether one of the keys has this id.
     pub(crate) fn has(&self, id: &str) -> bool {
-        self.0.iter().any(|key| key.id() == id)
+        self.list.iter().any(|key| key.id() == id)
     }
 
     /// Begins to decrypt the object `name`, with the key `id`, or with any that fits if the manifest names none. An object that
     /// is not encrypted passes unchanged.
     pub(crate) fn opener(&self, name: &str, id: Option<&str>) -> Result<Opener, Error> {
         let fits = |key: &&Key| id.is_none_or(|id| key.id() == id);
-        let masters: Vec<Key> = self.0.iter().filter(fits).cloned().collect();
+        let masters: Vec<Key> = self.list.iter().filter(fits).cloned().collect();
         if let Some(id) = id.filter(|_| masters.is_empty()) {
-            let given: Vec<String> = self.0.iter().map(Key::id).collect();
+            let given: Vec<String> = self.list.iter().map(Key::id).collect();
             let given = match given.is_empty() {
                 true => {
                     "pass the key's file with --key-file, or to a server with --backup-key-file".to_owned()
@@ -116,11 +136,6 @@ impl Key {
             )));
         }
         Ok(Key(bytes))
-    }
-
-    #[cfg(test)]
-    pub(crate) fn of(bytes: &[u8]) -> Key {
-        Key(bytes.to_vec())
     }
 
     /// Identifies the key in manifests and messages without revealing it.
@@ -308,7 +323,7 @@ mod tests {
     }
 
     fn opened(key: &Key, sealed: &[u8], step: usize) -> Result<Vec<u8>, Error> {
-        let keys = Keys(vec![Key(vec![1; 32]), key.clone(), Key(vec![2; 32])]);
+        let keys = Keys { list: vec![Key(vec![1; 32]), key.clone(), Key(vec![2; 32])], is_off: false };
         let (mut opener, mut open) = (keys.opener("x", None)?, Vec::new());
         for piece in sealed.chunks(step) {
             open.extend_from_slice(&opener.add(Bytes::copy_from_slice(piece))?);

@@ -15,6 +15,8 @@ use crate::error::Error;
 use crate::increment::{Increment, Outline};
 use crate::liveness;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, Parent};
+use crate::protection::Protection;
+use crate::retention::Retention;
 use crate::search::HEARTBEAT;
 use crate::source::{Source, continues, fingerprint, read_log};
 use crate::timeline::{Defects, Timeline};
@@ -38,6 +40,10 @@ pub(crate) struct Session {
     pub(crate) last_writer: Option<Id>,
     /// No pruning before this time. A copy of a cluster looks like its successor until the original writes again.
     pub(crate) settled_at: Duration,
+    /// That of the backups which it continues or replaces, if there are any.
+    pub(crate) found: Option<Protection>,
+    /// The retention that it applies, and records in its manifests.
+    pub(crate) retention: Option<Retention>,
     history: u32,
     parent: Option<Parent>,
     after: BTreeMap<Id, u64>,
@@ -100,7 +106,14 @@ impl Session {
         };
         let before = own.or(may_be_own);
         let doubt = if before.is_none_or(|timeline| timeline.newest().closed) { 0 } else { HEARTBEAT };
+        let is_continued = |one: &&Timeline| own.map_or(one.is_latest, |own| own.id == one.id);
+        let mut found = Protection::of_timelines(timelines.iter().filter(is_continued));
+        if let (None, Some(parent)) = (found, source.beginning().parent) {
+            found = Protection::of_parent(archive, parent).await?;
+        }
         let mut session = Session {
+            found,
+            retention: found.and_then(|found| found.retention),
             timeline: Id::of(source.random()),
             writer: Id::of(source.random()),
             settled_at: source.elapsed() + Duration::from_secs(doubt.unsigned_abs()),
@@ -335,7 +348,7 @@ impl Session {
         manifest.spans.retain(|known| spans.iter().all(|span| span.from != known.from));
         manifest.spans.extend(spans);
         manifest.member = format!("{:x}", source.id());
-        manifest.members = source.members();
+        (manifest.members, manifest.retention) = (source.members(), self.retention);
         env!("CARGO_PKG_VERSION").clone_into(&mut manifest.version);
         (manifest.history, manifest.parent, manifest.drilled) = (self.history, self.parent, drilled);
         manifest.uptime = Some(self.uptime.as_secs() as i64);

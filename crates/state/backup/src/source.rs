@@ -9,6 +9,7 @@ use crate::archive::{Archive, Taken};
 use crate::attempts::Job;
 use crate::error::Error;
 use crate::manifest::{Manifest, Member, Parent, digest};
+use crate::protection::Protection;
 use crate::timeline::Route;
 use crate::writer::TICK;
 
@@ -28,6 +29,11 @@ pub trait Source: Send + Sync {
     /// Whether another member can lead, responds, and runs a release that registers in the folder.
     fn should_register(&self, _member: u64) -> impl Future<Output = bool> {
         async { true }
+    }
+
+    /// The flags of the other voters that respond.
+    fn other_voters(&self) -> impl Future<Output = Vec<Protection>> {
+        async { Vec::new() }
     }
 
     /// How this member's data began.
@@ -131,6 +137,16 @@ pub(crate) async fn read_log(
     Err(Error::Local(format!("cannot back up Raft entry {needed}: it is not in this member's WAL yet")))
 }
 
+/// An applied entry; none if the log no longer has it.
+pub(crate) async fn entry_at(source: &impl Source, index: u64) -> Result<Option<Entry>, Error> {
+    Ok(read_log(source, (index - 1, index), 0).await?.and_then(|(_, mut entries)| entries.pop()))
+}
+
+/// Whether an entry carries a random ID.
+pub(crate) fn is_request(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Normal && !entry.data.is_empty()
+}
+
 /// Identifies the log up to an applied entry; none if the log no longer has what that needs.
 ///
 /// Index and term identify an entry only within one timeline: every new cluster has an empty entry 2 of term 2. Requests carry a
@@ -138,10 +154,9 @@ pub(crate) async fn read_log(
 pub(crate) async fn fingerprint(source: &impl Source, index: u64) -> Result<Option<String>, Error> {
     let mut bytes = Vec::new();
     for index in (1..=index).rev().take(LOOK_BACK as usize) {
-        let read = read_log(source, (index - 1, index), 0).await?;
-        let Some(entry) = read.and_then(|(_, mut entries)| entries.pop()) else { break };
+        let Some(entry) = entry_at(source, index).await? else { break };
         bytes.extend(entry.encode());
-        if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
+        if is_request(&entry) {
             return Ok(Some(digest(&bytes)[..16].to_owned()));
         }
     }

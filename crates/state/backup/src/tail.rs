@@ -22,15 +22,13 @@ use moments::Moment;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
-use crate::catalog::Catalog;
 use crate::error::Error;
 use crate::manifest::{Id, Manifest, Name, PUBLISHED, Part, digest};
+use crate::planted::{Fault, is_planted};
+use crate::protection::require_key;
 use crate::session::{INCREMENT, entries, outline};
-use crate::source::{Source, continues};
+use crate::source::{Source, continues, entry_at, fingerprint, is_request};
 use crate::timeline::Timeline;
-
-/// A stopping member reads the newest manifests of at most so many writers.
-const WRITERS: usize = 8;
 
 /// The note of a tail.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -86,38 +84,42 @@ impl Tail {
     }
 }
 
-/// Makes sure that the backups have the entries up to `applied`. `catalog` needs only the names. `saved` is raised to the last state
-/// that they are found to have.
+/// Makes sure that the backups have the entries up to `applied`. `names` has the manifests to look at, each writer's in order. `saved`
+/// is raised to the last state that they are found to have.
+///
+/// A copy of the cluster may write to the same folder, with the same indexes and higher revisions. So a manifest counts only if its
+/// entries are those of this member's log.
 pub(crate) async fn save(
     source: &impl Source,
     archive: &Archive,
-    catalog: &Catalog,
+    names: &[Name],
     applied: Moment,
     saved: &mut Option<Moment>,
 ) -> Result<(), Error> {
-    let mut newest = Vec::from_iter(
-        catalog.names.chunk_by(|one, other| one.writer == other.writer).filter_map(<[Name]>::last),
-    );
-    newest.sort_by_key(|name| Reverse((name.history, name.last)));
-    for name in newest.into_iter().take(WRITERS) {
+    // Of each writer, the last manifest that does not begin after this member's state. A follower may be behind the backups.
+    let of_writers = names.chunk_by(|one, other| one.writer == other.writer);
+    let mut candidates =
+        Vec::from_iter(of_writers.filter_map(|own| own.iter().rfind(|name| name.full <= applied.index)));
+    candidates.sort_by_key(|name| Reverse((name.history, name.last)));
+    for name in candidates {
         let manifest = match archive.read_manifest(&name.path()).await {
             Err(error) if error.object().is_some() => continue,
             manifest => manifest?,
         };
         let end = manifest.end();
-        // A follower may be behind the backups. A restored cluster has lower indexes too, but higher revisions.
-        if end.index >= applied.index && end.revision >= applied.revision {
-            *saved = Some(end);
-            return Ok(());
-        }
-        if continues(source, &manifest).await? == Some(true) {
+        if end.index >= applied.index {
+            if has_own_entries(source, archive, &manifest, applied).await? {
+                *saved = Some(applied);
+                return Ok(());
+            }
+        } else if continues(source, &manifest).await? == Some(true) {
             *saved = Some(end);
             write(source, archive, (name, manifest), applied).await?;
             *saved = Some(applied);
             return Ok(());
         }
     }
-    Err(Error::local(match catalog.names.is_empty() {
+    Err(Error::local(match names.is_empty() {
         true => {
             "--backup-url has no backups of this cluster; if it is a network share, check that it is mounted"
         }
@@ -128,15 +130,44 @@ pub(crate) async fn save(
     }))
 }
 
+/// Whether a manifest has this member's log up to `applied`. A common request proves a common past: see [`fingerprint`].
+async fn has_own_entries(
+    source: &impl Source,
+    archive: &Archive,
+    manifest: &Manifest,
+    applied: Moment,
+) -> Result<bool, Error> {
+    if is_planted(Fault::TrustsAnyLaterManifest) {
+        return Ok(manifest.end().revision >= applied.revision);
+    }
+    let mut index = applied.index;
+    if let Some(part) = manifest.log.iter().find(|part| (part.first..part.last).contains(&index)) {
+        let increment = match archive.read_increment(part).await {
+            Err(error) if error.object().is_some() => return Ok(false),
+            increment => increment?,
+        };
+        for entry in increment.entries.iter().rev().skip_while(|entry| entry.index.0 > applied.index) {
+            if entry_at(source, entry.index.0).await?.as_ref() != Some(entry) {
+                return Ok(false);
+            }
+            if is_request(entry) {
+                return Ok(true);
+            }
+        }
+        index = part.first - 1;
+    }
+    let ends = manifest.log.iter().map(|part| (part.last, &part.entry));
+    let listed = ends.chain([(manifest.full.index, &manifest.full.entry)]).find(|(end, _)| *end == index);
+    Ok(fingerprint(source, index).await?.is_some_and(|own| listed.is_some_and(|(_, entry)| own == *entry)))
+}
+
 async fn write(
     source: &impl Source,
     archive: &Archive,
     (name, mut manifest): (&Name, Manifest),
     applied: Moment,
 ) -> Result<(), Error> {
-    if manifest.encrypted && !archive.has_keys() {
-        return Err(Error::local("the backups are encrypted, and this member has no --backup-key-file"));
-    }
+    require_key(source, archive, Some(manifest.is_encrypted())).await?;
     let (base, listed) = (manifest.end(), manifest.log.len());
     let mut terms = vec![(base.index, manifest.end_entry().0)];
     let mut read = pin!(entries(source, base.index, applied.index));

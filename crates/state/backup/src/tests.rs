@@ -11,6 +11,7 @@ mod jobs;
 mod losses;
 mod model;
 mod originals;
+mod protection;
 mod replay;
 mod revisions;
 mod stops;
@@ -25,24 +26,25 @@ use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 use tokio::time::{Instant, sleep};
 
-use crate::seal::Key;
 use crate::{Archive, FailingStore, Keys, Objects, Plan, Retention, Schedule};
 
 /// The id of all clusters.
 const CLUSTER: u64 = 7;
+
+const KEEPS_ALL: Retention = Retention { newest: 1_000, all: 0, days: 0, weeks: 0 };
 
 fn plan() -> Plan {
     Plan {
         schedule: Schedule::Every(120),
         increments: Duration::from_secs(20),
         increment_bytes: 4_096,
-        retention: Retention { newest: 1_000, all: 0, days: 0, weeks: 0 },
+        retention: Some(KEEPS_ALL),
         drills: None,
     }
 }
 
 fn keys(numbers: impl IntoIterator<Item = u8>) -> Keys {
-    Keys(numbers.into_iter().map(|number| Key::of(&[number; 32])).collect())
+    Keys::of(numbers.into_iter().map(|number| [number; 32]))
 }
 
 /// Runs a test in which time passes only while all tasks wait.

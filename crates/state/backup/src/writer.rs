@@ -14,7 +14,7 @@ use std::time::Duration;
 use moments::Moment;
 use tokio::time::Instant;
 
-pub use self::stop::{UNREACHABLE, Unsaved};
+pub use self::stop::{SILENCE, Unsaved};
 use crate::archive::Archive;
 use crate::attempts::{Attempts, Job, Urgency};
 use crate::catalog::{Cache, Catalog, NO_INCREMENTS, damage_note};
@@ -25,6 +25,7 @@ use crate::manifest::{Full, Manifest};
 use crate::members;
 use crate::original;
 use crate::planted::{Fault, is_planted};
+use crate::protection;
 use crate::prune::{Surplus, delete_manifests};
 use crate::pruning::{Next, Pruning};
 use crate::retention::Retention;
@@ -43,8 +44,8 @@ pub struct Plan {
     pub increments: Duration,
     /// The bytes of new entries after which an increment is written earlier.
     pub increment_bytes: usize,
-    /// Which backups are kept.
-    pub retention: Retention,
+    /// Which backups are kept. Without one, a leader inherits that of the backups and of the other voters.
+    pub retention: Option<Retention>,
     /// When restore drills are due.
     pub drills: Option<Schedule>,
 }
@@ -91,7 +92,7 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
     let limit = control.finishing().await;
     let (unsaved, ..) = tokio::join!(
         writer.stop(limit),
-        stop::within(source, UNREACHABLE.min(limit), attempts.remove_ended()),
+        stop::within(source, SILENCE.min(limit), attempts.remove_ended()),
         members::unregister(source, archive)
     );
     unsaved
@@ -131,6 +132,8 @@ impl Backoff {
 struct Tenure {
     term: Option<u64>,
     session: Option<Session>,
+    /// Whether it has a session, and the key that the backups need.
+    may_write: bool,
     cache: Cache,
     /// The ranges that could be restored at the last audit, extended by what was published since.
     ranges: Vec<(Moment, Moment)>,
@@ -228,8 +231,8 @@ impl<S: Source> Writer<'_, S> {
         let is_requested = {
             let state = self.control.state.lock();
             // Without a manifest, the round after the next full backup serves them.
-            let can_flush = self.tenure.session.is_none() || self.manifest().is_some();
-            !state.flushes.is_empty() && can_flush || !state.fulls.is_empty() && self.tenure.session.is_none()
+            let can_flush = !self.tenure.may_write || self.manifest().is_some();
+            !state.flushes.is_empty() && can_flush || !state.fulls.is_empty() && !self.tenure.may_write
         };
         let is_large = self.source.logged().saturating_sub(logged) >= self.plan.increment_bytes as u64;
         let is_due = now >= due || is_large || self.control.state.lock().damaged.is_some();
@@ -341,6 +344,17 @@ impl<S: Source> Writer<'_, S> {
             self.control.state.lock().status.drilled = session.manifest.as_ref().and_then(|one| one.drilled);
             self.tenure.pruning = Pruning::new(source.elapsed(), session.settled_at);
             self.tenure.session = Some(session);
+        }
+        if let Some(session) = self.tenure.session.as_mut().filter(|_| !self.tenure.may_write) {
+            let is_encrypted = session.found.map(|found| found.has_key_file);
+            if let Err(error) = protection::require_key(source, archive, is_encrypted).await {
+                // Readers must not take the cluster for stopped.
+                session.manifest = None;
+                session.respond(source, archive, catalog).await;
+                return Err(error);
+            }
+            self.choose_retention().await;
+            self.tenure.may_write = true;
         }
         let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
         let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
@@ -468,7 +482,7 @@ impl<S: Source> Writer<'_, S> {
 
     /// Why a full backup is due, if it is.
     fn full_due(&mut self) -> Option<Urgency> {
-        if self.tenure.session.as_ref().is_none_or(|session| session.uploaded.is_some()) {
+        if !self.tenure.may_write || self.tenure.session.as_ref()?.uploaded.is_some() {
             return None;
         }
         if !self.control.state.lock().fulls.is_empty() {
@@ -577,11 +591,21 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
+    /// Determines the retention of the session. The other voters may have been restarted with another one since the last call.
+    async fn choose_retention(&mut self) -> Retention {
+        let Some(session) = &mut self.tenure.session else { return Retention::default() };
+        let retention = match self.plan.retention {
+            Some(own) => own,
+            None => protection::inherited_retention(self.source, session.retention).await.unwrap_or_default(),
+        };
+        *session.retention.insert(retention)
+    }
+
     async fn prune_if_due(&mut self) {
         let Some(writer) = self.tenure.session.as_ref().and_then(|session| session.last_writer) else {
             return;
         };
-        let Writer { source, archive, plan, attempts, .. } = *self;
+        let Writer { source, archive, attempts, .. } = *self;
         let sweeps = loop {
             match self.tenure.pruning.next(source.elapsed()) {
                 Next::Wait => return,
@@ -592,9 +616,9 @@ impl<S: Source> Writer<'_, S> {
                 next => break next == Next::Sweep,
             }
         };
-        let cache = self.tenure.cache.clone();
+        let (cache, retention) = (self.tenure.cache.clone(), self.choose_retention().await);
         let pruning = async move {
-            let surplus = Surplus::of_leader(archive, writer, plan.retention, cache, sweeps).await?;
+            let surplus = Surplus::of_leader(archive, writer, retention, cache, sweeps).await?;
             for error in &surplus.damage {
                 tracing::error!(error, "a full backup cannot be restored; keeping an older one instead");
             }

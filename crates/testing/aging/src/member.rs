@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use backup::{Archive, Beginning, Control, Plan, Retention, Room, Route, Source, Taken};
+use backup::{Archive, Beginning, Control, Plan, Room, Route, Source, Taken};
 use duties::compaction::auto_compaction::Schedule;
 use duties::{AutoCompaction, backups};
 use moments::{Journal, Moments, Write};
@@ -52,13 +52,7 @@ impl Member {
             |period| Schedule::new(AutoCompaction::Periodic(seconds(period)), Duration::ZERO).unwrap();
         let (increments, increment_bytes) = Plan::INCREMENTS;
         let (hourly, daily) = ("1h".parse().unwrap(), "1d".parse().ok());
-        let plan = Plan {
-            schedule: hourly,
-            increments,
-            increment_bytes,
-            retention: Retention::default(),
-            drills: daily,
-        };
+        let plan = Plan { schedule: hourly, increments, increment_bytes, retention: None, drills: daily };
         let (source, archive) = (Arc::clone(&host), host.state.bucket.archive());
         let writer =
             Box::pin(async move { drop(backup::run(&*source, &archive, &plan, &source.control).await) });

@@ -100,6 +100,11 @@ fn a_distant_member_leads_only_if_the_operator_wants_it() {
 }
 
 #[test]
+fn the_leadership_goes_to_a_member_with_the_key_of_the_backups() {
+    run_scenario("backup-key", 1..7);
+}
+
+#[test]
 fn all_members_serve_if_one_reaches_them_all() {
     run_scenario("bad-links", 1..41);
     // Each cut of a flapping link closes its connection.

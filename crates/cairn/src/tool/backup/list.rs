@@ -119,6 +119,10 @@ impl Listing {
                 }
             }
         }
+        let latest = self.timelines.iter().rfind(|one| one.timeline.is_latest);
+        if let Some(retention) = latest.and_then(|one| one.timeline.retention()) {
+            text = format!("cluster {cluster}: the retention is {retention}\n{text}");
+        }
         text.extend(self.problems.iter().map(|problem| format!("problem in cluster {cluster}: {problem}\n")));
         text
     }

@@ -38,6 +38,7 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
         to.warnings().iter().map(|warning| Note::new(Level::Warn, warning).text("flag", "--backup-url")),
     );
     let (increments, increment_bytes) = Plan::INCREMENTS;
+    let retention = given.has("backup-retention").then(|| given.text("backup-retention").parse());
     Ok(Some(Backups {
         to,
         keys: Keys::read(&key).map_err(Invalid::of("backup-key-file"))?,
@@ -55,7 +56,7 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
             schedule: given.text("backup-schedule").parse().map_err(Invalid::of("backup-schedule"))?,
             increments,
             increment_bytes,
-            retention: given.text("backup-retention").parse().map_err(Invalid::of("backup-retention"))?,
+            retention: retention.transpose().map_err(Invalid::of("backup-retention"))?,
             drills: match given.text("backup-drill-schedule").as_str() {
                 "off" => None,
                 schedule => Some(schedule.parse().map_err(Invalid::of("backup-drill-schedule"))?),

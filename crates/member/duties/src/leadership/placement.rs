@@ -1,4 +1,5 @@
-//! Moves the leadership to the member that reaches the most voters, and its quorum fastest.
+//! Moves the leadership to the member that reaches the most voters, and its quorum fastest. A leader without the key of the
+//! backups moves it to a member that has the key.
 //!
 //! The leader surveys the voters, and gives their [`ranking`](super::ranking) to Raft, which chooses every successor by it: at a stop
 //! or a removal, for a stalled disk or damaged data, and for the moves that this module starts.
@@ -36,7 +37,8 @@ pub struct Placement {
     syncs: Mutex<(usize, [Option<Duration>; SYNC_SAMPLES])>,
     /// From this member's predecessor.
     pub(crate) appointment: Mutex<Option<Appointment>>,
-    /// The voters that reached no quorum at the last survey. As preferred leaders, they would have to resign again.
+    /// The voters that reached no quorum at the last survey, or lacked the key of the backups. As preferred leaders, they would have
+    /// to resign again.
     pub(super) cut_off: Mutex<Vec<u64>>,
     /// Starts a survey at once.
     bad_link: Notify,
@@ -80,6 +82,7 @@ pub(crate) fn report(host: &impl RepairHost) -> Report {
         sync: syncs.into_iter().flatten().min().map_or(0, micros),
         round_trips: others.into_iter().filter_map(|id| Some((id, micros(host.round_trip(id)?)))).collect(),
         links: links(host).collect(),
+        backups: Some(host.settings().backups),
     }
 }
 
@@ -123,6 +126,8 @@ struct Tenure {
     accepted_at: Duration,
     /// The end of the log at the last survey.
     last_index: u64,
+    /// The consecutive regular surveys in which another voter had the key of the backups, and this one did not.
+    surveys_without_key: u64,
 }
 
 impl Tenure {
@@ -139,7 +144,8 @@ impl Tenure {
             let cut_off: Vec<u64> =
                 survey.voters.iter().copied().filter(|id| *id != host.id()).filter(is_cut_off).collect();
             self.is_alert |= !cut_off.is_empty();
-            *host.leadership().placement.cut_off.lock() = cut_off;
+            let without_key = survey.voters.iter().copied().filter(|id| survey.lacks_key(*id));
+            *host.leadership().placement.cut_off.lock() = cut_off.into_iter().chain(without_key).collect();
         }
         let appointment = host.leadership().placement.appointment.lock().take_if(|one| one.term == self.term);
         if let Some(Appointment { patience, escapes, .. }) = appointment {
@@ -159,8 +165,13 @@ impl Tenure {
         if self.interval.replace(interval) != Some(interval) {
             (self.syncs, _) = *host.leadership().placement.syncs.lock();
             let faster = self.gains.add(&survey);
-            // A member of etcd or of an earlier release would not have said that the operator chose this leader.
-            if !faster.is_empty() && !is_mixed && self.may_move(host) {
+            self.surveys_without_key =
+                if survey.lacks_key(host.id()) { self.surveys_without_key + 1 } else { 0 };
+            // Writes wait during a transfer, so the attempts back off.
+            if self.surveys_without_key > 1 && self.surveys_without_key.is_power_of_two() {
+                move_to_key_holder(host, &survey).await;
+            } else if !faster.is_empty() && !is_mixed && self.may_move(host) {
+                // A member of etcd or of an earlier release would not have said that the operator chose this leader.
                 self.move_to_faster(host, &survey, faster).await;
             }
         }
@@ -250,6 +261,23 @@ impl Tenure {
             && (status.hard_state.term.0, status.transferee) == (self.term, None)
             // The next leader would have to send it again.
             && status.peers.iter().all(|peer| peer.flow != FlowKind::Snapshot)
+    }
+}
+
+/// Lets the backups go on, whichever leader the operator or the latencies would choose.
+async fn move_to_key_holder(host: &impl RepairHost, survey: &Survey) {
+    let holders = survey.key_holders().filter(|id| survey.link(host.id(), *id) >= Quality::Doubtful);
+    let Some(to) = successor(host, holders.collect()).filter(|_| !planted::is("leader-without-key-stays"))
+    else {
+        return;
+    };
+    tracing::warn!(
+        "local-member-id" = format!("{:x}", host.id()),
+        "transferee-member-id" = format!("{to:x}"),
+        "moving the leadership to a member that has --backup-key-file, which this member lacks"
+    );
+    if let Err(error) = membership::transfer(host, to).await {
+        tracing::warn!(%error, "leadership transfer failed");
     }
 }
 

@@ -1,5 +1,5 @@
 //! Ranks the voters by the number of voters that they reach, and then by the time in which they would commit a write. Decides when a
-//! gain is worth a move.
+//! gain is worth a move. A voter that lacks the key of the backups comes after those that have it, and is never worth one.
 //!
 //! All times are the shortest of several samples, so queues and a busy CPU hardly count. A link has one time for both of its ends,
 //! so every leader computes the same ranking.
@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use backup::Protection;
 use peer::Quality;
 use raft::quorum::majority;
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,15 @@ pub(crate) struct Report {
     /// Empty in earlier releases.
     #[serde(default)]
     pub(crate) links: BTreeMap<u64, Quality>,
+    /// Its flags for backups, if it reports them.
+    #[serde(default)]
+    pub(crate) backups: Option<Protection>,
+}
+
+impl Report {
+    fn has_key_file(&self) -> Option<bool> {
+        self.backups.map(|flags| flags.has_key_file)
+    }
 }
 
 /// What a leader knows of the voters, itself included.
@@ -55,9 +65,24 @@ impl Survey {
             let is_unfit = self.reports.get(id).is_some_and(|report| !report.is_fit);
             let reach =
                 self.reach(if self.connected.contains(id) { *id } else { self.leader }, Quality::Doubtful);
-            (is_unfit, Reverse(reach), self.commit_time(*id).unwrap_or(Duration::MAX))
+            (is_unfit, self.lacks_key(*id), Reverse(reach), self.commit_time(*id).unwrap_or(Duration::MAX))
         });
         voters
+    }
+
+    /// The voters with `--backup-key-file` that could lead.
+    pub(super) fn key_holders(&self) -> impl Iterator<Item = u64> {
+        let holders =
+            self.reports.values().filter(|report| report.is_fit && report.has_key_file() == Some(true));
+        holders
+            .map(|report| report.member)
+            .filter(|id| self.reach(*id, Quality::Doubtful) >= majority(self.voters.len()))
+    }
+
+    /// Whether backups might stop under `id`, and would go on under another voter.
+    pub(super) fn lacks_key(&self, id: u64) -> bool {
+        self.reports.get(&id).and_then(Report::has_key_file) == Some(false)
+            && self.key_holders().next().is_some()
     }
 
     /// The worse of the verdicts at both ends of a link.
@@ -80,6 +105,7 @@ impl Survey {
     pub(super) fn better_connected(&self) -> Vec<u64> {
         let needed = majority(self.voters.len()).max(self.reach(self.leader, Quality::Unsteady) + 1);
         let fit = self.reports.values().filter(|report| report.is_fit).map(|report| report.member);
+        let fit = fit.filter(|id| !self.lacks_key(*id));
         // A leader without a quorum has little to lose.
         let least = if self.reaches_quorum(self.leader) { Quality::Good } else { Quality::Doubtful };
         fit.filter(|id| self.reach(*id, least) >= needed).collect()
@@ -111,6 +137,7 @@ impl Survey {
             .iter()
             .all(|least| self.reach(id, *least) >= self.reach(self.leader, *least));
         loses_nobody
+            && !self.lacks_key(id)
             && self.link(self.leader, id) >= Quality::Doubtful
             && self.is_much_faster(id, self.leader)
     }

@@ -272,6 +272,10 @@ impl Source for ThisMember {
         backups::should_register(&*self.member, member).await
     }
 
+    async fn other_voters(&self) -> Vec<backup::Protection> {
+        backups::other_voters(&*self.member).await
+    }
+
     fn beginning(&self) -> Beginning {
         self.beginning
     }

@@ -200,7 +200,7 @@ fn a_copy_with_the_same_url_is_reported_and_never_wins_or_prunes() {
                 scene.timelines().await[0].manifests().map(|one| one.full.name.clone()).collect();
             let copy =
                 if is_clone { scene.cluster.cloned(5, 1) } else { Cluster::new(5, 1, scene.bucket.began) };
-            let greedy = Plan { retention: "1".parse().unwrap(), ..plan() };
+            let greedy = Plan { retention: "1".parse().ok(), ..plan() };
             let rehearsal = copy.start(0, &scene.archive, &greedy);
             tokio::join!(copy.write_for(200), scene.cluster.write_for(200));
             let [original] = rehearsal.control.status().conflicts[..] else { panic!("one conflict") };

@@ -24,7 +24,7 @@ impl Scene {
     fn new(schedule: &str, retention: &str) -> Scene {
         let bucket = Bucket::new();
         let (archive, cluster) = (bucket.archive(Keys::default()), Cluster::new(1, 0, bucket.began));
-        let (schedule, retention) = (schedule.parse().unwrap(), retention.parse().unwrap());
+        let (schedule, retention) = (schedule.parse().unwrap(), Some(retention.parse().unwrap()));
         let plan = Plan { schedule, retention, increment_bytes: 10 << 20, ..plan() };
         let start = |id| {
             let mut member = cluster.member(id);

@@ -173,11 +173,17 @@ impl Cluster {
 
     /// A cluster that is started from a copy of this one's disks.
     pub(super) fn cloned(&self, seed: u64, number: u8) -> Arc<Cluster> {
+        let clone = self.without_leader(seed, number);
+        clone.elect(0);
+        clone
+    }
+
+    /// The members of a cluster that has this one's log up to now, and gets no more entries.
+    pub(super) fn without_leader(&self, seed: u64, number: u8) -> Arc<Cluster> {
         let clone = Cluster::empty(seed, number, self.began);
         let log = self.inner.lock().log.clone();
         log.into_iter().for_each(|entry| clone.append(entry));
         clone.inner.lock().term = self.inner.lock().term;
-        clone.elect(0);
         clone
     }
 
@@ -420,6 +426,7 @@ impl Cluster {
             cluster: Arc::clone(self),
             beginning: Beginning::default(),
             members: Vec::new(),
+            other_voters: Vec::new(),
             tick: crate::writer::TICK,
         }
     }
@@ -459,6 +466,7 @@ pub(super) struct Member {
     cluster: Arc<Cluster>,
     pub(super) beginning: Beginning,
     pub(super) members: Vec<crate::Member>,
+    pub(super) other_voters: Vec<crate::Protection>,
     /// How soon it notices a change.
     pub(super) tick: Duration,
 }
@@ -482,6 +490,10 @@ impl Source for Member {
 
     fn members(&self) -> Vec<crate::Member> {
         self.members.clone()
+    }
+
+    async fn other_voters(&self) -> Vec<crate::Protection> {
+        self.other_voters.clone()
     }
 
     fn term(&self) -> u64 {

@@ -48,7 +48,7 @@ fn a_retention_that_cannot_delete_is_a_problem_until_it_can() {
     simulate(async || {
         let bucket = Bucket::new();
         let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
-        let plan = Plan { schedule: Schedule::Every(86_400), retention: "1".parse().unwrap(), ..plan() };
+        let plan = Plan { schedule: Schedule::Every(86_400), retention: "1".parse().ok(), ..plan() };
         bucket.store.refuses_deletes.store(true, Ordering::Relaxed);
         let process = cluster.start(0, &archive, &plan);
         back_up(&cluster, &process).await;
@@ -69,7 +69,7 @@ fn the_reported_range_begins_with_the_oldest_backup_that_is_kept() {
     simulate(async || {
         let bucket = Bucket::new();
         let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
-        let plan = Plan { schedule: Schedule::Every(86_400), retention: "2".parse().unwrap(), ..plan() };
+        let plan = Plan { schedule: Schedule::Every(86_400), retention: "2".parse().ok(), ..plan() };
         let process = cluster.start(0, &archive, &plan);
         let mut beginnings = BTreeSet::new();
         for _ in 0..4 {
@@ -152,7 +152,7 @@ fn a_clock_that_jumps_expires_nothing() {
             let bucket = Bucket::new();
             let (archive, cluster) = (bucket.archive(Keys::default()), Cluster::new(1, 0, bucket.began));
             let plan =
-                Plan { schedule: Schedule::Every(86_400), retention: "all=300s".parse().unwrap(), ..plan() };
+                Plan { schedule: Schedule::Every(86_400), retention: "all=300s".parse().ok(), ..plan() };
             let process = cluster.start(0, &archive, &plan);
             back_up(&cluster, &process).await;
             let first = bucket.names("full").await.remove(0);

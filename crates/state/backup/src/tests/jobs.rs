@@ -75,7 +75,7 @@ fn a_job_during_which_leaders_die_waits_longer_each_time_and_the_others_go_on() 
     for (job, name) in JOBS {
         simulate(async || {
             let mut scene = Scene::new();
-            scene.plan.retention.newest = 2;
+            scene.plan.retention = "2".parse().ok();
             let mut process = scene.lead(0);
             scene.run_for(150).await;
             let deaths = if job == Job::Drill { 2 } else { 1 };
@@ -193,7 +193,7 @@ fn a_full_folder_is_pruned_to_the_retention_and_no_further() {
                 scene.cluster.drop_log();
             }
             if !keeps_all {
-                scene.plan.retention.newest = 2;
+                scene.plan.retention = "2".parse().ok();
             }
             let process = scene.lead(0);
             assert_eq!(scene.run_for(60).await.contains(&Job::Full), !keeps_all, "{room} {drops_log}");

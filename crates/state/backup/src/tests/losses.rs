@@ -113,7 +113,7 @@ impl World {
         (source.members, source.beginning.parent) = (vec![member(self.place)], self.parent);
         let plan = Plan {
             schedule: Schedule::Every(45),
-            retention: Retention { newest: 1, ..plan().retention },
+            retention: Some(Retention { newest: 1, ..super::KEEPS_ALL }),
             ..plan()
         };
         self.cluster().start_as(source, &Archive::of(&store.root, self.id, Keys::default()), &plan)

@@ -62,7 +62,7 @@ impl World {
     fn plan(&self) -> Plan {
         Plan {
             schedule: Schedule::Every(90),
-            retention: RETENTION,
+            retention: Some(RETENTION),
             drills: Some(Schedule::Every(300)),
             ..super::plan()
         }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use api::key_range::KeyRange;
 use futures_util::future::join_all;
+use testkit::seeds;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, Process, scratch};
+use super::cluster::{Cluster, Dice, Process, scratch};
 use super::losses::{Machine, store};
-use super::{Bucket, CLUSTER, Damage, keys, plan, simulate};
+use super::{Bucket, CLUSTER, Damage, KEEPS_ALL, keys, plan, simulate};
 use crate::planted::{Fault, PLANTED};
-use crate::{Archive, Catalog, Error, Objects, Surplus, UNREACHABLE, Until, Wanted};
+use crate::{Archive, Catalog, Error, Objects, SILENCE, Surplus, Until, Wanted};
 
 /// Three members, of which the leader has backed up all but the last writes.
 async fn running(bucket: &Bucket, archive: &Archive) -> (Arc<Cluster>, [Process; 3]) {
@@ -67,9 +68,8 @@ fn a_tail_is_no_second_cluster_and_is_pruned_only_once_the_leader_has_overtaken_
         let bucket = Bucket::new();
         let archive = bucket.archive(keys(None));
         let (cluster, [leader, second, third]) = running(&bucket, &archive).await;
-        let prune = async || {
-            Surplus::of(&archive, None, plan().retention).await.unwrap().delete(&archive).await.unwrap()
-        };
+        let prune =
+            async || Surplus::of(&archive, None, KEEPS_ALL).await.unwrap().delete(&archive).await.unwrap();
         assert_eq!(second.stop().await, None);
         prune().await;
         assert_eq!(restored(&archive, Until::Newest.into(), &cluster).await.unwrap(), cluster.index());
@@ -126,34 +126,96 @@ fn a_damaged_tail_is_named_and_never_left_out_in_silence() {
 }
 
 #[test]
-fn a_stop_gives_up_an_unreachable_store_but_not_a_slow_one() {
-    for seconds in [2, 3_600] {
+fn a_stop_gives_up_a_silent_store_but_not_a_slow_one() {
+    // The seconds of a listing and of any other request, and how many of a leader and a follower save their writes.
+    for (listing, other, saved) in
+        [(0, 0, 2), (4, 2, 2), (6, 1, 2), (17, 1, 2), (60, 1, 1), (3_600, 3_600, 0)]
+    {
         simulate(async || {
             let (bucket, delay) = (Bucket::new(), Arc::new(parking_lot::Mutex::new(Duration::ZERO)));
             let shared = Arc::clone(&delay);
-            let client = bucket.store.client(move || {
+            let client = Arc::new(bucket.store.client(move || {
                 let delay = *shared.lock();
                 async move {
                     sleep(delay).await;
                     false
                 }
-            });
-            let archive = Archive::of(&Objects::of(Arc::new(client)), CLUSTER, keys(None));
+            }));
+            let archive = Archive::of(&Objects::of(client.clone()), CLUSTER, keys(None));
             let (cluster, [leader, second, _]) = running(&bucket, &archive).await;
-            let (saved, last) = (leader.control.status().newest.unwrap().revision, cluster.last().revision);
+            let (first, last) =
+                (leader.control.status().newest.unwrap().revision + 1, cluster.last().revision);
             // Requests and responses are delayed.
-            *delay.lock() = Duration::from_secs(seconds) / 2;
+            *delay.lock() = Duration::from_secs(other) / 2;
+            *client.listing_delay.lock() = Duration::from_secs(listing - other);
             let began = Instant::now();
             let unsaved = join_all([leader.stop(), second.stop()]).await;
             let unsaved = Vec::from_iter(unsaved.iter().flatten().map(ToString::to_string));
-            if seconds == 2 {
-                assert!(unsaved.is_empty() && began.elapsed() > UNREACHABLE, "{unsaved:?}");
-            } else {
-                assert_eq!(unsaved, [format!("{} to {last}", saved + 1), format!("up to {last}")]);
-                assert_eq!(began.elapsed(), UNREACHABLE);
+            assert_eq!(
+                unsaved,
+                [format!("{first} to {last}"), format!("up to {last}")][saved..],
+                "{listing}"
+            );
+            assert!(began.elapsed() <= if saved == 0 { SILENCE } else { Duration::from_secs(23) });
+            if saved > 0 {
+                let reader = bucket.archive(keys(None));
+                assert_eq!(restored(&reader, Until::Newest.into(), &cluster).await.unwrap(), cluster.index());
             }
         });
     }
+}
+
+/// A copy with the same ID and URL gets further than production, whose follower then stops. Returns whether its writes are saved.
+async fn stop_beside_a_copy(seed: u64) -> bool {
+    let (bucket, dice) = (Bucket::new(), Dice::new(seed));
+    let archive = bucket.archive(keys(None));
+    let (cluster, [leader, follower, _]) = running(&bucket, &archive).await;
+    let copy = if dice.below(2) == 0 { cluster.cloned(seed, 1) } else { Cluster::new(seed, 1, bucket.began) };
+    let process = copy.start(0, &archive, &plan());
+    for _ in 0..1 + dice.below(12) {
+        (0..=dice.below(20)).for_each(|_| copy.write());
+        copy.elect(0);
+        sleep(Duration::from_secs(5)).await;
+    }
+    (0..100).for_each(|_| copy.write());
+    process.stop().await;
+    // Production learns of the copy, and writes its own manifest again.
+    cluster.write_for(90).await;
+    leader.control.flush().await.unwrap();
+    drop(leader);
+    (0..=dice.below(5)).for_each(|_| cluster.write());
+    (0..dice.below(3)).for_each(|_| cluster.elect(2));
+    assert_eq!(follower.stop().await, None);
+    let timelines = Catalog::load(&archive).await.unwrap().timelines();
+    let own = timelines.iter().rfind(|one| one.end.name.writer.to_string().ends_with("00")).unwrap();
+    let wanted = Wanted { timeline: Some(own.id), until: Until::Newest };
+    restored(&archive, wanted, &cluster).await.is_ok_and(|index| index == cluster.index())
+}
+
+#[test]
+fn a_stop_trusts_only_backups_with_its_own_entries() {
+    seeds::each(0..40, |seed| assert!(simulate(async || stop_beside_a_copy(seed).await)));
+    PLANTED.set(Some(Fault::TrustsAnyLaterManifest));
+    assert!((0..5).any(|seed| !simulate(async || stop_beside_a_copy(seed).await)));
+}
+
+#[test]
+fn a_follower_that_is_behind_the_backups_adds_nothing_and_reports_nothing() {
+    seeds::each(0..60, |seed| {
+        crate::segments::TEST_LENGTH.set([2, 3, 24][(seed % 3) as usize]);
+        simulate(async || {
+            let (bucket, dice) = (Bucket::new(), Dice::new(seed));
+            let archive = bucket.archive(keys([1]));
+            let (cluster, [leader, _, _]) = running(&bucket, &archive).await;
+            cluster.write_for(dice.below(150)).await;
+            (0..dice.below(3)).for_each(|_| cluster.propose(Vec::new()));
+            let lagging = cluster.without_leader(seed, 0);
+            cluster.write_for(dice.below(200)).await;
+            leader.control.flush().await.unwrap();
+            assert_eq!(lagging.start(1, &archive, &plan()).stop().await, None);
+            assert_eq!(tails(&bucket).await, [""; 0]);
+        });
+    });
 }
 
 #[test]

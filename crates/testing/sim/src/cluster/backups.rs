@@ -313,7 +313,7 @@ impl Writer {
             schedule: Schedule::Every(60),
             increments: Duration::from_secs(5),
             increment_bytes: 2_000,
-            retention: Retention { newest: 1_000, all: 0, days: 0, weeks: 0 },
+            retention: Some(Retention { newest: 1_000, all: 0, days: 0, weeks: 0 }),
             drills: seed.is_multiple_of(3).then_some(Schedule::Every(60)),
         };
         let (archive, shared) = (archive.clone(), Arc::clone(&control));

@@ -138,6 +138,7 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         downgrade_check: Duration::from_secs(5),
         auto_compaction: plan.retention.map_or(AutoCompaction::Off, AutoCompaction::Periodic),
         keep_history: Duration::from_secs(if plan.quota.is_some() { 3_600 } else { 0 }),
+        backups: backup::Protection { has_key_file: plan.key_holders.contains(&machine), retention: None },
         compaction_batch: plan.compaction_batch,
         compact_hash_check: true,
         compact_hash_check_time: Duration::from_secs(20),

@@ -67,7 +67,7 @@
 //! | `distance` | a run of its own: lasting round trips, bandwidths and sync times |
 //! | `round_trips` | a run of its own: each request at each of three members needs one round trip |
 //! | `bad_links` | a run of its own: lasting faults of single links |
-//! | `placement` | a run of its own: the choice of the leader if some members are far away |
+//! | `placement` | runs of their own: the choice of the leader if some members are far away, or lack the key of the backups |
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
 //! | `restores` | a run of its own: machines with `--restore-if-empty` lose all disks, and start in any order |
@@ -187,6 +187,7 @@ const SCENARIOS: [(&str, Scenario); 36] = [
     ("growth", operator::growth),
     ("failover", operator::failover),
     ("placement", placement::run),
+    ("backup-key", placement::follow_key),
     ("restore-if-empty", restores::run),
     ("planned-stop", planned_stops::run),
 ];

@@ -2,6 +2,7 @@
 //! no request may fail when it moves.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 
 use duties::{leadership, membership};
@@ -12,6 +13,7 @@ use super::distance::{request_each_kind, run_until};
 use super::network::Line;
 use super::plan::{MILLISECOND, SECOND, Time};
 use super::world::World;
+use crate::Random;
 
 pub(crate) fn run(seed: u64) -> Checked {
     let (members, is_preferred) = (if seed.is_multiple_of(3) { 5 } else { 3 }, seed.is_multiple_of(4));
@@ -47,6 +49,48 @@ pub(crate) fn run(seed: u64) -> Checked {
 
     world.run_as_admin(leader(world), async |thread| _ = membership::move_leader(thread, 1).await);
     far_leader_stays(world, "move-leader")
+}
+
+/// Only some members have the key of the backups, and they may be far away or not preferred. One of them must lead while it runs.
+pub(crate) fn follow_key(seed: u64) -> Checked {
+    let mut random = Random::new(seed ^ 0x0ba0_0ce7);
+    let members = random.pick(&[3, 3, 5]);
+    let (holders, bare) = (1 + random.below(members / 2), members - 1);
+    let plan = Plan {
+        tick: 100 * MILLISECOND,
+        clients: 0,
+        key_holders: (0..holders).collect(),
+        preferred_leaders: Vec::from_iter(random.one_in(2).then_some(bare)),
+        stays_connected: true,
+        probes_links: true,
+        ..Plan::quiet(seed, members)
+    };
+    let world = &mut World::with_plan(plan, seed);
+    let distance = random.pick(&[0, 40 * MILLISECOND]);
+    for (holder, other) in
+        (0..holders).flat_map(|holder| (holders..members).map(move |other| (holder, other)))
+    {
+        world.env.network.link(holder, other).line = Line::new(distance, 0);
+        world.env.network.link(other, holder).line = Line::new(distance, 0);
+    }
+    world.begin();
+    world.until(20 * SECOND)?;
+    world.run_as_admin(leader(world), async move |thread| {
+        _ = membership::move_leader(thread, members as u64).await
+    });
+    leader_settles(world, 0..holders, "move-leader")?;
+    (0..holders).for_each(|holder| world.power_off(holder, false));
+    leader_settles(world, holders..members, "the loss of all members with the key")
+}
+
+/// Checks that one of these machines soon leads, and goes on leading.
+fn leader_settles(world: &mut World, machines: Range<usize>, after: &str) -> Checked {
+    world.run_for(12 * SECOND)?;
+    let before = world.leadership().filter(|(machine, _)| machines.contains(machine));
+    world.run_for(35 * SECOND)?;
+    let stays = before.is_some() && world.leadership() == before;
+    ensure!(stays, "none of {machines:?} leads for good after {after}{}", world.describe_members());
+    Ok(())
 }
 
 fn leader(world: &World) -> usize {

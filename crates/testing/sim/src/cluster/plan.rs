@@ -180,6 +180,8 @@ pub struct Plan {
     pub quota: Option<i64>,
     /// The machines of `--preferred-leaders`.
     pub preferred_leaders: Vec<usize>,
+    /// The machines with `--backup-key-file`.
+    pub key_holders: Vec<usize>,
     /// If true, a former leader always counts as connected, so members wait for the proposals that it passes on.
     pub stays_connected: bool,
     /// Whether members judge their links. Otherwise all count as good, so that the leader stays in a partition.
@@ -234,6 +236,7 @@ impl Plan {
             tenants: false,
             quota: None,
             preferred_leaders: Vec::new(),
+            key_holders: Vec::new(),
             stays_connected: false,
             probes_links: false,
         }

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::etcdserverpb::PutRequest;
-use backup::{Catalog, Keys, Store, UNREACHABLE, Until};
+use backup::{Catalog, Keys, Store, Until};
 use clock::Clock;
-use duties::backups::{self, LAST_UPLOAD};
+use duties::backups::{self, LAST_UPLOAD, LAST_WRITES};
 
 use super::backups::{Backups, at_once, unrestorable};
 use super::checks::{Checked, Violation, ensure};
@@ -140,7 +140,7 @@ impl Run {
 
     /// Ends the processes whose writers have returned.
     fn end_processes(&mut self) -> Checked {
-        let limit = (LAST_UPLOAD + UNREACHABLE).as_micros() as Time + 4 * SECOND;
+        let limit = (LAST_UPLOAD + LAST_WRITES).as_micros() as Time + 4 * SECOND;
         for (machine, signal) in self.signals.clone() {
             ensure!(
                 self.world.env.now() < signal + limit,

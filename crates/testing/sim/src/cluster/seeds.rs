@@ -172,6 +172,7 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("small-writes-held", "quotas", "a tenant that is slowed cannot renew its Leases"),
     ("history-never-cut", "quotas", "kept history stays although space is short"),
     ("cut-passes-floors", "quotas", "a shortage removes versions that no client has compacted"),
+    ("leader-without-key-stays", "backup-key", "a member without the key of the backups goes on leading"),
     ("restored-alarm-stays", "backups", "the alarm NOSPACE of a member from before a restore never ends"),
     ("nospace-stays", "quotas", "the alarm NOSPACE stays although there is room again"),
 ];

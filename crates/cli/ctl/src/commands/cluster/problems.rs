@@ -72,10 +72,13 @@ pub(super) fn most_revoked(rows: &[Row]) -> u64 {
 pub(super) fn encryption(rows: &[Row]) -> Option<String> {
     let encrypts = |one: &OverviewResponse| one.backup.as_ref()?.is_encrypted;
     let lacking = rows.iter().filter(|row| row.said.as_ref().is_ok_and(|own| encrypts(own) == Some(false)));
-    let lacking = Vec::from_iter(lacking.map(|row| row.name.as_str())).join(" or ");
-    Some(match encrypts(leader(rows)?.1)? {
+    let lacking = Vec::from_iter(lacking.map(|row| row.name.as_str())).join(" and ");
+    let leader = leader(rows)?.1;
+    Some(match encrypts(leader)? {
         true if lacking.is_empty() => "encrypted".to_owned(),
-        true => format!("encrypted, but not when {lacking} leads (it has no --backup-key-file)"),
+        true => format!("encrypted; there is no key on {lacking} (set --backup-key-file)"),
+        // A leader that lacks the key of encrypted backups writes none.
+        false if leader.backup.as_ref()?.time == 0 => return None,
         false => "not encrypted (no --backup-key-file)".to_owned(),
     })
 }
@@ -94,14 +97,14 @@ mod tests {
             said: Ok(OverviewResponse {
                 header: Some(api::etcdserverpb::ResponseHeader { member_id, ..Default::default() }),
                 leader: 1,
-                backup: Some(api::cairnpb::Backup { is_encrypted, ..Default::default() }),
+                backup: Some(api::cairnpb::Backup { is_encrypted, time: 1, ..Default::default() }),
                 ..Default::default()
             }),
         };
         for (leader, follower, expected) in [
             (None, Some(false), None),
             (Some(true), None, Some("encrypted")),
-            (Some(true), Some(false), Some("encrypted, but not when m2 leads (it has no --backup-key-file)")),
+            (Some(true), Some(false), Some("encrypted; there is no key on m2 (set --backup-key-file)")),
             (Some(false), Some(true), Some("not encrypted (no --backup-key-file)")),
         ] {
             assert_eq!(encryption(&[(1, leader), (2, follower)].map(row)).as_deref(), expected);

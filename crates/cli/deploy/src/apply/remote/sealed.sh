@@ -10,7 +10,7 @@ fact() { printf '%s ' "$1"; shift; { "$@" 2> /dev/null || :; } | base64 -w0; ech
 is_harmless() {
   case $1 in ETCD_DATA_DIR | ETCD_WAL_DIR | ETCD_LISTEN_*_URLS | ETCD_INITIAL_CLUSTER_STATE | ETCD_FORCE_NEW_CLUSTER) return ;; esac
   case $2 in *[@?]*) return 1 ;; /etc/cairn/*) return ;; esac
-  case $1=$2 in ETCD_BACKUP_URL=file://* | ETCD_BACKUP_KEY_FILE=/* | ETCD_AUTH_TOKEN=jwt,*) ;; *) return 1 ;; esac
+  case $1=$2 in ETCD_BACKUP_URL=file://* | ETCD_BACKUP_KEY_FILE=/* | ETCD_BACKUP_KEY_FILE=none* | ETCD_AUTH_TOKEN=jwt,*) ;; *) return 1 ;; esac
 }
 
 # KEY

@@ -1,0 +1,107 @@
+//! Keeps a missing setting from lowering the protection of the backups.
+//!
+//! Any member can become the leader, also a rebuilt machine that lacks a flag. So a flag that is given decides, and one that is missing
+//! is looked up in the newest backups and at the other voters:
+//!
+//! | missing | the member |
+//! |---|---|
+//! | `--backup-retention` | keeps all that the recorded retention or that of another voter keeps |
+//! | `--backup-key-file` | writes no data if the backups are encrypted, or if there are none yet and another voter has the flag |
+//!
+//! A key cannot be inherited, so such a leader passes the leadership on (`duties/leadership/placement.rs`).
+
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::catalog::{Cache, Catalog};
+use crate::error::Error;
+use crate::manifest::{Manifest, Parent};
+use crate::planted::{Fault, is_planted};
+use crate::retention::Retention;
+use crate::source::Source;
+use crate::timeline::Timeline;
+
+/// What the flags of a member or the manifests of a timeline ask of a member that lacks these flags.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Protection {
+    /// True if the backups are encrypted, or the member has `--backup-key-file`.
+    pub has_key_file: bool,
+    /// The retention, if one is recorded or given.
+    pub retention: Option<Retention>,
+}
+
+impl Protection {
+    fn union(self, other: Protection) -> Protection {
+        Protection {
+            has_key_file: self.has_key_file || other.has_key_file,
+            retention: self.retention.into_iter().chain(other.retention).reduce(Retention::union),
+        }
+    }
+
+    /// That of these timelines together. None if there are none.
+    pub(crate) fn of_timelines<'a>(timelines: impl Iterator<Item = &'a Timeline>) -> Option<Protection> {
+        let of = |one: &Timeline| Protection {
+            has_key_file: one.newest().is_encrypted(),
+            retention: one.retention(),
+        };
+        timelines.map(of).reduce(Protection::union)
+    }
+
+    /// That of the timeline from which a cluster was restored, if the same URL has it under another cluster ID.
+    pub(crate) async fn of_parent(archive: &Archive, parent: Parent) -> Result<Option<Protection>, Error> {
+        for other in archive.neighbours().await {
+            let names = Catalog::of_names(&other).await?.names;
+            if names.iter().any(|name| [name.timeline, name.writer].contains(&parent.timeline)) {
+                let timelines = Catalog::of_manifests(&other, &mut Cache::new()).await?.timelines();
+                return Ok(Protection::of_timelines(timelines.iter().filter(|one| one.is_latest)));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn of_other_voters(source: &impl Source) -> Protection {
+        source.other_voters().await.into_iter().fold(Protection::default(), Protection::union)
+    }
+}
+
+impl Manifest {
+    /// Whether it lists an encrypted object.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.encrypted || self.objects().any(|(_, stored)| stored.is_some_and(|stored| stored.key.is_some()))
+    }
+}
+
+impl Timeline {
+    /// The last retention that a leader has recorded.
+    pub fn retention(&self) -> Option<Retention> {
+        self.newest().retention.or_else(|| self.manifests().rev().find_map(|manifest| manifest.retention))
+    }
+}
+
+/// Checks that this member may write data. `is_encrypted` describes the newest backups, if there are any.
+pub(crate) async fn require_key(
+    source: &impl Source,
+    archive: &Archive,
+    is_encrypted: Option<bool>,
+) -> Result<(), Error> {
+    let fact = match is_encrypted {
+        _ if archive.keys.is_given() || is_planted(Fault::ForgetsEncryption) => return Ok(()),
+        Some(true) => "the backups are encrypted",
+        None if Protection::of_other_voters(source).await.has_key_file => "another member has a backup key",
+        Some(false) | None => return Ok(()),
+    };
+    Err(Error::Key(format!(
+        "{fact}, and this member has no --backup-key-file, so it writes no backups. Restart it with the key \
+         file, or with --backup-key-file=none to write unencrypted backups"
+    )))
+}
+
+/// The retention of a leader without `--backup-retention`. None if neither the backups nor the other voters have one.
+pub(crate) async fn inherited_retention(
+    source: &impl Source,
+    recorded: Option<Retention>,
+) -> Option<Retention> {
+    let recorded = Protection { retention: recorded, ..Protection::default() };
+    let inherited = recorded.union(Protection::of_other_voters(source).await).retention;
+    inherited.filter(|_| !is_planted(Fault::ForgetsRetention))
+}
