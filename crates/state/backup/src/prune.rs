@@ -380,6 +380,15 @@ pub(crate) fn uptime_after(earlier: &Timeline, timelines: &[Timeline], own: &Tim
     between.chain([own]).map(|one| Uptime::of(one).total()).sum()
 }
 
+/// The full backups of a timeline that the cluster's retention no longer keeps, whatever has happened to their objects. None has
+/// expired if no retention is recorded.
+pub(crate) fn expired(timeline: &Timeline, timelines: &[Timeline]) -> BTreeSet<String> {
+    let own = timelines.iter().rfind(|own| own.is_latest && !timeline.is_latest);
+    let later = own.map(|own| (own, uptime_after(timeline, timelines, own)));
+    let retention = own.unwrap_or(timeline).retention();
+    retention.map(|retention| surplus_of(timeline, later, retention, &Defects::new())).unwrap_or_default()
+}
+
 /// The full backups of a timeline that are not kept, given the timeline that has replaced it and the uptime since.
 fn surplus_of(
     timeline: &Timeline,

@@ -1,5 +1,6 @@
 //! Checks backups by restoring them.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use moments::time_text;
@@ -10,6 +11,7 @@ use crate::catalog::{Catalog, damage_note};
 use crate::error::Error;
 use crate::manifest::{Id, Manifest, PUBLISHED};
 use crate::planted::{Fault, is_planted};
+use crate::prune::expired;
 use crate::replay::{Progress, Replay, cannot_write};
 use crate::room::Room;
 use crate::search::{Until, Wanted, choose, find};
@@ -25,7 +27,8 @@ pub struct Verified {
 }
 
 /// Restores full backups with all their increments, and compares each full backup with the state that the previous one and the
-/// log between them lead to. Checks the newest two backups of the latest timelines, or `all` backups of all timelines.
+/// log between them lead to. Restores the newest two backups of the latest timelines, or `all` backups of all timelines. Of the
+/// others that the retention keeps, it checks that their objects exist.
 ///
 /// # Errors
 /// The bucket or the disk failed, or a key is missing. Damage is no error, but a part of the result.
@@ -44,6 +47,7 @@ pub async fn verify(
         timelines.retain(|timeline| all || timeline.is_latest);
     }
     let mut verified = Verified::default();
+    let mut restored = BTreeSet::new();
     verified.problems.extend(catalog.broken_manifests().map(str::to_owned));
     for timeline in &timelines {
         if catalog.unlisted(timeline).is_some() {
@@ -57,6 +61,7 @@ pub async fn verify(
         let from = if all { 0 } else { manifests.len().saturating_sub(2) };
         let mut expected = None;
         for (at, manifest) in manifests.iter().enumerate().skip(from) {
+            restored.insert(&manifest.full.name);
             if !manifest.is_whole() {
                 if !was_pruned(archive, Some(&manifest.full.name)).await? {
                     verified.problems.push(manifest.loss());
@@ -89,7 +94,51 @@ pub async fn verify(
         }
     }
     verified.problems.dedup();
+    let (others, mut losses) = list_others(&catalog, timeline, &restored);
+    if !losses.is_empty() {
+        // Pruning may have deleted them between the two listings.
+        let (_, lasting) = list_others(&Catalog::load(archive).await?, timeline, &restored);
+        losses.retain(|loss| lasting.contains(loss));
+    }
+    verified.problems.extend(losses);
+    if others > 0 {
+        let (count, total) = (restored.len(), restored.len() + others);
+        let scope = format!(
+            "restored {count} of {total} full backups, and only looked for the files of the others; --all restores \
+             each one"
+        );
+        verified.lines.insert(0, scope);
+    }
     Ok(verified)
+}
+
+/// Checks the backups that the retention keeps and that were not `restored` against the listing. Returns their number, and what
+/// they have lost. A bucket's lifecycle rule may remove the expired ones.
+fn list_others(
+    catalog: &Catalog,
+    only: Option<Id>,
+    restored: &BTreeSet<&String>,
+) -> (usize, BTreeSet<String>) {
+    let (timelines, mut kept, mut losses) = (catalog.timelines(), BTreeSet::new(), BTreeSet::new());
+    for timeline in timelines.iter().filter(|one| only.map_or(!one.is_retired, |id| one.id == id)) {
+        let expired = expired(timeline, &timelines);
+        for manifest in timeline.manifests() {
+            let name = &manifest.full.name;
+            if restored.contains(name) || expired.contains(name) {
+                continue;
+            }
+            kept.insert(name);
+            let defects = manifest.objects().filter_map(|object| catalog.known_defect(object));
+            let first = defects.chain((!manifest.is_whole()).then(|| manifest.loss())).next();
+            losses.extend(first.map(|why| {
+                format!(
+                    "{why}, although the retention keeps that backup. If it cannot be put back, run `cairn \
+                     backup delete {name}`"
+                )
+            }));
+        }
+    }
+    (kept.len(), losses)
 }
 
 /// Restores one manifest, whose full backup must have the hash `expected`. Returns the hash that the next one must have.

@@ -192,3 +192,49 @@ fn damage_that_was_found_is_listed_until_the_object_is_repaired() {
         assert_eq!(listed_after_verify().await, [""; 0]);
     });
 }
+
+#[test]
+fn verify_names_each_missing_object_that_the_retention_keeps() {
+    // The retention, and the first of five backups that it keeps. Deletions are refused, so all five stay.
+    for (retention, first) in [("9", 0), ("4", 1), ("1", 4)] {
+        simulate(async || {
+            let bucket = Bucket::new();
+            let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+            let plan =
+                Plan { schedule: Schedule::Every(86_400), retention: retention.parse().ok(), ..plan() };
+            let process = cluster.start(0, &archive, &plan);
+            bucket.store.refuses_deletes.store(true, Ordering::Relaxed);
+            for _ in 0..4 {
+                back_up(&cluster, &process).await;
+            }
+            process.stop().await;
+            bucket.store.refuses_deletes.store(false, Ordering::Relaxed);
+            let verify = async || {
+                let scratch = super::cluster::scratch();
+                crate::verify(&archive, (None, false), scratch.path(), &mut |_, _, _| {}).await.unwrap()
+            };
+            let intact = verify().await;
+            assert!(intact.problems.is_empty(), "{intact:?}");
+            assert_eq!(intact.lines[0].starts_with(&format!("restored 2 of {} ", 5 - first)), first < 3);
+
+            let timeline = Catalog::load(&archive).await.unwrap().timelines().remove(0);
+            let manifests = Vec::from_iter(timeline.manifests());
+            for (name, _) in manifests[..3].iter().flat_map(|manifest| manifest.objects()) {
+                let lists = |manifest: &&Manifest| manifest.objects().any(|(other, _)| other == name);
+                let whole = bucket.damage(name, Damage::Delete).await;
+                let problems = verify().await.problems.concat();
+                assert_eq!(
+                    problems.contains(name),
+                    manifests[first.min(3)..].iter().any(lists),
+                    "{problems}"
+                );
+                bucket.put(name, whole).await;
+            }
+
+            bucket.damage(&manifests[1].full.name, Damage::Delete).await;
+            let surplus = Surplus::named(&archive, &manifests[1].full.name).await.unwrap();
+            surplus.delete(&archive).await.unwrap();
+            assert_eq!(verify().await.problems, [""; 0], "the advice ends the report");
+        });
+    }
+}
