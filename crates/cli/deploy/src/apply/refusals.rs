@@ -138,6 +138,14 @@ fn settings(facts: &Facts, host: &str, config: &Config, machine: &Machine) -> Re
         "would get another {name}, but `cairn apply` cannot change a member's peer URL. Undo that change in \
          the cluster folder, or replace the machine: see docs/change.md"
     );
+    refuse_if!(
+        value(&wanted, BACKUP_KEY).is_empty()
+            && !matches!(value(&current, BACKUP_KEY).split(',').next(), Some("" | "none"))
+            && !value(&wanted, BACKUP_URL).is_empty()
+            && value(&wanted, BACKUP_URL) == value(&current, BACKUP_URL),
+        "would lose {BACKUP_KEY}, without which it cannot add to the encrypted backups. Put that variable \
+         back into the cluster folder, or set it to `none` to stop encrypting"
+    );
     for (name, file) in named_files(&wanted).filter(|(_, file)| !ISSUED.contains(file)) {
         refuse_if!(
             !config.digests.contains_key(file) && !machine.config.digests.contains_key(file),

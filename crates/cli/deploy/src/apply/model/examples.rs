@@ -68,6 +68,12 @@ impl Case {
         self.facts.machines.extend(hosts.split(' ').map(|host| (host.to_owned(), Err(String::new()))));
     }
 
+    /// The machine writes encrypted backups, and the folder has these settings instead.
+    fn encrypted(&mut self, wanted: &[(&str, &str)]) {
+        self.edit("BACKUP_URL", "s3://b").edit("BACKUP_KEY_FILE", "/etc/cairn/key").overwrite();
+        wanted.iter().for_each(|(name, value)| self.set(name, value));
+    }
+
     fn keys(&mut self, wanted: &[(&str, &str)]) {
         self.edit("BACKUP_KEY_FILE", "/etc/cairn/key")
             .machine("m1")
@@ -116,6 +122,10 @@ fn a_running_cluster() {
         ("m1 has a different backup key in /etc/cairn/key", |c| c.keys(&[("key", "new")])),
         ("m1: restart with", |c| c.keys(&[("key", "new"), ("old.key", "old")])),
         ("m1: restart with", |c| c.keys(&[])),
+        ("m1 would lose ETCD_BACKUP_KEY_FILE", |c| c.encrypted(&[("BACKUP_URL", "s3://b")])),
+        ("m1: restart with", |c| c.encrypted(&[("BACKUP_URL", "s3://b"), ("BACKUP_KEY_FILE", "none")])),
+        ("m1: restart with", |c| c.encrypted(&[("BACKUP_URL", "s3://other")])),
+        ("m1: restart with", |c| c.encrypted(&[])),
         ("m1 lacks the file /etc/cairn/key", |c| c.set("BACKUP_KEY_FILE", "/etc/cairn/key")),
         ("m1 would start with ETCD_FORCE", |c| c.set("FORCE_NEW_CLUSTER", "true")),
         ("m1: restart with ETCD_FORCE", |c| c.set("FORCE_NEW_CLUSTER", "false")),
