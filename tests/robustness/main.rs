@@ -31,6 +31,8 @@ mod slow;
 mod slow_watcher;
 mod streams;
 mod support;
+mod watch_client;
+mod watch_responses;
 
 /// Fails if anything in the server has panicked.
 fn no_panics(server: &tests::Server) {

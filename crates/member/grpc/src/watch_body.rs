@@ -1,6 +1,7 @@
 //! Encodes the frames of a watch stream in pieces, within the memory budget.
 //!
-//! Short frames are gathered into one piece, and a long one is split. New events are in memory already, so only each piece
+//! Short frames are gathered into one piece, and a long one is split. While the stream keeps up, each response of a piece begins an
+//! HTTP/2 frame, since some clients read only one response from a frame. New events are in memory already, so only each piece
 //! is reserved. A step through history reads more, so a stream reserves it first: a long step if the budget has memory to spare,
 //! and otherwise a short one. A step that would wait for the disk is read on another thread. So is a revision that is too long for a
 //! step, which reserves its own size. A stream
@@ -12,6 +13,7 @@ use std::task::{Context, Poll};
 
 use admission::{Permit, Resource, SMALL};
 use bytes::{BufMut as _, Bytes};
+use ports::Lag;
 use server::Member;
 use service::flow::{Flow, LONG_READ_KEYS};
 use tonic::Status;
@@ -27,9 +29,8 @@ const LONG_STEP: usize = 3 << 20;
 /// The part of its memory that the events of a step may occupy.
 const STEP_SHARE: usize = 2;
 
-/// If at most so many responses are ready at once, each begins an HTTP/2 frame, as some clients expect. More share their frames,
-/// which is much cheaper, and clients with h2 close a connection on which thousands of small frames wait.
-const MAX_SEPARATE: usize = 16;
+/// The capacity for the starts of frames that an idle stream keeps.
+const MAX_IDLE_STARTS: usize = 16;
 
 /// A piece that fills an HTTP/2 frame takes no further response, since growing it would copy it.
 const FULL_PIECE: usize = 16 << 10;
@@ -55,6 +56,8 @@ pub(crate) fn body(member: &Arc<Member>, frames: WatchFrames) -> Body {
         rest: Bytes::new(),
         ready: Bytes::new(),
         starts: VecDeque::new(),
+        taken: 0,
+        lag: Lag::default(),
         pause: None,
         since_yield: 0,
     };
@@ -74,9 +77,11 @@ struct Encoder {
     rest: Bytes,
     /// The frame whose preview is being sent.
     previewed: Option<Box<Frame>>,
-    /// What is left of the last reserved piece, and where its first responses start, unless that is at 0.
+    /// What is left of the last reserved piece, where its further HTTP/2 frames start, and the bytes that were taken from it.
     ready: Bytes,
     starts: VecDeque<usize>,
+    taken: usize,
+    lag: Lag,
     /// What has to happen before the next piece.
     pause: Option<Pause>,
     since_yield: usize,
@@ -91,6 +96,8 @@ struct Step {
 
 enum Pause {
     Yield,
+    /// The stream is behind, and has sent all.
+    ForEvents,
     ForStep,
     ForDeferredStep(DeferredStep),
     ForMeasurement(Measurement),
@@ -113,8 +120,27 @@ fn unreadable(error: HistoryError) -> Status {
 
 impl Encoder {
     async fn next(&mut self) -> Result<Bytes, Status> {
+        self.lag.asked();
+        if self.ready.is_empty() {
+            if self.lag.falls_behind(|| self.frames.hub(|hub, stream| hub.waiting(stream))) {
+                self.frames.hub(|hub, stream| hub.set_behind(stream, true));
+            }
+            self.fill().await?;
+            self.taken = 0;
+            self.lag.given();
+        }
+        Ok(self.take_ready())
+    }
+
+    /// Makes the next piece, and reserves its memory.
+    async fn fill(&mut self) -> Result<(), Status> {
         loop {
-            match self.pause.take_if(|_| self.ready.is_empty()) {
+            match self.pause.take() {
+                Some(Pause::ForEvents) => {
+                    Box::pin(Lag::gather()).await;
+                    self.lag.gathered(self.frames.hub(|hub, stream| hub.waiting(stream)));
+                    self.frames.hub(|hub, stream| hub.set_behind(stream, self.lag.is_behind()));
+                }
                 Some(Pause::Yield) => {
                     tokio::task::yield_now().await;
                     self.flow.pace(KEYS_PER_TURN).await;
@@ -142,18 +168,15 @@ impl Encoder {
                     None => Box::pin(self.frames.flow().reserve(Resource::Parts, piece.len(), 0)).await?,
                 };
                 self.ready = outgoing::charge(piece.into(), permit);
-                if self.starts.len() >= MAX_SEPARATE {
-                    self.starts.clear();
-                }
             }
-            return Ok(self.take_ready());
+            return Ok(());
         }
     }
 
     /// The ready bytes up to the start of the next response.
     fn take_ready(&mut self) -> Bytes {
-        let length = self.starts.pop_front().unwrap_or(self.ready.len());
-        self.starts.iter_mut().for_each(|start| *start -= length);
+        let length = self.starts.pop_front().map_or(self.ready.len(), |start| start - self.taken);
+        self.taken += length;
         self.count(length);
         // An empty rest would still own the piece.
         if length == self.ready.len() { std::mem::take(&mut self.ready) } else { self.ready.split_to(length) }
@@ -253,10 +276,14 @@ impl Encoder {
             match self.poll_append(context, &mut piece, limit) {
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(status)) => self.pause = Some(Pause::End(status)),
+                Poll::Pending if self.lag.is_behind() && !self.frames.has_more() => {
+                    self.pause = Some(Pause::ForEvents);
+                }
                 Poll::Pending if !piece.is_empty() => break,
                 Poll::Pending => {
                     self.step.take_if(|_| !self.frames.has_more());
                     self.since_yield = 0;
+                    self.starts.shrink_to(MAX_IDLE_STARTS);
                     return Poll::Pending;
                 }
             }
@@ -292,7 +319,7 @@ impl Encoder {
                     self.pause = Some(Pause::ForFrame(Box::new(frame)));
                 }
                 Next::Frame(frame) => {
-                    if !piece.is_empty() && self.starts.len() < MAX_SEPARATE {
+                    if !piece.is_empty() && !self.lag.is_behind() {
                         self.starts.push_back(piece.len());
                     }
                     if self.flow.wants_previews && !is_short(&frame, limit) {

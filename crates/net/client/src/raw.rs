@@ -32,8 +32,9 @@ impl Encoder for Raw {
         Ok(())
     }
 
+    /// Each message begins an HTTP/2 frame, since some clients read only one from a frame.
     fn buffer_settings(&self) -> BufferSettings {
-        api::codec::buffers()
+        BufferSettings::new(512, 0)
     }
 }
 

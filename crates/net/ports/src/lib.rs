@@ -22,6 +22,7 @@
 //! | `head_timeout` | closes connections whose requests do not arrive |
 //! | `traffic`, `stall` | counts bytes, and the seconds for which a client makes no progress |
 //! | `upload` | long requests, while they wait for memory and while they arrive |
+//! | `lag` | whether the client of a watch stream is behind |
 //! | `calls` | gRPC calls: deadlines, counts, log |
 //! | `profile`, `thread_times` | `/debug/pprof/` |
 //! | `drain_body` | reads bodies that no path needs |
@@ -51,6 +52,7 @@ pub mod http_limits;
 mod huffman;
 mod join_frames;
 mod keepalive_limits;
+mod lag;
 mod listen;
 mod long_chunk;
 pub mod profile;
@@ -64,6 +66,7 @@ pub use handler::{Client, GrpcRequest, Protocols, Reply, RequestHandler};
 pub use head_timeout::OpenRequest;
 pub use http_limits::Http2;
 pub use http2::{RequestBody, RequestHead};
+pub use lag::Lag;
 pub use listen::{bind, bind_to};
 pub use long_chunk::LongChunk;
 pub use traffic::TrafficCounters;

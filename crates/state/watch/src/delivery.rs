@@ -12,6 +12,9 @@ use crate::long::{LongEvents, Sums};
 /// The most bytes that the encoding of a deletion has beside its stored record.
 const PACKED_OVERHEAD: usize = 24;
 
+/// The memory of one of a delivery's [revisions](Delivery::revisions), beside that of its encoding.
+const REVISION_BYTES: usize = size_of::<Delivery>() + size_of::<Events>() + size_of::<mvcc::Event>();
+
 /// The most bytes of previous pairs that a delivery from history keeps in memory. No other stream shares them.
 const HISTORY_PREVIOUS: usize = 16 << 10;
 
@@ -22,6 +25,8 @@ pub(crate) struct Delivery {
     pub(crate) first: i64,
     /// The revision of the last event.
     pub(crate) last: i64,
+    /// The number of revisions that have events.
+    pub(crate) revision_count: u32,
     /// Its watchers have no further events up to this revision, which is at least `last`.
     complete_to: i64,
     /// The events, in order. Long responses share them, and not the delivery: its references count its queues.
@@ -63,10 +68,18 @@ impl Delivery {
         // Records count twice because the encoded body holds a copy. The rest is the event itself with
         // its allocations.
         let listed = events.listed().iter().map(|event| 2 * event.record.len() + event.key.len() + 192);
-        let weight = listed.chain(events.packed().map(mvcc::Deletions::bytes)).sum();
+        let mut weight = listed.chain(events.packed().map(mvcc::Deletions::bytes)).sum();
+        let mut revision_count = 1;
+        if first < last {
+            let after = |at: &usize| Some(events.before(events.revision(*at).main + 1));
+            let starts = std::iter::successors(Some(0), |at| after(at).filter(|next| *next < events.len()));
+            revision_count = starts.count();
+            weight += revision_count * REVISION_BYTES;
+        }
         Arc::new(Delivery {
             first,
             last,
+            revision_count: u32::try_from(revision_count).expect("a response has few revisions"),
             complete_to: complete_to.unwrap_or(last),
             is_private,
             events: events.into(),
@@ -119,7 +132,7 @@ impl Delivery {
         deliveries
     }
 
-    /// A published delivery as one for each revision, for watchers that take turns with others. They share these too.
+    /// A published delivery as one for each revision, for streams that keep up. They share these too.
     pub(crate) fn revisions(&self) -> &[Arc<Delivery>] {
         self.revisions
             .get_or_init(|| Delivery::cut(self.events.segments(0..self.events.len()), None, 0, 0).into())

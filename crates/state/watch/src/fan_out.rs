@@ -9,6 +9,7 @@ use crate::batch::Batch;
 use crate::delivery::Delivery;
 use crate::hub::{Counts, Hub, StreamId};
 use crate::options::Options;
+use crate::queue_memory::PLACE_BYTES;
 use crate::queued::QueuedDelivery;
 use crate::registry::Registry;
 use crate::stream::Stream;
@@ -111,10 +112,10 @@ impl Subscriptions {
 
     /// Adds a delivery to a watcher's queue, if its stream has room.
     fn enqueue(&mut self, key: Key, delivery: &Arc<Delivery>) -> bool {
-        let watcher = &mut self.watchers[key];
+        let (watcher, streams) = (&mut self.watchers[key], self.streams.len());
         let stream = &mut self.streams[watcher.stream];
         let in_sync = matches!(watcher.sync, SyncState::Synced(_));
-        if in_sync && !has_room(stream, delivery, &self.counts, &self.options) {
+        if in_sync && !has_room(stream, delivery, streams, &self.counts, &self.options) {
             return false;
         }
         let mut position = Position { barriers: stream.barriers, revision: stream.last_published + 1 };
@@ -130,12 +131,10 @@ impl Subscriptions {
             }
             Some(_) => {}
         }
-        watcher.queue.push_back(QueuedDelivery::new(
-            delivery,
-            position,
-            stream.memory.add(delivery),
-            in_sync,
-        ));
+        let queued = QueuedDelivery::new(delivery, position, stream.memory.add(delivery), in_sync);
+        stream.waiting += queued.responses as usize;
+        watcher.queue.push_back(queued);
+        self.counts.pending_bytes += PLACE_BYTES;
         self.counts.pending_events += delivery.events.len();
         if !stream.is_woken {
             stream.is_woken = true;
@@ -145,12 +144,19 @@ impl Subscriptions {
     }
 }
 
-/// Whether a stream has room for one more delivery. An empty one always has, whatever the size, and another
-/// reference to the last delivery takes hardly any memory.
-fn has_room(stream: &Stream, delivery: &Arc<Delivery>, counts: &Counts, options: &Options) -> bool {
+/// Whether one of so many `streams` has room for a delivery. An empty one always has, whatever the size. All watchers of a stream
+/// get a delivery that one has got.
+fn has_room(
+    stream: &Stream,
+    delivery: &Arc<Delivery>,
+    streams: usize,
+    counts: &Counts,
+    options: &Options,
+) -> bool {
     let memory = &stream.memory;
-    let crowded = counts.pending_bytes >= options.hub_bytes && memory.bytes >= options.min_stream_bytes;
-    let full = memory.bytes >= options.stream_bytes || crowded;
-    memory.deliveries == 0
-        || memory.deliveries < options.stream_entries && (!full || memory.is_last(delivery))
+    let limit = match counts.pending_bytes < options.hub_bytes {
+        true => options.stream_bytes,
+        false => options.stream_bytes.min(options.min_stream_bytes).min(options.hub_bytes / streams),
+    };
+    memory.bytes == 0 || memory.bytes < limit || memory.is_last(delivery)
 }

@@ -35,7 +35,7 @@ pub struct Counts {
     pub slow_watchers: usize,
     /// Queued events, counted once per watcher.
     pub pending_events: usize,
-    /// Memory of queued events in bytes, each counted once.
+    /// Memory of queued events in bytes, each counted once, and of their places in the queues.
     pub pending_bytes: usize,
     /// Events sent, counted once per watcher.
     pub sent_events: u64,

@@ -46,9 +46,13 @@
 //! when the client reads again. If a batch is lost on its way to the thread, all watchers that may need it
 //! become unsynced ([`Hub::skip_to`]).
 //!
-//! # Several watchers of a stream
-//! Their published events are sent in the order of their revisions, as etcd does without promising it. Some clients resume all watchers
-//! from the last header. Events from history are sent behind those that were published before they were read.
+//! # Single responses and batches
+//! Some clients read only the first event of a response, and some resume all watchers from the last header. So a stream that **keeps
+//! up** gets one response for each revision and watcher, in the order of the revisions, as from etcd. Events from history come in
+//! batches, after those that were published before they were read.
+//!
+//! A stream whose client is too slow is **behind** ([`Hub::set_behind`]). Its watchers then take turns with a batch each, and the
+//! confirmation of a new watcher waits for none of them.
 //!
 //! # Progress
 //! A stream sends its responses in order. A progress response is queued when all watchers that it covers are

@@ -37,7 +37,7 @@ impl Measurement {
         if queued.delivery.events.len() <= MANY_EVENTS {
             return None;
         }
-        let delivery = queued.parts(open.turns.first_limit()?).next()?;
+        let delivery = queued.parts(open.is_behind).first()?;
         if delivery.events.len() <= MANY_EVENTS {
             return None;
         }

@@ -6,16 +6,12 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Bytes of queued events of one stream above which its watchers become unsynced. Events in the queues of
-    /// several watchers count once.
+    /// several watchers count once, and their place in each queue counts too.
     pub stream_bytes: usize,
-    /// Number of queued deliveries of one stream, counted per watcher, above which its watchers become
-    /// unsynced.
-    pub stream_entries: usize,
-    /// Bytes of queued events of all streams, shared ones counted once. Above it only streams with less than
-    /// [`Options::min_stream_bytes`] accept more.
+    /// The same for all streams. Above it only streams with less than [`Options::min_stream_bytes`] accept more.
     pub hub_bytes: usize,
-    /// Bytes that a stream may always hold, even above [`Options::hub_bytes`], so that slow streams do not
-    /// affect those that keep up.
+    /// Bytes that a stream may hold even above [`Options::hub_bytes`], so that slow streams do not affect those that keep up. It
+    /// is lower if all streams together would otherwise get more than that limit a second time.
     pub min_stream_bytes: usize,
     /// Maximum size in bytes of a response with several revisions. A single revision may be larger.
     pub response_bytes: usize,
@@ -49,7 +45,6 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             stream_bytes: 8 << 20,
-            stream_entries: 256 << 10,
             hub_bytes: 128 << 20,
             min_stream_bytes: 64 << 10,
             response_bytes: 1 << 20,

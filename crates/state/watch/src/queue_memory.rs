@@ -1,7 +1,7 @@
 //! The memory of a stream's queued events.
 //!
-//! A delivery may be in the queues of a thousand watchers of one stream and counts once. The entries are in
-//! the order in which deliveries were queued. They are sent in about the same order, so the list stays short.
+//! A delivery may be in the queues of a thousand watchers of one stream. It counts once, and so does
+//! each of its places in these queues. The entries are in the order in which deliveries were queued. They are sent in about the same order, so the list stays short.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,16 +9,20 @@ use std::sync::Arc;
 use crate::delivery::Delivery;
 use crate::queued::QueuedDelivery;
 
-/// Invariant: `bytes` is the total weight of the entries with references, `parcels` the number of references.
+/// The memory of a delivery's place in the queue of one watcher, with that of an entry. A queue may be half empty.
+pub(crate) const PLACE_BYTES: usize = 2 * (size_of::<QueuedDelivery>() + size_of::<Entry>());
+
+/// An empty list with a larger capacity is freed.
+const MAX_IDLE_ENTRIES: usize = 64;
+
+/// Invariant: `bytes` is the total weight of the entries with references, and [`PLACE_BYTES`] for each reference.
 #[derive(Debug, Default)]
 pub(crate) struct QueueMemory {
     entries: VecDeque<Entry>,
     /// The number of entries that were removed from the front of `entries`.
     removed: u64,
-    /// The total weight of the queued deliveries.
+    /// The memory of the queued deliveries and of their places.
     pub(crate) bytes: usize,
-    /// The number of queued deliveries, counted once per watcher.
-    pub(crate) deliveries: usize,
 }
 
 #[derive(Debug)]
@@ -38,7 +42,7 @@ impl QueueMemory {
 
     /// Adds a reference to `delivery` from one more watcher's queue. Returns its entry.
     pub(crate) fn add(&mut self, delivery: &Arc<Delivery>) -> u64 {
-        self.deliveries += 1;
+        self.bytes += PLACE_BYTES;
         if !self.is_last(delivery) {
             let (address, weight) = (Arc::as_ptr(delivery) as usize, delivery.weight);
             self.bytes += weight;
@@ -50,9 +54,9 @@ impl QueueMemory {
         self.removed + self.entries.len() as u64 - 1
     }
 
-    /// Removes a reference. Returns the weight of the delivery if this was the last one in all streams.
+    /// Removes a reference. Returns the memory of its place, and that of the delivery if this was the last one in all streams.
     pub(crate) fn release(&mut self, queued: QueuedDelivery) -> usize {
-        self.deliveries -= 1;
+        self.bytes -= PLACE_BYTES;
         let entry = &mut self.entries[(queued.entry - self.removed) as usize];
         entry.deliveries -= 1;
         if entry.deliveries == 0 {
@@ -63,6 +67,9 @@ impl QueueMemory {
             self.entries.pop_front();
             self.removed += 1;
         }
-        if Arc::strong_count(&queued.delivery) == 1 { queued.delivery.weight } else { 0 }
+        if self.entries.is_empty() && self.entries.capacity() > MAX_IDLE_ENTRIES {
+            self.entries = VecDeque::new();
+        }
+        PLACE_BYTES + if Arc::strong_count(&queued.delivery) == 1 { queued.delivery.weight } else { 0 }
     }
 }

@@ -15,40 +15,38 @@ pub(crate) struct QueuedDelivery {
     pub(crate) entry: u64,
     /// The number of its [revisions](Delivery::revisions) that are sent.
     sent: u32,
-    /// Whether it was published. One from history has the same position for all its events.
-    is_published: bool,
+    /// The responses that are left for a stream that keeps up: one for each published revision, or one for events from history.
+    pub(crate) responses: u32,
 }
 
 impl QueuedDelivery {
     pub(crate) fn new(delivery: &Arc<Delivery>, position: Position, entry: u64, is_published: bool) -> Self {
-        QueuedDelivery { delivery: Arc::clone(delivery), position, entry, sent: 0, is_published }
+        let responses = if is_published { delivery.revision_count } else { 1 };
+        QueuedDelivery { delivery: Arc::clone(delivery), position, entry, sent: 0, responses }
     }
 
-    /// Whether all its events may be sent together.
-    fn is_whole(&self, limit: Position) -> bool {
-        self.sent == 0 && (!self.is_published || self.delivery.last <= limit.revision)
+    /// Whether all its events are sent together.
+    fn is_whole(&self, is_behind: bool) -> bool {
+        self.sent == 0 && (is_behind || self.responses == 1)
     }
 
-    /// The parts that may be sent now. Its own position is not behind `limit`.
-    pub(crate) fn parts(&self, limit: Position) -> impl Iterator<Item = &Arc<Delivery>> + Clone {
-        let (parts, last) = match self.is_whole(limit) {
-            true => (std::slice::from_ref(&self.delivery), i64::MAX),
-            false => (&self.delivery.revisions()[self.sent as usize..], limit.revision),
+    /// The parts that are left. A stream that keeps up gets a response for each.
+    pub(crate) fn parts(&self, is_behind: bool) -> &[Arc<Delivery>] {
+        match self.is_whole(is_behind) {
+            true => std::slice::from_ref(&self.delivery),
+            false => &self.delivery.revisions()[self.sent as usize..],
+        }
+    }
+
+    /// Records that the first of these parts is sent. Returns its number of events, and by how many `responses` has fallen.
+    pub(crate) fn advance(&mut self, is_behind: bool) -> (usize, u32) {
+        let rest = self.parts(is_behind);
+        let events = rest[0].events.len();
+        let Some(next) = rest.get(1).map(|next| next.first) else {
+            return (events, std::mem::take(&mut self.responses));
         };
-        parts.iter().take_while(move |part| part.last <= last)
-    }
-
-    /// Records that the first of these parts is sent. Returns its number of events, and whether it was the last.
-    pub(crate) fn advance(&mut self, limit: Position) -> (usize, bool) {
-        if self.is_whole(limit) {
-            return (self.delivery.events.len(), true);
-        }
-        let rest = &self.delivery.revisions()[self.sent as usize..];
-        self.sent += 1;
-        if let Some(next) = rest.get(1) {
-            self.position.revision = next.first;
-        }
-        (rest[0].events.len(), rest.len() == 1)
+        (self.sent, self.responses, self.position.revision) = (self.sent + 1, self.responses - 1, next);
+        (events, 1)
     }
 
     /// The number of its events that are not sent.

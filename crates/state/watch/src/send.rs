@@ -62,6 +62,18 @@ impl Hub {
         Ok(frame)
     }
 
+    /// The responses with events that the stream has yet to send, if it keeps up.
+    pub fn waiting(&self, stream: StreamId) -> usize {
+        self.subs.streams.get(stream.0).map_or(0, |open| open.waiting)
+    }
+
+    /// Sets whether the client takes responses too slowly, and so gets batches. Only its connection can tell.
+    pub fn set_behind(&mut self, stream: StreamId, is_behind: bool) {
+        if let Some(open) = self.subs.streams.get_mut(stream.0) {
+            open.is_behind = is_behind;
+        }
+    }
+
     /// Whether [`Hub::next`] has more to do for the stream.
     pub fn has_more(&self, stream: StreamId) -> bool {
         self.subs.streams.get(stream.0).is_some_and(|open| open.has_more())
@@ -73,10 +85,9 @@ impl Subscriptions {
     fn pop(&mut self, stream: Key, history: &dyn History) -> Result<Option<Frame>, HistoryError> {
         loop {
             let open = &mut self.streams[stream];
-            if let Some(watcher) = open.next_watcher()
-                && let Some(limit) = open.turns.take()
-            {
-                match self.send_events(stream, watcher, limit, history)? {
+            if let Some(watcher) = open.next_watcher() {
+                open.turns.take();
+                match self.send_events(stream, watcher, history)? {
                     None => continue,
                     frame => return Ok(frame),
                 }
@@ -126,25 +137,30 @@ impl Subscriptions {
         Some(self.control(id, 0, |prefix| prefix.canceled().compacted(compact_revision)))
     }
 
-    /// One response with as many complete revisions of a watcher's queue as fit, up to `limit`.
+    /// One response from a watcher's queue: its next revision, or as many as fit if the stream is behind.
     fn send_events(
         &mut self,
         stream: Key,
         key: Key,
-        limit: Position,
         history: &dyn History,
     ) -> Result<Option<Frame>, HistoryError> {
         let Some(watcher) = self.watchers.get_mut(key) else { return Ok(None) };
         let open = &mut self.streams[stream];
+        let is_behind = open.is_behind;
+        let barrier = open.queue.front().map_or(open.barriers, |(barriers, _)| *barriers);
+        let due = watcher.queue.iter().take_while(|queued| queued.position.barriers <= barrier);
+        let parts =
+            due.flat_map(|queued| queued.parts(is_behind)).take(if is_behind { usize::MAX } else { 1 });
         let request = &watcher.request;
-        let due = watcher.queue.iter().take_while(|queued| queued.position <= limit);
         let responder =
             Responder { identity: self.identity, watch_id: watcher.id, request, options: &self.options };
-        let response =
-            responder.respond(due.flat_map(|queued| queued.parts(limit)), history, &mut open.fragments);
+        let response = responder.respond(parts, history, &mut open.fragments);
         for _ in 0..response.as_ref().map_or(0, |(_, taken)| *taken) {
-            let (events, is_sent) = watcher.queue[0].advance(limit);
-            if is_sent && let Some(queued) = watcher.queue.pop_front() {
+            let (events, responses) = watcher.queue[0].advance(is_behind);
+            open.waiting -= responses as usize;
+            if watcher.queue[0].responses == 0
+                && let Some(queued) = watcher.queue.pop_front()
+            {
                 self.counts.pending_bytes -= open.memory.release(queued);
             }
             watcher.idle = false;
@@ -152,6 +168,10 @@ impl Subscriptions {
             self.counts.sent_events += events as u64;
         }
         match watcher.queue.front() {
+            Some(next) if is_behind => {
+                let back = Position { barriers: barrier, revision: open.last_published + 1 };
+                open.turns.add(next.position.max(back), key);
+            }
             Some(next) => open.turns.add(next.position, key),
             None if watcher.queue.capacity() > MAX_IDLE_CAPACITY => watcher.queue = VecDeque::new(),
             None => {}

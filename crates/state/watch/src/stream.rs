@@ -14,9 +14,9 @@ use crate::unsynced::Unsynced;
 /// Invariants:
 /// * All watchers that a progress item in `queue` covers were synced at its revision, and it is behind all
 ///   their events up to then.
-/// * A response without events is sent after all events that were queued before it and before all later ones.
-///   Sent after newer events, its revision would go backwards.
-/// * Published events are sent in the order of their revisions.
+/// * A response without events is sent before all events that were queued after it. Otherwise its revision would go backwards.
+/// * It is sent after all earlier ones, unless the stream is behind and it covers none of them.
+/// * While the stream keeps up, published events are sent in the order of their revisions.
 #[derive(Debug, Default)]
 pub(crate) struct Stream {
     /// The watchers by id. `None` for one that was canceled by a compaction: its id stays in use until the
@@ -31,6 +31,10 @@ pub(crate) struct Stream {
     /// The responses without events, each with the number of those before it.
     pub(crate) queue: VecDeque<(u64, Item)>,
     pub(crate) turns: Turns,
+    /// See [`Hub::set_behind`](crate::Hub::set_behind).
+    pub(crate) is_behind: bool,
+    /// See [`Hub::waiting`](crate::Hub::waiting).
+    pub(crate) waiting: usize,
     /// The highest revision of the published events that were ever queued.
     pub(crate) last_published: i64,
     /// The number of responses without events that were ever queued. Events that were queued under different
@@ -100,6 +104,11 @@ pub(crate) enum Item {
 }
 
 impl Item {
+    /// Whether a client concludes from it that it has received earlier events.
+    fn covers_events(&self) -> bool {
+        matches!(self, Item::Compacted { .. } | Item::Progress { .. } | Item::Notify { .. })
+    }
+
     /// Whether the item answers a client's request.
     pub(crate) fn is_control(&self) -> bool {
         use Item::{Canceled, Created, Progress, Refused};
@@ -212,7 +221,10 @@ impl Stream {
     /// The watcher whose turn it is; none if a response without events comes first.
     pub(crate) fn next_watcher(&self) -> Option<Key> {
         let (position, watcher) = self.turns.first()?;
-        self.queue.front().is_none_or(|(barriers, _)| position.barriers <= *barriers).then_some(watcher)
+        let comes_later = |(barriers, item): &(u64, Item)| {
+            position.barriers <= *barriers && (!self.is_behind || item.covers_events())
+        };
+        self.queue.front().is_none_or(comes_later).then_some(watcher)
     }
 
     /// The number of responses without events, and of watchers with events.

@@ -106,6 +106,7 @@ impl Subscriptions {
         stream.active -= 1;
         stream.watcher_bytes -= watcher.request.memory();
         for queued in watcher.queue {
+            stream.waiting -= queued.responses as usize;
             self.counts.pending_events -= queued.unsent_events();
             self.counts.pending_bytes -= stream.memory.release(queued);
         }

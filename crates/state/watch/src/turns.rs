@@ -1,8 +1,8 @@
-//! The order in which the watchers of one stream send their events: that of their revisions.
+//! The order in which the watchers of one stream send their events.
 //!
-//! Each watcher with queued events has one turn, at the [`Position`] of its next event. It then sends all its events up to the
-//! position of the next turn. So the only watcher of a stream sends many revisions in one response, and no header is ahead of
-//! another synced watcher's events.
+//! Each watcher with queued events has one turn, and sends one response in it. While the stream keeps up, that turn is at the
+//! [`Position`] of the watcher's next event, so no header is ahead of another synced watcher's events. While the stream is behind, a
+//! watcher that has had its turn goes to the back, so a quiet one waits for one response of each other watcher at most.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -37,26 +37,12 @@ impl Turns {
         self.heap.peek().map(|&Reverse((position, _, watcher))| (position, watcher))
     }
 
-    /// Removes the next turn. Returns the last position that its watcher may send.
-    pub(crate) fn take(&mut self) -> Option<Position> {
-        let Reverse((position, ..)) = self.heap.pop()?;
-        Some(limit(position, self.first().map(|(next, _)| next)))
-    }
-
-    /// What [`Turns::take`] would return. It visits all turns.
-    pub(crate) fn first_limit(&self) -> Option<Position> {
-        let first = self.heap.peek()?;
-        let others = self.heap.iter().filter(|turn| *turn != first);
-        Some(limit(first.0.0, others.map(|Reverse((position, ..))| *position).min()))
+    /// Removes the next turn.
+    pub(crate) fn take(&mut self) {
+        self.heap.pop();
     }
 
     pub(crate) fn len(&self) -> usize {
         self.heap.len()
     }
-}
-
-/// The end of a turn: the next one, or the next response without events.
-fn limit(turn: Position, next: Option<Position>) -> Position {
-    let barrier = Position { revision: i64::MAX, ..turn };
-    next.map_or(barrier, |next| next.min(barrier))
 }

@@ -8,7 +8,7 @@ use crate::registry::Slot;
 use crate::request::WatchRequest;
 
 /// Invariants:
-/// * If `queue` is not empty, the watcher has one turn in its stream, at the position of the first element.
+/// * If `queue` is not empty, the watcher has one turn in its stream, not before the position of the first element.
 /// * All events in `queue` are older than events that will be added.
 /// * The watcher is registered where `sync` says, and nowhere else.
 #[derive(Debug)]

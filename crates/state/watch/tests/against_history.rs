@@ -6,7 +6,8 @@
 //! not below that of an earlier response; and a watcher that misses events is canceled (reliable). At the end
 //! all events must have arrived.
 //!
-//! Beyond these guarantees, no event of a watcher that keeps up is below the header of earlier events on its stream.
+//! Beyond these guarantees, a watcher that keeps up gets one revision in each response, and none below the header of earlier events
+//! on its stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -51,6 +52,7 @@ struct ClientStream {
     delivered: i64,
     /// Whether the hub has room for all events and loses none, so that a watcher without a past start revision keeps up.
     keeps_up: bool,
+    is_behind: bool,
 }
 
 enum Expected {
@@ -76,7 +78,6 @@ impl Run {
         let mut rng = Random::new(seed);
         let options = Options {
             stream_bytes: 300 + rng.below(6_000) as usize,
-            stream_entries: 1 + rng.below(40) as usize,
             hub_bytes: 600 + rng.below(20_000) as usize,
             min_stream_bytes: 1 + rng.below(400) as usize,
             response_bytes: 60 + rng.below(1_000) as usize,
@@ -90,9 +91,9 @@ impl Run {
             ..Options::default()
         };
         let keeps_up = seed.is_multiple_of(3);
-        let Options { stream_bytes, stream_entries, hub_bytes, .. } =
+        let Options { stream_bytes, hub_bytes, .. } =
             if keeps_up { Options::default() } else { options.clone() };
-        let options = Options { stream_bytes, stream_entries, hub_bytes, ..options };
+        let options = Options { stream_bytes, hub_bytes, ..options };
         let mut life = Run {
             keeps_up,
             rng,
@@ -123,6 +124,7 @@ impl Run {
             told: 0,
             delivered: 0,
             keeps_up: self.keeps_up,
+            is_behind: false,
         });
     }
 
@@ -138,6 +140,11 @@ impl Run {
             52..66 => self.create(peer),
             66..69 => self.cancel(peer),
             69..74 => self.ask_progress(peer),
+            74..76 if !self.keeps_up => {
+                let peer = &mut self.peers[peer];
+                peer.is_behind = !peer.is_behind;
+                self.hub.set_behind(peer.id, peer.is_behind);
+            }
             74..92 => (0..self.rng.below(6)).for_each(|_| self.pull(peer)),
             92..95 => self.compact(),
             95..98 => {
@@ -293,6 +300,7 @@ impl Run {
                 assert!(pulls < 100_000, "the stream never ends");
             }
             let peer = &self.peers[peer];
+            assert_eq!(self.hub.waiting(peer.id), 0);
             assert!(peer.expected.is_empty(), "{} answers are missing", peer.expected.len());
             for (id, client) in &peer.watchers {
                 assert!(client.parts.is_empty(), "the last fragment for {id} is missing");
@@ -351,6 +359,7 @@ impl ClientStream {
         if self.keeps_up && client.request.start_revision == 0 && client.parts.is_empty() {
             let first = response.events[0].kv.as_ref().unwrap().mod_revision;
             assert!(first >= self.delivered, "{id} gets {first} after a header of {}", self.delivered);
+            assert_eq!(first, revision, "{id} gets several revisions");
         }
         self.delivered = self.delivered.max(revision);
         client.events(response, revision, store, options)

@@ -142,7 +142,7 @@ fn many_stuck_streams_share_one_bound() {
     for revision in 2..30_000 {
         hub.publish(&store.batch(revision));
     }
-    let bound = options.hub_bytes + 500 * options.min_stream_bytes;
+    let bound = options.hub_bytes + 500 * store.size;
     assert!(store.alive() <= bound, "{} bytes alive", store.alive());
     assert_eq!(hub.counts().slow_watchers, 500);
 }
@@ -304,4 +304,57 @@ fn compacted_watchers_are_canceled_without_a_scan_and_get_no_progress() {
     hub.request_progress(stream, store.revision);
     (0..WATCHERS).for_each(|id| hub.cancel(stream, id, store.revision));
     assert_eq!(responses(&mut hub), WATCHERS);
+}
+
+#[test]
+fn the_places_in_the_queues_of_stuck_streams_count_against_the_bound() {
+    // The least memory of a place.
+    const PLACE: usize = 40;
+    for (streams, watchers) in [(80, 100), (2_000, 1), (2, 5_000)] {
+        let options = Options { hub_bytes: 1 << 20, ..Options::default() };
+        let (store, mut hub) = (Endless::new(10, 1), Hub::with_options(1, options.clone()));
+        for _ in 0..streams {
+            let stream = hub.open_stream();
+            (0..watchers).for_each(|_| hub.create(stream, all(), 1));
+        }
+        (2..3_000).for_each(|revision| hub.publish(&store.batch(revision)));
+        let (counts, all) = (hub.counts(), streams * watchers);
+        assert!(counts.pending_events * PLACE <= counts.pending_bytes, "{counts:?}");
+        assert!(counts.pending_bytes <= 2 * options.hub_bytes + all * 4 * PLACE, "{counts:?}");
+        assert_eq!(counts.slow_watchers, all);
+    }
+}
+
+#[test]
+fn behind_any_backlog_a_quiet_or_new_watcher_waits_for_one_response_of_each_other_one() {
+    testkit::seeds::each(0..30, |seed| {
+        let mut random = testkit::Random::new(seed);
+        let (mut store, mut hub) =
+            (Memory::default(), Hub::with_options(1, Options { response_events: 8, ..Options::default() }));
+        let (stream, busy) = (hub.open_stream(), 1 + random.below(20) as usize);
+        let of = |key: &'static str| WatchRequest::new(KeyRange::Key(key.into()));
+        (0..busy).for_each(|_| hub.create(stream, of("busy"), 1));
+        hub.create(stream, of("quiet"), 1);
+        drain(&mut hub, stream, &store);
+        let mut put = |hub: &mut Hub, key: &str| {
+            store.commit(&[Change::Put(key.into(), "v".into())]);
+            hub.publish(&Arc::new(store.batch(store.revision, store.revision)));
+        };
+        (0..200).for_each(|_| put(&mut hub, "busy"));
+        hub.set_behind(stream, true);
+        let history = Memory::default();
+        (0..random.below(3 * busy as u64)).for_each(|_| drop(hub.next(stream, &history)));
+        hub.create(stream, of("new"), hub.revision());
+        put(&mut hub, "new");
+        put(&mut hub, "quiet");
+        let frames = Vec::from_iter((0..2 * busy + 3).map(|_| hub.next(stream, &history).unwrap().unwrap()));
+        assert!(frames[0].to_message().created);
+        for id in [busy, busy + 1] {
+            assert!(
+                frames[1..].iter().any(|frame| frame.watch_id() == id as i64),
+                "watcher {id} still waits"
+            );
+        }
+        assert!(frames[1..].iter().all(|frame| frame.watch_id() >= busy as i64 || frame.events() == 8));
+    });
 }

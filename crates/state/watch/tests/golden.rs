@@ -11,6 +11,7 @@
 //! | `compact n`               | compact the store                                                       |
 //! | `hub name=value …`        | a new hub with these options                                            |
 //! | `open s`, `close s`       | a stream                                                                |
+//! | `behind s on`, `behind s off` | whether its client is too slow                                      |
 //! | `create s range options`  | a watcher: `k`, `k..l` or `k..`; `start=n id=n prev_kv noput nodelete notify fragment` |
 //! | `floor s n range options` | the same, for a client that sees history compacted to `n`               |
 //! | `cancel s id`, `progress s`, `refuse s reason` | requests on a stream                               |
@@ -74,6 +75,7 @@ impl World {
                 let id = self.hub.open_stream();
                 self.streams.insert(words[0].into(), id);
             }
+            "behind" => self.hub.set_behind(stream(self), words[1] == "on"),
             "close" => self.hub.close_stream(stream(self)),
             "create" => self.hub.create(stream(self), request(&words[1..]), current),
             "floor" => {
@@ -161,7 +163,6 @@ fn options(words: &[&str]) -> Options {
         let number: usize = value.parse().unwrap();
         match name {
             "stream_bytes" => options.stream_bytes = number,
-            "stream_entries" => options.stream_entries = number,
             "hub_bytes" => options.hub_bytes = number,
             "min_stream_bytes" => options.min_stream_bytes = number,
             "response_bytes" => options.response_bytes = number,

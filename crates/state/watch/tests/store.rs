@@ -88,7 +88,7 @@ impl Pair {
         let (here, ahead) = (state("here"), state("ahead"));
         // High limits on bytes and no use of the index, since the store and the model would stop at different events.
         let options = Options {
-            stream_entries: 3,
+            stream_bytes: 1_500,
             step_rows: 5,
             step_keys: 0,
             response_events: 20,

@@ -221,14 +221,25 @@ impl Feed {
         state.readers.len()
     }
 
-    /// The events for a reader from `next` up to `to`.
-    pub(super) fn take(&self, reader: u64, next: i64, to: i64) -> Taken {
+    /// The number of events from `next` on, up to `most`.
+    pub(super) fn waiting(&self, next: i64, most: usize) -> usize {
+        let pieces = &self.state.lock().pieces;
+        let later = pieces.range(pieces.partition_point(|piece| piece.last() < next)..);
+        later.flat_map(|piece| piece.revisions(next)).take(most).count()
+    }
+
+    /// The events for a reader from `next` up to `to`: one revision, or a batch of those up to `batched`.
+    pub(super) fn take(&self, reader: u64, next: i64, to: i64, batched: i64) -> Taken {
         let mut state = self.state.lock();
         if next <= state.floor {
             return Taken::Gone;
         }
         let first = state.pieces.partition_point(|piece| piece.last() < next);
-        if let Some(part) = state.pieces.get(first).and_then(|piece| piece.part(next, to)) {
+        let revision = state.pieces.get(first).and_then(|piece| piece.revisions(next).next());
+        let last = revision.unwrap_or(next).max(batched).min(to);
+        if let Some(part) =
+            Part::joined(state.pieces.range(first..).map_while(|piece| piece.part(next, last)))
+        {
             return Taken::Events(part);
         }
         let has_more = state.pieces.get(first).is_some();
@@ -483,22 +494,26 @@ mod tests {
         let (feed, metrics) = (feed(10, 10), Metrics::new());
         let mailbox = Arc::new(Mailbox::default());
         let (first, _) = feed.join(&mailbox, 1);
-        assert_eq!(last(feed.take(first, 11, i64::MAX)), Err("nothing"));
+        assert_eq!(last(feed.take(first, 11, i64::MAX, i64::MAX)), Err("nothing"));
         feed.take_in(&response(&[11, 12], 1), &metrics);
         feed.take_in(&response(&[12, 15], 1), &metrics);
         let (late, readers) = feed.join(&mailbox, 2);
         assert_eq!(readers, 2);
-        assert_eq!(last(feed.take(late, 12, i64::MAX)), Ok(12));
-        assert_eq!(last(feed.take(late, 13, i64::MAX)), Ok(15));
-        assert_eq!(last(feed.take(late, 13, 14)), Err("nothing"), "it wants no more for now");
-        assert_eq!(last(feed.take(late, 16, i64::MAX)), Err("nothing"));
-        assert_eq!(last(feed.take(first, 10, i64::MAX)), Err("gone"));
+        assert_eq!(last(feed.take(late, 12, i64::MAX, i64::MAX)), Ok(12));
+        assert_eq!(last(feed.take(late, 13, i64::MAX, i64::MAX)), Ok(15));
+        assert_eq!(last(feed.take(late, 13, 14, i64::MAX)), Err("nothing"), "it wants no more for now");
+        assert_eq!(last(feed.take(late, 16, i64::MAX, i64::MAX)), Err("nothing"));
+        assert_eq!(last(feed.take(first, 10, i64::MAX, i64::MAX)), Err("gone"));
         assert_eq!(feed.serves(10), None);
         assert_eq!(feed.serves(11), Some(10));
         assert_eq!(feed.serves(99), Some(10));
         feed.end(End::Compacted(3));
-        assert_eq!(last(feed.take(first, 11, i64::MAX)), Ok(12), "what has come is told before the end");
-        assert_eq!(last(feed.take(first, 16, i64::MAX)), Err("ended"));
+        assert_eq!(
+            last(feed.take(first, 11, i64::MAX, i64::MAX)),
+            Ok(12),
+            "what has come is told before the end"
+        );
+        assert_eq!(last(feed.take(first, 16, i64::MAX, i64::MAX)), Err("ended"));
         assert_eq!(feed.serves(11), None);
     }
 
@@ -523,11 +538,11 @@ mod tests {
             let has_room = feed.make_room(false).now_or_never().is_some();
             assert_eq!(has_room, revision < 3, "nobody has read anything");
         }
-        (1..=4).for_each(|next| assert_eq!(last(feed.take(fast, next, i64::MAX)), Ok(next)));
+        (1..=4).for_each(|next| assert_eq!(last(feed.take(fast, next, i64::MAX, i64::MAX)), Ok(next)));
         assert!(feed.make_room(false).now_or_never().is_none());
-        assert_eq!(last(feed.take(fast, 5, i64::MAX)), Err("nothing"));
+        assert_eq!(last(feed.take(fast, 5, i64::MAX, i64::MAX)), Err("nothing"));
         assert!(feed.make_room(false).now_or_never().is_some());
-        assert_eq!(last(feed.take(slow, 1, i64::MAX)), Err("gone"));
+        assert_eq!(last(feed.take(slow, 1, i64::MAX, i64::MAX)), Err("gone"));
         assert!(feed.kept.load(Ordering::Relaxed) <= MAX_BYTES);
         feed.take_in(&response(&[5], MAX_BYTES), &metrics);
         assert!(feed.make_room(false).now_or_never().is_none());
@@ -552,7 +567,7 @@ mod tests {
             assert!(feed.make_room(true).now_or_never().is_none());
             assert_eq!(kept(), MAX_TOTAL_BYTES);
         }
-        assert_eq!(last(feed.take(reader, 1, i64::MAX)), Err("gone"));
+        assert_eq!(last(feed.take(reader, 1, i64::MAX, i64::MAX)), Err("gone"));
         feed.leave(reader);
         assert!(feed.make_room(true).now_or_never().is_some());
     }
@@ -563,15 +578,15 @@ mod tests {
         let mailbox = Arc::new(Mailbox::default());
         let (reader, _) = feed.join(&mailbox, 1);
         assert_eq!(mailbox.empty(), [1]);
-        assert!(matches!(feed.take(reader, 11, 20), Taken::Nothing { position: 10, .. }));
+        assert!(matches!(feed.take(reader, 11, 20, i64::MAX), Taken::Nothing { position: 10, .. }));
         feed.take_in(&at(19), &metrics);
         assert_eq!(mailbox.empty(), [0; 0]);
         feed.take_in(&at(21), &metrics);
         assert_eq!(mailbox.empty(), [1]);
-        assert!(matches!(feed.take(reader, 11, 20), Taken::Nothing { position: 21, .. }));
+        assert!(matches!(feed.take(reader, 11, 20, i64::MAX), Taken::Nothing { position: 21, .. }));
         feed.take_in(&at(5), &metrics);
         assert!(
-            matches!(feed.take(reader, 11, 20), Taken::Nothing { position: 21, .. }),
+            matches!(feed.take(reader, 11, 20, i64::MAX), Taken::Nothing { position: 21, .. }),
             "it never goes back"
         );
     }

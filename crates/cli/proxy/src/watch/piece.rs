@@ -12,6 +12,9 @@ const EVENTS: u32 = 11;
 /// allowance for gRPC).
 const FRAGMENT: usize = (1536 << 10) + (512 << 10);
 
+/// The most bytes of a response that is joined from several pieces.
+const BATCH_BYTES: usize = 128 << 10;
+
 /// All events of some consecutive revisions.
 #[derive(Debug)]
 pub(super) struct Piece {
@@ -57,6 +60,13 @@ impl Piece {
         self.encoded.len() + 16 * self.ends.len() + 128
     }
 
+    /// The revisions of its events from `from` on, with one item for each event.
+    pub(super) fn revisions(&self, from: i64) -> impl Iterator<Item = i64> {
+        self.ends[self.ends.partition_point(|(revision, _)| *revision < from)..]
+            .iter()
+            .map(|(revision, _)| *revision)
+    }
+
     /// The events of the revisions `from..=to`.
     pub(super) fn part(&self, from: i64, to: i64) -> Option<Part> {
         let first = self.ends.partition_point(|(revision, _)| *revision < from);
@@ -79,6 +89,22 @@ pub(super) fn frame(response: &WatchResponse, events: &[u8]) -> Bytes {
 }
 
 impl Part {
+    /// The first of consecutive parts, joined with as many further ones as fit into a batch.
+    pub(super) fn joined(mut parts: impl Iterator<Item = Part>) -> Option<Part> {
+        let (mut all, mut encoded) = (parts.next()?, Vec::new());
+        for part in parts {
+            let length = all.ends.last().copied().unwrap_or(0);
+            if length + part.encoded.len() > BATCH_BYTES {
+                break;
+            }
+            encoded.extend_from_slice(&std::mem::take(&mut all.encoded));
+            encoded.extend_from_slice(&part.encoded);
+            all.ends.extend(part.ends.iter().map(|end| length + end));
+            all.last = part.last;
+        }
+        Some(if encoded.is_empty() { all } else { Part { encoded: encoded.into(), ..all } })
+    }
+
     /// The responses for a watcher: one, unless it accepts fragments and the events are large.
     pub(super) fn frames(&self, header: ResponseHeader, watch_id: i64, may_split: bool) -> Vec<Bytes> {
         self.frames_of(header, watch_id, if may_split { FRAGMENT } else { usize::MAX })

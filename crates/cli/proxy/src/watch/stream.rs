@@ -12,6 +12,7 @@ use api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchR
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
+use ports::Lag;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -40,10 +41,14 @@ pub(crate) fn answers(feeds: Arc<Feeds>, metadata: &MetadataMap, questions: Answ
         newest: 0,
         owed: 0,
         round: None,
+        lag: Lag::default(),
     };
     stream::unfold(Some(client), |client| async {
         let mut client = client?;
-        match client.next().await {
+        client.lag.asked();
+        let answer = client.next().await;
+        client.lag.given();
+        match answer {
             Ok(answer) => Some((Ok(answer), Some(client))),
             Err(end) => Some((Err(end), None)),
         }
@@ -72,6 +77,7 @@ struct Client {
     /// Unanswered requests for progress.
     owed: usize,
     round: Option<ProgressRound>,
+    lag: Lag,
 }
 
 /// A watcher that waits for the cluster.
@@ -119,25 +125,52 @@ impl Client {
     /// # Errors
     /// Why the stream ends.
     async fn next(&mut self) -> Result<Bytes, Status> {
+        let mut lag = std::mem::take(&mut self.lag);
+        lag.falls_behind(|| self.waiting());
+        self.lag = lag;
         loop {
+            // A new watcher does not wait until a backlog is sent.
+            if self.lag.is_behind() && self.line.is_empty() {
+                self.wait().now_or_never().transpose()?;
+            }
             if let Some(answer) = self.pull()? {
                 return Ok(answer);
             }
-            let Client { mailbox, creating, questions, .. } = self;
-            let is_free = creating.is_none();
-            tokio::select! {
-                () = mailbox.filled() => {}
-                answer = answered(creating) => match self.creating.take() {
-                    Some(Creating::Checking { create, kind, .. }) => self.open(&create, kind, answer)?,
-                    Some(Creating::Opening { id, header, watcher }) => self.confirm(id, header, watcher, answer)?,
-                    None => {}
-                },
-                question = asked(questions), if is_free => match question {
-                    Some(question) => self.take(question?)?,
-                    None => self.questions = None,
-                },
+            if self.lag.is_behind() {
+                Lag::gather().await;
+                let waiting = self.waiting();
+                self.lag.gathered(waiting);
+            } else {
+                self.wait().await?;
             }
         }
+    }
+
+    /// About how many responses wait, up to a number that is enough for [`Lag`].
+    fn waiting(&mut self) -> usize {
+        const MOST: usize = 256;
+        self.ready.extend(self.mailbox.empty());
+        let watchers = self.ready.iter().take(MOST).filter_map(|id| self.watchers.get(id)?.as_ref());
+        watchers.fold(0, |sum, watcher| sum + watcher.subscription.feed.waiting(watcher.next, MOST - sum))
+    }
+
+    /// Takes the next step in creating a watcher, handles a request, or returns when there may be new events.
+    async fn wait(&mut self) -> Result<(), Status> {
+        let Client { mailbox, creating, questions, .. } = self;
+        let is_free = creating.is_none();
+        tokio::select! {
+            () = mailbox.filled() => {}
+            answer = answered(creating) => match self.creating.take() {
+                Some(Creating::Checking { create, kind, .. }) => self.open(&create, kind, answer)?,
+                Some(Creating::Opening { id, header, watcher }) => self.confirm(id, header, watcher, answer)?,
+                None => {}
+            },
+            question = asked(questions), if is_free => match question {
+                Some(question) => self.take(question?)?,
+                None => self.questions = None,
+            },
+        }
+        Ok(())
     }
 
     fn take(&mut self, question: Bytes) -> Result<(), Status> {
@@ -335,7 +368,9 @@ impl Client {
         if feed.is_crowded.load(Ordering::Relaxed) && self.feeds.has_better(feed, watcher.next) {
             watcher.resubscribe(&self.feeds, &self.mailbox, id);
         }
-        match watcher.subscription.feed.take(watcher.subscription.reader, watcher.next, to) {
+        // As at a member, only the past and a backlog come in batches.
+        let batched = if self.lag.is_behind() { i64::MAX } else { watcher.floor };
+        match watcher.subscription.feed.take(watcher.subscription.reader, watcher.next, to, batched) {
             Taken::Events(part) => {
                 watcher.next = part.last + 1;
                 self.newest = self.newest.max(part.last);

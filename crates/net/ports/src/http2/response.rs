@@ -29,8 +29,11 @@ const MAX_BUFFERED: usize = 64 << 10;
 /// The memory of a stream with an unsent response, beside that response.
 const STREAM_BYTES: usize = 1 << 10;
 
-/// The frames of a body that are sent before other streams have a turn.
+/// The frames of a body that are sent before other streams have a turn. Short ones go on until they fill a write to the socket.
 const FRAMES_PER_TURN: usize = 64;
+const BYTES_PER_TURN: usize = 32 << 10;
+
+const FRAME_HEADER: usize = 9;
 
 /// The responses of a connection that wait for its client.
 pub(super) struct Backlog {
@@ -181,7 +184,8 @@ impl Sender {
         if self.body.is_some() && self.stream.poll_reset(context)?.is_ready() {
             return Poll::Ready(Ok(()));
         }
-        for _ in 0..FRAMES_PER_TURN {
+        let (mut frames, mut bytes) = (0, 0);
+        while frames < FRAMES_PER_TURN || bytes < BYTES_PER_TURN {
             while !self.data.is_empty() {
                 if self.send(slot, backlog, context)?.is_pending() {
                     if self.unsent.is_none() {
@@ -201,6 +205,7 @@ impl Sender {
             };
             return Poll::Ready(match frame.map(|frame| frame.map(Frame::into_data)) {
                 Some(Ok(Ok(data))) => {
+                    (frames, bytes) = (frames + 1, bytes + FRAME_HEADER + data.len());
                     self.data = data;
                     continue;
                 }

@@ -458,7 +458,6 @@ fn hub_options(plan: &Plan, random: &mut Random) -> watch::Options {
     }
     watch::Options {
         stream_bytes: 200 + random.below(4000) as usize,
-        stream_entries: 1 + random.below(40) as usize,
         hub_bytes: 600 + random.below(20_000) as usize,
         min_stream_bytes: 1 + random.below(400) as usize,
         response_bytes: 60 + random.below(1000) as usize,

@@ -55,6 +55,10 @@ impl World {
             if thread.env(|env| env.random.one_in(12)) {
                 stream.with(Hub::request_progress);
             }
+            if thread.env(|env| env.random.one_in(12)) {
+                let is_behind = thread.env(|env| env.random.one_in(2));
+                stream.with(|hub, id, _| hub.set_behind(id, is_behind));
+            }
             // The connection has room for so many responses, perhaps for none; others wait.
             for _ in 0..thread.env(|env| env.random.below(9)) {
                 match stream.poll_next(&mut Context::from_waker(&waker)) {
