@@ -152,7 +152,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 36] = [
+const SCENARIOS: [(&str, Scenario); 37] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("distance", distance::run),
     ("bad-links", bad_links::run),
