@@ -145,15 +145,16 @@ impl Mailbox {
         }
     }
 
-    /// Notes whether the shard has watch streams. Events from the time without streams are read from history: the next
-    /// mail says up to which revision.
-    pub(crate) fn set_watched(&self, watched: Option<Arc<Interest>>) {
+    /// Notes whether the hub has streams. It skips the time without them at once, so that the first watcher gets its events as they
+    /// are published, and not in batches from history.
+    pub(crate) fn set_watched(&self, hub: &mut Hub, has_streams: bool) {
         let inner = &mut *self.inner.lock();
-        if let Some(revision) = inner.untold.take_if(|_| watched.is_some()) {
+        if let Some(revision) = inner.untold.take_if(|_| has_streams) {
             inner.mail.events.clear();
-            inner.mail.skipped_to = Some(revision);
+            (inner.mail.skipped_to, inner.mail.waiting_bytes) = (None, 0);
+            hub.skip_to(revision);
         }
-        inner.watched = watched;
+        inner.watched = has_streams.then(|| Arc::clone(hub.interest()));
     }
 
     /// Publishes the events that wait, wanted or not.
@@ -302,7 +303,7 @@ mod tests {
     #[test]
     fn too_many_events_are_replaced_by_their_last_revision() {
         let (mailbox, mut mail) = (Mailbox::new(MAX_BYTES), Mail::default());
-        mailbox.set_watched(Some(Arc::default()));
+        mailbox.set_watched(&mut Hub::new(1), true);
         let waker = Waker::noop();
         mailbox.post_events(&batch(2), MAX_BYTES);
         mailbox.post_events(&batch(3), 1);
@@ -329,18 +330,21 @@ mod tests {
         assert!(mailbox.take(&mut mail, &waker));
         assert_eq!((mail.events.len(), mail.skipped_to), (0, None));
         mail = Mail::default();
-        mailbox.set_watched(Some(Arc::default()));
+        let mut hub = Hub::new(1);
+        mailbox.set_watched(&mut hub, true);
         mailbox.post_events(&batch(4), 1);
         assert!(mailbox.take(&mut mail, &waker));
-        assert_eq!((mail.events.len(), mail.skipped_to), (0, Some(4)), "a gap must not be handed over");
+        assert_eq!(
+            (hub.revision(), mail.events.len(), mail.skipped_to),
+            (3, 1, None),
+            "only the past is skipped"
+        );
         mail = Mail::default();
         mailbox.post_events(&batch(5), 1);
-        mailbox.set_watched(None);
+        mailbox.set_watched(&mut hub, false);
         mailbox.post_events(&batch(6), 1);
-        mailbox.set_watched(Some(Arc::default()));
-        assert!(mailbox.take(&mut mail, &waker));
-        assert_eq!((mail.events.len(), mail.skipped_to), (0, Some(6)));
-        mail = Mail::default();
+        mailbox.set_watched(&mut hub, true);
+        assert_eq!(hub.revision(), 6);
         mailbox.post_events(&batch(7), 1);
         assert!(mailbox.take(&mut mail, &waker));
         assert_eq!((mail.events.len(), mail.skipped_to), (1, None));
@@ -356,7 +360,7 @@ mod tests {
             hub.create(stream, watch::WatchRequest::new(mvcc::KeyRange::Key(key.into())), 1);
         };
         watch(&mut hub, "other");
-        mailbox.set_watched(Some(Arc::clone(hub.interest())));
+        mailbox.set_watched(&mut hub, true);
         let wakes = |hub: &mut Hub| {
             assert!(!mailbox.take(&mut Mail::default(), &waker));
             let revision = hub.revision() + 1;

@@ -9,7 +9,6 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -334,9 +333,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
         host.watchers_changed(before, counts);
         let (had, has) = (before.streams > 0, counts.streams > 0);
         if had != has {
-            host.engine().mailboxes[self.number].set_watched(has.then(|| Arc::clone(local.hub.interest())));
-            // The shard learns what it has missed before the first watcher gets an event.
-            local.schedule();
+            host.engine().mailboxes[self.number].set_watched(&mut local.hub, has);
         }
     }
 
