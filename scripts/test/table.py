@@ -144,6 +144,7 @@ TOOLS = {
     "playwright": Tool(["tests/console/install"]),
     "clients": Tool(["scripts/test/clients", "--install"]),
     "day": Tool(["scripts/test/day", "--install"]),
+    "kubernetes-storage": Tool(["scripts/test/kubernetes-storage", "--install"]),
     "move": Tool(["scripts/test/move", "--install"]),
     "production": Tool(["scripts/test/production", "--install"]),
     "recipes": Tool(["scripts/test/recipes", "--install"]),
@@ -281,6 +282,8 @@ SUITES = {
         Step(f"{KUBEADM} --except scale restore", 11, ALONE, "rest"),
     ]),
     "kubernetes": Suite(long=[
+        Step(f"scripts/test/kubernetes-storage {BINARY}", 8, 1, "storage", tools=["kubernetes-storage"],
+             gate=f"{SERVER} tests/kubernetes-storage/"),
         Step(f"scripts/test/kubernetes-tenants {BINARY} {KUBERNETES}", 5, 1, "tenants", tools=["etcd", "kubernetes"],
              gate=f"{SERVER} crates/cli/ctl/"),
         Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"],
