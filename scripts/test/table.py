@@ -282,7 +282,7 @@ SUITES = {
         Step(f"{KUBEADM} --except scale restore", 11, ALONE, "rest"),
     ]),
     "kubernetes": Suite(long=[
-        Step(f"scripts/test/kubernetes-storage {BINARY}", 8, 1, "storage", tools=["kubernetes-storage"],
+        Step(f"scripts/test/kubernetes-storage {BINARY}", 6, 1, "storage", tools=["kubernetes-storage"],
              gate=f"{SERVER} tests/kubernetes-storage/"),
         Step(f"scripts/test/kubernetes-tenants {BINARY} {KUBERNETES}", 5, 1, "tenants", tools=["etcd", "kubernetes"],
              gate=f"{SERVER} crates/cli/ctl/"),
