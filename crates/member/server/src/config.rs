@@ -239,7 +239,7 @@ pub struct Backups {
 impl Backups {
     /// What a member without the flags for the key and the retention inherits from this one.
     pub fn protection(&self) -> backup::Protection {
-        backup::Protection { has_key_file: self.keys.is_given(), retention: self.plan.retention }
+        backup::Protection { has_key_file: self.keys.encrypts(), retention: self.plan.retention }
     }
 
     /// The backups of all clusters at the URL.

@@ -8,6 +8,7 @@
 //! | `--backup-retention` | keeps all that the recorded retention or that of another voter keeps |
 //! | `--backup-key-file` | writes no data if the backups are encrypted, or if there are none yet and another voter has the flag |
 //!
+//! `--backup-key-file=none` ends the encryption only once no other voter has a key, so one stale machine leaks nothing.
 //! A key cannot be inherited, so such a leader passes the leadership on (`duties/leadership/placement.rs`).
 
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ use crate::timeline::Timeline;
 /// What the flags of a member or the manifests of a timeline ask of a member that lacks these flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Protection {
-    /// True if the backups are encrypted, or the member has `--backup-key-file`.
+    /// True if the backups are encrypted, or the member has a key to encrypt them.
     pub has_key_file: bool,
     /// The retention, if one is recorded or given.
     pub retention: Option<Retention>,
@@ -85,15 +86,27 @@ pub(crate) async fn require_key(
     is_encrypted: Option<bool>,
 ) -> Result<(), Error> {
     let fact = match is_encrypted {
-        _ if archive.keys.is_given() || is_planted(Fault::ForgetsEncryption) => return Ok(()),
-        Some(true) => "the backups are encrypted",
-        None if Protection::of_other_voters(source).await.has_key_file => "another member has a backup key",
-        Some(false) | None => return Ok(()),
+        _ if archive.keys.encrypts() || is_planted(Fault::ForgetsEncryption) => return Ok(()),
+        Some(false) => return Ok(()),
+        Some(true) if !archive.keys.is_given() => "the backups are encrypted",
+        _ if Protection::of_other_voters(source).await.has_key_file => "another member has a backup key",
+        _ => return Ok(()),
     };
-    Err(Error::Key(format!(
-        "{fact}, and this member has no --backup-key-file, so it writes no backups. Restart it with the key \
-         file, or with --backup-key-file=none to write unencrypted backups"
-    )))
+    Err(lacks_key(fact))
+}
+
+/// Checks that a stopping member may add its last writes to `manifest`. The other voters may be gone, so only a leader ends the encryption.
+pub(crate) fn require_key_of(manifest: &Manifest, archive: &Archive) -> Result<(), Error> {
+    let may_write =
+        archive.keys.encrypts() || !manifest.is_encrypted() || is_planted(Fault::ForgetsEncryption);
+    if may_write { Ok(()) } else { Err(lacks_key("the backups are encrypted")) }
+}
+
+fn lacks_key(fact: &str) -> Error {
+    Error::Key(format!(
+        "{fact}, and this member has no key, so it writes no backups. Restart it with the key in \
+         --backup-key-file. To write unencrypted backups, set --backup-key-file=none on all members"
+    ))
 }
 
 /// The retention of a leader without `--backup-retention`. None if neither the backups nor the other voters have one.

@@ -76,7 +76,7 @@ impl Keys {
     }
 
     /// Whether the operator has chosen a key, or `none`.
-    pub fn is_given(&self) -> bool {
+    pub(crate) fn is_given(&self) -> bool {
         self.is_off || self.encrypts()
     }
 

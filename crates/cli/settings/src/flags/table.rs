@@ -253,7 +253,7 @@ pub const FLAGS: &[Flag] = &[
     row(CAIRNS, "backup-retention", Text, "newest=5,all=2d,daily=7,weekly=4", Active,
         "Retention policy for full backups and the changes that follow each one. A backup is kept if any rule matches it. A plain number keeps that many of the newest. Without this flag, a member inherits the policy of the existing backups and of the other members."),
     row(CAIRNS, "backup-key-file", Text, "", Active,
-        "Encrypt backups with the key in this file (32 bytes or more). If you lose the file, you lose the backups. With a comma-separated list, the first key encrypts and all decrypt. A member without this flag adds nothing to encrypted backups; the value none turns encryption off."),
+        "Encrypt backups with the key in this file (32 bytes or more). If you lose the file, you lose the backups. With a comma-separated list, the first key encrypts and all decrypt. A member without this flag adds nothing to encrypted backups; none on all members turns encryption off."),
     row(CAIRNS, "backup-compression", Text, "none", Active, "Compression of backups: none or zstd."),
     row(CAIRNS, "backup-drill-schedule", Text, "1d", Active,
         "How often the leader restores its newest backup as a test: an interval, a cron expression, or off."),

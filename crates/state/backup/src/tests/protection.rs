@@ -138,6 +138,32 @@ fn encryption_ends_by_the_word_none_also_after_the_key_is_lost() {
 }
 
 #[test]
+fn the_word_none_on_one_member_writes_no_clear_text_beside_a_voter_with_the_key() {
+    simulate(async || {
+        let bucket = Bucket::new();
+        let (archive, cluster) = (bucket.archive(keys([1])), Cluster::new(1, 0, bucket.began));
+        let holder = cluster.start(0, &archive, &plan());
+        holder.control.back_up().await.unwrap();
+        let start_stale = |other_voters| {
+            let mut member = cluster.member(1);
+            member.other_voters = other_voters;
+            cluster.start_as(member, &bucket.archive(Keys::read("none").unwrap()), &plan())
+        };
+        // A follower that stops last reaches no other voter.
+        let follower = start_stale(Vec::new());
+        holder.stop().await;
+        cluster.write_for(5).await;
+        assert!(follower.stop().await.is_some());
+
+        let leader = start_stale(vec![Protection { has_key_file: true, retention: None }]);
+        cluster.elect(1);
+        cluster.write_for(30).await;
+        assert!(leader.control.back_up().await.unwrap_err().contains("on all members"));
+        assert_eq!(clear_text(&archive).await, [""; 0]);
+    });
+}
+
+#[test]
 fn keys_after_none_only_decrypt() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, [1; 32]).unwrap();
