@@ -195,8 +195,10 @@ yes
   value: $(MEMBERS_SECRET){{ if .Values.auth.members.acceptUnsigned }},unsigned{{ end }}
 {{- end -}}
 
+{{/* keepHistory replaces its variable in extraEnvVars. An upgrade that drops one of two entries with one name would drop both. */}}
 {{- define "cairn.extraVariables" -}}
-{{- if include "cairn.given" .Values.keepHistory }}
+{{- $keepsHistory := include "cairn.given" .Values.keepHistory }}
+{{- if $keepsHistory }}
 - {{ toJson (dict "name" "ETCD_KEEP_HISTORY" "value" (toString (.Values.keepHistory | default 0))) }}
 {{- end }}
 {{- range .Values.extraEnvVars }}
@@ -204,6 +206,8 @@ yes
 {{- if hasKey . "value" }}
 {{- $variable = merge (dict "value" (include "cairn.plain" .value)) . }}
 {{- end }}
+{{- if not (and $keepsHistory (eq .name "ETCD_KEEP_HISTORY")) }}
 - {{ toJson $variable }}
+{{- end }}
 {{- end }}
 {{- end -}}

@@ -6,14 +6,18 @@
 {{- end }}
 {{- $annotations := include "cairn.checkProtections" . }}
 {{- $backup := .Values.backup }}
+{{- $emptied := list }}
+{{- range list "schedule" "retention" "compression" "drillSchedule" "credentialsSecret" "caSecret" "keySecret" "restoreIfEmpty" }}
+{{- if get $backup . }}{{ $emptied = append $emptied (printf "backup.%s=" .) }}{{ end }}
+{{- end }}
 {{- if and $backup.url $backup.existingClaim }}
 {{- fail "set either backup.url or backup.existingClaim" }}
 {{- else if hasPrefix "file:" (toString $backup.url) }}
 {{- fail "a folder in a pod is not shared and is lost with it; set backup.existingClaim instead of a file:// URL" }}
-{{- else if and (not $backup.url) (not $backup.existingClaim) (or $backup.schedule $backup.retention $backup.compression $backup.drillSchedule $backup.credentialsSecret $backup.caSecret $backup.keySecret $backup.restoreIfEmpty) }}
-{{- fail "the backup values have no effect without backup.url or backup.existingClaim" }}
+{{- else if and (not $backup.url) (not $backup.existingClaim) $emptied }}
+{{- fail (printf "the backup values have no effect without backup.url or backup.existingClaim. Set one of these, or add --set %s" (join " --set " $emptied)) }}
 {{- else if and $backup.keySecret (not (without $backup.keyNames "none")) }}
-{{- fail "backup.keySecret has no effect without a key in backup.keyNames; add --set 'backup.keyNames={key}'" }}
+{{- fail "backup.keySecret has no effect without a key in backup.keyNames. To end the encryption, add --set backup.keySecret=. To encrypt, add --set 'backup.keyNames={key}'" }}
 {{- else if and (not $backup.keySecret) (has "none" $backup.keyNames) (without $backup.keyNames "none") }}
 {{- fail "the old keys in backup.keyNames need backup.keySecret" }}
 {{- end }}
