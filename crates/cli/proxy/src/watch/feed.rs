@@ -499,7 +499,8 @@ mod tests {
         feed.take_in(&response(&[12, 15], 1), &metrics);
         let (late, readers) = feed.join(&mailbox, 2);
         assert_eq!(readers, 2);
-        assert_eq!(last(feed.take(late, 12, i64::MAX, i64::MAX)), Ok(12));
+        assert_eq!(last(feed.take(late, 11, i64::MAX, 0)), Ok(11), "one that keeps up gets one revision");
+        assert_eq!(last(feed.take(late, 12, i64::MAX, i64::MAX)), Ok(15));
         assert_eq!(last(feed.take(late, 13, i64::MAX, i64::MAX)), Ok(15));
         assert_eq!(last(feed.take(late, 13, 14, i64::MAX)), Err("nothing"), "it wants no more for now");
         assert_eq!(last(feed.take(late, 16, i64::MAX, i64::MAX)), Err("nothing"));
@@ -508,11 +509,7 @@ mod tests {
         assert_eq!(feed.serves(11), Some(10));
         assert_eq!(feed.serves(99), Some(10));
         feed.end(End::Compacted(3));
-        assert_eq!(
-            last(feed.take(first, 11, i64::MAX, i64::MAX)),
-            Ok(12),
-            "what has come is told before the end"
-        );
+        assert_eq!(last(feed.take(first, 11, i64::MAX, 12)), Ok(12), "what has come is told before the end");
         assert_eq!(last(feed.take(first, 16, i64::MAX, i64::MAX)), Err("ended"));
         assert_eq!(feed.serves(11), None);
     }
