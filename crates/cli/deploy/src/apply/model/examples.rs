@@ -71,6 +71,8 @@ impl Case {
     /// The machine writes encrypted backups, and the folder has these settings instead.
     fn encrypted(&mut self, wanted: &[(&str, &str)]) {
         self.edit("BACKUP_URL", "s3://b").edit("BACKUP_KEY_FILE", "/etc/cairn/key").overwrite();
+        let machine = self.machine("m1");
+        machine.process.as_mut().unwrap().variables = machine.config.variables.clone();
         wanted.iter().for_each(|(name, value)| self.set(name, value));
     }
 
