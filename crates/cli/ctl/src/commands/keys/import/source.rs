@@ -73,8 +73,8 @@ impl Source {
         if about.is_partial && !flags.is_set("partial") {
             return Err(Failure::from(format!(
                 "nothing was written: {name} is incomplete: it has {}, but its field \"more\" or \"count\" \
-                 shows that the range has more. Export it again without --limit, or add --partial to import \
-                 only these keys",
+                 shows that the range has more. Export it again without a limit or a filter, or add --partial \
+                 to import only these keys",
                 sheet::count(seen.len(), "key", "keys")
             )));
         }
