@@ -51,7 +51,7 @@ pub(crate) fn find(
     if config.join.is_on() {
         join(config, name, ports, peer_tls)
     } else if !config.discovery.service.endpoints.is_empty() {
-        from_service(config).map(Found::Cluster)
+        from_service(config, ports).map(Found::Cluster)
     } else if !config.discovery.srv.is_empty() {
         from_srv(config, &Resolver::system()).map(Found::Cluster)
     } else {
@@ -177,7 +177,7 @@ fn advertised(url: &Url) -> Advertised {
 }
 
 /// `--discovery-endpoints`: registers at a discovery service and waits there for the other members.
-fn from_service(config: &Config) -> Result<Bootstrap, String> {
+fn from_service(config: &Config, ports: &[Listener]) -> Result<Bootstrap, String> {
     let service = &config.discovery.service;
     let token = service.token.clone();
     let own: Vec<String> =
@@ -191,7 +191,7 @@ fn from_service(config: &Config) -> Result<Bootstrap, String> {
     let id = server::founders(&urls, &token)?.keys().next().copied().unwrap_or_default();
     logging::note(&Note::new(Level::Info, "Bootstrapping cluster using v3 discovery."));
     let joining = discovery::join(service, id, &own, |found| cluster::parse(found).is_ok());
-    let initial_cluster = wait(joining)?.map_err(|error| {
+    let initial_cluster = wait(server::responding(ports, joining))?.map_err(|error| {
         let message = format!("failed to join discovery cluster ({error})");
         logging::note(
             &Note::new(Level::Warn, "failed to bootstrap; discovery token was already used")

@@ -62,13 +62,16 @@ impl Ports {
         let at_clients = server(&client, protocols, &config.listen_client_urls, without)?;
         let at_http = server(&client, &CLIENT_PROTOCOLS, http, without)?;
         let at_metrics = metrics_server(config, &client)?;
-        let for_clients = bind(config, &config.listen_client_urls, at_clients.as_ref(), &limits.clients)?;
-        let for_clients: std::io::Result<_> =
-            for_clients.into_iter().map(|port| port.with_lobby(logging::waiting::reason)).collect();
+        let attended = |urls: &[Url], server: &Option<Server>| {
+            let ports = bind(config, urls, server.as_ref(), &limits.clients)?.into_iter();
+            let ports: std::io::Result<Vec<_>> =
+                ports.map(|port| port.with_lobby(logging::waiting::reason)).collect();
+            ports.map_err(|error| format!("cannot listen for clients: {error}"))
+        };
         let listeners = Listeners {
-            client: for_clients.map_err(|error| format!("cannot listen for clients: {error}"))?,
-            http: bind(config, http, at_http.as_ref(), &limits.clients)?,
-            metrics: bind(config, &config.listen_metrics_urls, at_metrics.as_ref(), &limits.clients)?,
+            client: attended(&config.listen_client_urls, &at_clients)?,
+            http: attended(http, &at_http)?,
+            metrics: attended(&config.listen_metrics_urls, &at_metrics)?,
             peer: bind(config, &config.listen_peer_urls, at_peers.as_ref(), &limits.peers)?,
         };
         // Members do not verify each other's self-signed certificates.

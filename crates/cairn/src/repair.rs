@@ -38,7 +38,7 @@ pub(crate) fn read_settings(path: &Path) -> io::Result<Vec<u8>> {
     Ok(contents)
 }
 
-/// Asks the cluster for the repair, and sets the data aside if it is granted. Only the peer ports stay open meanwhile, so that
+/// Asks the cluster for the repair, and sets the data aside if it is granted. The client ports are closed meanwhile, so that
 /// clients try other members.
 ///
 /// # Errors
@@ -46,6 +46,7 @@ pub(crate) fn read_settings(path: &Path) -> io::Result<Vec<u8>> {
 pub(crate) fn rejoin(member: &server::Config, ports: Ports) -> Result<Option<InitialCluster>, String> {
     let mut listeners = ports.listeners;
     let peer = std::mem::take(&mut listeners.peer);
+    let _for_probes = std::mem::take(&mut listeners.metrics);
     drop(listeners);
     wait(server::rejoin(member, peer))?.map_err(|error| error.to_string())
 }

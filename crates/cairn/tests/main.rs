@@ -14,4 +14,5 @@ mod restore;
 mod revoke;
 mod starts;
 mod stored;
+mod waiting;
 mod workspace;

@@ -1,4 +1,4 @@
-//! Remembers what the process waits for, for `cairn status` and `systemctl status` before it serves.
+//! Remembers what the process waits for, for `/readyz`, `cairn status` and `systemctl status` before it serves.
 //!
 //! That is the last event whose message begins with `waiting`, with its field `reason` or `error`,
 //! whatever `--log-level` is. So a wait that is logged needs no other report.

@@ -130,7 +130,7 @@ pub use slow::{READ_STEPS, slow_range};
 pub use snapshots::backup::{Backup, BackupError, Piece, start_backup, start_backup_in_turn};
 pub use snapshots::problems::backup_problems;
 pub use snapshots::scheduled::{BackupHealth, ScheduledBackups, back_up_now, backup_health};
-pub use start::{Embedded, Launcher, Role, Waiting, listing, prepare, repair_after};
+pub use start::{Embedded, Launcher, Role, Waiting, listing, prepare, repair_after, responding};
 pub use waits::waits;
 pub use watching::WatchStream;
 

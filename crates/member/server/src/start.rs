@@ -128,7 +128,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             }
             Step::Search => answer = Some(launcher.search(config)?),
             Step::SearchWithData => {
-                launcher.wait(Box::pin(directory::check_join(config, &replica())))?;
+                let ports = share(launcher.peer_listeners());
+                launcher.wait(Box::pin(responding(&ports, directory::check_join(config, &replica()))))?;
                 answer = Some(launcher.search(config)?);
             }
             Step::SearchAsSuccessor => {
@@ -146,7 +147,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
                 answer = None;
             }
             Step::AwaitMembers => {
-                let ports = launcher.peer_listeners().iter().filter_map(|port| port.share().ok()?).collect();
+                let ports = share(launcher.peer_listeners());
                 launcher.wait(Box::pin(forgotten_force::check(config, ports)))?;
                 answer =
                     Some(if config.duties.is_force_ignored { Answer::Admitted } else { Answer::NoCluster });
@@ -154,7 +155,11 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::TakeOver => takeover::take_over(config)?,
             Step::Fetch => {
                 let moved_to = if let Some(Answer::Moved(urls)) = &answer { &urls[..] } else { &[] };
-                launcher.wait(Box::pin(directory::fetch_data(config, record.as_ref(), moved_to)))?;
+                let ports = share(launcher.peer_listeners());
+                launcher.wait(Box::pin(responding(
+                    &ports,
+                    directory::fetch_data(config, record.as_ref(), moved_to),
+                )))?;
             }
             Step::BeginLog => directory::begin_following(config, replica())?,
             Step::Promote => {
@@ -171,6 +176,21 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::Refuse(why) => return Err(mismatch::explain(config, why, found.is_member(flags(config)))),
         }
     }
+}
+
+fn share(ports: &[tls::Listener]) -> Vec<tls::Listener> {
+    ports.iter().filter_map(|port| port.share().ok()?).collect()
+}
+
+/// Runs a step that has nothing to say to other machines, and responds on the peer ports meanwhile. They treat that response as
+/// they treat silence.
+pub async fn responding<T>(ports: &[tls::Listener], step: impl Future<Output = T>) -> T {
+    let mut responders = tokio::task::JoinSet::new();
+    for port in share(ports) {
+        responders
+            .spawn(peer::answer_all(port, || r#"{"message":"this process is not a member yet"}"#.into()));
+    }
+    step.await
 }
 
 fn set_aside(dir: &DataDir, id: u64) -> Result<(), datadir::Error> {

@@ -95,7 +95,7 @@ impl Listener {
         Listener { gate: Some(gate), ..self }
     }
 
-    /// Responds to an [`INQUIRY`] with `reason` until this listens. Other connections wait.
+    /// Responds to an [`INQUIRY`] and to probes with `reason` until this listens. The connections of clients wait.
     ///
     /// # Errors
     /// There are too many open files or threads.

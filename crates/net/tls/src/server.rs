@@ -35,9 +35,9 @@ const TIMED_OUT: &str = "TLS handshake timed out";
 /// The first byte of a handshake.
 pub(crate) const HANDSHAKE_RECORD: u8 = 22;
 
-/// Does the handshake on accepted connections. Clones share their state.
+/// Does the handshake on accepted connections. Clones share their state, but one may be [limited](Server::speaking) to a protocol.
 #[derive(Clone)]
-pub struct Server(Arc<Inner>);
+pub struct Server(Arc<Inner>, Option<&'static str>);
 
 struct Inner {
     ready: Arc<Reloading<Ready>>,
@@ -103,7 +103,12 @@ impl Server {
         let list = revoked.as_ref().map(|list| Arc::clone(&list.file));
         let ready =
             Reloading::new(files, move || Ready::new(&settings, &protocols, list.clone())).loaded()?;
-        Ok(Server(Arc::new(Inner { ready, revoked, client_pair, check_addresses })))
+        Ok(Server(Arc::new(Inner { ready, revoked, client_pair, check_addresses }), None))
+    }
+
+    /// The same server with another protocol (ALPN).
+    pub(crate) fn speaking(self, protocol: &'static str) -> Server {
+        Server(self.0, Some(protocol))
     }
 
     /// Loads the files that have changed, as each handshake does. It waits at most a second for a file system that hangs.
@@ -168,7 +173,10 @@ impl Server {
         let ready = self.0.ready.now_or_before().map_err(|error| error.to_string())?;
         let why = Why::default();
         let offered = start.client_hello().named_groups().unwrap_or_default();
-        let config = ready.config(offered, why.clone()).map_err(|error| error.to_string())?;
+        let mut config = ready.config(offered, why.clone()).map_err(|error| error.to_string())?;
+        if let Some(protocol) = self.1 {
+            config.alpn_protocols = vec![protocol.into()];
+        }
         let accepting = start.into_stream(Arc::new(config)).into_fallible();
         let stream = match accepting.await {
             Ok(stream) => stream,

@@ -1,18 +1,26 @@
 //! Reports why a process does not serve yet, on a port that is bound already.
 //!
 //! Clients that connect early must notice nothing: a refusal would fail their requests, and a
-//! handshake would make them prefer this process to one that serves. So the lobby only peeks at the
-//! first bytes. It responds to a connection that has [`INQUIRY`] there, and hands all others,
-//! unread, to the listener once that listens.
+//! handshake would make them prefer this process to one that serves. So the lobby peeks at the first
+//! bytes, and hands the connections that still wait, unread, to the listener once that listens.
+//!
+//! | first bytes | gets a response |
+//! |---|---|
+//! | [`INQUIRY`], or a request for `/livez` or `/readyz` | at once |
+//! | another `GET` or `HEAD` outside of `/v3` | once the process has needed longer than [`PATIENCE`] |
+//! | a ClientHello, which hides the request, unless it offers only HTTP/2 as gRPC does | likewise |
+//! | anything else | from the listener |
+//!
+//! Only the inquiry and `/livez` succeed. All else gets the status 503 with the reason.
 
 use std::io;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Incoming, Listener, Listening, StdStream};
 use crate::server::HANDSHAKE_RECORD;
@@ -25,11 +33,14 @@ pub const INQUIRY: &str = "/cairn-waiting";
 /// How long the lobby leaves the port alone. Most processes serve sooner.
 const DELAY: Duration = Duration::from_millis(500);
 
+/// For how long after that a request still waits for the process, as it does for an etcd that elects its first leader.
+const PATIENCE: Duration = Duration::from_secs(2);
+
 /// How often a connection is checked for more bytes, and for its end.
 const POLL: Duration = Duration::from_millis(100);
 
-/// The time limit of an inquiry.
-const INQUIRY_TIME: Duration = Duration::from_secs(5);
+/// The time limit of a request and its response.
+const RESPONSE_TIME: Duration = Duration::from_secs(5);
 
 /// The most connections in the lobby. Further ones stay in the system's backlog.
 const CAPACITY: usize = 1024;
@@ -76,6 +87,7 @@ impl Drop for Lobby {
 }
 
 async fn attend(port: Listening, reason: fn() -> String, mut closed: watch::Receiver<()>) -> Vec<Incoming> {
+    let patient_until = Instant::now() + PATIENCE;
     let mut held = JoinSet::new();
     let mut waiting = Vec::new();
     loop {
@@ -84,7 +96,7 @@ async fn attend(port: Listening, reason: fn() -> String, mut closed: watch::Rece
             _ = closed.changed() => break,
             Some(ended) = held.join_next() => waiting.extend(ended.ok().flatten()),
             accepted = port.accept(), if held.len() < CAPACITY => match accepted {
-                Ok(incoming) => drop(held.spawn(hold(incoming, reason, closed.clone()))),
+                Ok(incoming) => drop(held.spawn(hold(incoming, reason, patient_until, closed.clone()))),
                 // Most likely there are no file descriptors left.
                 Err(_) => sleep(POLL).await,
             },
@@ -94,19 +106,20 @@ async fn attend(port: Listening, reason: fn() -> String, mut closed: watch::Rece
     waiting
 }
 
-/// Returns the connection when the lobby closes, unless it was an inquiry or its client has left.
+/// Returns the connection when the lobby closes, unless it has got a response or its client has left.
 async fn hold(
     incoming: Incoming,
     reason: fn() -> String,
+    patient_until: Instant,
     mut closed: watch::Receiver<()>,
 ) -> Option<Incoming> {
     let (socket, acceptor) = incoming.into_tokio().ok()?;
     tokio::select! {
         biased;
         _ = closed.changed() => {}
-        inquired = inquiry(&socket) => {
-            inquired.ok()?;
-            tokio::spawn(timeout(INQUIRY_TIME, respond(socket, acceptor, reason())));
+        due = due(&socket, patient_until) => {
+            due.ok()?;
+            tokio::spawn(timeout(RESPONSE_TIME, respond(socket, acceptor, reason())));
             return None;
         }
     }
@@ -118,12 +131,12 @@ async fn hold(
     Some(Incoming { stream, acceptor, permit, gate: None })
 }
 
-/// Completes if the connection is an inquiry, and fails when the client closes it.
-async fn inquiry(socket: &Socket) -> io::Result<()> {
+/// Completes when the connection is to get a response, and fails when the client closes it.
+async fn due(socket: &Socket, patient_until: Instant) -> io::Result<()> {
     let mut head = vec![0; HEAD];
     loop {
         let length = socket.peek_into(&mut head).await?;
-        if is_inquiry(&head[..length]) {
+        if is_due(&head[..length], Instant::now() < patient_until) {
             return Ok(());
         }
         let ready = match socket {
@@ -138,19 +151,60 @@ async fn inquiry(socket: &Socket) -> io::Result<()> {
     }
 }
 
-fn is_inquiry(head: &[u8]) -> bool {
-    let mark = INQUIRY.as_bytes();
-    match head {
-        [HANDSHAKE_RECORD, hello @ ..] => hello.windows(mark.len()).any(|bytes| bytes == mark),
-        _ => head.strip_prefix(b"GET ").is_some_and(|path| path.starts_with(mark)),
+fn is_due(head: &[u8], is_patient: bool) -> bool {
+    if let [HANDSHAKE_RECORD, _, _, high, low, hello @ ..] = head {
+        let has = |word: &[u8]| hello.windows(word.len()).any(|bytes| bytes == word);
+        let is_whole = hello.len() >= usize::from(u16::from_be_bytes([*high, *low])) || head.len() == HEAD;
+        let is_grpc = has(b"\x02h2") && !has(b"\x08http/1.1");
+        return has(INQUIRY.as_bytes()) || is_whole && !is_grpc && !is_patient;
     }
+    match top_of_path(head) {
+        Some(INQUIRY | "/livez" | "/readyz") => true,
+        Some(top) => !is_patient && !top.starts_with("/v3"),
+        None => false,
+    }
+}
+
+/// The first segment of the path of a `GET` or `HEAD`, with its leading slash.
+fn top_of_path(request: &[u8]) -> Option<&str> {
+    let target = request.strip_prefix(b"GET ").or_else(|| request.strip_prefix(b"HEAD "))?;
+    let end = target.iter().skip(1).position(|byte| b"/? ".contains(byte))?;
+    str::from_utf8(&target[..=end]).ok()
+}
+
+/// The response to a request that begins with this line. The bodies have the forms of a member's own.
+fn response(request: &[u8], reason: &str) -> String {
+    const UNAVAILABLE: &str = "503 Service Unavailable";
+    let quoted = || {
+        let escape = |letter: char| match letter {
+            '"' | '\\' | ..' ' => format!("\\u{:04x}", u32::from(letter)),
+            _ => letter.to_string(),
+        };
+        reason.chars().map(escape).collect::<String>()
+    };
+    let (status, body) = match top_of_path(request) {
+        Some(INQUIRY) => ("200 OK", format!("{INQUIRY} {reason}")),
+        Some("/livez") => ("200 OK", "ok\n".to_owned()),
+        Some("/readyz") => (UNAVAILABLE, format!("[-]started failed: {reason}\n")),
+        Some("/health") => (UNAVAILABLE, format!(r#"{{"health":"false","reason":"{}"}}"#, quoted())),
+        _ => (UNAVAILABLE, format!(r#"{{"code":14,"message":"{}"}}"#, quoted())),
+    };
+    let kind = if body.starts_with('{') { "application/json" } else { "text/plain; charset=utf-8" };
+    let length = body.len();
+    let body = if request.starts_with(b"HEAD ") { "" } else { &body };
+    format!(
+        "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+    )
 }
 
 /// The handshake is the port's own, so a port that requires a certificate requires it here too.
 async fn respond(socket: Socket, acceptor: Acceptor, reason: String) -> io::Result<()> {
+    let acceptor = Acceptor { tls: acceptor.tls.map(|server| server.speaking("http/1.1")), ..acceptor };
     let Ok(mut stream) = acceptor.accept(socket).await else { return Ok(()) };
-    stream.write_all(format!("HTTP/1.0 200 OK\r\n\r\n{INQUIRY} {reason}").as_bytes()).await?;
+    let mut request = Vec::new();
+    BufReader::new((&mut stream).take(HEAD as u64)).read_until(b'\n', &mut request).await?;
+    stream.write_all(response(&request, &reason).as_bytes()).await?;
     stream.shutdown().await?;
     // Closing a socket with unread bytes would reset the connection.
-    stream.take(HEAD as u64).read_to_end(&mut Vec::new()).await.map(drop)
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
 }
