@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use testkit::{Process, TIMEOUT, output, wait_until};
+use testkit::{Process, output, wait_until};
 
 use crate::starts::{CAIRN, Machine};
 
@@ -84,15 +84,24 @@ fn members_that_all_have_the_flag_find_each_other() {
 }
 
 #[test]
-#[ignore = "needs time"]
-fn a_second_loss_is_forced_although_another_cluster_has_the_address() {
-    let ([a, b], running) = grown("");
+fn one_of_two_voters_yields_to_the_other_and_else_forces_within_seconds() {
+    let ([a, b], mut running) = grown("");
     a.put("kept");
-    drop(running);
+    running.remove(0);
+    let yielding = a.start(FORCED);
+    assert!(yielding.log().concat().contains("ignoring --force-new-cluster") && voters(&a) == 2);
+    drop((yielding, running));
     let _stranger = b.start("$0 $@ --data-dir=other");
-    let forced = a.spawn(CAIRN, FORCED);
-    let limit = TIMEOUT + std::time::Duration::from_secs(60);
-    forced.ready_when(limit, || forced.log().concat().contains("forcing restart member")).unwrap();
-    assert!(forced.log().concat().contains("no other member has responded"));
+    let forced = a.start(FORCED);
+    assert!(forced.log().concat().contains("no other member has responded within five seconds"));
     assert_eq!((a.value(), voters(&a)), ("kept".to_owned(), 1));
+}
+
+#[test]
+fn one_of_three_voters_waits_a_minute() {
+    let ([a, _b, _c], running) = grown("");
+    drop(running);
+    let forced = a.spawn(CAIRN, FORCED);
+    wait_until("it waits", || forced.log().concat().contains("waiting for the members"));
+    assert!(forced.log().concat().contains("responds within a minute"));
 }

@@ -3,7 +3,7 @@
 //! To force again would remove the members that have joined since, with the writes that only they have. So a directory whose last
 //! start had the flag too, at the same addresses, first asks its members. A response shows that there is nothing to recover from.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::raftpb::{ConfChange, ConfChangeType};
@@ -24,6 +24,8 @@ use crate::config::Config;
 
 /// After a power cut, the other machines may still be booting.
 const WAIT: Duration = Duration::from_secs(60);
+/// One of at most two voters is part of every quorum, so its log has every acknowledged write.
+const SHORT_WAIT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(200);
 
@@ -52,7 +54,7 @@ pub(super) fn record(config: &Config) {
 /// Clears the flag if another member responds in time.
 pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(), StartError> {
     let _lock = config.dir().lock()?;
-    let Stored { cluster_id, own, others } = Stored::read(config)?;
+    let Stored { cluster_id, own, others, is_in_every_quorum } = Stored::read(config)?;
     let forced = or_warn(config.dir().read(StateFile::Forced));
     if others.is_empty() {
         return Ok(());
@@ -70,8 +72,11 @@ pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(
          it again",
         path.display()
     );
-    let reason = "--force-new-cluster is still set, and removes all other members from the cluster unless \
-        one of them responds within a minute";
+    let (wait, time) = if is_in_every_quorum { (SHORT_WAIT, "five seconds") } else { (WAIT, "a minute") };
+    let reason = format!(
+        "--force-new-cluster is still set, and removes all other members from the cluster unless one of them \
+         responds within {time}"
+    );
     tracing::warn!(
         reason,
         hint,
@@ -85,7 +90,7 @@ pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(
     }
     let requests =
         others.iter().map(|url| Box::pin(await_response(&config.peer_tls, url, cluster_id, &waiting)));
-    let responder = timeout(WAIT, select_all(requests)).await.map(|((), at, _)| &others[at]);
+    let responder = timeout(wait, select_all(requests)).await.map(|((), at, _)| &others[at]);
     if let Ok(url) = responder {
         tracing::warn!(
             url,
@@ -95,7 +100,7 @@ pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(
         (config.duties.force_new_cluster, config.duties.is_force_ignored) = (false, true);
     } else {
         tracing::warn!(
-            "no other member has responded within a minute, so --force-new-cluster removes them all from the \
+            "no other member has responded within {time}, so --force-new-cluster removes them all from the \
              cluster; keep their data directories, which may hold newer writes"
         );
     }
@@ -132,6 +137,8 @@ struct Stored {
     cluster_id: u64,
     own: Vec<String>,
     others: Vec<String>,
+    /// This member votes, with at most one other, whichever of the uncommitted entries take effect.
+    is_in_every_quorum: bool,
 }
 
 impl Stored {
@@ -142,8 +149,21 @@ impl Stored {
         let cluster = stored.shared.cluster.get();
         let mut urls =
             BTreeMap::from_iter(cluster.members.values().map(|one| (one.id, one.peer_urls.clone())));
-        let changes = stored.log.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
-        for change in changes.filter_map(|entry| ConfChange::decode(&*entry.data).ok()) {
+        let mut voters =
+            BTreeSet::from_iter(cluster.members.values().filter(|one| !one.is_learner).map(|one| one.id));
+        let mut is_voter = voters.contains(&stored.id);
+        for entry in stored.log.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
+            let Ok(change) = ConfChange::decode(&*entry.data) else { continue };
+            let is_committed = entry.index <= stored.log.hard_state.commit;
+            match change.r#type() {
+                ConfChangeType::ConfChangeAddNode => {
+                    voters.insert(change.node_id());
+                    is_voter |= is_committed && change.node_id() == stored.id;
+                }
+                ConfChangeType::ConfChangeRemoveNode if change.node_id() == stored.id => is_voter = false,
+                ConfChangeType::ConfChangeRemoveNode if is_committed => _ = voters.remove(&change.node_id()),
+                _ => {}
+            }
             if change.r#type() == ConfChangeType::ConfChangeRemoveNode {
                 urls.remove(&change.node_id());
             } else if let Some(ChangeContext { member, .. }) = apply::from_json(change.context()) {
@@ -162,6 +182,11 @@ impl Stored {
         }
         let others =
             urls.into_values().flatten().filter(|url| !config.duties.peer_urls.contains(url)).collect();
-        Ok(Stored { cluster_id: stored.cluster_id, own, others })
+        Ok(Stored {
+            cluster_id: stored.cluster_id,
+            own,
+            others,
+            is_in_every_quorum: is_voter && voters.len() <= 2,
+        })
     }
 }
