@@ -14,5 +14,6 @@ mod restore;
 mod revoke;
 mod starts;
 mod stored;
+mod supervisors;
 mod waiting;
 mod workspace;

@@ -22,7 +22,6 @@ pub mod secret;
 mod security;
 mod settled;
 mod strays;
-mod supervisors;
 #[cfg(test)]
 mod tests;
 pub mod url;

@@ -52,6 +52,8 @@ pub enum StateFile {
     RejoinToken,
     /// With that flag, the ID of this member once it has learned of its removal.
     Removed,
+    /// A marker in a member of etcd: it may be converted, whichever program supervises it. The operator or an export creates it.
+    AllowTakeover,
 }
 
 /// The last field of a JSON object whose file cannot have a second line, because earlier releases would reject that.
@@ -81,6 +83,7 @@ impl StateFile {
             Self::NamedBySettings => "named-by-settings",
             Self::RejoinToken => "rejoin-token",
             Self::Removed => "removed",
+            Self::AllowTakeover => "allow-takeover",
         }
     }
 

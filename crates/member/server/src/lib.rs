@@ -90,6 +90,7 @@ pub use background::{report, run as run_in_background};
 pub use bootstrap::StartError;
 pub use bootstrap::first_start::founders;
 pub use bootstrap::log_id::bind_log;
+pub use bootstrap::supervisors::supervisor_warning;
 pub use calls::authors::{find_authors, find_renewers};
 pub use calls::reports::{ReportError, Reports};
 pub use calls::serve_peers;

@@ -175,6 +175,7 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     let mut file = create(&path, bytes.len() as u64)?;
     file.write_all(&bytes).and_then(|()| file.file().sync_all()).map_err(Error::io("write", &path))?;
     log::write(new.wal(), &recovered.metadata, &meta, &recovered.hard_state, recovered.entries.iter())?;
+    new.mark(StateFile::AllowTakeover)?;
     drop(held);
     Ok(Exported {
         member_id,

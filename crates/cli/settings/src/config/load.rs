@@ -8,7 +8,7 @@ use datadir::{Contents, DataDir, Listing};
 
 use super::directories::Directories;
 use super::reading::{Reading, Refusal, home};
-use super::{Config, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret, supervisors};
+use super::{Config, UNSET_ADVERTISE, cleaned, gates, idle, paths, secret};
 use crate::flags::{self, Given, retired::deprecation};
 use crate::invalid::Invalid;
 use crate::line::Line;
@@ -154,7 +154,11 @@ fn configure(
     }
     notes.extend(given.names().filter_map(deprecation).map(|message| Note::new(Level::Warn, message)));
     notes.extend(without_effect(given));
-    notes.extend(supervisors::warning(&config.member.data_dir));
+    let supervised = server::supervisor_warning(&config.member.data_dir);
+    notes.extend(
+        supervised
+            .map(|warning| Note::new(Level::Warn, &warning).text("manual", "docs/migrate-from-etcd.md")),
+    );
     Ok((config, starting))
 }
 

@@ -16,6 +16,7 @@ const TELL: Duration = Duration::from_secs(3);
 /// Converts the data directory, which is etcd's.
 pub(crate) fn take_over(config: &Config) -> Result<(), StartError> {
     let dirs = config.dir();
+    super::supervisors::check_consent(&dirs)?;
     tracing::info!(
         "data-dir" = %config.data_dir.display(),
         "converting etcd's data directory to Cairn's format"
