@@ -1,6 +1,6 @@
 //! Reads `--config-file`: a YAML mapping of flags, some of them in sections.
 //!
-//! Every file that etcd reads means the same here (`tree.rs`). Values that etcd rejects are accepted if their meaning
+//! A file that etcd reads means the same here, or the error names its line (`tree.rs`). Values that etcd rejects are accepted if their meaning
 //! is clear (`value.rs`). Keys are case-insensitive, and a key without a value counts as absent. An unknown key logs
 //! a warning, as etcd ignores it. In sections about certificates and passwords it is an error, since access would not
 //! be restricted as intended.
@@ -76,6 +76,9 @@ const CERTIFICATES: [(&str, &str, &str); 11] = [
     ("crl-file", "client-crl-file", "peer-crl-file"),
 ];
 
+const PASSED_OVER: &str =
+    "settings after the line `---` are ignored, because only the first YAML document is read";
+
 /// Parses the file. `path` is for messages.
 ///
 /// # Errors
@@ -85,10 +88,11 @@ pub(crate) fn read(path: &str, bytes: &[u8], notes: &mut Vec<Note>) -> Result<Gi
     let text = text::decode(bytes).map_err(in_file)?;
     let mut documents = Documents::new(&text);
     let mut reader = Reader { given: Given::default(), notes };
-    if let Some(root) = documents.next().map_err(in_file)? {
-        reader.document(&root).map_err(in_file)?;
-    }
-    while let Some(other) = documents.next().map_err(in_file)? {
+    let Some(root) = documents.next().map_err(in_file)? else { return Ok(reader.given) };
+    reader.document(&root).map_err(in_file)?;
+    while let Some(other) =
+        documents.next().or_else(|fault| reader.unparsed(&text, &root, fault)).map_err(in_file)?
+    {
         reader.passed_over(&other).map_err(in_file)?;
     }
     Ok(reader.given)
@@ -126,13 +130,25 @@ impl Reader<'_> {
             Data::Map(entries) => entries.as_slice(),
             _ => &[],
         };
-        let message =
-            "settings after the line `---` are ignored, because only the first YAML document is read";
         if let Some(entry) = entries.iter().find(|entry| SECURE.contains(&entry.key.as_str())) {
-            return Err((entry.line, format!("{}: {message}; remove the line `---`", entry.name)));
+            return Err((entry.line, format!("{}: {PASSED_OVER}; remove the line `---`", entry.name)));
         }
-        self.notes.push(Note::new(Level::Warn, message).with("line", root.line));
+        self.notes.push(Note::new(Level::Warn, PASSED_OVER).with("line", root.line));
         Ok(())
+    }
+
+    /// Warns of an error after the end of the first document, which etcd never parses, and ends the file there.
+    fn unparsed<T>(&mut self, text: &str, first: &Node, fault: Fault) -> Result<Option<T>, Fault> {
+        let is_end = |line: &str| matches!(line.split([' ', '\t']).next(), Some("---" | "..."));
+        let mut rest = (1..).zip(text.lines()).skip_while(|(at, line)| *at <= first.line || !is_end(line));
+        let Some((end, _)) = rest.next().filter(|(end, _)| *end <= fault.0) else { return Err(fault) };
+        // As for a document that can be parsed.
+        if rest.any(|(_, line)| [CLIENT, PEER].iter().any(|section| line.to_lowercase().starts_with(section)))
+        {
+            return Err(fault);
+        }
+        self.notes.push(Note::new(Level::Warn, PASSED_OVER).with("line", end).text("error", &fault.1));
+        Ok(None)
     }
 
     /// Reads the keys of the section at `path`, which is empty for the top level.
@@ -310,6 +326,26 @@ mod tests {
             let flag = flags::find(name).or_else(|| flags::find_in_file(name)).unwrap();
             let expected = flag.kind.parse(value).unwrap();
             assert_eq!(given(file, name), Ok((expected, warnings)), "{file}");
+        }
+    }
+
+    #[test]
+    fn an_error_is_ignored_after_the_first_document_and_else_names_its_line() {
+        for rest in
+            ["{{ extra }}", "a: [", "\ta: b", "a: *b", "\"a", "{a:, b:}", "a: b: c", "%", "@a", "- a\nb: c"]
+        {
+            for (begin, end) in [("", "---"), ("---\n", "--- # more"), ("# a\n", "..."), ("", "...\n---")] {
+                check(&[(&format!("{begin}name: a\n{end}\n{rest}\n"), "name", "a", 1)]);
+            }
+        }
+        for (file, line) in [
+            ("name: a\nclient-transport-security: {cert-file:, key-file:}\n", 2),
+            ("name: a\ndata-dir: \"\\'\"\n---\n", 2),
+            ("---\n  name: a\ndata-dir: b\n---\n", 3),
+            ("name: a\n---\n@a\nclient-transport-security: {client-cert-auth: true}\n", 3),
+        ] {
+            let refused = given(file, "name").unwrap_err();
+            assert!(refused.starts_with(&format!("c.yml, line {line}: ")), "{file}: {refused}");
         }
     }
 

@@ -1,6 +1,7 @@
 //! A YAML document as a tree with line numbers.
 //!
-//! The parser is a port of libyaml, as is that of etcd's reader, so both accept the same files. The tree is
+//! The parser is a port of libyaml, as is that of etcd's reader. It rejects a few forms that etcd's accepts, such as
+//! `{a:, b:}`, and the error names the line. The tree is
 //! interpreted as there: only the first document counts, the later of two equal keys counts, and a merge key (`<<:
 //! *name`) inserts the keys of its mapping at its position.
 //!
