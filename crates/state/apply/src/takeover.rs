@@ -86,8 +86,8 @@ impl StoredMembers {
 pub struct Membership {
     cluster: Cluster,
     doubts: Doubts,
-    /// Whether an entry has changed the members.
-    has_changed: bool,
+    /// The term of the last entry that has changed the members. The founding entries have term 1, and no leader has.
+    changed_in: Option<Term>,
 }
 
 impl Membership {
@@ -148,7 +148,7 @@ impl Membership {
                 };
                 let corrected = correction.map(Correction::into_entry);
                 match self.cluster.change(&corrected.as_ref().map_or(Ok(change), read)?) {
-                    Ok(_) => self.has_changed = true,
+                    Ok(_) => self.changed_in = Some(entry.term),
                     Err(Refused::Rejected(_)) => {}
                     Err(Refused::NotUnderstood(what)) => return Err(not_understood(entry, what)),
                 }
@@ -175,11 +175,13 @@ impl Membership {
     /// # Errors
     /// The two lists, if they differ and it is not known which one etcd uses.
     pub fn confirmed(self, stored: &StoredMembers) -> Result<Membership, String> {
-        let Some(conf_state) = stored.conf_state.as_ref().filter(|_| self.has_changed) else {
+        let Some(conf_state) = stored.conf_state.as_ref().filter(|_| self.changed_in.is_some()) else {
             return Ok(self);
         };
         let (replayed, recorded) = (describe(&self.cluster.conf_state), describe(conf_state));
-        if replayed == recorded {
+        // A restore writes the founding entries and the rows, but leaves the old cluster's configuration.
+        let is_restored = self.changed_in == Some(Term(1)) && replayed == describe(&stored.rows.conf_state);
+        if replayed == recorded || is_restored {
             return Ok(self);
         }
         if self.version().is_some_and(cluster::notes_storage_version)

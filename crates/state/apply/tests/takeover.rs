@@ -39,7 +39,12 @@ impl Etcd {
         let data =
             ConfChange { id: Some(1), r#type: Some(kind.into()), node_id: Some(id), context }.encode_to_vec();
         let index = Index(self.log.len() as u64 + 1);
-        self.log.push(Entry { term: Term(1), index, kind: EntryKind::ConfChange, data: data.into() });
+        self.log.push(Entry {
+            term: Term(index.0.min(2)),
+            index,
+            kind: EntryKind::ConfChange,
+            data: data.into(),
+        });
     }
 
     fn add(&mut self, id: u64, machine: u64, is_learner: bool) {
@@ -194,10 +199,25 @@ fn a_refused_learner_that_is_retried_as_a_voter_is_promoted_as_etcd_would_write_
     assert_eq!(corrections, [None, None, None, etcd.log.pop()]);
 }
 
+/// etcd 3.8 writes no v2 snapshot, so the founding entries of a restore are replayed.
+#[test]
+fn a_restored_member_has_its_founders_and_not_the_old_configuration() {
+    let (restored, mut old) = (Etcd::founded(1), Etcd::founded(1));
+    old.add(2, 2, false);
+    let mut other = Etcd::founded(1);
+    other.add(3, 3, false);
+    for (rows, is_known) in [(&restored, true), (&other, false)] {
+        let (mut members, stored) = (Membership::default(), old.stored_with_rows_of(rows));
+        restored.log.iter().for_each(|entry| _ = members.follow(entry, &stored).unwrap());
+        assert_eq!(members.confirmed(&stored).is_ok(), is_known);
+    }
+}
+
 #[test]
 fn since_3_6_the_database_overrules_the_log_unless_it_contradicts_itself() {
     let (mut etcd, mut database) = (Etcd::founded(1), Etcd::founded(1));
     database.add(2, 2, true);
+    etcd.add(3, 3, true);
     let version = raft_request::encode(1, &ClusterVersionSetRequest { ver: "3.6.0".into() });
     etcd.log.push(entry(EntryKind::Normal, &version));
     let (mut members, stored) = (Membership::default(), database.stored());
