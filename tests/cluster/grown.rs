@@ -47,6 +47,67 @@ pub(crate) async fn grow(etcd: System, size: usize, contested: &[usize]) -> Resu
     Ok(cluster)
 }
 
+async fn assert_refuses_learner(cluster: &Cluster, at: usize, url: &str) -> Result<()> {
+    let mut client = cluster.client(&[at]).await?;
+    wait_for("etcd refuses the learner", async || {
+        let added = client.member_add([url], Some(MemberAddOptions::new().with_is_learner())).await;
+        format!("{added:?}").contains("too many learner members").then_some(())
+    })
+    .await
+}
+
+async fn switch(cluster: &mut Cluster, index: usize) -> Result<()> {
+    cluster.terminate(index).await?;
+    start_as(cluster, index, System::Cairn).await?;
+    write(cluster, index).await
+}
+
+async fn write(cluster: &Cluster, at: usize) -> Result<()> {
+    retry("a write", async || anyhow::Ok(cluster.client(&[at]).await?.put("key", "", None).await?))
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn a_first_learner_that_etcd_refuses_is_a_member_nowhere() -> Result<()> {
+    let mut cluster = start(plan(&[System::LaterEtcd; 3]).flags(&["--max-learners=0"])).await?;
+    cluster.make_leader(2).await?;
+    switch(&mut cluster, 0).await?;
+    assert_refuses_learner(&cluster, 2, "http://127.0.0.1:1").await?;
+    // This one finds the entry in etcd's WAL.
+    switch(&mut cluster, 1).await?;
+    write(&cluster, 0).await?;
+    wait_for_same_members(&cluster, &[0, 1, 2]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn a_member_that_returns_after_the_last_etcd_adds_no_refused_learner() -> Result<()> {
+    let mut cluster = start(plan(&[System::LaterEtcd; 5])).await?;
+    let (witness, absent, etcds) = (0, 1, [2, 3, 4]);
+    cluster.make_leader(4).await?;
+    switch(&mut cluster, witness).await?;
+    switch(&mut cluster, absent).await?;
+    let (mut client, learner) =
+        (cluster.client(&[4]).await?, || Some(MemberAddOptions::new().with_is_learner()));
+    retry("a learner is added", async || client.member_add(["http://127.0.0.1:1"], learner()).await).await?;
+    write(&cluster, absent).await?;
+    cluster.terminate(absent).await?;
+    assert_refuses_learner(&cluster, 4, "http://127.0.0.1:2").await?;
+    // The others lack that part of the log after their conversion, and would send a snapshot.
+    cluster.make_leader(witness).await?;
+    for index in etcds {
+        switch(&mut cluster, index).await?;
+    }
+    cluster.start_member(absent)?;
+    write(&cluster, absent).await?;
+    assert_eq!(cluster.client(&[absent]).await?.member_list().await?.members().len(), 6);
+    ensure!(cluster.log(absent).contains("Absent"), "{}", cluster.log_tails());
+    Ok(())
+}
+
 /// What the etcdctl of that etcd prints for a member.
 fn member_list(cluster: &Cluster, etcd: System, index: usize) -> Result<String> {
     let listed = Command::new(etcd.binary()?.with_file_name("etcdctl"))

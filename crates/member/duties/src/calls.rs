@@ -2,6 +2,7 @@
 //!
 //! Each file has the paths of one subject, the functions that send its requests, and those that respond to them.
 
+pub mod applied_members;
 pub mod hashes;
 pub(crate) mod join;
 pub(crate) mod keep_history;
@@ -20,6 +21,7 @@ use go::page::{error, not_allowed};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use peer::client::ClientError;
 
+use self::applied_members::APPLIED_MEMBERS;
 use self::hashes::HASH_KV;
 use self::join::JOIN;
 use self::keep_history::KEEP_HISTORY;
@@ -73,6 +75,7 @@ pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Opti
     let (path, method) = (request.uri().path(), request.method());
     Some(match path {
         VERSION | MEMBERS | DOWNGRADE_ENABLED | HASH_KV | SUMS | CONDITION | KEEP_HISTORY | LATENCIES
+        | APPLIED_MEMBERS
             if method != Method::GET =>
         {
             not_allowed(&Method::GET)
@@ -89,6 +92,7 @@ pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Opti
         }
         VERSION => versions::respond(host),
         MEMBERS => crate::identity::describe(host).encode(),
+        APPLIED_MEMBERS => applied_members::respond(host),
         STANDBYS => standbys::respond(host, request).await,
         DOWNGRADE_ENABLED => with_cluster_id(host, versions::respond_downgrade_enabled(host).await),
         HASH_KV => hashes::respond(host, request).await,

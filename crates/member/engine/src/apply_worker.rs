@@ -181,11 +181,11 @@ impl ApplyWorker {
         now: Duration,
     ) -> Result<(Option<Entry>, Applied), Failure> {
         let ask = |id| {
-            let evidence = host.ask_etcd(id);
+            let evidence = host.ask_etcd(id, entry.index);
             self.has_asked_etcd |= evidence != Evidence::NO_ETCD;
             evidence
         };
-        let Some(correction) = self.doubts.correct(cluster, entry, ask) else {
+        let Some(correction) = self.doubts.correct(cluster, entry, host.allows_learners(), ask) else {
             return Ok((None, self.machine.apply(entry, now)?));
         };
         let is_refusal = matches!(correction, Correction::Refusal(_));

@@ -41,9 +41,14 @@ pub trait Host: Sized {
     /// True if one of the peers is an etcd member.
     fn has_etcd_peer(&self) -> bool;
 
-    /// Asks etcd's members what they have made of a [doubtful](apply::Doubts) learner. Called by the thread "apply" alone, which
+    /// False with `--max-learners=0`.
+    fn allows_learners(&self) -> bool {
+        true
+    }
+
+    /// Asks the other members what etcd has made of a [doubtful](apply::Doubts) learner in this entry. Called by the thread "apply" alone, which
     /// it blocks for some round trips, or for seconds if a member is silent.
-    fn ask_etcd(&self, _learner: u64) -> Evidence {
+    fn ask_etcd(&self, _learner: u64, _entry: raft::Index) -> Evidence {
         Evidence::NO_ETCD
     }
 

@@ -385,6 +385,15 @@ impl Peers {
         links.flat_map(|link| link.urls()).collect()
     }
 
+    /// The URLs of the peers from which there is a stream, unless they run etcd.
+    pub fn urls_of_active_cairns(&self) -> Vec<String> {
+        let links = self.0.hub.links().into_iter().filter(|link| link.status().active_since.is_some());
+        links
+            .filter(|link| link.program.lock().etcd_version().is_none())
+            .flat_map(|link| link.urls())
+            .collect()
+    }
+
     /// A request to which etcd responds with 410 if it has removed the member `id`, and with 404 if it does not know it. etcd has no other
     /// call for its removed members. The request names no receiver, so it opens no stream.
     pub fn removal_probe(&self, id: u64) -> Request<Bytes> {

@@ -58,8 +58,12 @@ impl Host for Member {
         self.peers().oldest_etcd().is_some()
     }
 
-    fn ask_etcd(&self, learner: u64) -> Evidence {
-        doubtful_learners::ask_etcd(self, learner)
+    fn allows_learners(&self) -> bool {
+        self.config().duties.max_learners > 0
+    }
+
+    fn ask_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
+        doubtful_learners::ask_etcd(self, learner, entry)
     }
 
     fn is_connected(&self, id: NodeId) -> bool {

@@ -2,17 +2,18 @@
 //!
 //! etcd logs every request to add a learner. Each of its members then refuses the entry if the cluster would exceed that member's
 //! `--max-learners`. Cairn checks the limit before the log, and applies whatever it finds there. An entry shows neither who wrote it nor
-//! the limit, so a learner that is added beside another one is *doubtful*, and etcd's own members decide:
+//! the limit, so a learner that is added beside another one, or with a limit of 0, is *doubtful*, and etcd's own members decide:
 //!
 //! | the entry | is applied if etcd | and otherwise |
 //! |---|---|---|
-//! | adds a learner beside another one | has that member, or has removed it | is refused |
+//! | adds such a learner | has that member, or has removed it | is refused |
 //! | adds a voter with the ID of such a learner | has it as a voter: the entry promotes it | is refused |
 //!
 //! The second row is a retry within the same second, which gets the same ID. etcd had refused the first attempt, but lists the ID.
 //! Or it has refused the retry, and promoted the learner later. So after such a retry, any new learner may be beside another one.
 //!
-//! The evidence comes from etcd's database in a takeover, and from its running members in a mixed cluster. The entry is replaced by
+//! The evidence comes from etcd's database in a takeover, and from its running members in a mixed cluster, or else from a member of
+//! Cairn that has applied the entry. The entry is replaced by
 //! a corrected one before the machine sees it, so applying remains a function of the state and the entry.
 
 use std::collections::BTreeSet;
@@ -95,17 +96,19 @@ pub struct Doubts {
 
 impl Doubts {
     /// The correction of the entry that `cluster` applies next, if it needs one. `ask` is called only for a doubtful entry.
+    /// `allows_one` is false if etcd's limit may be 0.
     pub fn correct(
         &mut self,
         cluster: &Cluster,
         entry: &Entry,
+        allows_one: bool,
         ask: impl FnOnce(u64) -> Evidence,
     ) -> Option<Correction> {
         let change = (entry.kind == EntryKind::ConfChange).then(|| read_change(&entry.data).ok())??;
         let (id, learners) = (change.change.node.0, cluster.count_learners());
-        let may_have_learner = learners > 0 || self.has_promoted;
+        let may_be_full = learners > 0 || self.has_promoted || !allows_one;
         match change.change.kind {
-            ChangeKind::AddLearnerNode if may_have_learner && cluster.clone().change(&change).is_ok() => {
+            ChangeKind::AddLearnerNode if may_be_full && cluster.clone().change(&change).is_ok() => {
                 match ask(id) {
                     Evidence::Absent => {}
                     Evidence::Limit(most) if learners >= most => {}

@@ -31,6 +31,8 @@ pub struct StoredMembers {
     rows: Cluster,
     /// Raft's configuration, which etcd stores since 3.5. After a restore it is that of the old cluster, until the members change.
     conf_state: Option<ConfState>,
+    /// The member runs with `--max-learners=0`.
+    forbids_learners: bool,
 }
 
 impl StoredMembers {
@@ -51,7 +53,17 @@ impl StoredMembers {
             some.map(|member| NodeId(member.id)).collect()
         };
         rows.conf_state = ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() };
-        Ok(StoredMembers { rows, conf_state: conf_state.and_then(cluster::read_conf_state) })
+        Ok(StoredMembers {
+            rows,
+            conf_state: conf_state.and_then(cluster::read_conf_state),
+            forbids_learners: false,
+        })
+    }
+
+    /// The same for a member with this `--max-learners`.
+    #[must_use]
+    pub fn with_limit(self, max_learners: usize) -> StoredMembers {
+        StoredMembers { forbids_learners: max_learners == 0, ..self }
     }
 
     /// The members in the buckets, which etcd relies on since 3.6.
@@ -66,6 +78,13 @@ impl StoredMembers {
         };
         let other = if self.rows.removed.contains(&id) { Evidence::Removed } else { Evidence::Absent };
         role(self.conf_state.as_ref().unwrap_or(&self.rows.conf_state)).unwrap_or(other)
+    }
+
+    /// Whether nothing in the database shows this member, although it has raft's configuration.
+    fn never_had(&self, id: u64) -> bool {
+        self.conf_state.is_some()
+            && self.evidence(id) == Evidence::Absent
+            && !self.rows.members.contains_key(&id)
     }
 
     /// Whether raft has this learner. Nothing makes a voter a learner again, so etcd has refused all its promotions so far. Before 3.5.31
@@ -109,7 +128,12 @@ impl Membership {
             is_doubtful = true;
             stored.evidence(id)
         };
-        let correction = self.follow_with(entry, ask, |id| stored.has_learner(id))?;
+        let correction = self.follow_with(
+            entry,
+            |id| !stored.forbids_learners && !stored.never_had(id),
+            ask,
+            |id| stored.has_learner(id),
+        )?;
         Ok(is_doubtful || correction.is_some())
     }
 
@@ -128,12 +152,13 @@ impl Membership {
             // etcd 3.4 changes its members without moving the index of its database.
             evidence => evidence,
         };
-        self.follow_with(entry, ask, |id| stored.lists_learner_as_voter(id))
+        self.follow_with(entry, |_| max_learners > 0, ask, |id| stored.lists_learner_as_voter(id))
     }
 
     fn follow_with(
         &mut self,
         entry: &Entry,
+        allows_one: impl FnOnce(u64) -> bool,
         ask: impl FnOnce(u64) -> Evidence,
         refuses_promotion: impl FnOnce(u64) -> bool,
     ) -> Result<Option<Entry>, Failure> {
@@ -144,7 +169,7 @@ impl Membership {
                 let change = read(entry)?;
                 let correction = match is_promotion(&change) && refuses_promotion(change.change.node.0) {
                     true => Some(Correction::refusal(entry, change.id)),
-                    false => self.doubts.correct(&self.cluster, entry, ask),
+                    false => self.doubts.correct(&self.cluster, entry, allows_one(change.change.node.0), ask),
                 };
                 let corrected = correction.map(Correction::into_entry);
                 match self.cluster.change(&corrected.as_ref().map_or(Ok(change), read)?) {

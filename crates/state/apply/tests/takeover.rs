@@ -85,7 +85,9 @@ impl Etcd {
             Vec::from_iter(self.members.values().filter(|one| one.is_learner == learner).map(|one| one.id))
         };
         let conf_state = format!(r#"{{"voters":{:?},"learners":{:?}}}"#, ids(false), ids(true));
-        StoredMembers::read(&members, &removed, Some(conf_state.as_bytes())).unwrap()
+        StoredMembers::read(&members, &removed, Some(conf_state.as_bytes()))
+            .unwrap()
+            .with_limit(self.max_learners)
     }
 }
 
@@ -108,7 +110,7 @@ fn a_takeover_has_the_members_of_etcd() {
     let mut refused = 0;
     let sample = testkit::seeds::each(0..5_000, |seed| {
         let random = &mut Random::new(seed);
-        let mut etcd = Etcd::founded(random.pick(&[1, 1, 2, 3]));
+        let mut etcd = Etcd::founded(random.pick(&[0, 1, 1, 2, 3]));
         let mut database = etcd.clone();
         for id in 2..30 {
             let (machine, earlier) = (2 + random.below(5_u64), 2 + random.below(id));

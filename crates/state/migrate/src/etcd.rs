@@ -75,7 +75,8 @@ impl EtcdMember {
         }
         let index = Index(info.index);
         let reader = wal.reader();
-        let stored = StoredMembers::read(&info.members, &info.removed, info.conf_state.as_deref())?;
+        let stored = StoredMembers::read(&info.members, &info.removed, info.conf_state.as_deref())?
+            .with_limit(max_learners);
         let (members, mut v2_keys, recent) = replay(&snapshots, &reader, index, &stored)?;
         let members = members.confirmed(&stored).map_err(|difference| {
             let why = format!(

@@ -1,27 +1,32 @@
-//! Asks etcd's members whether they have added a [doubtful](apply::Doubts) learner.
+//! Asks the other members whether etcd has added a [doubtful](apply::Doubts) learner.
 
 use apply::Evidence;
+use duties::calls::applied_members;
 use duties::calls::members::{self, PROBE_TIMEOUT};
 use duties::{Signing, Transport as _};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _, future};
 use http::StatusCode;
+use raft::Index;
 
 use crate::calls::members::wait;
 use crate::member::Member;
 
-/// The first response of an etcd member. Without one, the limit that etcd has if it runs with this member's flags. Applying must not wait
-/// for an etcd that may never return.
-pub(crate) fn ask_etcd(member: &Member, learner: u64) -> Evidence {
+/// The first response of an etcd member, or else of a member of Cairn that has applied the entry. Without one, the limit that etcd has if
+/// it runs with this member's flags. Applying must not wait for an etcd that may never return.
+pub(crate) fn ask_etcd(member: &Member, learner: u64, entry: Index) -> Evidence {
     // The machine of a member that has never started may be silent.
     let cluster = member.cluster();
     let has_started = |id| cluster.members.get(&id).is_none_or(|one| !one.name.is_empty());
-    let urls = member.peers().urls_of_possible_etcds(has_started);
-    if urls.is_empty() {
-        return Evidence::NO_ETCD;
-    }
-    let asking = FuturesUnordered::from_iter(urls.iter().map(|url| ask(member, url, learner).boxed()));
-    let response = wait(async { asking.filter_map(future::ready).next().await }).flatten();
+    let etcds = member.peers().urls_of_possible_etcds(has_started);
+    let response = first(etcds.iter().map(|url| ask(member, url, learner).boxed())).or_else(|| {
+        let cairns = member.peers().urls_of_active_cairns();
+        first(
+            cairns
+                .iter()
+                .map(|url| applied_members::ask(member, url, member.cluster_id(), entry, learner).boxed()),
+        )
+    });
     let evidence = response.unwrap_or_else(|| match member.peers().oldest_etcd() {
         // A repair may exceed the limit if its leader knows of no etcd, and all members of Cairn must agree.
         _ if cluster.repair_that_added(learner).is_some() => Evidence::NO_ETCD,
@@ -35,10 +40,16 @@ pub(crate) fn ask_etcd(member: &Member, learner: u64) -> Evidence {
             "learner-id" = format!("{learner:x}"),
             ?evidence,
             "a Raft log entry adds a learner that etcd may reject; applying the entry in the same way \
-             as the members that run etcd"
+             as the other members"
         );
     }
     evidence
+}
+
+/// The first evidence that one of the requests returns.
+fn first<'a>(requests: impl Iterator<Item = future::BoxFuture<'a, Option<Evidence>>>) -> Option<Evidence> {
+    let requests = Some(FuturesUnordered::from_iter(requests)).filter(|requests| !requests.is_empty())?;
+    wait(async { requests.filter_map(future::ready).next().await }).flatten()
 }
 
 /// None unless a member of etcd in this cluster responds at `url`.
