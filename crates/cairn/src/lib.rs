@@ -11,7 +11,6 @@
 //! | `output` | prints to standard output |
 //! | `logging` | writes the log in etcd's format |
 //! | `systemd` | notifies the service manager |
-//! | `k0s` | leaves the file by which k0s recognizes a member |
 //! | `tool` | reads the invocation, and has the subcommands |
 //! | `offline` | work on the files of a stopped member |
 //! | `proxies` | runs `gateway` and `grpc-proxy` |
@@ -25,7 +24,6 @@ mod core_files;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod help;
-mod k0s;
 mod launcher;
 mod listeners;
 mod logging;
@@ -47,7 +45,7 @@ use std::process::ExitCode;
 
 use settings::config::load::{Loaded, System, Verdict, WRONG_SETTING, load, refusal_notes};
 use settings::config::{self, Config};
-use settings::line::Line;
+use settings::line::{Line, Program};
 use settings::note::Note;
 
 use tool::invocation::{Action, Invocation};
@@ -95,9 +93,10 @@ fn start(line: &Line) -> ExitCode {
     };
     let Loaded { notes, verdict } = load(line, &env, &system);
     match verdict {
-        Verdict::Serve(config) => match logging::start(&config.log) {
+        Verdict::Serve(mut config) => match logging::start(&config.log) {
             Ok(()) => {
                 notes.iter().for_each(logging::note);
+                config.member.is_named_etcd = line.program == Program::Etcd;
                 run(*config)
             }
             Err(message) => {

@@ -99,7 +99,6 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     let embedded = embed::Config { ports: config.ports.clone(), ..embed::Config::new(member, listeners) };
     let before_serving = || {
         drop(launcher);
-        crate::k0s::leave_marker(&settings.snapshot_dir());
         // A signal may follow the first response at once.
         catch_signals()
     };

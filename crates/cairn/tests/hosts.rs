@@ -123,27 +123,6 @@ fn a_start_without_threads_names_the_cause() {
 }
 
 #[test]
-fn k0s_gets_an_empty_marker_that_is_no_database_and_no_backup() {
-    let directory = tempfile::tempdir().unwrap();
-    let marker = directory.path().join("data/member/snap/db");
-    drop(serving(&mut member(directory.path(), &[])));
-    assert!(!marker.exists(), "a script that copies this file has to fail");
-    for before in [&["_K0S_MANAGED=yes"][..], &["_K0S_MANAGED=yes"], &[]] {
-        drop(serving(&mut member(directory.path(), before)));
-        assert_eq!(fs::metadata(&marker).unwrap().len(), 0);
-    }
-    let line = ["snapshot", "restore", "data/member/snap/db", "--skip-hash-check", "--data-dir=restored"];
-    let output = command(directory.path(), &[]).args(line).output().unwrap();
-    assert!(!output.status.success() && !directory.path().join("restored").exists(), "{output:?}");
-
-    // An operator may create it before the first start.
-    fs::remove_dir_all(directory.path().join("data")).unwrap();
-    fs::create_dir_all(marker.parent().unwrap()).unwrap();
-    fs::write(&marker, "").unwrap();
-    serving(&mut member(directory.path(), &[]));
-}
-
-#[test]
 fn the_peer_port_redirects_paths_with_extra_slashes() {
     let directory = tempfile::tempdir().unwrap();
     let _running = serving(member(directory.path(), &[]).arg("--listen-peer-urls=unix://peer:1"));

@@ -12,6 +12,7 @@ mod places;
 mod releases;
 mod restore;
 mod revoke;
+mod second_name;
 mod starts;
 mod stored;
 mod supervisors;

@@ -101,6 +101,7 @@ impl Backup {
             after_term: None,
             allows_other_files: false,
             compresses: false,
+            has_second_name: false,
         }
     }
 

@@ -51,6 +51,8 @@ pub struct Restore {
     pub wal_dir: Option<PathBuf>,
     /// Accept a file without a SHA-256, or with a wrong one.
     pub skip_hash_check: bool,
+    /// Give the database the second name `member/snap/db`, which scripts for etcd expect after a restore.
+    pub has_second_name: bool,
     /// Store long values as `--compression zstd` does.
     pub compresses: bool,
     /// Increase revisions by this number, and compact everything before.
@@ -175,6 +177,11 @@ pub fn restore(options: &Restore, progress: Progress<'_>) -> Result<Restored, Er
     // Only the current term is raised. The restored entries keep that of etcdutl, so that members restored by either agree.
     let term = options.after_term.map_or(meta.term, |highest| Term(highest.saturating_add(TERM_GAP)));
     write_log(new.wal(), &metadata, &meta, term)?;
+    if options.has_second_name
+        && let Err(error) = migrate::give_second_name(new)
+    {
+        tracing::warn!(%error, "the restored member has no file member/snap/db");
+    }
     uninterrupted(|| staged.commit())?;
     Ok(Restored { member_id, cluster_id, revision, rescued_revision: None })
 }

@@ -67,6 +67,7 @@ fn parse(call: &Call) -> Result<Restore, Failure> {
         etcd_wal_dir: Some(etcd_wal_dir).filter(|dir| !dir.is_empty()).map(PathBuf::from),
         skip_hash_check: call.flags.is_set("skip-hash-check"),
         bump,
+        has_second_name: call.program() != "cairn",
         ..new_member(call)?
     })
 }

@@ -312,7 +312,7 @@ impl StoreFile<'_> {
         assert_eq!(live.bytes, writer.live.bytes, "live bytes of the copy, and as counted by the store");
         let durable = Durable::of(&database, &medium)?;
         failpoints::hit("defragBeforeRename");
-        std::fs::rename(temporary, path).map_err(|error| io_failed("cannot rename", temporary, &error))?;
+        crate::second_name::replace(path, temporary)?;
         // After a crash the path may lead to either file, so the directory must be synced before anything is
         // written to the new one.
         self.0.shared.health.guard(|| open::sync_parent(path))?;

@@ -255,7 +255,7 @@ impl Backend {
         let mut writer = writer.lock();
         health.guard(|| match switch {
             Switch::Rename { from, to, .. } => {
-                std::fs::rename(&from, &to).map_err(|error| io_failed("cannot rename", &from, &error))?;
+                crate::second_name::replace(&to, &from)?;
                 open::sync_parent(&to)
             }
             Switch::Call(install) => install().map_err(|error| {

@@ -104,6 +104,7 @@ mod page;
 mod pairs;
 mod removal;
 mod scrub;
+pub mod second_name;
 mod sync_step;
 mod tables;
 mod tombstones;

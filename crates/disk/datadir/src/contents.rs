@@ -11,7 +11,7 @@ pub struct Listing {
     pub root: Vec<String>,
     /// The names in `member`, without a link to a database that is missing.
     pub member: Vec<String>,
-    /// The names in `member/snap`, without an empty `db`, which is a marker for tools such as k0s.
+    /// The names in `member/snap`, without a `db` that is empty or Cairn's.
     pub snapshots: Vec<String>,
     /// The names in `member/wal`.
     pub default_wal: Vec<String>,
@@ -151,7 +151,8 @@ impl DataDir {
             default_wal: self.list(&self.member.join("wal"))?,
             wal: self.list(&self.wal)?,
             has_restore: self.unfinished_restore().is_some(),
-            has_applied: false,
+            // It may be the last copy of the data, so no new member must start here.
+            has_applied: !self.has_database() && self.has_second_name(),
         })
     }
 

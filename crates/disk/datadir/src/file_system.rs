@@ -1,7 +1,7 @@
 //! What a data directory needs of a file system beyond what the WAL does, and the file system of this machine.
 
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
@@ -26,6 +26,10 @@ pub enum Kind {
 pub trait FileSystem: Disk {
     /// The contents of a file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// At most so many bytes from the beginning of a file.
+    fn read_start(&self, path: &Path, length: usize) -> io::Result<Vec<u8>> {
+        Ok(self.read(path)?.into_iter().take(length).collect())
+    }
     /// What `path` is. A link at its end is not followed.
     fn kind(&self, path: &Path) -> io::Result<Kind>;
     /// The absolute form of a path that need not exist, without links and `..`.
@@ -73,6 +77,11 @@ impl Local {
 impl FileSystem for Local {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         fs::read(path)
+    }
+
+    fn read_start(&self, path: &Path, length: usize) -> io::Result<Vec<u8>> {
+        let mut start = Vec::new();
+        File::open(path)?.take(length as u64).read_to_end(&mut start).map(|_| start)
     }
 
     fn kind(&self, path: &Path) -> io::Result<Kind> {

@@ -8,6 +8,7 @@
 //! DATA/member/cairn.redb    the database
 //! DATA/member/wal/          the WAL, unless --wal-dir or a link puts it elsewhere
 //! DATA/member/snap/         snapshots in transfer
+//! DATA/member/snap/db       a second name of the database, for members that scripts for etcd manage
 //! DATA/member/NAME          the state files
 //! ```
 //!
@@ -161,7 +162,12 @@ impl DataDir {
 
     /// True if etcd's database exists. An empty file is none: it is a marker for tools such as k0s.
     pub fn has_etcd_database(&self) -> bool {
-        self.size(&self.etcd_database()).is_ok_and(|size| size > Some(0))
+        self.size(&self.etcd_database()).is_ok_and(|size| size > Some(0)) && !self.has_second_name()
+    }
+
+    /// True if a database of Cairn has the path of etcd's.
+    pub fn has_second_name(&self) -> bool {
+        self.fs.read_start(&self.etcd_database(), 4).is_ok_and(|start| start == b"redb")
     }
 
     /// Creates the data directory and `member`, if they are missing.

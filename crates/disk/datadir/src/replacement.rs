@@ -160,7 +160,7 @@ impl DataDir {
     /// Begins to build a member that is to replace this one, which the caller has recovered and locked.
     ///
     /// What belongs to the machine and not to the data is carried over: a link `member/wal`, and unless etcd is involved, the
-    /// markers about the cluster's secret and about the settings.
+    /// markers about the cluster's secret, the settings and the second name.
     pub fn stage(&self, why: Replacement) -> Result<Staged, Error> {
         // The mount would move away with the old `member`, and cover the new WAL with the old one after the next boot.
         if self.separate_wal()?.is_none() && self.fs.are_mounted_apart(&self.wal, &self.member) {
@@ -196,7 +196,7 @@ impl DataDir {
         if let Some(Kind::Link(target)) = self.kind(&self.member.join("wal"))? {
             self.fs.link(&target, &new.wal).map_err(Error::io("create", &new.wal))?;
         }
-        for marker in [StateFile::SecretIsDemanded, StateFile::NamedBySettings] {
+        for marker in [StateFile::SecretIsDemanded, StateFile::NamedBySettings, StateFile::SecondName] {
             if !why.is_conversion() && self.has(marker)? {
                 new.mark(marker)?;
             }

@@ -22,6 +22,7 @@ pub(crate) mod force_new_cluster;
 pub(crate) mod forgotten_force;
 pub(crate) mod log_id;
 pub(crate) mod mismatch;
+mod second_name;
 pub(crate) mod supervisors;
 pub(crate) mod takeover;
 pub(crate) mod urls;
@@ -201,6 +202,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     // Its readers could not report damage as such.
     backup::Origin::read(&dir)?;
     let new = !dir.has_wal();
+    let holder = backend::second_name::holder(&dir.database());
 
     let mut closing = Closing(None);
     let backend = open_backend(config, new)?;
@@ -217,6 +219,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     }
     let StoredMember { id, cluster_id, mut machine, shared, mut wal, mut log, log_start } =
         stored.map_err(|error| error.into_start_error(config))?;
+    second_name::keep(config, holder);
     backend.set_wal_disk(backend::pace::Disk::at(&config.wal_dir()));
     if config.duties.force_new_cluster && !new {
         force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
@@ -356,8 +359,8 @@ impl DataDirectory for MemberFiles<'_> {
 
 /// Tells an operator who looks for etcd's `member/snap/db` how to make a backup. The member does without it on a full disk.
 fn leave_note(dir: &DataDir) {
-    const NOTE: &str = "These are the files of a Cairn member. A copy of them is not a backup, and there is \
-        no snap/db.\n\
+    const NOTE: &str = "These are the files of a Cairn member. A copy of them is not a backup, and etcd \
+        cannot read them.\n\
         Use `etcdctl snapshot save FILE` while the member runs: etcd and Cairn can restore that file.\n";
     if let Ok(file) = dir.disk().create(&dir.member().join("README.txt")) {
         let _ = file.write_at(NOTE.as_bytes(), 0);

@@ -58,6 +58,9 @@ pub struct Config {
     pub cluster_token: String,
     /// `--no-takeover`: leave a data directory of etcd alone, and refuse to start on it.
     pub no_takeover: bool,
+    /// The program runs under the name `etcd`, so scripts for etcd may look at its files.
+    #[serde(skip)]
+    pub is_named_etcd: bool,
     /// `--restore-if-empty`: restore the newest backup instead of creating an empty cluster.
     pub restore_if_empty: bool,
     /// `--v2-deprecation`: any stage but `write-only` lets a takeover drop the keys of the v2 API.

@@ -39,6 +39,7 @@ mod refusal_tests;
 mod rescue;
 #[cfg(test)]
 mod round_trip_tests;
+mod second_name;
 mod takeover;
 #[cfg(test)]
 mod test_member;
@@ -52,4 +53,5 @@ pub use export::{Exported, export, export_in_place};
 pub use lone_database::{Founder, take_over_database};
 pub use progress::{Phase, Progress, ProgressReader};
 pub use rescue::{Rescued, rescue, rescue_advice};
+pub use second_name::give_second_name;
 pub use takeover::{TakenOver, V2Keys, take_over};

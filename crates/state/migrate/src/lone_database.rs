@@ -67,6 +67,8 @@ pub fn take_over_database(
     (founder.bind_log)(&mut metadata, new).map_err(Error::io("write", new.member()))?;
     let hard_state = HardState { term: meta.term, vote: None, commit: meta.index };
     log::write(new.wal(), &metadata, &meta, &hard_state, iter::empty())?;
+    // The start that follows tries again, and reports a failure.
+    let _ = crate::give_second_name(staged.dir());
     let kept = staged.commit()?.member;
     Ok(TakenOver { member_id, cluster_id, index: meta.index, behind: 0, hash, kept })
 }

@@ -82,6 +82,9 @@ pub fn rescue_advice(dirs: &DataDir) -> String {
             let database = dirs.etcd_database();
             format!("cp {} copy.db && cairn snapshot restore copy.db --skip-hash-check", database.display())
         }
+        false if !dirs.has_database() && dirs.has_second_name() => {
+            format!("cairn snapshot restore {}", dirs.etcd_database().display())
+        }
         false => format!("cairn snapshot restore {}", dirs.database().display()),
     };
     format!(

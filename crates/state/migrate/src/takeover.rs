@@ -112,6 +112,8 @@ pub fn take_over(
         hash
     };
     let (index, behind) = (etcd.at.0, etcd.entries.len());
+    // The start that follows tries again, and reports a failure.
+    let _ = crate::give_second_name(staged.dir());
     let kept = staged.commit()?.member;
     Ok(TakenOver { member_id, cluster_id, index, behind, hash, kept })
 }
