@@ -140,7 +140,8 @@ async fn a_member_loses_its_disks_twice_and_repeats_no_revision() -> Result<()> 
     drop(process);
     // A member with data reads no backups.
     let _process = site.serve(0, &flags[..2])?;
-    assert_eq!(site.swap(0, "4").await?, ("3".to_owned(), 3_000_000_005));
+    let mut client = Client::connect([site.machines[0].client.url()], None).await?;
+    assert_eq!(swap(&mut client, "4").await?, ("3".to_owned(), 3_000_000_005));
     Ok(())
 }
 
