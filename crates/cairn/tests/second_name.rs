@@ -124,6 +124,25 @@ fn the_name_follows_a_snapshot_from_the_leader() {
 
 #[test]
 fn a_repair_under_any_name_links_the_new_database() {
+    is_repaired_after(&format!("rm {DATABASE}"));
+}
+
+#[test]
+fn a_database_with_a_damaged_header_is_not_taken_for_etcds() {
+    is_repaired_after(&format!("dd if=/dev/zero of={DATABASE} bs=4096 count=1 conv=notrunc"));
+}
+
+#[test]
+fn a_snapshot_that_is_copied_over_the_file_can_be_restored_from_there() {
+    let machine = stopped(AS_ETCD);
+    shell(&machine, &format!("cp saved.db {NAME}"));
+    let (_, log) = machine.spawn(CAIRN, "$0 etcd $@ --force-new-cluster").refusal().unwrap();
+    assert!(log.contains(&format!("cairn snapshot restore {NAME} --data-dir NEW")), "{log}");
+    let log = machine.cairn(&format!("snapshot restore {NAME} --data-dir NEW"));
+    assert!(machine.path("NEW/member/cairn.redb").exists(), "{log}");
+}
+
+fn is_repaired_after(damage: &str) {
     let mut machines = ["a", "b", "c"].map(Machine::new);
     Member::found(machines.iter_mut().map(|machine| &mut machine.member));
     let mut running = Vec::from_iter(machines.iter().map(|one| one.spawn(CAIRN, "$0 etcd $@ --auto-repair")));
@@ -131,7 +150,7 @@ fn a_repair_under_any_name_links_the_new_database() {
     a.put("kept");
     wait_until("it can be repaired", || a.path("a.etcd/member/repair.json").exists());
     running.remove(0);
-    fs::remove_file(a.path(DATABASE)).unwrap();
+    shell(a, damage);
     let _repaired = a.spawn(CAIRN, "$0 $@ --auto-repair");
     wait_until("it is repaired", || is_linked(a) && a.cairn("ctl get key --print-value-only") == "kept\n");
 }

@@ -30,6 +30,10 @@ pub trait FileSystem: Disk {
     fn read_start(&self, path: &Path, length: usize) -> io::Result<Vec<u8>> {
         Ok(self.read(path)?.into_iter().take(length).collect())
     }
+    /// True if both paths lead to one file.
+    fn is_same_file(&self, one: &Path, other: &Path) -> bool {
+        one == other
+    }
     /// What `path` is. A link at its end is not followed.
     fn kind(&self, path: &Path) -> io::Result<Kind>;
     /// The absolute form of a path that need not exist, without links and `..`.
@@ -82,6 +86,11 @@ impl FileSystem for Local {
     fn read_start(&self, path: &Path, length: usize) -> io::Result<Vec<u8>> {
         let mut start = Vec::new();
         File::open(path)?.take(length as u64).read_to_end(&mut start).map(|_| start)
+    }
+
+    fn is_same_file(&self, one: &Path, other: &Path) -> bool {
+        let id = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+        id(one).is_some_and(|one| id(other) == Some(one))
     }
 
     fn kind(&self, path: &Path) -> io::Result<Kind> {

@@ -160,14 +160,15 @@ impl DataDir {
         self.size(&self.database()).is_ok_and(|size| size.is_some())
     }
 
-    /// True if etcd's database exists. An empty file is none: it is a marker for tools such as k0s.
+    /// True if etcd's database exists. An empty file, which scripts and release 0.7.0 create, is none.
     pub fn has_etcd_database(&self) -> bool {
         self.size(&self.etcd_database()).is_ok_and(|size| size > Some(0)) && !self.has_second_name()
     }
 
-    /// True if a database of Cairn has the path of etcd's.
+    /// True if a database of Cairn has the path of etcd's. The member's own counts however it is damaged.
     pub fn has_second_name(&self) -> bool {
-        self.fs.read_start(&self.etcd_database(), 4).is_ok_and(|start| start == b"redb")
+        self.fs.is_same_file(&self.etcd_database(), &self.database())
+            || self.fs.read_start(&self.etcd_database(), 4).is_ok_and(|start| start == b"redb")
     }
 
     /// Creates the data directory and `member`, if they are missing.

@@ -187,7 +187,7 @@ fn a_member_that_is_set_aside_overwrites_no_earlier_one() {
 
 #[test]
 fn an_interrupted_export_has_committed_only_if_member_has_just_etcds_database() {
-    // An empty `db` is a marker for tools such as k0s.
+    // An empty `db` is no database.
     for (has_cairn, etcd, is_committed) in [(false, "etcd", true), (true, "etcd", false), (false, "", false)]
     {
         let (_temporary, dir) = created();

@@ -157,6 +157,11 @@ pub fn is_unused(database: &Path) -> bool {
     DatabaseInfo::read(database).is_ok_and(|info| info.index == 0 && info.members.is_empty())
 }
 
+/// True if the file is a database or a snapshot of etcd.
+pub fn is_etcds(database: &Path) -> bool {
+    DatabaseInfo::read(database).is_ok()
+}
+
 /// What the database says about its state.
 #[derive(Default)]
 pub(crate) struct DatabaseInfo {

@@ -48,7 +48,7 @@ mod v2_keys;
 pub use clean::dispensable;
 pub use database_file::check_complete;
 pub use error::Error;
-pub use etcd::is_unused;
+pub use etcd::{is_etcds, is_unused};
 pub use export::{Exported, export, export_in_place};
 pub use lone_database::{Founder, take_over_database};
 pub use progress::{Phase, Progress, ProgressReader};

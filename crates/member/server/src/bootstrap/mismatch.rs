@@ -63,10 +63,13 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
         // A repair must not move the WAL of another member that runs.
         Mismatch::LostDatabase if is_locked() => StartError::Wal(WalError::Locked(wal_dir)),
         Mismatch::LostDatabase => {
-            let what = format!(
+            let mut what = format!(
                 "this directory holds a write-ahead log, but the database {} is missing. {advice}",
                 config.backend_path().display()
             );
+            if config.dir().has_second_name() {
+                what += &format!(". {}", migrate::rescue_advice(&config.dir()));
+            }
             StartError::Damaged(wal_dir, what)
         }
     }
@@ -91,6 +94,15 @@ pub(crate) fn check_is_ours(dir: &DataDir) -> Result<(), StartError> {
         return Err(StartError::NotOurs(dir.root().to_owned(), what));
     }
     let bolt = dir.etcd_database();
+    if dir.has_second_name() && migrate::is_etcds(&bolt) {
+        let what = format!(
+            "a snapshot was copied to {0}, which is a second name of this member's database, and has overwritten \
+             that database. To use the snapshot, run `cairn snapshot restore {0} --data-dir NEW`, and start on \
+             that directory. To get the data from the other members instead, replace this member",
+            bolt.display()
+        );
+        return Err(StartError::NotOurs(dir.root().to_owned(), what));
+    }
     if dir.has_etcd_database() && dir.has_database() && !migrate::is_unused(&bolt) {
         let what = format!(
             "this data directory holds both Cairn's database and an etcd database, {}. If etcd has run here \
