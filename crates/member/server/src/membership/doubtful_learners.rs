@@ -20,7 +20,9 @@ pub(crate) fn ask_etcd(member: &Member, learner: u64, entry: Index) -> Evidence 
     let has_started = |id| cluster.members.get(&id).is_none_or(|one| !one.name.is_empty());
     let etcds = member.peers().urls_of_possible_etcds(has_started);
     let response = first(etcds.iter().map(|url| ask(member, url, learner).boxed())).or_else(|| {
-        let cairns = member.peers().urls_of_active_cairns();
+        // A leader that applies an entry of its own term is not late, and must not wait for a silent member.
+        let is_late = duties::backups::leading_term(member.engine()).is_none();
+        let cairns = if is_late { member.peers().urls_of_active_cairns() } else { Vec::new() };
         first(
             cairns
                 .iter()
