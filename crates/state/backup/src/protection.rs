@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::manifest::{Manifest, Parent};
 use crate::planted::{Fault, is_planted};
 use crate::retention::Retention;
-use crate::source::Source;
+use crate::source::{Beginning, Source};
 use crate::timeline::Timeline;
 
 /// What the flags of a member or the manifests of a timeline ask of a member that lacks these flags.
@@ -48,13 +48,28 @@ impl Protection {
         timelines.map(of).reduce(Protection::union)
     }
 
-    /// That of the timeline from which a cluster was restored, if the same URL has it under another cluster ID.
-    pub(crate) async fn of_parent(archive: &Archive, parent: Parent) -> Result<Option<Protection>, Error> {
+    /// That of the cluster from which this one was restored, if the same URL has it under another cluster ID. A snapshot file does not
+    /// name that cluster, so it needs a key if any cluster at the URL has one.
+    pub(crate) async fn of_original(
+        archive: &Archive,
+        beginning: Beginning,
+    ) -> Result<Option<Protection>, Error> {
+        if !beginning.is_restored && beginning.parent.is_none() {
+            return Ok(None);
+        }
         for other in archive.neighbours().await {
             let names = Catalog::of_names(&other).await?.names;
-            if names.iter().any(|name| [name.timeline, name.writer].contains(&parent.timeline)) {
+            let is_there = |parent: Parent| {
+                names.iter().any(|name| [name.timeline, name.writer].contains(&parent.timeline))
+            };
+            if beginning.parent.is_none_or(is_there) {
                 let timelines = Catalog::of_manifests(&other, &mut Cache::new()).await?.timelines();
-                return Ok(Protection::of_timelines(timelines.iter().filter(|one| one.is_latest)));
+                let found = Protection::of_timelines(timelines.iter().filter(|one| one.is_latest));
+                if beginning.parent.is_some() {
+                    return Ok(found);
+                } else if found.is_some_and(|found| found.has_key_file) {
+                    return Ok(Some(Protection { has_key_file: true, retention: None }));
+                }
             }
         }
         Ok(None)

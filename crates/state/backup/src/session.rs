@@ -108,8 +108,8 @@ impl Session {
         let doubt = if before.is_none_or(|timeline| timeline.newest().closed) { 0 } else { HEARTBEAT };
         let is_continued = |one: &&Timeline| own.map_or(one.is_latest, |own| own.id == one.id);
         let mut found = Protection::of_timelines(timelines.iter().filter(is_continued));
-        if let (None, Some(parent)) = (found, source.beginning().parent) {
-            found = Protection::of_parent(archive, parent).await?;
+        if found.is_none() {
+            found = Protection::of_original(archive, source.beginning()).await?;
         }
         let mut session = Session {
             found,

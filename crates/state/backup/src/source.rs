@@ -109,6 +109,8 @@ pub trait Source: Send + Sync {
 pub struct Beginning {
     /// The state that it was restored from.
     pub parent: Option<Parent>,
+    /// Whether it was restored, also if from a snapshot file, which names no parent.
+    pub is_restored: bool,
     /// Whether this process was started with `--force-new-cluster`.
     pub is_forced: bool,
     /// The entry at which a planned promotion has made this cluster.

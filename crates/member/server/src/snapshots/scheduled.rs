@@ -111,7 +111,12 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
     let Origin { parent, state, .. } = Origin::read(&member.config().dir())?;
     let handover = member.cluster().lineage.succession.as_ref().map(|succession| succession.index);
-    let beginning = Beginning { parent, is_forced: member.config().duties.force_new_cluster, handover };
+    let beginning = Beginning {
+        parent,
+        is_restored: state.is_some(),
+        is_forced: member.config().duties.force_new_cluster,
+        handover,
+    };
     let source = ThisMember { member: Arc::clone(member), reader, beginning };
     // A drill that was interrupted has left its files.
     let _ = std::fs::remove_dir_all(member.config().dir().drill());

@@ -174,6 +174,7 @@ fn keys_after_none_only_decrypt() {
 
 #[test]
 fn a_restored_cluster_with_another_id_inherits_and_a_stranger_at_the_same_url_does_not() {
+    const OF_SNAPSHOT: u8 = 4;
     simulate(async || {
         let bucket = Bucket::new();
         let (archive, cluster) = (bucket.archive(keys([1])), Cluster::new(1, 0, bucket.began));
@@ -185,11 +186,12 @@ fn a_restored_cluster_with_another_id_inherits_and_a_stranger_at_the_same_url_do
             (1, Some(parent), None, None),
             (2, Some(parent), Some(2), "all=90d".parse().ok()),
             (3, None, None, Some(Retention::default())),
+            (OF_SNAPSHOT, None, None, None),
         ] {
             let archive = Archive::of(&Objects::of(bucket.store.clone()), CLUSTER + u64::from(id), keys(key));
             let cluster = Cluster::new(1, id, bucket.began);
             let mut member = cluster.member(0);
-            member.beginning.parent = parent;
+            (member.beginning.parent, member.beginning.is_restored) = (parent, id == OF_SNAPSHOT);
             let written = cluster.start_as(member, &archive, &keeping(None)).control.back_up().await;
             assert_eq!((written.is_ok(), recorded(&archive).await), (expected.is_some(), expected), "{id}");
         }
