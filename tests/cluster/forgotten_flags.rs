@@ -61,7 +61,9 @@ async fn a_member_without_the_key_serves_and_leaves_the_backups_to_one_that_has_
 
     // The key is lost.
     cluster.flags_mut().push("--backup-key-file=none".to_owned());
-    cluster.start_member(leader)?;
+    cluster.terminate(3 - leader).await?;
+    cluster.start_member(1)?;
+    cluster.start_member(2)?;
     back_up(&cluster, leader).await?;
     ensure!(has_clear_text(&cluster)?);
     Ok(())
