@@ -142,7 +142,7 @@ impl Reader<'_> {
         let is_end = |line: &str| matches!(line.split([' ', '\t']).next(), Some("---" | "..."));
         let mut rest = (1..).zip(text.lines()).skip_while(|(at, line)| *at <= first.line || !is_end(line));
         let Some((end, _)) = rest.next().filter(|(end, _)| *end <= fault.0) else { return Err(fault) };
-        // As for a document that can be parsed.
+        // Settings for TLS must not be ignored.
         if rest.any(|(_, line)| [CLIENT, PEER].iter().any(|section| line.to_lowercase().starts_with(section)))
         {
             return Err(fault);
