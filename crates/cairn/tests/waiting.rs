@@ -42,7 +42,6 @@ fn assert_waits(address: SocketAddr, protocols: Option<&'static [&'static str]>,
         ("GET /readyz?exclude=started", 503, "[-]started failed: "),
         ("GET /health", 503, r#"{"health":"false","reason":""#),
         ("GET /metrics", 503, r#"{"code":14,"#),
-        ("GET /version", 503, r#"{"code":14,"#),
     ] {
         let response = ask(address, protocols, line);
         assert!(
@@ -104,12 +103,18 @@ fn clients_that_connect_during_the_wait_are_served_after_it() {
             let output = command.args(line.split(' ')).env("ETCDCTL_ENDPOINTS", secure.secure_url()).output().unwrap();
             String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
         });
-        assert_waits(secure.address(), Some(&["http/1.1"]), "waiting to create or join");
+        let at = secure.address();
+        let early = ["POST /v3/cluster/member/list", "GET /version"]
+            .map(|line| scope.spawn(move || ask(at, Some(&["h2", "http/1.1"]), line)));
+        assert_waits(at, Some(&["http/1.1"]), "waiting to create or join");
         assert!(a.cairn("status").contains("does not serve clients yet"));
         let _b = b.start(&join);
         let mut response = String::new();
         json.read_to_string(&mut response).unwrap();
         assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+        for response in early.map(|asking| asking.join().unwrap()) {
+            assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+        }
         let listed = grpc.join().unwrap();
         assert!(listed.contains(&b.member.advertised()) && !listed.contains("retrying"), "{listed}");
     });

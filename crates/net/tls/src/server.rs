@@ -35,9 +35,18 @@ const TIMED_OUT: &str = "TLS handshake timed out";
 /// The first byte of a handshake.
 pub(crate) const HANDSHAKE_RECORD: u8 = 22;
 
-/// Does the handshake on accepted connections. Clones share their state, but one may be [limited](Server::speaking) to a protocol.
+/// Does the handshake on accepted connections. Clones share their state.
 #[derive(Clone)]
-pub struct Server(Arc<Inner>, Option<&'static str>);
+pub struct Server(Arc<Inner>, Option<Early>);
+
+/// How a clone for one connection differs, which has arrived before the process serves.
+#[derive(Clone)]
+enum Early {
+    /// It offers only HTTP/1.1.
+    Http1,
+    /// The handshake is done, and this is its result.
+    Established(Arc<parking_lot::Mutex<Option<Stream>>>),
+}
 
 struct Inner {
     ready: Arc<Reloading<Ready>>,
@@ -106,11 +115,6 @@ impl Server {
         Ok(Server(Arc::new(Inner { ready, revoked, client_pair, check_addresses }), None))
     }
 
-    /// The same server with another protocol (ALPN).
-    pub(crate) fn speaking(self, protocol: &'static str) -> Server {
-        Server(self.0, Some(protocol))
-    }
-
     /// Loads the files that have changed, as each handshake does. It waits at most a second for a file system that hangs.
     pub async fn reload(&self) {
         let Inner { ready, revoked, client_pair, .. } = &*self.0;
@@ -174,8 +178,8 @@ impl Server {
         let why = Why::default();
         let offered = start.client_hello().named_groups().unwrap_or_default();
         let mut config = ready.config(offered, why.clone()).map_err(|error| error.to_string())?;
-        if let Some(protocol) = self.1 {
-            config.alpn_protocols = vec![protocol.into()];
+        if let Some(Early::Http1) = self.1 {
+            config.alpn_protocols = vec![b"http/1.1".into()];
         }
         let accepting = start.into_stream(Arc::new(config)).into_fallible();
         let stream = match accepting.await {
@@ -296,6 +300,22 @@ impl Acceptor {
         Acceptor { plain: false, tls: Some(server) }
     }
 
+    /// The same acceptor, whose handshakes choose HTTP/1.1.
+    pub(crate) fn for_http1(&self) -> Acceptor {
+        let tls = self.tls.clone().map(|server| Server(server.0, Some(Early::Http1)));
+        Acceptor { plain: self.plain, tls }
+    }
+
+    /// The acceptor for another handle of the socket of `stream`. It continues that stream.
+    pub(crate) fn continuing(self, stream: Stream) -> Acceptor {
+        match self.tls {
+            Some(server) if stream.is_secure() => {
+                Acceptor::tls(Server(server.0, Some(Early::Established(Arc::new(Some(stream).into())))))
+            }
+            _ => self,
+        }
+    }
+
     /// Whether connections can be served at once, since none has a handshake.
     pub fn is_plain_only(&self) -> bool {
         self.plain && self.tls.is_none()
@@ -325,6 +345,12 @@ impl Acceptor {
     /// As [`Server::accept`].
     pub async fn accept(&self, socket: Socket) -> Result<Stream, Rejection> {
         let Some(server) = &self.tls else { return Ok(Stream::Plain(socket)) };
+        if let Some(Early::Established(stream)) = &server.1
+            && let Some(Stream::Tls(mut stream, revocation)) = stream.lock().take()
+        {
+            *stream.get_mut().0 = socket;
+            return Ok(Stream::Tls(stream, revocation));
+        }
         // A silent client costs little until then.
         let why = match timeout(HANDSHAKE, socket.peek()).await {
             Ok(Ok(Some(first))) if self.plain && first != HANDSHAKE_RECORD => {

@@ -52,6 +52,21 @@ impl Socket {
         }
     }
 
+    /// A second handle of the connection, without its permit and its gate.
+    pub(crate) fn share(&self) -> io::Result<Socket> {
+        Ok(match self {
+            Socket::Tcp(stream, remote, _) => Socket::Tcp(
+                TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?,
+                *remote,
+                Permit::default(),
+            ),
+            Socket::Unix(stream, _) => {
+                UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?.into()
+            }
+            Socket::Gated(gated) => gated.socket.share()?,
+        })
+    }
+
     fn reregister(&mut self) -> io::Result<()> {
         match self {
             Socket::Tcp(stream, ..) => {

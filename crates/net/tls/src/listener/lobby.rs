@@ -7,11 +7,11 @@
 //! | first bytes | gets a response |
 //! |---|---|
 //! | [`INQUIRY`], or a request for `/livez` or `/readyz` | at once |
-//! | another `GET` or `HEAD` outside of `/v3` | once the process has needed longer than [`PATIENCE`] |
-//! | a ClientHello, which hides the request, unless it offers only HTTP/2 as gRPC does | likewise |
+//! | a request for `/health` or `/metrics` | once the process has needed longer than [`PATIENCE`] |
+//! | a ClientHello, unless it offers only HTTP/2 as gRPC does | likewise, if its handshake reveals one of these requests |
 //! | anything else | from the listener |
 //!
-//! Only the inquiry and `/livez` succeed. All else gets the status 503 with the reason.
+//! Only the inquiry and `/livez` succeed. The other probes get the status 503 with the reason.
 
 use std::io;
 use std::thread::{self, JoinHandle};
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Incoming, Listener, Listening, StdStream};
 use crate::server::HANDSHAKE_RECORD;
-use crate::{Acceptor, Socket};
+use crate::{Socket, Stream};
 
 /// Marks the request for the reason. It is the path of an HTTP/1 `GET`, and with TLS also among the
 /// offered ALPN protocols. The body of the response is this word, a space, and the reason.
@@ -41,6 +41,9 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// The time limit of a request and its response.
 const RESPONSE_TIME: Duration = Duration::from_secs(5);
+
+/// The time limit of a handshake. The listener waits for those that have begun.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(3);
 
 /// The most connections in the lobby. Further ones stay in the system's backlog.
 const CAPACITY: usize = 1024;
@@ -113,15 +116,21 @@ async fn hold(
     patient_until: Instant,
     mut closed: watch::Receiver<()>,
 ) -> Option<Incoming> {
-    let (socket, acceptor) = incoming.into_tokio().ok()?;
-    tokio::select! {
-        biased;
-        _ = closed.changed() => {}
-        due = due(&socket, patient_until) => {
+    let (socket, mut acceptor) = incoming.into_tokio().ok()?;
+    if let Some(due) = while_open(&mut closed, due(&socket, patient_until)).await {
+        due.ok()?;
+        // The handshake is the port's own, so a port that requires a certificate requires it here too.
+        let (http1, handle) = (acceptor.for_http1(), socket.share().ok()?);
+        let mut stream = timeout(HANDSHAKE_TIME, http1.accept(handle)).await.ok()?.ok()?;
+        if let Some(due) = while_open(&mut closed, due_inside(&mut stream, &socket)).await {
             due.ok()?;
-            tokio::spawn(timeout(RESPONSE_TIME, respond(socket, acceptor, reason())));
+            tokio::spawn(async move {
+                let _permitted = socket;
+                timeout(RESPONSE_TIME, respond(stream, reason())).await
+            });
             return None;
         }
+        acceptor = acceptor.continuing(stream);
     }
     let (stream, permit) = match socket {
         Socket::Tcp(stream, remote, permit) => (StdStream::Tcp(stream.into_std().ok()?, remote?), permit),
@@ -131,24 +140,51 @@ async fn hold(
     Some(Incoming { stream, acceptor, permit, gate: None })
 }
 
-/// Completes when the connection is to get a response, and fails when the client closes it.
+/// The result of `work`, unless the lobby closes first.
+async fn while_open<T>(closed: &mut watch::Receiver<()>, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = closed.changed() => None,
+        result = work => Some(result),
+    }
+}
+
+/// Completes when the connection is to get a response or a handshake, and fails when the client closes it.
 async fn due(socket: &Socket, patient_until: Instant) -> io::Result<()> {
     let mut head = vec![0; HEAD];
     loop {
         let length = socket.peek_into(&mut head).await?;
-        if is_due(&head[..length], Instant::now() < patient_until) {
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        } else if is_due(&head[..length], Instant::now() < patient_until) {
             return Ok(());
         }
-        let ready = match socket {
-            Socket::Tcp(stream, ..) => stream.ready(Interest::READABLE).await?,
-            Socket::Unix(stream, _) => stream.ready(Interest::READABLE).await?,
-            Socket::Gated(_) => unreachable!("the lobby's listener has no gate"),
-        };
-        if length == 0 || ready.is_read_closed() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        sleep(POLL).await;
+        pause(socket).await?;
     }
+}
+
+/// The same for the request that a handshake has revealed. It stays unread.
+async fn due_inside(stream: &mut Stream, socket: &Socket) -> io::Result<()> {
+    if let Stream::Tls(stream, _) = stream {
+        while !is_due(stream.fill_buf().await?, false) {
+            pause(socket).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits before the next look at a connection. Fails if the client has closed it.
+async fn pause(socket: &Socket) -> io::Result<()> {
+    let ready = match socket {
+        Socket::Tcp(stream, ..) => stream.ready(Interest::READABLE).await?,
+        Socket::Unix(stream, _) => stream.ready(Interest::READABLE).await?,
+        Socket::Gated(_) => unreachable!("the lobby's listener has no gate"),
+    };
+    if ready.is_read_closed() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    sleep(POLL).await;
+    Ok(())
 }
 
 fn is_due(head: &[u8], is_patient: bool) -> bool {
@@ -160,8 +196,8 @@ fn is_due(head: &[u8], is_patient: bool) -> bool {
     }
     match top_of_path(head) {
         Some(INQUIRY | "/livez" | "/readyz") => true,
-        Some(top) => !is_patient && !top.starts_with("/v3"),
-        None => false,
+        Some("/health" | "/metrics") => !is_patient,
+        _ => false,
     }
 }
 
@@ -197,10 +233,7 @@ fn response(request: &[u8], reason: &str) -> String {
     )
 }
 
-/// The handshake is the port's own, so a port that requires a certificate requires it here too.
-async fn respond(socket: Socket, acceptor: Acceptor, reason: String) -> io::Result<()> {
-    let acceptor = Acceptor { tls: acceptor.tls.map(|server| server.speaking("http/1.1")), ..acceptor };
-    let Ok(mut stream) = acceptor.accept(socket).await else { return Ok(()) };
+async fn respond(mut stream: Stream, reason: String) -> io::Result<()> {
     let mut request = Vec::new();
     BufReader::new((&mut stream).take(HEAD as u64)).read_until(b'\n', &mut request).await?;
     stream.write_all(response(&request, &reason).as_bytes()).await?;
