@@ -78,6 +78,19 @@ fn every_copy_of_the_file_has_the_data() {
 }
 
 #[test]
+fn a_copy_of_etcds_layout_starts_after_the_advised_step() {
+    let machine = stopped(AS_ETCD);
+    shell(
+        &machine,
+        "tar -cf copy.tar a.etcd/member/snap a.etcd/member/wal && rm -r a.etcd && tar -xf copy.tar",
+    );
+    let (_, log) = machine.spawn(CAIRN, AS_ETCD).refusal().unwrap();
+    assert!(log.contains(&format!("`ln {NAME} {DATABASE}`")), "{log}");
+    shell(&machine, &format!("ln {NAME} {DATABASE}"));
+    assert_serves_linked(&machine, &log);
+}
+
+#[test]
 fn a_start_links_the_file_again_and_deletes_no_other_state() {
     let machine = stopped(AS_ETCD);
     let others = || fs::read_dir(machine.path("a.etcd/member/snap")).unwrap().count() - 1;

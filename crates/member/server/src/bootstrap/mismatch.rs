@@ -68,7 +68,13 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
                 config.backend_path().display()
             );
             if config.dir().has_second_name() {
-                what += &format!(". {}", migrate::rescue_advice(&config.dir()));
+                let (name, database) = (config.dir().etcd_database(), config.backend_path());
+                what += &format!(
+                    ". This directory still has a database under its second name: if it belongs to this log, run \
+                     `ln {} {}`, and start again",
+                    name.display(),
+                    database.display()
+                );
             }
             StartError::Damaged(wal_dir, what)
         }
