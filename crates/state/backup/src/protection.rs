@@ -103,7 +103,7 @@ pub(crate) async fn require_key(
     let fact = match is_encrypted {
         _ if archive.keys.encrypts() || is_planted(Fault::ForgetsEncryption) => return Ok(()),
         Some(false) => return Ok(()),
-        Some(true) if !archive.keys.is_given() => "the backups are encrypted",
+        Some(true) if !archive.keys.is_given() => "backups at this URL are encrypted",
         _ if Protection::of_other_voters(source).await.has_key_file => "another member has a backup key",
         _ => return Ok(()),
     };

@@ -109,7 +109,7 @@ pub trait Source: Send + Sync {
 pub struct Beginning {
     /// The state that it was restored from.
     pub parent: Option<Parent>,
-    /// Whether it was restored, also if from a snapshot file, which names no parent.
+    /// Whether it was restored, also if from a snapshot file, which names no parent. A promotion is no restore.
     pub is_restored: bool,
     /// Whether this process was started with `--force-new-cluster`.
     pub is_forced: bool,

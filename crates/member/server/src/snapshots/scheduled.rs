@@ -109,11 +109,11 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let archive =
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
-    let Origin { parent, state, .. } = Origin::read(&member.config().dir())?;
+    let Origin { parent, state, failover, .. } = Origin::read(&member.config().dir())?;
     let handover = member.cluster().lineage.succession.as_ref().map(|succession| succession.index);
     let beginning = Beginning {
         parent,
-        is_restored: state.is_some(),
+        is_restored: state.is_some() && failover.is_none() && handover.is_none(),
         is_forced: member.config().duties.force_new_cluster,
         handover,
     };
