@@ -2,7 +2,7 @@
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::os::fd::{AsFd as _, BorrowedFd};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -55,26 +55,18 @@ impl Socket {
     /// A second handle of the connection, without its permit and its gate.
     pub(crate) fn share(&self) -> io::Result<Socket> {
         Ok(match self {
-            Socket::Tcp(stream, remote, _) => Socket::Tcp(
-                TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?,
-                *remote,
-                Permit::default(),
-            ),
-            Socket::Unix(stream, _) => {
-                UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?.into()
+            Socket::Tcp(stream, remote, _) => {
+                Socket::Tcp(TcpStream::from_std(duplicate(stream.as_fd())?)?, *remote, Permit::default())
             }
+            Socket::Unix(stream, _) => UnixStream::from_std(duplicate(stream.as_fd())?)?.into(),
             Socket::Gated(gated) => gated.socket.share()?,
         })
     }
 
     fn reregister(&mut self) -> io::Result<()> {
         match self {
-            Socket::Tcp(stream, ..) => {
-                *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?
-            }
-            Socket::Unix(stream, _) => {
-                *stream = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?
-            }
+            Socket::Tcp(stream, ..) => *stream = TcpStream::from_std(duplicate(stream.as_fd())?)?,
+            Socket::Unix(stream, _) => *stream = UnixStream::from_std(duplicate(stream.as_fd())?)?,
             Socket::Gated(gated) => gated.socket.reregister()?,
         }
         Ok(())
@@ -105,6 +97,10 @@ impl Socket {
             Socket::Gated(gated) => Box::pin(gated.socket.peek_into(bytes)).await,
         }
     }
+}
+
+fn duplicate<T: From<OwnedFd>>(socket: BorrowedFd<'_>) -> io::Result<T> {
+    socket.try_clone_to_owned().map(T::from)
 }
 
 fn look(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<usize> {

@@ -211,19 +211,13 @@ fn top_of_path(request: &[u8]) -> Option<&str> {
 /// The response to a request that begins with this line. The bodies have the forms of a member's own.
 fn response(request: &[u8], reason: &str) -> String {
     const UNAVAILABLE: &str = "503 Service Unavailable";
-    let quoted = || {
-        let escape = |letter: char| match letter {
-            '"' | '\\' | ..' ' => format!("\\u{:04x}", u32::from(letter)),
-            _ => letter.to_string(),
-        };
-        reason.chars().map(escape).collect::<String>()
-    };
+    let quoted = serde_json::Value::from(reason);
     let (status, body) = match top_of_path(request) {
         Some(INQUIRY) => ("200 OK", format!("{INQUIRY} {reason}")),
         Some("/livez") => ("200 OK", "ok\n".to_owned()),
         Some("/readyz") => (UNAVAILABLE, format!("[-]started failed: {reason}\n")),
-        Some("/health") => (UNAVAILABLE, format!(r#"{{"health":"false","reason":"{}"}}"#, quoted())),
-        _ => (UNAVAILABLE, format!(r#"{{"code":14,"message":"{}"}}"#, quoted())),
+        Some("/health") => (UNAVAILABLE, format!(r#"{{"health":"false","reason":{quoted}}}"#)),
+        _ => (UNAVAILABLE, format!(r#"{{"code":14,"message":{quoted}}}"#)),
     };
     let kind = if body.starts_with('{') { "application/json" } else { "text/plain; charset=utf-8" };
     let length = body.len();
