@@ -94,6 +94,26 @@ async fn a_promoted_standby_inherits_the_encryption() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promoted_standby_needs_no_key_beside_the_encrypted_backups_of_another_cluster() -> Result<()> {
+    let mut stranger = prepare(1, &["--backup-key-file=FILES/key"])?;
+    stranger.start_member(0)?;
+    stranger.ready().await?;
+    back_up(&stranger, 0).await?;
+    for promotion in ["replica promote --planned", "replica promote"] {
+        let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
+        cluster.flags_mut().push(format!("--backup-url=file://{}/backups", stranger.directory().display()));
+        let standby = cluster.add_replica(&[0]).await?;
+        if !promotion.ends_with("--planned") {
+            cluster.kill(0)?;
+        }
+        let promote = async || cairn(&cluster, standby, promotion).ok().filter(|(is_done, _)| *is_done);
+        wait_for("the promotion", promote).await?;
+        back_up(&cluster, standby).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_the_retention_inherits_it_from_a_voter_and_then_from_the_backups() -> Result<()> {
     const INHERITED: &str = "the retention is newest=1,all=90d,";
     let mut cluster = prepare(3, &["--preferred-leaders=m1", "--backup-retention=all=90d"])?;
