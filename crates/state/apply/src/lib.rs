@@ -50,6 +50,7 @@
 //! | [`tenancy`] | tenants, and the compaction floors above the kept history |
 //! | [`snapshot`] | exports the state and installs that of another member |
 //! | [`restore`], [`take_over`] | begin a cluster from a backup, or continue from etcd's own data |
+//! | [`recovery`] | what a restore, a forced start, a promotion, an empty start and an export may do |
 //! | [`Doubts`] | changes of members that etcd may have refused |
 //! | [`Sums`] | a running sum over all that was applied, and a checksum of users, roles, leases and members, by which members compare their states |
 //! | [`Shared`] | the handle for readers |
@@ -72,6 +73,7 @@ pub mod permission;
 mod promotion;
 pub mod quota;
 pub mod read;
+pub mod recovery;
 mod rejection;
 mod repair;
 mod reply;
