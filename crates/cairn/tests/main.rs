@@ -16,5 +16,6 @@ mod second_name;
 mod starts;
 mod stored;
 mod supervisors;
+mod survivors;
 mod waiting;
 mod workspace;

@@ -122,9 +122,8 @@ def recover_migrated(site: Site) -> None:
     first.execute(BACKUP.block("Check", "backup verify"))
     restore_all(cluster)
 
-    compare, set_aside, force = RECOVER.below("Most")
-    at_once([second, third], set_aside)
-    operator.execute(compare)
+    force, set_aside = RECOVER.below("Most")
+    at_once([second, third], set_aside)  # They are lost
     first.execute(force)
     for machine in (second, third):
         cluster.add(machine)

@@ -50,11 +50,10 @@ def recover(site: Site) -> None:
     recover_by(SET_ASIDE, PREPARE, RESCUE.replace("/var/lib/cairn-old/cairn.redb", "rescued.db"))
 
     third.power_off()
-    operator.execute(RECOVER.block("Most", "endpoint status"))
+    first.execute(FORCE)
     second.execute(RECOVER.block("Most", "sudo mv").for_cairn_service())
     second.rebuild()
     members = [first, second, site.add()]
-    first.execute(FORCE)
     operator.execute(RECOVER.block("Continue from"))
     witness.check_cluster(members, "https")
 

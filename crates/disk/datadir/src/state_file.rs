@@ -46,6 +46,8 @@ pub enum StateFile {
     FormerSources,
     /// The peer addresses of the last start, if that had `--force-new-cluster`.
     Forced,
+    /// A forced start has yet to raise the revision.
+    RaiseRevision,
     /// Why `--restore-if-empty` waits for an operator. It is beside `member`, which does not exist yet.
     RestoreHeld,
     /// A marker: at the member's first start, its settings named this directory. So no release has chosen it by misreading them.
@@ -82,6 +84,7 @@ impl StateFile {
             Self::Standbys => "standbys",
             Self::FormerSources => "former-sources",
             Self::Forced => "forced",
+            Self::RaiseRevision => "raise-revision",
             Self::RestoreHeld => "restore-held",
             Self::NamedBySettings => "named-by-settings",
             Self::RejoinToken => "rejoin-token",

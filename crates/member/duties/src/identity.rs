@@ -47,7 +47,7 @@ pub use self::duty::{IdentityHost, SharedIdentity, admit, with};
 pub(crate) use self::duty::{check_caught_up, check_start, run};
 pub(crate) use self::machines::describe;
 pub use self::rivals::{Machine, Standing};
-pub use self::standbys::{Outage, note_standby, note_stop};
+pub use self::standbys::{Outage, note_standby, note_stop, standby_urls};
 
 /// How long a request of a peer counts as evidence. Peers repeat a refused one ten times in a second.
 pub const RECENT: Duration = Duration::from_secs(5);

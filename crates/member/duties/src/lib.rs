@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | [`start`] | Decides the kind of a start | Nothing |
 //! | [`startup`] | Creates or reads the WAL, and restores Raft | [`startup::DataDirectory`] |
+//! | [`recovery`] | Takes the entries that have survived elsewhere, and forces a new cluster | [`recovery::survivors::Survivor`] |
 //! | [`membership`] | Adds, removes and promotes members, and maintains the cluster version | [`MembershipHost`] |
 //! | [`joining`] | Finds the cluster of a machine without data, and decides on admissions and repairs | [`MembershipHost`] |
 //! | [`identity`] | Admits or refuses peers, and stops a member that has the wrong data directory | [`IdentityHost`] |
@@ -38,6 +39,7 @@ mod lifecycle;
 mod local;
 pub mod membership;
 mod phases;
+pub mod recovery;
 pub mod repair;
 pub mod scrub;
 mod settings;

@@ -40,7 +40,9 @@ pub struct DutySettings {
     pub initial_cluster: BTreeMap<String, Vec<String>>,
     /// `--force-new-cluster`: keep what is in the log, and drop all other members.
     pub force_new_cluster: bool,
-    /// That flag is given, but is left over from an earlier start and has been cleared.
+    /// `--force-new-cluster-drop-writes`: do so without the newer writes that backups, members or replicas have.
+    pub force_new_cluster_drop_writes: bool,
+    /// `--force-new-cluster` is given, but is left over from an earlier start and has been cleared.
     #[serde(skip)]
     pub is_force_ignored: bool,
     /// `--initial-election-tick-advance`: a member that starts and is connected to others waits for one heartbeat of a

@@ -86,9 +86,9 @@ pub enum StartupError {
     /// The data in the WAL is invalid for Raft.
     #[error("{0}")]
     Raft(raft::Error),
-    /// The record of lost entries cannot be read or removed.
+    /// A small file of the member cannot be read or changed.
     #[error("{0}")]
-    LossRecord(datadir::Error),
+    StateFile(datadir::Error),
 }
 
 /// What a member has read from its disk.
@@ -211,6 +211,6 @@ pub fn restore_node(
     node.use_quorum_shortcuts(settings.quorum_shortcuts);
     node.set_request_timeout(settings.request_timeout(), settings.heartbeat);
     let resumed = loss.resume(&mut node, settings.force_new_cluster);
-    resumed.map_err(StartupError::LossRecord)?;
+    resumed.map_err(StartupError::StateFile)?;
     Ok(node)
 }

@@ -129,7 +129,7 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
             Ok(response) => response,
             Err(error) => return error,
         };
-        let Some(entries) = decode(&response, received) else {
+        let Some(entries) = decode_entries(&response.entries, received) else {
             return Error::Failed("it sent entries that do not continue this replica's Raft log".to_owned());
         };
         let is_stuck = response.source.applied <= received.index && needed > received.index;
@@ -180,8 +180,8 @@ async fn store(host: &impl ReplicaHost, upstream: &Upstream, entries: Vec<Entry>
     host.feed().wait_for(if host.lineage().fence.is_some() { last.index } else { before.index }).await;
 }
 
-/// The entries of a response, if they continue the log after `position`.
-fn decode(response: &Response, position: Position) -> Option<Vec<Entry>> {
+/// Decodes entries, if they continue the log after `position`.
+pub fn decode_entries(entries: &[Bytes], position: Position) -> Option<Vec<Entry>> {
     let (mut index, mut term) = (position.index, position.term);
     let next = |bytes: &Bytes| {
         let entry =
@@ -189,7 +189,7 @@ fn decode(response: &Response, position: Position) -> Option<Vec<Entry>> {
         (index, term) = (entry.index.0, entry.term.0);
         Some(entry)
     };
-    response.entries.iter().map(next).collect()
+    entries.iter().map(next).collect()
 }
 
 /// Notes a response of the source `url` that has taken so long.

@@ -56,7 +56,7 @@ pub mod wire;
 
 pub use download::download;
 pub use feed::{Feed, is_gone};
-pub use follow::run;
+pub use follow::{decode_entries, run};
 pub use host::{Error, Host, Link, ReplicaHost};
 pub use source::{describe, respond};
 pub use sources::{Learned, find_successor};

@@ -18,7 +18,7 @@
 
 pub(crate) mod first_start;
 mod first_state;
-pub(crate) mod force_new_cluster;
+mod force_new_cluster;
 pub(crate) mod forgotten_force;
 pub(crate) mod log_id;
 pub(crate) mod mismatch;
@@ -217,13 +217,14 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
     if let Err(OpenError::Startup(StartupError::Removed(id))) = stored {
         duties::joining::removed::record_removal(&files.dir, &config.duties.rejoin_token, id);
     }
-    let StoredMember { id, cluster_id, mut machine, shared, mut wal, mut log, log_start } =
-        stored.map_err(|error| error.into_start_error(config))?;
+    let mut stored = stored.map_err(|error| error.into_start_error(config))?;
     second_name::keep(config, holder);
     backend.set_wal_disk(backend::pace::Disk::at(&config.wal_dir()));
-    if config.duties.force_new_cluster && !new {
-        force_new_cluster::alone(config, id, &backend, (&mut machine, &shared), &mut wal, &mut log)?;
+    if !new && force_new_cluster::run(config, &backend, &mut stored)? {
+        drop(stored);
+        stored = read_stored(config, &backend)?;
     }
+    let StoredMember { id, cluster_id, machine, shared, wal, log, log_start } = stored;
     forgotten_force::record(config);
     // No leader has written to this log: it is a founder's, or a restored one.
     let is_unused =
@@ -236,7 +237,7 @@ pub(crate) fn open(config: &Config, is_replica: bool, seed: u64) -> Result<Parts
         raft.limits = crate::memory::raft_limits(config, raft.limits);
         let node =
             startup::restore_node(raft, &machine, (log_start, log), &config.loss_record(), &config.duties);
-        let mut node = node.map_err(|error| OpenError::Startup(error).into_start_error(config))?;
+        let mut node = node.map_err(|error| startup_error(config, error))?;
         node.limit_backlog(crate::memory::shares(config).log);
         Ordering::Raft(Box::new(node))
     };
@@ -256,7 +257,7 @@ fn open_backend(config: &Config, new: bool) -> Result<Backend, StartError> {
 }
 
 /// Reads a member that does not run yet, and applies nothing.
-fn read_stored(config: &Config, backend: &Backend) -> Result<StoredMember, StartError> {
+pub(crate) fn read_stored(config: &Config, backend: &Backend) -> Result<StoredMember, StartError> {
     let mut files = MemberFiles { config, dir: config.dir(), remotes: Vec::new() };
     let stored = startup::recover(&mut files, &config.duties, backend, machine_options(config));
     stored.map_err(|error| error.into_start_error(config))
@@ -269,11 +270,14 @@ fn last_position(wal: &Wal, last: Option<&Entry>, (index, term): (Index, Term)) 
     position.unwrap_or(Position { index: index.0, term: term.0, checksum: None })
 }
 
-/// The cluster ID, and the state after all entries of the WAL.
-pub(crate) fn replay(config: &Config, backend: &Backend) -> Result<(u64, Machine, Shared), StartError> {
-    let StoredMember { cluster_id, mut machine, shared, log, .. } = read_stored(config, backend)?;
-    force_new_cluster::apply_all(backend, &mut machine, &log.entries)?;
-    Ok((cluster_id, machine, shared))
+/// Applies all entries of the WAL.
+pub(crate) fn replay(
+    config: &Config,
+    backend: &Backend,
+    stored: &mut StoredMember,
+) -> Result<(), StartError> {
+    duties::recovery::apply_all(backend, &mut stored.machine, &stored.log.entries)
+        .map_err(|error| startup_error(config, error))
 }
 
 /// Finds the identity of a member that joins with the data of a replica, and writes the files of its first start but the WAL.
@@ -303,25 +307,29 @@ enum OpenError {
 
 impl OpenError {
     fn into_start_error(self, config: &Config) -> StartError {
-        let error = match self {
-            OpenError::Files(error) => return error,
-            OpenError::Startup(error) => error,
-        };
-        match error {
-            // `start` cannot tell while another process has the database open.
-            StartupError::WalMissing(_) => StartError::Wal(WalError::Missing(config.wal_dir())),
-            StartupError::Wal(error) if error.is_damage() => {
-                let what = format!("write-ahead log: {error}. {}", migrate::rescue_advice(&config.dir()));
-                StartError::Damaged(config.data_dir.clone(), what)
-            }
-            StartupError::Wal(error) => StartError::Wal(error),
-            StartupError::Metadata(_) => StartError::NotOurs(config.wal_dir(), error.to_string()),
-            StartupError::Machine(failure) => StartError::Machine(failure),
-            StartupError::Removed(id) => StartError::Removed(id),
-            StartupError::Version(reason) => StartError::Cluster(reason),
-            StartupError::Raft(error) => StartError::Raft(error.to_string()),
-            StartupError::LossRecord(error) => error.into(),
+        match self {
+            OpenError::Files(error) => error,
+            OpenError::Startup(error) => startup_error(config, error),
         }
+    }
+}
+
+/// Adds the paths of the files to an error.
+pub(crate) fn startup_error(config: &Config, error: StartupError) -> StartError {
+    match error {
+        // `start` cannot tell while another process has the database open.
+        StartupError::WalMissing(_) => StartError::Wal(WalError::Missing(config.wal_dir())),
+        StartupError::Wal(error) if error.is_damage() => {
+            let what = format!("write-ahead log: {error}. {}", migrate::rescue_advice(&config.dir()));
+            StartError::Damaged(config.data_dir.clone(), what)
+        }
+        StartupError::Wal(error) => StartError::Wal(error),
+        StartupError::Metadata(_) => StartError::NotOurs(config.wal_dir(), error.to_string()),
+        StartupError::Machine(failure) => StartError::Machine(failure),
+        StartupError::Removed(id) => StartError::Removed(id),
+        StartupError::Version(reason) => StartError::Cluster(reason),
+        StartupError::Raft(error) => StartError::Raft(error.to_string()),
+        StartupError::StateFile(error) => error.into(),
     }
 }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod authors;
 pub(crate) mod leases;
+pub(crate) mod log;
 pub(crate) mod members;
 pub(crate) mod reports;
 pub(crate) mod times;
@@ -55,7 +56,14 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
     let (path, method) = (request.uri().path(), request.method());
     match path {
         replica::wire::PATH => crate::replicas::source::answer(member, &request).await,
-        times::TIMES if method != Method::POST => not_allowed(&Method::POST),
+        times::TIMES | log::LOG if method != Method::POST => not_allowed(&Method::POST),
+        log::LOG
+            if !peer::has_credentials(&request)
+                && (member.auth().is_enabled() || member.config().client_cert_auth) =>
+        {
+            error(StatusCode::FORBIDDEN, "the log needs the cluster secret or a peer certificate")
+        }
+        log::LOG => log::answer(member, request.body()).await,
         times::TIMES => times::answer(member, request.body()).await,
         _ if member.replication.is_replica() => {
             let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);

@@ -73,6 +73,7 @@ mod slow;
 mod snapshots;
 mod spawn;
 mod start;
+mod survivors;
 mod test_settings;
 #[cfg(test)]
 mod tests;

@@ -12,8 +12,10 @@
 //! | `hashes` | compares the data of a replica with the cluster's |
 //! | `standby` | the problems that a replica reports to its source |
 //! | `promotion`, `checks` | the steps of `cairn replica promote`, and the checks before them |
+//! | `catch_up` | takes the newer entries that have survived elsewhere, before an unplanned promotion |
 //! | `retirement`, `rejoin` | makes a member that has handed over a replica of its successor, and a member again |
 
+mod catch_up;
 pub(crate) mod checks;
 pub(crate) mod directory;
 mod fetch;
@@ -106,6 +108,11 @@ impl Replication {
     /// Waits until this process must change its role, or fetch its data again. The caller must stop it and start it again.
     pub async fn needs_restart(&self) {
         self.restart.wait().await;
+    }
+
+    /// The reader of the WAL, until the process stops.
+    pub(crate) fn log(&self) -> Option<LogReader> {
+        self.log.lock().clone()
     }
 
     pub(crate) fn upstream(&self) -> Option<&Upstream> {
@@ -232,11 +239,6 @@ pub(crate) fn follow_lineage(member: &Member) {
 }
 
 /// A random number that is not 0.
-fn random_id() -> u64 {
+pub(crate) fn random_id() -> u64 {
     getrandom::u64().unwrap_or_else(|_| crate::run::random()).max(1)
-}
-
-/// The command that gives a cluster a new incarnation in place of `replaces`.
-pub(crate) fn new_incarnation(replaces: u64) -> apply::StateChange {
-    apply::StateChange::new_incarnation(random_id(), replaces)
 }

@@ -103,7 +103,7 @@ impl Server {
         failures: mpsc::UnboundedSender<ThreadFailure>,
     ) -> Result<Self, StartError> {
         let quota = apply::Quota::from_flag(config.quota_bytes);
-        let as_member = replicas::promotion::settings(&config);
+        let as_member = (quota, replicas::promotion::settings(&config), config.backup.clone());
         let (promotion, following) = match role {
             Role::Member(promotion) => (promotion, None),
             Role::Replica { learned, was_member } => (None, Some((learned, was_member))),
@@ -133,8 +133,7 @@ impl Server {
             bootstrap::Ordering::Source(entries, position) => {
                 let engine =
                     engine::Parts { id, cluster_id, backend, machine, shared, node: (), shards, settings };
-                let follower =
-                    Follower::new(&config, following.unwrap_or_default(), position, (quota, as_member));
+                let follower = Follower::new(&config, following.unwrap_or_default(), position, as_member);
                 (
                     Engine::without_raft(engine, config.duties.election_ticks()),
                     position.index,

@@ -1,16 +1,20 @@
-//! Begins the next incarnation of a cluster: at the promoted replica, and at the processes that follow it with their own data.
+//! Begins the next incarnation of a cluster: at the promoted replica, at the processes that follow it with their own data, and at a
+//! forced member.
+
+use std::time::Duration;
 
 use api::etcdserverpb::{AlarmMember, AlarmType};
 use backend::{Row, Seal, Table, TableOp, row_key};
 use bytes::Bytes;
 use prost::Message as _;
-use raft::{ConfState, Index, NodeId, SnapshotMeta, Term};
+use raft::{ConfState, Entry, Index, NodeId, SnapshotMeta, Term};
 
 use crate::alarms::Alarms;
 use crate::cluster::{Cluster, member_row, write_conf_state};
 use crate::lineage::{Lineage, Succession};
 use crate::machine::Machine;
 use crate::member::Member;
+use crate::recovery::{Facts, Surviving, Verdict, Way, decide};
 use crate::rejection::Failure;
 use crate::run::lease_row;
 use crate::snapshot::Installed;
@@ -45,8 +49,39 @@ impl Machine {
             index: index.0 + INDEX_GAP,
             term: term.0 + TERM_GAP,
         };
-        let bump = Some(bump).filter(|_| old.successor() != Some(incarnation));
-        self.begin_incarnation(&succession, bump)
+        let verdict = decide(Facts {
+            way: Way::Promotion,
+            surviving: Surviving::Nothing,
+            is_explicit: true,
+            has_every_write: old.successor() == Some(incarnation),
+            is_fenced: old.fence.is_some(),
+        });
+        self.begin_incarnation(&succession, (verdict == Verdict::RaiseRevision).then_some(bump))
+    }
+
+    /// Applies the empty `entry`, and with it raises the revision by `bump` and compacts for clients, durably and in one transaction.
+    /// Open the machine again to use it.
+    ///
+    /// # Errors
+    /// The disk failed, or the revision would be too high. The disk has the state from before.
+    pub fn raise_revision(&mut self, entry: &Entry, bump: u64) -> Result<(), Failure> {
+        self.seal();
+        self.backend.flush_all()?;
+        self.apply(entry, Duration::ZERO)?;
+        let ops = self.skip_revisions(bump)?;
+        self.ops.extend(ops);
+        self.seal();
+        self.backend.flush_all()?;
+        Ok(())
+    }
+
+    /// Adds the row of the raised revision to the batch, and returns the changes that compact the earlier ones.
+    fn skip_revisions(&self, bump: u64) -> Result<Vec<TableOp>, Failure> {
+        let last = self.writer.current_revision();
+        let raised = last.checked_add_unsigned(bump);
+        let revision = raised.filter(|revision| *revision < i64::MAX).ok_or(Failure::NoRevision)?;
+        self.backend.insert_row(row_key(revision, 0), Row { tombstone: false, record: Bytes::new() });
+        Ok(self.cluster.tenancy.clone().skip_revisions(self.store.compact_revision(), last, revision))
     }
 
     /// Makes the first state of the successor of this one, durably and in one transaction.
@@ -92,11 +127,7 @@ impl Machine {
         drop(lessor);
 
         if let Some(bump) = bump {
-            let last = self.writer.current_revision();
-            let raised = last.checked_add_unsigned(bump);
-            let revision = raised.filter(|revision| *revision < i64::MAX).ok_or(Failure::NoRevision)?;
-            self.backend.insert_row(row_key(revision, 0), Row { tombstone: false, record: Bytes::new() });
-            ops.extend(old.tenancy.clone().skip_revisions(self.store.compact_revision(), last, revision));
+            ops.extend(self.skip_revisions(bump)?);
         }
         let conf_state = Some(write_conf_state(&succession.meta().conf_state));
         self.backend.seal(Seal { index: succession.index, term: succession.term, conf_state, ops });

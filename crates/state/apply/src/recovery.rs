@@ -53,9 +53,9 @@ pub struct Facts {
 pub enum Verdict {
     /// Take the missing entries, and decide again.
     TakeEntries,
-    /// Change nothing, and print the command that keeps the surviving writes, and the one that drops them.
+    /// Stop, and print the command that keeps the surviving writes, and the one that drops them.
     WouldDropWrites,
-    /// Change nothing: etcd knows no fence, and would accept writes beside the other cluster.
+    /// Stop: etcd knows no fence, and would accept writes beside the other cluster.
     WouldLiftFence,
     /// Go on with the revisions of the chosen state.
     Continue,

@@ -169,7 +169,7 @@ impl Tenancy {
         self.defers_compaction().then(|| TenancyChange::RaiseFloor(RaiseFloor { user, revision }).into())
     }
 
-    /// Whether a restore or a promotion has skipped a revision. The lost cluster may have used it for another state.
+    /// Whether a restore, a forced start or a promotion has skipped a revision. The lost cluster may have used it for another state.
     pub fn is_skipped(&self, revision: i64) -> bool {
         self.history.gaps.iter().any(|gap| gap.from < revision && revision < gap.to)
     }

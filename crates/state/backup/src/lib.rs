@@ -46,6 +46,7 @@
 //! | `unattended`, `liveness` | what a starting machine may restore, and whether a cluster still runs |
 //! | `search`, `times` | from a request to a route of objects |
 //! | `replay`, `extract`, `verify`, `thread` | from a route to a store or a snapshot, to keys, or to a verdict |
+//! | `saved_log` | the entries that a forced start or a promotion takes |
 //! | `changes` | what has changed within one revision |
 //! | `room` | how a drill stays within the memory and the disk of its member |
 //! | `prune`, `retention`, `pruning`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
@@ -87,6 +88,7 @@ mod relatives;
 mod replay;
 mod retention;
 mod room;
+mod saved_log;
 mod schedule;
 mod seal;
 mod search;
@@ -124,6 +126,7 @@ pub use prune::{Removed, Surplus, retire};
 pub use replay::{DECOMPRESSING, Progress, Rebuilt, rebuild, rehearse, save};
 pub use retention::Retention;
 pub use room::{Room, drill_memory};
+pub use saved_log::SavedLog;
 pub use schedule::{Schedule, seconds};
 pub use seal::Keys;
 pub use search::{RestorePoint, Until, Wanted, find};

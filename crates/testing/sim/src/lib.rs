@@ -51,6 +51,7 @@ pub mod image;
 pub mod member;
 pub mod model;
 mod queue;
+pub mod recovery;
 pub mod replicas;
 pub mod tree;
 pub mod workload;

@@ -47,6 +47,17 @@ fn only_members_with_one_history_work_together_and_a_majority_of_them_always_doe
 }
 
 #[test]
+fn a_recovery_keeps_the_writes_that_have_survived_and_repeats_no_revision() {
+    use sim::recovery::Outcome;
+    let run = |seed| sim::recovery::run(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    let outcomes = Vec::from_iter(Sample::of(1..401).seeds.map(run));
+    for wanted in [Outcome::Stopped, Outcome::Continued, Outcome::Raised, Outcome::TookWrites] {
+        let count = outcomes.iter().filter(|outcome| **outcome == wanted).count() as u64;
+        Sample::of(1..401).pursue(&format!("{wanted:?}"), count, 0, |seed| u64::from(run(seed) == wanted));
+    }
+}
+
+#[test]
 fn no_procedure_of_an_operator_leaves_two_clusters() {
     run_scenario("operator", 1..21);
     run_scenario("incomplete-restore", 1..5);

@@ -275,6 +275,8 @@ pub const FLAGS: &[Flag] = &[
         "Refuse to start on an etcd data directory instead of converting it."),
 
     row(UNSAFE, "force-new-cluster", Bool, "false", Active, "Remove all other members, and start as a single-member cluster with the existing data."),
+    row(CAIRNS, "force-new-cluster-drop-writes", Bool, "false", Active,
+        "With --force-new-cluster, continue from this member's data even if backups, members or replicas have newer writes."),
     row(UNSAFE, "unsafe-no-fsync", Bool, "false", Active, "Disable fsync. A power failure will lose acknowledged writes."),
 ];
 

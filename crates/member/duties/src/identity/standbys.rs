@@ -160,6 +160,11 @@ impl SharedStandbys {
     }
 }
 
+/// The peer URLs of the replicas that have reported to the member in `dir`, if it can tell.
+pub fn standby_urls(dir: &DataDir) -> Vec<String> {
+    SharedStandbys::load(dir).state.into_inner().reported.into_keys().collect()
+}
+
 /// Notes that a replica at these peer URLs follows this cluster. Returns false if the member has no leader.
 pub async fn note_standby(host: &impl IdentityHost, urls: Vec<String>) -> bool {
     if host.raft().leader() == 0 {

@@ -16,8 +16,8 @@ const LOST: &str = "this member lacks log entries that it has acknowledged to th
                     rolled back, or a copy of this member has run";
 
 const ADVICE: &str = "this member catches up by itself once the other members have a quorum without it, or \
-                      all members run; if the others are lost for good, start the member with the newest \
-                      data with --force-new-cluster";
+                      all members run; if the others are lost for good, start one member with \
+                      --force-new-cluster";
 
 const DIVERGED: &str = "this member has committed log entries that conflict with the Raft log of the \
                         leader and its quorum: this disk is from another cluster with the same IDs, or the \
@@ -54,18 +54,13 @@ impl LossRecord {
         self.0.has(StateFile::LostEntries)
     }
 
-    /// Continues the recovery of an earlier process. `--force-new-cluster` accepts the loss instead.
+    /// Continues the recovery of an earlier process. `--force-new-cluster` ends it, once the revision is raised.
     pub(crate) fn resume(&self, node: &mut Node, force_new_cluster: bool) -> Result<(), datadir::Error> {
         // Planted: loss-forgotten-at-restart.
         if !self.exists()? || planted::is("loss-forgotten-at-restart") {
             return Ok(());
         }
         if force_new_cluster {
-            tracing::warn!(
-                path = %self.0.path(StateFile::LostEntries).display(),
-                advice = "acknowledged writes may be missing; if another member has newer data, force the new cluster there instead",
-                "forcing a new cluster from a member that has lost log entries"
-            );
             return self.set(false);
         }
         tracing::warn!(reason = LOST, advice = ADVICE, "the member does not vote until it has caught up");

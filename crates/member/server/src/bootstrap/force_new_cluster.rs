@@ -1,166 +1,67 @@
-//! `--force-new-cluster`: a member becomes a cluster of its own, with everything that is in its log.
-//!
-//! For a cluster that has lost its quorum for good. All entries of the log count as committed: the log notes the commit
-//! index late, and nobody is left who could tell whether a client was answered. As in etcd, entries that remove all
-//! other members are appended as committed too, without asking anybody. The other members must never run again.
-//!
-//! An alarm `CORRUPT` for a difference between members ends with their removal, unless it names this member.
-//!
-//! A repair does not stand in the way: a member that was removed for one becomes a member again, and the place that is kept
-//! for another member is given up.
+//! `--force-new-cluster`, with the files and the network of a real member. [`duties::recovery`] has the steps.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use api::etcdserverpb::alarm_request::AlarmAction;
-use api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use api::raftpb::{ConfChange, ConfChangeType};
-use apply::{ChangeContext, Cluster, Machine, Member as Other, Shared};
+use apply::recovery::Verdict;
 use backend::Backend;
-use bytes::Bytes;
-use prost::Message as _;
-use raft::{Entry, EntryKind, HardState, Index};
-use wal::{Recovered, Wal};
+use datadir::StateFile;
+use duties::DutySettings;
+use duties::recovery::Members;
+use duties::recovery::forced;
+use duties::recovery::survivors::Tail;
+use duties::startup::StoredMember;
 
-use crate::bootstrap::StartError;
+use super::{StartError, startup_error};
 use crate::config::Config;
-use crate::flush_thread::FLUSH_BYTES;
 use crate::repair::check_forced_start;
+use crate::survivors::{self, Search};
 
-/// Applies all entries of `recovered`, and appends those that make the member `id` the only one.
-pub(crate) fn alone(
-    config: &Config,
-    id: u64,
-    backend: &Backend,
-    (machine, shared): (&mut Machine, &Shared),
-    wal: &mut Wal,
-    recovered: &mut Recovered,
-) -> Result<(), StartError> {
-    let noted = recovered.hard_state.commit;
-    let known = noted.max(machine.applied().0);
-    // A removal of this very member must not happen if it has not yet.
-    let removal = recovered.entries.iter().position(|entry| entry.index > known && removes(entry, id));
-    let dropped = removal.map_or(0, |at| recovered.entries.drain(at..).len());
-    let committed = recovered.entries.last().map_or(known, |last| last.index.max(known));
-    // The present members depend on the whole log, not only on the store.
-    apply_all(backend, machine, &recovered.entries)?;
-    let was_removed = machine.cancel_repair(id);
-    let cluster = shared.cluster.get();
+/// Whether this process only looks at a copy of the data: it advertises no peer URL, and listens at none of the member's ports. The
+/// copy must show what it has, with its history. If it ever runs as the member, its revision is raised then.
+fn is_look_at_copy(config: &Config, members: &Members) -> bool {
+    let is_members = |port: &u16| members.own.iter().any(|url| url.ends_with(&format!(":{port}")));
+    config.duties.peer_urls == DutySettings::default().peer_urls
+        && !config.peer_ports.is_empty()
+        && !config.peer_ports.iter().any(is_members)
+}
+
+/// Forces a new cluster if the flag is set, and raises the revision if that is due. Returns true if the data must be opened again.
+pub(super) fn run(config: &Config, backend: &Backend, stored: &mut StoredMember) -> Result<bool, StartError> {
+    let has_taken = config.duties.force_new_cluster && survivors::wait(|| force(config, backend, stored))?;
+    let dir = config.dir();
+    if !dir.has(StateFile::RaiseRevision)? || is_look_at_copy(config, &Members::of(stored)) {
+        return Ok(has_taken);
+    }
+    let is_raised = forced::raise_revision(&dir, (backend, stored));
+    Ok(is_raised.map_err(|error| startup_error(config, error))? || has_taken)
+}
+
+/// Returns true if it has taken entries.
+async fn force(config: &Config, backend: &Backend, stored: &mut StoredMember) -> Result<bool, StartError> {
+    let (dir, failed) = (config.dir(), |error| startup_error(config, error));
+    let mut tail = Tail::of(backend, stored).map_err(failed)?;
+    let (cluster, members) = (stored.shared.cluster.get(), Members::of(stored));
     check_forced_start(config, cluster.members.is_empty()).map_err(StartError::Cluster)?;
-    let members: Vec<Other> = cluster.members.values().cloned().collect();
-    if cluster.removed.contains(&id) {
-        return Err(StartError::Removed(id));
-    }
-    let term = recovered
-        .entries
-        .last()
-        .map_or(recovered.hard_state.term, |last| last.term.max(recovered.hard_state.term));
-    let changes = changes(config, id, &cluster);
-    let changes = changes.iter().map(|change| (EntryKind::ConfChange, change.encode_to_vec()));
-    let alarms = shared.alarms.get();
-    let has_others = members.iter().any(|other| other.id != id);
-    let ended = alarms.get(AlarmType::Corrupt.into()).filter(|alarm| has_others && alarm.member_id != id);
-    let disarms = ended.map(|AlarmMember { member_id, alarm }| {
-        let request = AlarmRequest { member_id, alarm, action: AlarmAction::Deactivate.into() };
-        (EntryKind::Normal, api::raft_request::encode(0, &request))
-    });
-    // Replicas may have entries that this log lacks.
-    let incarnation = Some(cluster.lineage.incarnation).filter(|incarnation| *incarnation != 0);
-    let incarnation = incarnation.map(|incarnation| {
-        (EntryKind::Normal, api::raft_request::encode(0, &crate::replicas::new_incarnation(incarnation)))
-    });
-    let entries: Vec<Entry> = (committed.0 + 1..)
-        .zip(changes.chain(disarms).chain(incarnation))
-        .map(|(index, (kind, data))| Entry { term, index: Index(index), kind, data: data.into() })
-        .collect();
-    let last = entries.last().map_or(committed, |entry| entry.index);
-    let hard_state = HardState { term, commit: last, ..recovered.hard_state };
-    wal.append(Some(&hard_state), &entries).and_then(|()| wal.sync()).map_err(StartError::Wal)?;
-    if was_removed {
-        // The log alone would not add it again, so the store must be durable before any client is served.
-        for entry in &entries {
-            machine.apply(entry, Duration::ZERO).map_err(StartError::Machine)?;
-        }
-        machine.seal();
-        backend.flush_all().map_err(StartError::Backend)?;
-    }
-    recovered.entries.extend(entries);
-    recovered.hard_state = hard_state;
-    tracing::info!(
-        "local-member-id" = format!("{id:x}"),
-        "wal-commit-index" = noted.0,
-        "commit-index" = last.0,
-        "uncommitted-entries" = committed.0 - known.0,
-        "discarded-uncommitted-entries" = dropped,
-        "removed-members" = members.iter().filter(|other| other.id != id).count(),
-        "forcing restart member"
-    );
-    Ok(())
-}
-
-/// Applies those of `entries` that the machine has not applied.
-pub(super) fn apply_all(
-    backend: &Backend,
-    machine: &mut Machine,
-    entries: &[Entry],
-) -> Result<(), StartError> {
-    let applied = machine.applied().0;
-    for entry in entries.iter().filter(|entry| entry.index > applied) {
-        machine.apply(entry, Duration::ZERO).map_err(StartError::Machine)?;
-        if backend.buffered_bytes() > FLUSH_BYTES {
-            machine.seal();
-            backend.flush_all().map_err(StartError::Backend)?;
-        }
-    }
-    machine.seal();
-    Ok(())
-}
-
-/// True if an entry removes the member `id`.
-fn removes(entry: &Entry, id: u64) -> bool {
-    let change = (entry.kind == EntryKind::ConfChange).then(|| ConfChange::decode(&*entry.data));
-    matches!(change, Some(Ok(change))
-        if change.r#type == Some(ConfChangeType::ConfChangeRemoveNode.into()) && change.node_id == Some(id))
-}
-
-/// First this member becomes a voter, if it is none, because the last voter cannot be removed; then all others are
-/// removed.
-fn changes(config: &Config, id: u64, cluster: &Cluster) -> Vec<ConfChange> {
-    let change = |kind: ConfChangeType, node_id, context: Option<Bytes>| ConfChange {
-        id: None,
-        r#type: Some(kind.into()),
-        node_id: Some(node_id),
-        context,
+    let mut urls = BTreeSet::from_iter(members.others.values().flatten().cloned());
+    urls.extend(duties::identity::standby_urls(&dir));
+    let search = Search {
+        config,
+        id: stored.id,
+        cluster_id: stored.cluster_id,
+        incarnation: cluster.lineage.incarnation,
     };
-    let own = cluster.members.get(&id);
-    // Its successor may have its address, and has to be removed before it is added.
-    let takes_address = |other: &&Other| {
-        own.is_none()
-            && other.is_learner
-            && other.peer_urls.iter().any(|url| config.duties.peer_urls.contains(url))
+    let found = match is_look_at_copy(config, &members) {
+        true => Vec::new(),
+        false => search.run(&tail, config.backup.as_ref(), &urls).await,
     };
-    let (first, last): (Vec<&Other>, Vec<&Other>) =
-        cluster.members.values().filter(|member| member.id != id).partition(takes_address);
-    let vote = match own {
-        None => {
-            let (name, peer_urls) = (config.duties.name.clone(), config.duties.peer_urls.clone());
-            Some(apply::to_json(&Other { id, name, peer_urls, ..Other::default() }))
+    let incarnation = crate::replicas::random_id();
+    let forced = forced::force((&config.duties, &dir), (backend, stored), &mut tail, &found, incarnation);
+    let compared = forced.await.map_err(failed)?;
+    survivors::report(&found, &compared, stored.shared.store.current_revision());
+    match survivors::loss(&found, &compared, "--force-new-cluster-drop-writes") {
+        Some(loss) if compared.verdict == Verdict::WouldDropWrites => {
+            Err(StartError::Cluster(format!("refusing --force-new-cluster: {loss}")))
         }
-        Some(own) if own.is_learner => {
-            let member = Other { id, ..Other::default() };
-            Some(apply::to_json(&ChangeContext { member, is_promote: true }))
-        }
-        Some(_) => None,
-    };
-    let added = vote.map(|context| change(ConfChangeType::ConfChangeAddNode, id, Some(context)));
-    let remove = |other: u64| change(ConfChangeType::ConfChangeRemoveNode, other, None);
-    let mut changes: Vec<ConfChange> = first.iter().map(|other| remove(other.id)).chain(added).collect();
-    if let Some((_, repair)) = cluster.unfinished_repair()
-        && !cluster.members.contains_key(&repair.successor)
-    {
-        let learner = Some(apply::to_json(&repair.learner()));
-        changes.push(change(ConfChangeType::ConfChangeAddLearnerNode, repair.successor, learner));
-        changes.push(remove(repair.successor));
+        _ => Ok(!compared.taken_from.is_empty()),
     }
-    changes.extend(last.iter().map(|other| remove(other.id)));
-    changes
 }

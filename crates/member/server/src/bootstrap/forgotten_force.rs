@@ -3,18 +3,14 @@
 //! To force again would remove the members that have joined since, with the writes that only they have. So a directory whose last
 //! start had the flag too, at the same addresses, first asks its members. A response shows that there is nothing to recover from.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use api::raftpb::{ConfChange, ConfChangeType};
-use apply::ChangeContext;
 use bytes::Bytes;
 use datadir::StateFile;
 use duties::calls::members::{MEMBERS, decode};
+use duties::recovery::Members;
 use futures_util::future::select_all;
 use peer::client;
-use prost::Message as _;
-use raft::EntryKind;
 use serde::{Deserialize, Serialize};
 use tls::Listener;
 use tokio::time::{sleep, timeout};
@@ -54,7 +50,13 @@ pub(super) fn record(config: &Config) {
 /// Clears the flag if another member responds in time.
 pub(crate) async fn check(config: &mut Config, ports: Vec<Listener>) -> Result<(), StartError> {
     let _lock = config.dir().lock()?;
-    let Stored { cluster_id, own, others, is_in_every_quorum } = Stored::read(config)?;
+    let (cluster_id, Members { own, others, is_in_every_quorum }) = {
+        let mut closing = Closing(None);
+        let stored = read_stored(config, closing.0.insert(open_backend(config, false)?))?;
+        (stored.cluster_id, Members::of(&stored))
+    };
+    let is_other = |url: &String| !config.duties.peer_urls.contains(url);
+    let others = Vec::from_iter(others.into_values().flatten().filter(is_other));
     let forced = or_warn(config.dir().read(StateFile::Forced));
     if others.is_empty() {
         return Ok(());
@@ -129,64 +131,5 @@ async fn await_response(tls: &tls::Client, url: &str, cluster_id: u64, waiting: 
             return;
         }
         sleep(RETRY).await;
-    }
-}
-
-/// The cluster after the last entry of the WAL, with the peer URLs of this member and of the others that may run.
-struct Stored {
-    cluster_id: u64,
-    own: Vec<String>,
-    others: Vec<String>,
-    /// This member votes, with at most one other, whichever of the uncommitted entries take effect.
-    is_in_every_quorum: bool,
-}
-
-impl Stored {
-    /// The entries are not applied, since a leader may yet replace them.
-    fn read(config: &Config) -> Result<Stored, StartError> {
-        let mut closing = Closing(None);
-        let stored = read_stored(config, closing.0.insert(open_backend(config, false)?))?;
-        let cluster = stored.shared.cluster.get();
-        let mut urls =
-            BTreeMap::from_iter(cluster.members.values().map(|one| (one.id, one.peer_urls.clone())));
-        let mut voters =
-            BTreeSet::from_iter(cluster.members.values().filter(|one| !one.is_learner).map(|one| one.id));
-        let mut is_voter = voters.contains(&stored.id);
-        for entry in stored.log.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
-            let Ok(change) = ConfChange::decode(&*entry.data) else { continue };
-            let is_committed = entry.index <= stored.log.hard_state.commit;
-            match change.r#type() {
-                ConfChangeType::ConfChangeAddNode => {
-                    voters.insert(change.node_id());
-                    is_voter |= is_committed && change.node_id() == stored.id;
-                }
-                ConfChangeType::ConfChangeRemoveNode if change.node_id() == stored.id => is_voter = false,
-                ConfChangeType::ConfChangeRemoveNode if is_committed => _ = voters.remove(&change.node_id()),
-                _ => {}
-            }
-            if change.r#type() == ConfChangeType::ConfChangeRemoveNode {
-                urls.remove(&change.node_id());
-            } else if let Some(ChangeContext { member, .. }) = apply::from_json(change.context()) {
-                urls.entry(change.node_id()).or_default().extend(member.peer_urls);
-            }
-        }
-        let own = urls.remove(&stored.id).unwrap_or_default();
-        // An only peer that has never started has no writes. Its addition has cost the quorum, and forcing again is the remedy.
-        let publishes =
-            |entry: &raft::Entry| api::raft_request::decode(&*entry.data).ok()?.cluster_member_attr_set;
-        if let [&id] = Vec::from_iter(urls.keys())[..]
-            && !cluster.members.get(&id).is_some_and(apply::Member::has_started)
-            && !stored.log.entries.iter().filter_map(publishes).any(|set| set.member_id == id)
-        {
-            urls.clear();
-        }
-        let others =
-            urls.into_values().flatten().filter(|url| !config.duties.peer_urls.contains(url)).collect();
-        Ok(Stored {
-            cluster_id: stored.cluster_id,
-            own,
-            others,
-            is_in_every_quorum: is_voter && voters.len() <= 2,
-        })
     }
 }

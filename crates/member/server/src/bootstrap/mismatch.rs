@@ -87,7 +87,7 @@ pub(super) fn check_not_outdated(config: &Config) -> Result<(), StartError> {
     let path = config.data_dir.clone();
     match dir.read_bytes(StateFile::Outdated)? {
         None => Ok(()),
-        Some(_) if config.duties.force_new_cluster => Ok(dir.remove(StateFile::Outdated)?),
+        Some(_) if config.duties.force_new_cluster => Ok(()),
         Some(text) if text.is_empty() => Err(StartError::Damaged(path, outdated::reason(&dir))),
         Some(text) => Err(StartError::NotOurs(path, String::from_utf8_lossy(&text).into_owned())),
     }

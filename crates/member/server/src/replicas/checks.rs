@@ -275,7 +275,7 @@ fn unfitness(member: &Member, follower: &Follower) -> Option<String> {
 
 /// Reads the store and the WAL, since the cluster must not hand over to a replica that cannot start.
 async fn check_files(member: &Member) -> Result<(), String> {
-    let log = member.replication.log.lock().clone();
+    let log = member.replication.log();
     let (member, log) = member.this().zip(log).ok_or("it is stopping")?;
     let checked = spawn::blocking(move || Scrubber::new(log, Duration::MAX).check_all(&*member)).await;
     checked.map_err(|error| error.to_string())?.map_err(|error| {

@@ -11,8 +11,9 @@ use api::cairnpb::Replica;
 use api::etcdserverpb::Metadata;
 use apply::{Machine, Shared};
 use backend::{Backend, Storage};
-use backup::Origin;
+use backup::{Origin, Parent};
 use datadir::{DataDir, Replacement, StateFile};
+use duties::startup::StoredMember;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -81,7 +82,9 @@ pub(crate) fn unreadable(error: datadir::Error) -> StartError {
 /// Moves all entries of the WAL into the store. Returns the cluster ID and the state.
 fn settle(config: &Config) -> Result<(u64, Position, apply::Lineage), StartError> {
     let backend = open_store(config, &config.dir())?;
-    let (cluster_id, machine, shared) = bootstrap::replay(config, &backend)?;
+    let mut stored = bootstrap::read_stored(config, &backend)?;
+    bootstrap::replay(config, &backend, &mut stored)?;
+    let StoredMember { cluster_id, machine, shared, .. } = stored;
     backend.flush_all().map_err(StartError::Backend)?;
     let (index, term) = machine.applied();
     Ok((
@@ -372,7 +375,7 @@ fn bump(age: i64) -> u64 {
 
 /// Makes a member of the replica: first its store, in one transaction, then its WAL, and the record last.
 pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError> {
-    let Stage::Promoting { incarnation, age, failover } = record.stage else {
+    let Stage::Promoting { incarnation, age, failover, catch_up } = record.stage.clone() else {
         unreachable!("a promotion in the stage {:?}", record.stage)
     };
     let dir = config.dir();
@@ -382,10 +385,12 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
         let (name, peer_urls, client_urls) =
             (config.duties.name.clone(), config.duties.peer_urls.clone(), config.duties.client_urls.clone());
         let member = apply::Member { id: record.id, name, peer_urls, client_urls, is_learner: false };
-        bootstrap::replay(config, &backend)?
-            .1
-            .promote(&member, incarnation, bump(age))
-            .map_err(StartError::Machine)?;
+        let mut stored = bootstrap::read_stored(config, &backend)?;
+        if let Some(catch_up) = &catch_up {
+            super::catch_up::take(config, &backend, &mut stored, catch_up)?;
+        }
+        bootstrap::replay(config, &backend, &mut stored)?;
+        stored.machine.promote(&member, incarnation, bump(age)).map_err(StartError::Machine)?;
     }
     let (_, shared) = open_machine(&backend)?;
     begin_log(config, (record.id, record.cluster_id), &backend)?;
@@ -393,7 +398,9 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
         (shared.cluster.get().lineage.is_continuous, shared.store.current_revision());
     let last_revision =
         if is_planned { first_revision } else { first_revision.saturating_sub_unsigned(bump(age)) };
+    let parent = catch_up.and_then(|found| found.parent);
     let origin = Origin {
+        parent: parent.map(|parent| Parent { revision: parent.revision.min(last_revision), ..parent }),
         state: Some(format!("{incarnation:016x}")),
         revision: first_revision,
         failover,

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use super::fetch::fetch;
 use super::record::{self, Rival, Stage};
 use super::{change_record, flush, hashes, promotion, rejoin};
-use crate::config::Config;
+use crate::config::{Backups, Config};
 use crate::member::Member;
 use crate::spawn;
 
@@ -53,6 +53,8 @@ pub(crate) struct Follower {
     pub(super) quota: apply::Quota,
     /// The settings that apply then.
     pub(super) as_member: BTreeMap<String, String>,
+    /// The backups that it writes then.
+    pub(super) backups: Option<Backups>,
     /// Its machine was a member until the cluster moved.
     pub(crate) was_member: bool,
     /// The part of its report that [`super::standby::report`] sets.
@@ -66,7 +68,7 @@ impl Follower {
         config: &Config,
         (learned, was_member): (Learned, bool),
         position: Position,
-        (quota, as_member): (apply::Quota, BTreeMap<String, String>),
+        (quota, as_member, backups): (apply::Quota, BTreeMap<String, String>, Option<Backups>),
     ) -> Follower {
         let age = record::read_age(config);
         for damage in [age.as_ref().err(), Rival::read(config, 0).as_ref().err()].into_iter().flatten() {
@@ -90,6 +92,7 @@ impl Follower {
             quota,
             was_member,
             as_member,
+            backups,
             condition: Mutex::default(),
             stop: Latch::default(),
         }

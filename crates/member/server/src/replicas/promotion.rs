@@ -18,6 +18,7 @@ use replica::{Host as _, Link as _};
 use service::AuthToken;
 use tokio::time::timeout;
 
+use super::catch_up::{self, CatchUp};
 use super::checks::{self, Plan, SEARCH};
 use super::follower::{self, Follower};
 use super::record::{Record, Rival, Stage};
@@ -93,9 +94,17 @@ async fn report(member: &Member, dry_run: Action) -> Result<Vec<PromotionCheck>,
             fence::own_fence(member, None)?;
             checks::run(member, follower, Plan::Planned).await.0
         }
-        Action::Unplanned => checks::run(member, follower, Plan::Unplanned).await.0,
+        Action::Unplanned => check_unplanned(member, follower).await.0,
         _ => Vec::new(),
     })
+}
+
+/// The checks of an unplanned promotion, and where it finds newer writes.
+async fn check_unplanned(member: &Member, follower: &Follower) -> (Vec<PromotionCheck>, Option<CatchUp>) {
+    let ((mut checks, _), (writes, catch_up)) =
+        tokio::join!(checks::run(member, follower, Plan::Unplanned), catch_up::check(member));
+    checks.push(writes);
+    (checks, Some(catch_up))
 }
 
 /// Returns whether anything has changed, and the checks that have run.
@@ -134,15 +143,17 @@ async fn take_step(
         // A copy of a running cluster does not replace it.
         let limit = 2 * member.config().duties.peer_timeout();
         let is_copy = force && matches!(timeout(limit, follower.upstream.read_index()).await, Ok(Some(_)));
-        let (checks, _) =
-            passed(checks::run(member, follower, if force { Plan::Forced } else { Plan::Unplanned }).await)?;
+        let (checks, catch_up) = passed(match force {
+            true => (checks::run(member, follower, Plan::Forced).await.0, None),
+            false => check_unplanned(member, follower).await,
+        })?;
         let (incarnation, promoted) =
             (member.cluster().lineage.incarnation, Some(member.config().duties.name.clone()));
         let notice = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
         if let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force) {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
         }
-        decide(member, random_id(), checks::age(member, follower), (!is_copy).then_some(failover))
+        decide(member, random_id(), checks::age(member, follower), (!is_copy).then_some(failover), catch_up)
             .await
             .map_err(unwritable)?;
         return Ok((true, checks));
@@ -161,7 +172,9 @@ async fn take_step(
     };
     let (was_fenced, checks) = clock::race(overtaken, raise_fence(member, follower, &lineage, claim)).await?;
     if action == Action::Planned {
-        decide(member, fence::hand_over(member, claim).await?, 0, None).await.map_err(FenceError::Disk)?;
+        decide(member, fence::hand_over(member, claim).await?, 0, None, None)
+            .await
+            .map_err(FenceError::Disk)?;
     }
     Ok((!was_fenced || action == Action::Planned, checks))
 }
@@ -204,9 +217,17 @@ fn claim(member: &Member) -> io::Result<Option<Claim>> {
 }
 
 /// Takes the last step of a promotion.
-async fn decide(member: &Member, incarnation: u64, age: i64, failover: Option<Failover>) -> io::Result<()> {
-    change_record(member, move |record| record.stage = Stage::Promoting { incarnation, age, failover })
-        .await?;
+async fn decide(
+    member: &Member,
+    incarnation: u64,
+    age: i64,
+    failover: Option<Failover>,
+    catch_up: Option<CatchUp>,
+) -> io::Result<()> {
+    change_record(member, move |record| {
+        record.stage = Stage::Promoting { incarnation, age, failover, catch_up }
+    })
+    .await?;
     member.replication.restart.set();
     Ok(())
 }
@@ -214,7 +235,7 @@ async fn decide(member: &Member, incarnation: u64, age: i64, failover: Option<Fa
 /// Takes the last step if the cluster has handed over to this replica.
 async fn finish(member: &Member, claim: Claim) -> io::Result<bool> {
     let Some(incarnation) = fence::granted(&member.cluster().lineage, claim) else { return Ok(false) };
-    decide(member, incarnation, 0, None).await.map(|()| true)
+    decide(member, incarnation, 0, None, None).await.map(|()| true)
 }
 
 /// Finishes a promotion that was interrupted after the handover, since no side serves until then.

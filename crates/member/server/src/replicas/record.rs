@@ -14,6 +14,7 @@ use duties::start::Role;
 use replica::Learned;
 use serde::{Deserialize, Serialize};
 
+use super::catch_up::CatchUp;
 use crate::config::Config;
 
 pub(super) const UNREADABLE: &str = "this file is damaged, or was written by a later release of Cairn. On a \
@@ -53,6 +54,8 @@ pub(crate) enum Stage {
         age: i64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         failover: Option<Failover>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        catch_up: Option<CatchUp>,
     },
     /// It is a member. `sources` was its `--replica-of`.
     Promoted { sources: Vec<String>, is_planned: bool, last_revision: i64, first_revision: i64, age: i64 },
@@ -169,7 +172,7 @@ mod tests {
             (r#"{"Following":{"claim":[0,9]}}"#, Stage::Following { claim: Some((0, 9)) }),
             (
                 r#"{"Promoting":{"life":9,"age":-1}}"#,
-                Stage::Promoting { incarnation: 9, age: -1, failover: None },
+                Stage::Promoting { incarnation: 9, age: -1, failover: None, catch_up: None },
             ),
             (
                 r#"{"Promoted":{"sources":["u"],"is_planned":true,"last_revision":5,"first_revision":5,"age":0}}"#,

@@ -134,7 +134,7 @@ impl replica::Host for Member {
 
     async fn read_log(&self, after: u64, bytes: usize) -> Result<Option<(Term, Vec<Entry>)>, Refusal> {
         let _turn = self.replication.log_turn.acquire().await;
-        let reader = self.replication.log.lock().clone();
+        let reader = self.replication.log();
         let (member, reader) = self.this().zip(reader).ok_or_else(|| unavailable("is stopping"))?;
         let reading = spawn::blocking(move || {
             // Beyond the stable index the disk may still have entries that a later leader has replaced.
@@ -277,7 +277,10 @@ async fn begin_incarnation(member: &Member) -> Result<(), Refusal> {
             unavailable(format!("cannot prepare the cluster for its first replica: {obstacle}"))
         }
     })?;
-    let outcome = member.propose(super::new_incarnation(0)).await.map_err(no_leader)?;
+    let outcome = member
+        .propose(apply::StateChange::new_incarnation(super::random_id(), 0))
+        .await
+        .map_err(no_leader)?;
     outcome.map(drop).map_err(|rejection| {
         unavailable(format!("cannot prepare the cluster for its first replica: {rejection}"))
     })

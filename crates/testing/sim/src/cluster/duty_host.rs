@@ -129,6 +129,7 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         preferred_leaders: plan.preferred_leaders.iter().map(|machine| format!("m{machine}")).collect(),
         leader_placement: true,
         force_new_cluster: false,
+        force_new_cluster_drop_writes: false,
         is_force_ignored: false,
         auto_promote: joins && plan.auto_promote,
         auto_replace: joins,

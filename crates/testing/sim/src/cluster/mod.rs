@@ -152,7 +152,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 37] = [
+const SCENARIOS: [(&str, Scenario); 38] = [
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("distance", distance::run),
     ("bad-links", bad_links::run),
@@ -190,6 +190,7 @@ const SCENARIOS: [(&str, Scenario); 37] = [
     ("backup-key", placement::follow_key),
     ("restore-if-empty", restores::run),
     ("planned-stop", planned_stops::run),
+    ("recovery", |seed| crate::recovery::run(seed).map(drop).map_err(checks::Violation)),
 ];
 
 /// The names of the scenarios.

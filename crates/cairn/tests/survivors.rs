@@ -1,0 +1,192 @@
+//! A forced start and a promotion keep the writes that have survived, and repeat no revision.
+#![allow(clippy::unwrap_used)]
+
+use std::net::TcpListener;
+use std::process::Command;
+
+use testkit::{Member, Process, output, wait_until};
+
+use crate::starts::{CAIRN, Machine};
+
+const FORCED: &str = "--force-new-cluster";
+const SECRET: &str = "ETCD_CLUSTER_SECRET=the-secret-of-these-machines";
+const BILLION: i64 = 1_000_000_000;
+
+/// Founders that run with `line`, and have a key.
+fn founded<const N: usize>(line: &str) -> ([Machine; N], Vec<Process>) {
+    let mut machines: [Machine; N] = std::array::from_fn(|at| Machine::new(&format!("m{at}")));
+    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    let running = machines.iter().map(|machine| machine.spawn(CAIRN, line)).collect();
+    machines[0].put("old");
+    machines.iter().for_each(|machine| assert_eq!(machine.value(), "old"));
+    (machines, running)
+}
+
+fn revision(machine: &Machine) -> i64 {
+    let response: serde_json::Value = serde_json::from_str(&machine.cairn("ctl get key -w json")).unwrap();
+    response["header"]["revision"].as_i64().unwrap()
+}
+
+fn back_up(machines: &[&Machine]) {
+    wait_until("a backup", || machines.iter().any(|one| !one.cairn("backup now").contains("Error")));
+}
+
+fn backup_flag(folder: &tempfile::TempDir) -> String {
+    format!("--backup-url=file://{}", folder.path().display())
+}
+
+#[test]
+fn a_forced_member_takes_the_writes_in_the_backups_and_leaves_one_history() {
+    let folder = tempfile::tempdir().unwrap();
+    let line = format!("$0 $@ {} --keep-history=1h --auto-promote --auto-replace", backup_flag(&folder));
+    let ([a, b, c], mut running) = founded(&line);
+    back_up(&[&a, &b, &c]);
+    running.remove(0);
+    b.put("saved");
+    let lease = b.cairn("ctl lease grant 600").split(' ').nth(1).unwrap().to_owned();
+    b.cairn(&format!("ctl put leased value --lease={lease}"));
+    back_up(&[&b, &c]);
+    let seen = revision(&b);
+    drop(running);
+
+    let forced = a.start(&format!("{line} {FORCED}"));
+    assert_eq!((a.value(), revision(&a)), ("saved".to_owned(), seen + BILLION));
+    assert!(a.cairn(&format!("ctl lease timetolive {lease} --keys")).contains("[leased]"));
+    assert!(a.cairn(&format!("ctl get key --rev={seen}")).contains("has been compacted"));
+    assert!(a.cairn("history key --values").contains("old"), "the kept history stays");
+    drop(forced);
+    let _running = a.start(&line);
+    assert_eq!(revision(&a), seen + BILLION);
+
+    let mut joiner = Machine::new("joiner");
+    joiner.member.founders.clear();
+    let _joined = joiner.start(&format!("{line} --join={} --cluster-size=1", a.member.advertised()));
+    wait_until("it votes", || a.cairn("member list").matches(", false").count() == 2);
+    assert_eq!((joiner.value(), revision(&joiner)), ("saved".to_owned(), seen + BILLION));
+    back_up(&[&a, &joiner]);
+    let listed = a.cairn(&format!("backup list file://{}", folder.path().display()));
+    let timelines = Vec::from_iter(listed.lines().filter(|line| line.starts_with("timeline ")));
+    assert!(timelines[1].contains(timelines[0].split(' ').nth(1).unwrap()), "{listed}");
+}
+
+#[test]
+fn a_forced_member_takes_the_writes_of_one_that_runs_unless_told_otherwise() {
+    let ([a, b, _c], mut running) = founded("$0 $@");
+    running.remove(0);
+    b.put("new");
+    running.pop();
+    let older = Machine::new("m0");
+    output(Command::new("cp").arg("-R").args([a.path("m0.etcd"), older.path("m0.etcd")]));
+    let _older = older.start(&format!("$0 $@ {FORCED} --force-new-cluster-drop-writes"));
+    let _forced = a.start(&format!("$0 $@ {FORCED}"));
+    assert_eq!([older.value(), a.value()], ["old", "new"]);
+    assert!(revision(&older) > BILLION && revision(&a) > BILLION);
+}
+
+#[test]
+fn a_forced_start_stops_beside_a_member_that_cannot_send_its_newer_writes() {
+    let ([a, b, _c], mut running) = founded("$0 $@ --bcrypt-cost=4");
+    running.remove(0);
+    b.put("new");
+    for step in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        assert!(!b.cairn(&format!("ctl {step}")).contains("Error"), "{step}");
+    }
+    running.pop();
+    let (_, log) = a.spawn(CAIRN, &format!("$0 $@ {FORCED}")).refusal().unwrap();
+    for part in [&b.member.advertised(), "start that member with", "add --force-new-cluster-drop-writes"] {
+        assert!(log.contains(part), "{part}: {log}");
+    }
+    // It is still a member of its cluster.
+    let _running = a.start("$0 $@");
+    wait_until("it has the writes", || {
+        a.cairn("ctl get key --print-value-only --user=root:secret") == "new\n"
+    });
+}
+
+#[test]
+fn one_of_two_voters_keeps_its_revisions_and_a_silent_bucket_holds_up_nothing() {
+    let ([a, _b], running) = founded("$0 $@");
+    let seen = revision(&a);
+    drop(running);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let bucket = format!("s3://bucket?endpoint=http://{}&region=x", silent.local_addr().unwrap());
+    let keys = "AWS_ACCESS_KEY_ID=id AWS_SECRET_ACCESS_KEY=key";
+    let forced = a.start(&format!("{keys} $0 $@ {FORCED} '--backup-url={bucket}'"));
+    assert!(forced.log().concat().contains("any newer writes in the backups are left out"));
+    assert_eq!(revision(&a), seen);
+    assert_eq!(a.cairn(&format!("ctl get key --rev={seen} --print-value-only")), "old\n");
+}
+
+#[test]
+fn a_look_at_a_copy_shows_its_history_and_the_copy_is_raised_if_it_ever_is_the_member() {
+    let ([a, b, _c], mut running) = founded("$0 $@");
+    a.put("last");
+    running.remove(0);
+    b.put("elsewhere");
+    let look = Machine::new("look");
+    let (client, peer) = (look.member.client.url(), look.member.advertised());
+    let line = format!(
+        "$0 --data-dir={} {FORCED} --listen-peer-urls={peer} --listen-client-urls={client} \
+         --advertise-client-urls={client}",
+        a.path("m0.etcd").display()
+    );
+    for _ in 0..2 {
+        let _looking = look.start(&line);
+        assert_eq!(look.value(), "last");
+        assert!(look.cairn("history key --values").contains("old") && revision(&look) < BILLION);
+    }
+    drop(running);
+    let _member = a.start("$0 $@");
+    assert!(a.value() == "last" && revision(&a) > BILLION);
+}
+
+/// A replica of `source`, and the line with which it runs.
+fn standby(name: &str, source: &Machine, flags: &str) -> (Machine, String, Process) {
+    let mut machine = Machine::new(name);
+    machine.member.founders.clear();
+    let line = format!("{SECRET} $0 $@ {flags} --replica-of={}", source.member.advertised());
+    let running = machine.start(&line);
+    assert_eq!(machine.value(), "old");
+    (machine, line, running)
+}
+
+/// Starts a replica whose source is lost, and promotes it.
+fn promoted(standby: &Machine, line: &str, flags: &str) -> Process {
+    let running = standby.spawn(CAIRN, line);
+    wait_until("it responds", || standby.cairn("ctl get key --consistency=s").contains("old"));
+    let said = standby.cairn(&format!("replica promote{flags}"));
+    assert!(said.contains("Promoted"), "{said}");
+    running
+}
+
+#[test]
+fn a_promotion_takes_the_writes_of_another_replica() {
+    let ([member], running) = founded(&format!("{SECRET} $0 $@"));
+    let (ahead, _, _follows) = standby("ahead", &member, "");
+    let (behind, line, follows) = standby("behind", &member, "");
+    let record = || std::fs::read_to_string(behind.path("behind.etcd/member/replica")).unwrap();
+    wait_until("it knows the other replica", || record().contains(&ahead.member.advertised()));
+    drop(follows);
+    member.put("new");
+    assert_eq!(ahead.value(), "new");
+    drop(running);
+    let _promoted = promoted(&behind, &line, "");
+    assert_eq!(behind.value(), "new");
+}
+
+#[test]
+fn a_promotion_takes_the_writes_in_the_backups_unless_it_is_forced() {
+    let folder = tempfile::tempdir().unwrap();
+    let ([member], running) = founded(&format!("{SECRET} $0 $@ {}", backup_flag(&folder)));
+    back_up(&[&member]);
+    let (first, first_line, _) = standby("first", &member, &backup_flag(&folder));
+    let (second, second_line, _) = standby("second", &member, &backup_flag(&folder));
+    member.put("new");
+    back_up(&[&member]);
+    drop(running);
+    let running = promoted(&first, &first_line, "");
+    assert_eq!(first.value(), "new");
+    drop(running);
+    let _forced = promoted(&second, &second_line, " --force");
+    assert_eq!(second.value(), "old");
+}

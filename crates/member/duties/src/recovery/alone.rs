@@ -1,0 +1,143 @@
+//! Makes a member a cluster of its own, with everything that is in its log.
+//!
+//! All entries of the log count as committed: the log notes the commit index late, and nobody is left who could tell whether a client
+//! was answered. As in etcd, entries that remove all other members are appended as committed too.
+//!
+//! An alarm `CORRUPT` for a difference between members ends with their removal, unless it names this member.
+//!
+//! A repair does not stand in the way: a member that was removed for one becomes a member again, and the place that is kept
+//! for another member is given up.
+
+use api::etcdserverpb::alarm_request::AlarmAction;
+use api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use api::raftpb::{ConfChange, ConfChangeType};
+use apply::{ChangeContext, Cluster, Member as Other, StateChange};
+use backend::Backend;
+use bytes::Bytes;
+use prost::Message as _;
+use raft::{Entry, EntryKind, HardState, Index};
+
+use super::{apply_all, flush};
+use crate::DutySettings;
+use crate::startup::{StartupError, StoredMember};
+
+/// Applies all entries of a member, and appends those that make it the only one. If its cluster has an incarnation, `incarnation`
+/// replaces that.
+pub(super) fn alone(
+    settings: &DutySettings,
+    backend: &Backend,
+    stored: &mut StoredMember,
+    incarnation: u64,
+) -> Result<(), StartupError> {
+    let StoredMember { id, machine, shared, wal, log: recovered, .. } = stored;
+    let id = *id;
+    let noted = recovered.hard_state.commit;
+    let known = noted.max(machine.applied().0);
+    // A removal of this very member must not happen if it has not yet.
+    let removal = recovered.entries.iter().position(|entry| entry.index > known && removes(entry, id));
+    let dropped = removal.map_or(0, |at| recovered.entries.drain(at..).len());
+    let committed = recovered.entries.last().map_or(known, |last| last.index.max(known));
+    // The present members depend on the whole log, not only on the store.
+    apply_all(backend, machine, &recovered.entries)?;
+    let was_removed = machine.cancel_repair(id);
+    let cluster = shared.cluster.get();
+    let members: Vec<Other> = cluster.members.values().cloned().collect();
+    if cluster.removed.contains(&id) {
+        return Err(StartupError::Removed(id));
+    }
+    let term = recovered
+        .entries
+        .last()
+        .map_or(recovered.hard_state.term, |last| last.term.max(recovered.hard_state.term));
+    let changes = changes(settings, id, &cluster);
+    let changes = changes.iter().map(|change| (EntryKind::ConfChange, change.encode_to_vec()));
+    let alarms = shared.alarms.get();
+    let has_others = members.iter().any(|other| other.id != id);
+    let ended = alarms.get(AlarmType::Corrupt.into()).filter(|alarm| has_others && alarm.member_id != id);
+    let disarms = ended.map(|AlarmMember { member_id, alarm }| {
+        let request = AlarmRequest { member_id, alarm, action: AlarmAction::Deactivate.into() };
+        (EntryKind::Normal, api::raft_request::encode(0, &request))
+    });
+    // Replicas may have entries that this log lacks.
+    let replaced = Some(cluster.lineage.incarnation).filter(|replaced| *replaced != 0);
+    let incarnation = replaced.map(|replaced| {
+        (
+            EntryKind::Normal,
+            api::raft_request::encode(0, &StateChange::new_incarnation(incarnation, replaced)),
+        )
+    });
+    let entries: Vec<Entry> = (committed.0 + 1..)
+        .zip(changes.chain(disarms).chain(incarnation))
+        .map(|(index, (kind, data))| Entry { term, index: Index(index), kind, data: data.into() })
+        .collect();
+    let last = entries.last().map_or(committed, |entry| entry.index);
+    let hard_state = HardState { term, commit: last, ..recovered.hard_state };
+    wal.append(Some(&hard_state), &entries).and_then(|()| wal.sync())?;
+    if was_removed {
+        // The log alone would not add it again, so the store must be durable before any client is served.
+        apply_all(backend, machine, &entries)?;
+        flush(backend)?;
+    }
+    recovered.entries.extend(entries);
+    recovered.hard_state = hard_state;
+    tracing::info!(
+        "local-member-id" = format!("{id:x}"),
+        "wal-commit-index" = noted.0,
+        "commit-index" = last.0,
+        "uncommitted-entries" = committed.0 - known.0,
+        "discarded-uncommitted-entries" = dropped,
+        "removed-members" = members.iter().filter(|other| other.id != id).count(),
+        "forcing restart member"
+    );
+    Ok(())
+}
+
+/// True if an entry removes the member `id`.
+pub(super) fn removes(entry: &Entry, id: u64) -> bool {
+    let change = (entry.kind == EntryKind::ConfChange).then(|| ConfChange::decode(&*entry.data));
+    matches!(change, Some(Ok(change))
+        if change.r#type == Some(ConfChangeType::ConfChangeRemoveNode.into()) && change.node_id == Some(id))
+}
+
+/// First this member becomes a voter, if it is none, because the last voter cannot be removed; then all others are
+/// removed.
+fn changes(settings: &DutySettings, id: u64, cluster: &Cluster) -> Vec<ConfChange> {
+    let change = |kind: ConfChangeType, node_id, context: Option<Bytes>| ConfChange {
+        id: None,
+        r#type: Some(kind.into()),
+        node_id: Some(node_id),
+        context,
+    };
+    let own = cluster.members.get(&id);
+    // Its successor may have its address, and has to be removed before it is added.
+    let takes_address = |other: &&Other| {
+        own.is_none()
+            && other.is_learner
+            && other.peer_urls.iter().any(|url| settings.peer_urls.contains(url))
+    };
+    let (first, last): (Vec<&Other>, Vec<&Other>) =
+        cluster.members.values().filter(|member| member.id != id).partition(takes_address);
+    let vote = match own {
+        None => {
+            let (name, peer_urls) = (settings.name.clone(), settings.peer_urls.clone());
+            Some(apply::to_json(&Other { id, name, peer_urls, ..Other::default() }))
+        }
+        Some(own) if own.is_learner => {
+            let member = Other { id, ..Other::default() };
+            Some(apply::to_json(&ChangeContext { member, is_promote: true }))
+        }
+        Some(_) => None,
+    };
+    let added = vote.map(|context| change(ConfChangeType::ConfChangeAddNode, id, Some(context)));
+    let remove = |other: u64| change(ConfChangeType::ConfChangeRemoveNode, other, None);
+    let mut changes: Vec<ConfChange> = first.iter().map(|other| remove(other.id)).chain(added).collect();
+    if let Some((_, repair)) = cluster.unfinished_repair()
+        && !cluster.members.contains_key(&repair.successor)
+    {
+        let learner = Some(apply::to_json(&repair.learner()));
+        changes.push(change(ConfChangeType::ConfChangeAddLearnerNode, repair.successor, learner));
+        changes.push(remove(repair.successor));
+    }
+    changes.extend(last.iter().map(|other| remove(other.id)));
+    changes
+}

@@ -1,0 +1,117 @@
+//! The Raft log of this process, for a forced start or a promotion elsewhere. It needs no quorum, and has uncommitted entries too.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use duties::{Signing, Transport};
+use go::page::{error, reply};
+use http::{Response, StatusCode};
+use peer::client;
+use prost::Message;
+use raft::Index;
+use replica::wire;
+
+use super::PROTOBUF;
+use crate::member::Member;
+use crate::spawn;
+
+pub(crate) const LOG: &str = "/members/log";
+
+/// The bytes of entries in one response.
+const BYTES: usize = 4 << 20;
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct Request {
+    /// The entry after which entries are wanted, if any are.
+    #[prost(uint64, optional, tag = "1")]
+    after: Option<u64>,
+}
+
+/// A process, how far its log reaches, and the requested part.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Log {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) cluster_id: u64,
+    #[prost(fixed64, tag = "3")]
+    pub(crate) incarnation: u64,
+    #[prost(string, tag = "4")]
+    pub(crate) name: String,
+    /// Empty for a member.
+    #[prost(string, tag = "5")]
+    pub(crate) replica_url: String,
+    #[prost(uint64, tag = "6")]
+    pub(crate) last_term: u64,
+    #[prost(uint64, tag = "7")]
+    pub(crate) last_index: u64,
+    #[prost(uint64, tag = "8")]
+    pub(crate) committed: u64,
+    #[prost(int64, tag = "9")]
+    pub(crate) revision: i64,
+    /// The term of the entry in the request, if the log has it.
+    #[prost(uint64, optional, tag = "10")]
+    pub(crate) term_before: Option<u64>,
+    #[prost(bytes = "bytes", repeated, tag = "11")]
+    pub(crate) entries: Vec<Bytes>,
+}
+
+pub(super) async fn answer(member: &Arc<Member>, body: &Bytes) -> Response<Bytes> {
+    let Some(Request { after }) = wire::decode(body) else {
+        return error(StatusCode::BAD_REQUEST, "the request is malformed");
+    };
+    let member = Arc::clone(member);
+    match spawn::blocking(move || read(&member, after)).await {
+        Ok(Ok(log)) => reply(StatusCode::OK, PROTOBUF, log),
+        Ok(Err(why)) => error(StatusCode::SERVICE_UNAVAILABLE, &why),
+        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, peer::STOPPING),
+    }
+}
+
+fn read(member: &Member, after: Option<u64>) -> Result<Bytes, String> {
+    let wal = member.replication.log().ok_or(peer::STOPPING)?;
+    let (revision, committed) = (member.store().current_revision(), member.raft().committed());
+    let last = member.raft_status().stable;
+    let read = |after, bytes| wal.read(after, last, bytes).map_err(|error| error.to_string());
+    let found = after.map(Index).filter(|after| *after <= last).map(|after| read(after, BYTES));
+    let (term_before, entries) = found.transpose()?.flatten().unzip();
+    let settings = &member.config().duties;
+    Ok(wire::encode(&Log {
+        id: member.id(),
+        cluster_id: member.cluster_id(),
+        incarnation: member.cluster().lineage.incarnation,
+        name: settings.name.clone(),
+        replica_url: settings
+            .client_urls
+            .first()
+            .filter(|_| member.replication.is_replica())
+            .cloned()
+            .unwrap_or_default(),
+        last_term: read(last, 0)?.map_or(0, |(term, _)| term.0),
+        last_index: last.0,
+        committed: committed.min(last.0),
+        revision,
+        term_before: term_before.map(|term| term.0),
+        entries: entries.into_iter().flatten().map(|entry| entry.encode().into()).collect(),
+    }))
+}
+
+/// Asks the process at `url`, and fails if nothing arrives for `limit`.
+pub(crate) async fn request(
+    network: &impl Transport,
+    url: &str,
+    after: Option<Index>,
+    limit: Duration,
+) -> Result<Log, String> {
+    let mut post = client::post(LOG, PROTOBUF, wire::encode(&Request { after: after.map(|index| index.0) }));
+    post.extensions_mut().insert(client::LongestResponse(wire::LONGEST));
+    let response =
+        network.send(url, post, Signing::Signed, limit).await.map_err(|error| error.to_string())?;
+    match response.status() {
+        StatusCode::OK => wire::decode(response.body()).ok_or_else(|| "its response is malformed".to_owned()),
+        status => {
+            Err(format!("it responds with {status}: {}", String::from_utf8_lossy(response.body()).trim()))
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Before an unplanned promotion, a replica takes the entries that have survived elsewhere.
+//!
+//! The running replica compares without storing anything, so that a refusal changes nothing. The start that makes it a member then
+//! takes the entries, and asks only those survivors that had some.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+
+use api::cairnpb::PromotionCheck;
+use api::cairnpb::promotion_check::Verdict;
+use apply::recovery::{Facts, Surviving, Way};
+use backend::Backend;
+use backup::Parent;
+use duties::recovery::survivors::{Batch, Tail, compare};
+use duties::startup::StoredMember;
+use raft::{Index, Term};
+use replica::ReplicaHost as _;
+use serde::{Deserialize, Serialize};
+use wal::LogReader;
+
+use super::follower;
+use crate::bootstrap::{StartError, startup_error};
+use crate::config::Config;
+use crate::member::Member;
+use crate::spawn;
+use crate::survivors::{self, Search};
+
+const FACTS: Facts = Facts {
+    way: Way::Promotion,
+    surviving: Surviving::Nothing,
+    is_explicit: false,
+    has_every_write: false,
+    is_fenced: false,
+};
+
+/// What the comparison has found.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CatchUp {
+    /// The peer URLs of the processes that have newer entries.
+    urls: BTreeSet<String>,
+    /// Whether the backups have some.
+    reads_backups: bool,
+    /// The timeline of the backups that this replica's data belong to.
+    pub(super) parent: Option<Parent>,
+}
+
+/// Compares a running replica with the backups, its sources and the other replicas.
+pub(super) async fn check(member: &Member) -> (PromotionCheck, CatchUp) {
+    let this = member.this();
+    let compared = spawn::blocking(move || {
+        let member = this?;
+        let wal = member.replication.log()?;
+        survivors::wait(|| async { Ok(compare_running(&member, &wal).await) }).ok()
+    });
+    let stopping = || (Verdict::Failed, "this replica is stopping".to_owned(), CatchUp::default());
+    let (verdict, text, catch_up) = compared.await.ok().flatten().unwrap_or_else(stopping);
+    (PromotionCheck { name: "writes".to_owned(), verdict: verdict.into(), text }, catch_up)
+}
+
+async fn compare_running(member: &Member, wal: &LogReader) -> (Verdict, String, CatchUp) {
+    let follower = follower::of(member);
+    let (applied, last) = (member.moments().newest(0), follower.upstream.position());
+    let (id, last) = (member.id(), (Term(last.term), Index(last.index)));
+    let mut tail = Tail::read(id, wal, last, (Index(applied.index), applied.revision));
+    let mut urls = follower.upstream.siblings();
+    urls.extend(follower.upstream.urls().iter().map(ToString::to_string).chain(member.member_urls()));
+    let (config, incarnation) = (member.config(), member.cluster().lineage.incarnation);
+    let search = Search { config, id, cluster_id: member.cluster_id(), incarnation };
+    let found = search.run(&tail, follower.backups.as_ref(), &urls).await;
+    let Ok(compared) = compare(&mut tail, &found, FACTS, |_| Ok::<_, Infallible>(())).await;
+
+    let sources = || compared.taken_from.iter().map(|at| &found[*at]);
+    let catch_up = CatchUp {
+        urls: sources().filter_map(|source| Some(source.url()?.to_owned())).collect(),
+        reads_backups: sources().any(|source| source.url().is_none()),
+        parent: compared.parent,
+    };
+    let names = Vec::from_iter(sources().map(survivors::Found::name)).join(" and ");
+    let (verdict, text) = match survivors::loss(&found, &compared, "--force") {
+        Some(loss) => (Verdict::Failed, loss),
+        None if names.is_empty() => {
+            (Verdict::Ok, "no backup, member or replica that responds has newer writes".to_owned())
+        }
+        None => (Verdict::Ok, format!("the promotion takes the newer writes of {names}")),
+    };
+    (verdict, text, catch_up)
+}
+
+/// Takes the entries. The promotion is decided, so it goes on without those that have been lost since.
+pub(super) fn take(
+    config: &Config,
+    backend: &Backend,
+    stored: &mut StoredMember,
+    catch_up: &CatchUp,
+) -> Result<(), StartError> {
+    let failed = |error| startup_error(config, error);
+    survivors::wait(|| async {
+        let mut tail = Tail::of(backend, stored).map_err(failed)?;
+        let incarnation = stored.shared.cluster.get().lineage.incarnation;
+        let search = Search { config, id: stored.id, cluster_id: stored.cluster_id, incarnation };
+        let backups = config.backup.as_ref().filter(|_| catch_up.reads_backups);
+        let found = search.run(&tail, backups, &catch_up.urls).await;
+        let keep = |batch: Batch<'_>| duties::recovery::keep(backend, stored, batch.entries, batch.committed);
+        let compared = compare(&mut tail, &found, FACTS, keep).await.map_err(failed)?;
+        survivors::report(&found, &compared, stored.shared.store.current_revision());
+        if let Some((at, error)) = &compared.ahead {
+            tracing::error!(
+                from = found[*at].name(),
+                error,
+                "cannot take all newer log entries; keep that data"
+            );
+        }
+        Ok(())
+    })
+}

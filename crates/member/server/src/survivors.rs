@@ -1,0 +1,222 @@
+//! Finds the backups, members and replicas with which a forced start or a promotion compares its log. [`duties::recovery`] compares.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use backup::{Archive, Origin, Parent, SavedLog};
+use duties::Signing;
+use duties::calls::members;
+use duties::recovery::survivors::{Compared, Reach, Survivor, Tail};
+use futures_util::future::join_all;
+use raft::{Entry, Index, Term};
+use replica::Link as _;
+use tokio::time::timeout;
+
+use crate::bootstrap::StartError;
+use crate::calls::log;
+use crate::config::{Backups, Config};
+use crate::duty_host::PeerClient;
+
+/// What has not responded after so long holds up nothing.
+const SILENCE: Duration = Duration::from_secs(5);
+
+/// The limit for each further request to what has responded.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A timeline of the backups, a member or a replica that has responded.
+pub(crate) struct Found<'a> {
+    reach: Reach,
+    /// It is the subject of a sentence.
+    name: String,
+    /// How the operator continues with its data.
+    advice: String,
+    log: Log<'a>,
+}
+
+enum Log<'a> {
+    Saved(Box<SavedLog>),
+    AtPeer(PeerClient<'a>, String),
+    /// The process has only shown how far it is.
+    Withheld(String),
+}
+
+/// A process that looks for survivors.
+#[derive(Clone, Copy)]
+pub(crate) struct Search<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) id: u64,
+    pub(crate) cluster_id: u64,
+    pub(crate) incarnation: u64,
+}
+
+impl<'a> Search<'a> {
+    /// Asks the backups and the processes at these peer URLs, all at once.
+    pub(crate) async fn run(
+        self,
+        tail: &Tail,
+        backups: Option<&Backups>,
+        urls: &BTreeSet<String>,
+    ) -> Vec<Found<'a>> {
+        let mut questions = Vec::new();
+        for url in urls.iter().filter(|url| !self.config.duties.peer_urls.contains(url)) {
+            questions.push(self.ask(tail, url));
+        }
+        let (mut found, processes) = tokio::join!(self.timelines(backups), join_all(questions));
+        found.extend(processes.into_iter().flatten());
+        found
+    }
+
+    async fn timelines(self, backups: Option<&Backups>) -> Vec<Found<'a>> {
+        let Some(backups) = backups else { return Vec::new() };
+        let archive = Archive::of(&backups.to, self.cluster_id, backups.keys.clone());
+        let logs = async {
+            timeout(SILENCE, SavedLog::await_response(&archive)).await.map_err(|_| "it does not respond")?;
+            let logs = timeout(PATIENCE, SavedLog::all(&archive)).await.map_err(|_| "it is too slow")?;
+            logs.map_err(|error| error.to_string())
+        };
+        let logs = logs.await.unwrap_or_else(|error: String| {
+            tracing::warn!(
+                error,
+                "cannot read --backup-url, so any newer writes in the backups are left out"
+            );
+            Vec::new()
+        });
+        let found = logs.into_iter().map(|log| Found {
+            reach: Reach {
+                last: (Term(log.term), Index(log.end.index)),
+                committed: Index(log.end.index),
+                revision: log.end.revision,
+                is_current: log.is_latest,
+            },
+            name: format!("timeline {} of the backups", log.timeline),
+            advice: format!("restore the cluster with `cairn restore --timeline {}`", log.timeline),
+            log: Log::Saved(Box::new(log)),
+        });
+        found.collect()
+    }
+
+    /// A process that does not send its log, as without a common credential, still shows its revision or its index.
+    async fn ask(self, tail: &Tail, url: &str) -> Option<Found<'a>> {
+        let network = PeerClient::new(&self.config.peer_tls, &self.config.duties.secret);
+        let (log, member, greeting) = tokio::join!(
+            log::request(&network, url, None, SILENCE),
+            members::ask(&network, url, Signing::Unsigned, SILENCE),
+            network.send(url, replica::wire::Request::default(), SILENCE),
+        );
+        let force = "start that member with --force-new-cluster instead".to_owned();
+        let promote = |url: &str| format!("run `cairn replica promote --endpoints {url}` instead");
+        match (log, member) {
+            (Ok(log), _) => {
+                let (last, committed) = ((Term(log.last_term), Index(log.last_index)), Index(log.committed));
+                let (name, advice) = match log.replica_url.as_str() {
+                    "" => (format!("member {}", log.name), force),
+                    url => (format!("replica {}", log.name), promote(url)),
+                };
+                self.is_peer(log.id, log.cluster_id, log.incarnation).then(|| Found {
+                    reach: Reach { last, committed, revision: log.revision, is_current: true },
+                    name,
+                    advice,
+                    log: Log::AtPeer(network, url.to_owned()),
+                })
+            }
+            (Err(why), Some(member)) => {
+                let (standing, origin) = (member.standing?, Origin::read(&self.config.dir()).ok()?);
+                let is_peer = self.is_peer(standing.id, member.known.cluster_id, 0);
+                (is_peer && member.origin.state == origin.state).then(|| Found {
+                    reach: tail.reach_of_revision(standing.revision),
+                    name: format!("the member at {url}"),
+                    advice: force,
+                    log: Log::Withheld(why),
+                })
+            }
+            (Err(why), None) => {
+                let source = greeting.ok()?.source;
+                self.is_peer(source.id, source.cluster_id, source.incarnation).then(|| Found {
+                    reach: tail.reach_of_index(Index(source.applied)),
+                    name: format!("the replica at {url}"),
+                    advice: "run `cairn replica promote` for that replica instead".to_owned(),
+                    log: Log::Withheld(why),
+                })
+            }
+        }
+    }
+
+    /// A member that is behind may not know of an incarnation that has just begun.
+    fn is_peer(self, id: u64, cluster_id: u64, incarnation: u64) -> bool {
+        let is_same = incarnation == self.incarnation || incarnation.min(self.incarnation) == 0;
+        id != self.id && cluster_id == self.cluster_id && is_same
+    }
+}
+
+impl Found<'_> {
+    /// Its name in messages.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The peer URL from which its entries come; none for the backups.
+    pub(crate) fn url(&self) -> Option<&str> {
+        if let Log::AtPeer(_, url) = &self.log { Some(url) } else { None }
+    }
+}
+
+impl Survivor for Found<'_> {
+    fn reach(&self) -> Reach {
+        self.reach
+    }
+
+    fn timeline(&self) -> Option<Parent> {
+        let Log::Saved(log) = &self.log else { return None };
+        Some(Parent { timeline: log.timeline, index: log.end.index, revision: log.end.revision })
+    }
+
+    async fn read(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, String> {
+        match &self.log {
+            Log::Saved(log) => log.read(after).await.map_err(|error| error.to_string()),
+            Log::Withheld(why) => Err(why.clone()),
+            Log::AtPeer(network, url) => {
+                let log = log::request(network, url, Some(after), PATIENCE).await?;
+                let Some(term) = log.term_before.map(Term) else { return Ok(None) };
+                let position = replica::wire::Position { index: after.0, term: term.0, checksum: None };
+                let entries = replica::decode_entries(&log.entries, position);
+                Ok(Some((term, entries.ok_or("it has sent malformed log entries")?)))
+            }
+        }
+    }
+}
+
+/// The explanation if writes have survived that the compared log cannot take. `flag` drops them.
+pub(crate) fn loss(found: &[Found<'_>], compared: &Compared, flag: &str) -> Option<String> {
+    let (at, why) = compared.ahead.as_ref()?;
+    let Found { name, advice, .. } = &found[*at];
+    Some(format!(
+        "{name} has newer writes, which cannot be taken from there: {why}. To keep them, {advice}. To drop \
+         them, add {flag}"
+    ))
+}
+
+/// Logs from where a log was continued, and to which revision.
+pub(crate) fn report(found: &[Found<'_>], compared: &Compared, revision: i64) {
+    if !compared.taken_from.is_empty() {
+        let from = Vec::from_iter(compared.taken_from.iter().map(|at| found[*at].name())).join(", ");
+        tracing::info!(from, revision, "took the newer log entries that have survived elsewhere");
+    }
+}
+
+/// Runs a comparison from any thread. It applies entries, so it gets the stack for that, and it leaves a hanging share behind.
+pub(crate) fn wait<T: Send, F: Future<Output = Result<T, StartError>>>(
+    work: impl FnOnce() -> F + Send,
+) -> Result<T, StartError> {
+    let failed = |error| StartError::Io("recovery".into(), error);
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let result = runtime.block_on(work());
+        runtime.shutdown_background();
+        result
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(api::limits::TXN_STACK_BYTES);
+        let ended = thread.spawn_scoped(scope, run).map_err(failed)?.join();
+        ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}

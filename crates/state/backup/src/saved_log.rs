@@ -1,0 +1,70 @@
+//! The increments of a timeline as one log, from which a forced start or a promotion takes the entries that it lacks.
+
+use raft::{Entry, Index, Term};
+
+use crate::archive::Archive;
+use crate::catalog::{Cache, Catalog};
+use crate::error::Error;
+use crate::manifest::{Id, Part};
+use crate::timeline::Defects;
+use crate::{Moment, members};
+
+/// The log entries of one timeline.
+pub struct SavedLog {
+    /// That timeline.
+    pub timeline: Id,
+    /// True if no later timeline has replaced it.
+    pub is_latest: bool,
+    /// Its last state.
+    pub end: Moment,
+    /// The term of its last entry.
+    pub term: u64,
+    archive: Archive,
+    parts: Vec<Part>,
+}
+
+impl SavedLog {
+    /// Waits until the bucket responds. A listing says nothing until its last page, so this reads a small object, which need not exist.
+    pub async fn await_response(archive: &Archive) {
+        let _ = archive.objects.get(&members::name(0)).await;
+    }
+
+    /// The timelines of a cluster that are not retired.
+    ///
+    /// # Errors
+    /// The bucket failed.
+    pub async fn all(archive: &Archive) -> Result<Vec<SavedLog>, Error> {
+        let timelines = Catalog::of_manifests(archive, &mut Cache::new()).await?.timelines();
+        let logs = timelines.iter().filter(|timeline| !timeline.is_retired).map(|timeline| SavedLog {
+            timeline: timeline.end.name.timeline,
+            is_latest: timeline.is_latest,
+            end: timeline.last(),
+            term: timeline
+                .tail_parts()
+                .map(|part| part.term)
+                .fold(timeline.furthest().end_entry().0, u64::max),
+            archive: archive.clone(),
+            parts: timeline.parts(&Defects::new()).into_iter().cloned().collect(),
+        });
+        Ok(logs.collect())
+    }
+
+    /// The term of the entry `after`, and the rest of an increment that follows it. None if there is no such increment.
+    ///
+    /// # Errors
+    /// None of those increments can be read.
+    pub async fn read(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, Error> {
+        let mut found = Ok(None);
+        for part in self.parts.iter().rev().filter(|part| (part.first..=part.last).contains(&(after.0 + 1))) {
+            found = self.archive.read_increment(part).await.map(|mut increment| {
+                let skipped = increment.entries.partition_point(|entry| entry.index <= after);
+                let entries = increment.entries.split_off(skipped);
+                Some((increment.entries.last().map_or(increment.term_before, |entry| entry.term), entries))
+            });
+            if found.is_ok() {
+                break;
+            }
+        }
+        found
+    }
+}
