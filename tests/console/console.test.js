@@ -884,8 +884,8 @@ test('strangers are refused', async (t) => {
   assert.deepEqual(told, ['refused', 'refused']);
   assert.match(other.frames()[1].url(), /^chrome-error:/);
 
-  // Even with the default of --cors, no other origin can use the console's API, where a certificate would count.
-  const [open] = await cluster(t, 1);
+  // Even with --cors=*, no other origin can use the console's API, where a certificate would count.
+  const [open] = await cluster(t, 1, ['--cors=*']);
   const statuses = await other.evaluate(async (url) => {
     const post = (/** @type {string} */ path, /** @type {Record<string, string>} */ headers) =>
       fetch(url + path, { method: 'POST', headers, body: '{}' }).then(

@@ -13,7 +13,7 @@ export const BINARY = process.env.CAIRN_BIN ?? new URL('../../target/debug/cairn
 /** Browser flags that prevent connections to anything but the members. */
 export const ALONE = [
   '--no-proxy-server',
-  '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost',
+  '--host-resolver-rules=MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost',
   '--disable-background-networking',
   '--disable-component-update',
   '--disable-sync',

@@ -44,8 +44,6 @@ async fn health_and_version() -> Result<()> {
         assert_eq!(answer.header("content-type"), Some("text/plain; charset=utf-8"));
         assert_eq!(answer.header("x-content-type-options"), Some("nosniff"));
     }
-    // The client port allows every origin.
-    assert_eq!(get(port, "/health")?.header("access-control-allow-origin"), Some("*"));
     Ok(())
 }
 

@@ -135,6 +135,7 @@ impl Kind {
             Kind::Duration => number::duration(text).map(Value::Nanos).map_err(str::to_owned),
             Kind::Urls if text.is_empty() => Ok(Value::Urls(Vec::new())),
             Kind::Urls => Url::parse_list(text).map(Value::Urls),
+            Kind::Origins if text.is_empty() => Ok(Value::Words(Vec::new())),
             Kind::Origins if text == "*" => Ok(Value::Words(vec!["*".to_owned()])),
             Kind::Origins => Url::parse_list(text).map(|urls| Value::Words(url::strings(&urls))),
             Kind::Gates => gates::parse(text).map(|_| Value::Text(text.to_owned())),
@@ -384,7 +385,8 @@ mod tests {
             assert_eq!(flag.section, section, "--{name}");
             // etcd's help writes "0 (100ms)" if 0 stands for 100ms.
             let default = default.split(" (").next().unwrap();
-            assert_eq!(flag.default, default, "--{name}");
+            // etcd's default admits every web page.
+            assert_eq!(flag.default, if name == "cors" { "" } else { default }, "--{name}");
             assert!(left.remove(name), "--{name} is listed twice");
         }
         // Flags without a section are at the top of etcd's help.

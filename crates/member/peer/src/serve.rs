@@ -205,6 +205,11 @@ async fn answer(
     other: mpsc::Sender<Other>,
 ) -> PeerResponse {
     let path = request.uri().path();
+    // No page is served here. A browser's GET may lack an origin, and only a stream would return keys to it.
+    let has = |name| request.headers().contains_key(name);
+    if has(http::header::ORIGIN) || path.starts_with(paths::STREAM) && has(http::header::ACCEPT_LANGUAGE) {
+        return refuse(StatusCode::FORBIDDEN, "requests from web pages are not accepted");
+    }
     if let Some(of_stream) = path.strip_prefix(paths::STREAM) {
         let of_stream = of_stream.to_owned();
         return stream(hub, &request, &of_stream);

@@ -1,35 +1,30 @@
-//! The allowed origins and hosts of HTTP requests.
-//!
-//! Any web page can make a browser send requests to this port. The header `Origin` names the page, and `Host` the name by
-//! which the browser reached the server: that one reveals a page whose own name was pointed to this address (DNS rebinding,
-//! CVE-2018-5702).
+//! The settings for HTTP requests, the check of their `Host`, and the headers that reveal a browser or a proxy.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN,
-};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http::header::{HOST, ORIGIN};
+use http::{Request, Response, StatusCode};
 use serde::Deserialize;
 
 use crate::endpoints;
 
-/// The allowed names: all, or those of a list.
+/// The header in which a browser says how a page is related to the server.
+pub(crate) const FETCH_SITE: &str = "sec-fetch-site";
+
+/// The names of a flag's list, which may include `*`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "Vec<String>")]
-pub struct Names(Option<BTreeSet<String>>);
+pub struct Names(BTreeSet<String>);
 
 impl Names {
-    /// The names of a list. If it is empty or has `*`, all are allowed.
+    /// The names of a list.
     pub fn new(names: impl IntoIterator<Item = String>) -> Self {
-        let names: BTreeSet<String> = names.into_iter().collect();
-        let all = names.is_empty() || names.contains("*");
-        Self((!all).then_some(names))
+        Self(names.into_iter().collect())
     }
 
-    fn allow(&self, name: &str) -> bool {
-        self.0.as_ref().is_none_or(|names| names.contains(name))
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.contains(name)
     }
 }
 
@@ -42,10 +37,10 @@ impl From<Vec<String>> for Names {
 /// The rules for HTTP requests that are not gRPC.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Access {
-    /// `--cors`: the origins of pages that may read answers.
+    /// `--cors`: the other origins whose pages may use the API.
     #[serde(rename = "cors")]
     pub origins: Names,
-    /// `--host-whitelist`: the allowed names of the server.
+    /// `--host-whitelist`: the allowed names of the server. An empty list allows all.
     #[serde(rename = "host-whitelist")]
     pub hosts: Names,
 }
@@ -53,44 +48,18 @@ pub struct Access {
 impl Access {
     /// The refusal of a request with another host.
     pub(crate) fn refuse<B>(&self, request: &Request<B>) -> Option<Response<Bytes>> {
-        let host = match request.headers().get(HOST) {
-            Some(host) => host.to_str().unwrap_or_default(),
-            // In HTTP/2 it is part of the URI.
-            None => request.uri().authority().map_or("", http::uri::Authority::as_str),
-        };
-        let host = host_name(host);
-        if self.hosts.allow(host) {
+        let host = host_name(host(request));
+        if self.hosts.0.is_empty() || self.hosts.has("*") || self.hosts.has(host) {
             return None;
         }
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         Some(endpoints::error(StatusCode::MISDIRECTED_REQUEST, &unknown_host(host)))
     }
-
-    /// Whether a page of this origin may read answers. True for requests without an origin.
-    pub(crate) fn may_read(&self, origin: Option<&HeaderValue>) -> bool {
-        origin.is_none_or(|origin| origin.to_str().is_ok_and(|origin| self.origins.allow(origin)))
-    }
-
-    /// Sets the headers by which a browser decides whether the page may read the answer.
-    pub(crate) fn set_headers(&self, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
-        let origin = match (&self.origins.0, origin) {
-            (None, _) => HeaderValue::from_static("*"),
-            (Some(origins), Some(origin)) if origin.to_str().is_ok_and(|origin| origins.contains(origin)) => {
-                origin.clone()
-            }
-            (Some(_), _) => return,
-        };
-        let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
-        headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
-        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        let asked = HeaderValue::from_static("accept, content-type, authorization");
-        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, asked);
-    }
 }
 
 /// Whether a browser has sent a request. Pages can neither set nor remove these headers.
 pub(crate) fn is_from_browser(request: &Request<()>) -> bool {
-    request.headers().contains_key(ORIGIN) || request.headers().contains_key("sec-fetch-site")
+    request.headers().contains_key(ORIGIN) || request.headers().contains_key(FETCH_SITE)
 }
 
 /// Whether a header shows that the certificate of the connection belongs to a proxy. Not every proxy adds one.
@@ -99,13 +68,17 @@ pub(crate) fn has_proxy_header(request: &Request<()>) -> bool {
     names.any(|name| matches!(name, "forwarded" | "via" | "x-real-ip") || name.starts_with("x-forwarded-"))
 }
 
-/// The origin of the page that sent a request.
-pub(crate) fn origin<B>(request: &Request<B>) -> Option<HeaderValue> {
-    request.headers().get(ORIGIN).cloned()
+/// The name and port by which the client has reached the server.
+pub(crate) fn host<B>(request: &Request<B>) -> &str {
+    match request.headers().get(HOST) {
+        Some(host) => host.to_str().unwrap_or_default(),
+        // In HTTP/2 it is part of the URI.
+        None => request.uri().authority().map_or("", http::uri::Authority::as_str),
+    }
 }
 
 /// The name in `name:port` or `[address]:port`. Any other text is returned unchanged.
-fn host_name(host: &str) -> &str {
+pub(crate) fn host_name(host: &str) -> &str {
     let Some((name, _port)) = host.rsplit_once(':') else { return host };
     match name.strip_prefix('[') {
         Some(address) => match address.strip_suffix(']') {
@@ -172,24 +145,5 @@ mod tests {
         for all in [names(&[]), names(&["*", "good"])] {
             assert_eq!(ask(&Access { hosts: all, ..Access::default() }, "bad"), None);
         }
-    }
-
-    #[test]
-    fn only_allowed_origins_may_read_answers() {
-        let allowed = |origins: Names, origin: Option<&str>| {
-            let mut headers = HeaderMap::new();
-            let origin = origin.map(|origin| origin.parse().unwrap());
-            Access { origins, ..Access::default() }.set_headers(origin.as_ref(), &mut headers);
-            let origin =
-                headers.get(ACCESS_CONTROL_ALLOW_ORIGIN).map(|value| value.to_str().unwrap().to_owned());
-            assert_eq!(headers.len(), if origin.is_some() { 3 } else { 0 });
-            origin
-        };
-        let page = "http://good";
-        assert_eq!(allowed(names(&[]), None).as_deref(), Some("*"));
-        assert_eq!(allowed(names(&["*"]), Some(page)).as_deref(), Some("*"));
-        assert_eq!(allowed(names(&[page]), Some(page)).as_deref(), Some(page));
-        assert_eq!(allowed(names(&[page]), Some("http://bad")), None);
-        assert_eq!(allowed(names(&[page]), None), None);
     }
 }

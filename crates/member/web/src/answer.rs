@@ -1,12 +1,13 @@
 //! Answers the requests of a member's client ports: gRPC, JSON, and pages.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use admission::Budget;
 use bytes::Bytes;
 use go::page;
 use grpc::{ClientAddress, ClientCertificate, Services};
-use http::{Extensions, HeaderValue, Method, Request, Response, StatusCode};
+use http::{Extensions, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use ports::{Client, GrpcRequest, OpenRequest, Reply, RequestBody, RequestHandler};
 use server::{Member, REQUEST_OVERHEAD};
@@ -18,6 +19,7 @@ use crate::endpoints;
 use crate::json::socket::{self, WebSocket};
 use crate::json::{self, Json};
 use crate::member_ports::Settings;
+use crate::origins::Origins;
 use crate::probes::ProbeMetrics;
 
 /// Answers for a member. Cloning is cheap; every connection has a clone.
@@ -29,6 +31,7 @@ struct Inner {
     services: Services,
     probe_metrics: ProbeMetrics,
     access: Access,
+    origins: Origins,
     /// None if it is disabled.
     json: Option<Json>,
     has_console: bool,
@@ -45,13 +48,15 @@ enum Pages {
 }
 
 impl MemberAnswer {
-    pub(crate) fn new(member: &Arc<Member>, settings: &Settings) -> Self {
+    /// `ports` are those that serve clients.
+    pub(crate) fn new(member: &Arc<Member>, settings: &Settings, ports: BTreeSet<u16>) -> Self {
         let limit = member.config().max_request_bytes.saturating_add(REQUEST_OVERHEAD);
         let inner = Inner {
             member: Arc::clone(member),
             services: Services::new(Arc::clone(member)),
             probe_metrics: ProbeMetrics::new(member.metrics().registry()),
             access: settings.access.clone(),
+            origins: Origins::new(&settings.access, &member.config().duties.client_urls, ports),
             json: settings.json.then(|| Json::new(limit, member.memory().budget().clone())),
             has_console: settings.json && settings.console,
             console_writes: settings.console_writes,
@@ -87,7 +92,7 @@ impl MemberAnswer {
         } else {
             self.refuse_common_name(request, client)
         };
-        if let Some(refusal) = refusal {
+        if let Some(refusal) = refusal.or_else(|| self.refuse_page(request, client)) {
             return refusal.map(|text| Body::new(Full::new(text)));
         }
         if let Some(json) = &self.0.json
@@ -108,15 +113,12 @@ impl MemberAnswer {
                 None => json.answer(&self.0.services, request, body).await,
             };
         }
-        let origin = access::origin(request);
         let json = self.0.json.as_ref().filter(|_| request.uri().path().starts_with(json::PREFIX));
         let mut response = match (page::to_clean_path(request), json) {
             // A browser's preflight request.
             _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),
             (Some(elsewhere), _) => elsewhere.map(|text| Body::new(Full::new(text))),
-            (None, Some(_)) if socket::is_asked_for(request.headers()) => {
-                self.open_socket(request, origin.as_ref())
-            }
+            (None, Some(_)) if socket::is_asked_for(request.headers()) => self.open_socket(request),
             (None, Some(json)) => json.answer(&self.0.services, request, body).await,
             (None, None) => match self.0.has_console.then(|| console::answer(request)).flatten() {
                 Some(file) => file.map(|text| Body::new(Full::new(text))),
@@ -126,17 +128,24 @@ impl MemberAnswer {
         // After a successful preflight request, any page could send gRPC as the user of the browser's certificate.
         let is_grpc_path = api::Method::from_path(request.uri().path()).is_some();
         if response.status() != StatusCode::SWITCHING_PROTOCOLS && !is_grpc_path {
-            access.set_headers(origin.as_ref(), response.headers_mut());
+            self.0.origins.set_headers(request, client, response.headers_mut());
         }
         response
     }
 
-    /// Accepts a WebSocket, which is served by a task of its own.
-    fn open_socket(&self, request: &mut Request<()>, origin: Option<&HeaderValue>) -> Response<Body> {
-        // Browsers do not check the origin of a WebSocket.
-        if !self.0.access.may_read(origin) {
-            return page::error(StatusCode::FORBIDDEN, "Forbidden").map(|text| Body::new(Full::new(text)));
+    /// Refuses a request for the API from a web page that is not admitted. Preflight requests change nothing.
+    fn refuse_page(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
+        let path = request.uri().path();
+        let is_api = path.starts_with(json::PREFIX) || path.starts_with(console::api::PREFIX);
+        if !is_api || request.method() == Method::OPTIONS {
+            return None;
         }
+        let refusal = self.0.origins.admit(request, client).err()?;
+        Some(page::error(StatusCode::FORBIDDEN, refusal.message()))
+    }
+
+    /// Accepts a WebSocket, which is served by a task of its own.
+    fn open_socket(&self, request: &mut Request<()>) -> Response<Body> {
         let in_flight = request.extensions_mut().remove::<Arc<OpenRequest>>();
         let (response, socket) = WebSocket::open(request);
         if let Some(socket) = socket {

@@ -10,7 +10,8 @@
 //! | `endpoints` | paths of the client port |
 //! | `json` | the API as JSON, below `/v3/` |
 //! | `console` | the page for browsers, whose files are in the folder `console` beside `src` |
-//! | `access` | the allowed hosts and origins |
+//! | `access` | the allowed hosts |
+//! | `origins` | which web pages may use the API |
 //! | `health` | whether a member is healthy |
 //! | `probes` | `/livez` and `/readyz` |
 //! | `vars` | `/debug/vars` |
@@ -26,6 +27,7 @@ pub mod fuzzing;
 mod health;
 mod json;
 mod member_ports;
+mod origins;
 mod probes;
 mod vars;
 

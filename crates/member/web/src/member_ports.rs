@@ -88,8 +88,9 @@ impl MemberPorts {
             sent: metrics.client_sent.clone(),
             open: metrics.client_connections.clone(),
         };
+        let addresses = listeners.client.iter().chain(&listeners.http).filter_map(Listener::address);
         Self(Arc::new(Inner {
-            answer: MemberAnswer::new(&member, &settings),
+            answer: MemberAnswer::new(&member, &settings, addresses.map(|address| address.port()).collect()),
             connections: Connections::new(settings.http2, counters).on(Arc::clone(member.threads())),
             member,
             accepting: Mutex::new(Some(listeners)),

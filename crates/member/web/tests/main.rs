@@ -15,6 +15,7 @@ mod large_transactions;
 mod locks;
 mod log;
 mod metrics;
+mod origins;
 mod revoked;
 mod scrape;
 mod shards;

@@ -1,0 +1,146 @@
+//! Which web pages may use the API.
+//!
+//! Any page can make its visitor's browser send a POST request to this port, or open a WebSocket. The browser asks no permission for
+//! either, and presents its client certificate, so the member has to refuse them: [`Origins::admit`].
+//!
+//! A page can also point its own host name to this machine (DNS rebinding). Its requests then have the member's origin, and only the
+//! unknown name reveals them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use http::header::{
+    ACCEPT_LANGUAGE, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
+    ORIGIN, USER_AGENT,
+};
+use http::{HeaderMap, HeaderValue, Request};
+use ports::Client;
+
+use crate::access::{self, Access, FETCH_SITE, Names, host_name};
+use crate::console;
+
+/// What tells the member's own pages and the admitted ones from all others.
+pub(crate) struct Origins {
+    /// `--cors`.
+    admitted: Names,
+    /// `--host-whitelist`.
+    hosts: Names,
+    /// The host names in `--advertise-client-urls`.
+    advertised: BTreeSet<String>,
+    /// The ports that serve clients.
+    ports: BTreeSet<u16>,
+}
+
+/// Why a page may not use the API.
+#[derive(Clone, Copy)]
+pub(crate) enum Refusal {
+    OtherOrigin,
+    UnknownName,
+}
+
+impl Refusal {
+    pub(crate) fn message(self) -> &'static str {
+        match self {
+            Self::OtherOrigin => {
+                "this request comes from a web page of another origin; to admit that page, add its origin to --cors"
+            }
+            Self::UnknownName => {
+                "this member does not know the host name in the browser's address, which could be DNS rebinding; use \
+                 the member's IP address, or start it with --host-whitelist='*,NAME'"
+            }
+        }
+    }
+}
+
+impl Origins {
+    pub(crate) fn new(access: &Access, client_urls: &[String], ports: BTreeSet<u16>) -> Self {
+        let hosts = client_urls.iter().filter_map(|url| Some(url.split_once("://")?.1));
+        let advertised = hosts.map(|host| host_name(host).to_ascii_lowercase()).collect();
+        Self { admitted: access.origins.clone(), hosts: access.hosts.clone(), advertised, ports }
+    }
+
+    /// Decides whether a request may use the JSON API, directly or as the console.
+    pub(crate) fn admit(&self, request: &Request<()>, client: &Client) -> Result<(), Refusal> {
+        let headers = request.headers();
+        let verdict = |is_own: bool| if is_own { Ok(()) } else { Err(Refusal::OtherOrigin) };
+        // Only browsers send this header, and only to HTTPS and loopback addresses.
+        let site = headers.get(FETCH_SITE);
+        let Some(origin) = headers.get(ORIGIN) else {
+            return verdict(site.is_none_or(|site| site == "same-origin" || site == "none"));
+        };
+        if self.allowed_origin(request, client).is_some() {
+            return Ok(());
+        }
+        let (scheme, page) = origin.to_str().unwrap_or_default().split_once("://").unwrap_or_default();
+        let host = access::host(request);
+        let is_same = !host.is_empty() && page.eq_ignore_ascii_case(host);
+        let is_console = request.uri().path().starts_with(console::api::PREFIX);
+        if !is_browser(headers) {
+            // WebSocket clients make up an origin: the host with any scheme or without its port, localhost, or a URL with a path.
+            let is_portless =
+                page == "localhost" || !page.is_empty() && page.eq_ignore_ascii_case(without_port(host));
+            return verdict(is_console || is_same || is_portless || page.len() > 1 && page.ends_with('/'));
+        }
+        // From other machines, operators open the console under names that the member cannot know.
+        let is_loopback = client.remote.is_some_and(|remote| remote.ip().to_canonical().is_loopback());
+        if is_same && scheme == "http" && self.may_be_rebound(host) && (is_loopback || !is_console) {
+            return Err(Refusal::UnknownName);
+        }
+        verdict(match site {
+            Some(site) => site == "same-origin",
+            // A proxy may have replaced the host. The console's API requires a header that only its own origin can send.
+            None => is_console || is_same && (scheme == "https" || !client.is_secure),
+        })
+    }
+
+    /// Whether a browser has reached a port of this member under a name that a stranger may own. Nobody owns an address, or a name
+    /// without a dot. A name with another port is that of a proxy.
+    fn may_be_rebound(&self, host: &str) -> bool {
+        let name = host_name(host).to_ascii_lowercase();
+        let port = host.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(80);
+        self.ports.contains(&port)
+            && name.contains('.')
+            && name.parse::<IpAddr>().is_err()
+            && !name.ends_with(".localhost")
+            && !self.advertised.contains(&name)
+            && !self.hosts.has(&name)
+    }
+
+    /// The value of `Access-Control-Allow-Origin`, if `--cors` admits the page. `*` does not cover a browser with a certificate.
+    fn allowed_origin(&self, request: &Request<()>, client: &Client) -> Option<HeaderValue> {
+        if self.admitted.has("*") {
+            let has_certificate = client.common_name.is_some() && !access::has_proxy_header(request);
+            return (!has_certificate).then(|| HeaderValue::from_static("*"));
+        }
+        let origin = request.headers().get(ORIGIN)?;
+        let text = origin.to_str().ok()?;
+        // Browsers leave out the scheme's default port, and the flag has etcd's form, with a port.
+        let port = if text.starts_with("https:") { 443 } else { 80 };
+        (self.admitted.has(text) || self.admitted.has(&format!("{text}:{port}"))).then(|| origin.clone())
+    }
+
+    /// Sets the headers by which a browser decides whether the page may read the response.
+    pub(crate) fn set_headers(&self, request: &Request<()>, client: &Client, headers: &mut HeaderMap) {
+        let Some(origin) = self.allowed_origin(request, client) else { return };
+        let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
+        headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        let asked = HeaderValue::from_static("accept, content-type, authorization");
+        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, asked);
+    }
+}
+
+/// Whether a request with an origin is a browser's. A page may change `User-Agent`, but cannot remove the other two headers.
+fn is_browser(headers: &HeaderMap) -> bool {
+    headers.contains_key(FETCH_SITE)
+        || headers.contains_key(ACCEPT_LANGUAGE)
+        || headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
+}
+
+/// `name` or `[address]`, without `:port`.
+fn without_port(host: &str) -> &str {
+    host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(host, |(name, _)| name)
+}
+
+#[cfg(test)]
+mod tests;
