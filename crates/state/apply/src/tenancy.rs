@@ -136,12 +136,15 @@ impl Tenancy {
 
     /// The revision up to which history is no longer wanted: it is older than `--keep-history`, and below all floors, or below
     /// one and older than [`FLOOR_HOLD`]. `revision_ago` returns the revision that was current so long ago, if that is known.
-    pub fn expired(&self, revision_ago: impl Fn(Duration) -> Option<i64>) -> i64 {
+    ///
+    /// `has_retention` means that automatic compaction raises the shared floor. No tenant's compaction passes that floor then.
+    pub fn expired(&self, has_retention: bool, revision_ago: impl Fn(Duration) -> Option<i64>) -> i64 {
         let ago = |time: Duration| if time.is_zero() { i64::MAX } else { revision_ago(time).unwrap_or(-1) };
         let lowest = self.tenants.users().chain([SHARED]).map(|user| self.stored_floor(user)).min();
         let (lowest, highest) = (lowest.unwrap_or(-1), self.highest_floor());
         let unused = if lowest < highest { ago(FLOOR_HOLD).clamp(lowest, highest) } else { highest };
-        unused.min(ago(self.keep_history()))
+        let retained = if has_retention { self.stored_floor(SHARED) } else { i64::MAX };
+        unused.min(retained).min(ago(self.keep_history()))
     }
 
     /// The two commands that remove the oldest eighth of history because space is short, as far as a client has compacted it.

@@ -147,8 +147,12 @@ impl Cluster {
         for Member { host, schedules, .. } in self.members.iter_mut().flatten() {
             let (leads, revision_ago) = (host.leading_term().is_some(), |ago| host.moments.revision_ago(ago));
             if leads
-                && let Some(due) =
-                    kept_history::due(&self.state.shared.cluster.get().tenancy, self.kept_from, revision_ago)
+                && let Some(due) = kept_history::due(
+                    &self.state.shared.cluster.get().tenancy,
+                    self.kept_from,
+                    true,
+                    revision_ago,
+                )
             {
                 self.kept_from = self.model.expire(due, now - KEEP_HISTORY);
             }

@@ -14,7 +14,7 @@ use super::CompactionHost;
 use super::quota::percent;
 use crate::calls::keep_history;
 use crate::capabilities::Obstacle;
-use crate::{MembershipHost, sleep_until_aligned_tick};
+use crate::{AutoCompaction, MembershipHost, sleep_until_aligned_tick};
 
 /// The intervals at which space is checked, and at which flags and times are.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,20 +65,26 @@ fn decide(own: u64, kept: u64, others: Vec<Result<u64, Obstacle>>) -> Result<u64
 
 async fn compact_expired(host: &impl CompactionHost) {
     let (cluster, compacted) = (host.cluster(), host.store().compact_revision());
+    let has_retention = host.settings().auto_compaction != AutoCompaction::Off;
     if host.raft().is_leader()
-        && let Some(revision) = due(&cluster.tenancy, compacted, |ago| host.revision_ago(ago))
+        && let Some(revision) = due(&cluster.tenancy, compacted, has_retention, |ago| host.revision_ago(ago))
     {
         // After a failure, the next turn tries again.
         let _ = host.commit(CompactionRequest { revision, physical: false }, None).await;
     }
 }
 
-/// The revision that the leader compacts now, if any. See [`CompactionHost::revision_ago`].
-pub fn due(tenancy: &Tenancy, compacted: i64, revision_ago: impl Fn(Duration) -> Option<i64>) -> Option<i64> {
+/// The revision that the leader compacts now, if any. See [`Tenancy::expired`] and [`CompactionHost::revision_ago`].
+pub fn due(
+    tenancy: &Tenancy,
+    compacted: i64,
+    has_retention: bool,
+    revision_ago: impl Fn(Duration) -> Option<i64>,
+) -> Option<i64> {
     // Each compaction walks the index, so history grows an eighth too long before the next one.
-    let is_due =
-        tenancy.highest_floor() > compacted && tenancy.expired(|ago| revision_ago(ago + ago / 8)) > compacted;
-    is_due.then(|| tenancy.expired(revision_ago)).filter(|revision| *revision > compacted)
+    let is_due = tenancy.highest_floor() > compacted
+        && tenancy.expired(has_retention, |ago| revision_ago(ago + ago / 8)) > compacted;
+    is_due.then(|| tenancy.expired(has_retention, revision_ago)).filter(|revision| *revision > compacted)
 }
 
 /// Removes kept history while this member or replica is short of space.

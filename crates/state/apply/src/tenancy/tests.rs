@@ -44,7 +44,7 @@ fn history_expires_when_neither_the_flag_nor_a_floor_holds_it() {
             )),
             floors: floors.iter().map(|&(user, floor)| (user.to_owned(), floor)).collect(),
         };
-        tenancy.expired(revision_ago)
+        tenancy.expired(false, revision_ago)
     };
     assert_eq!(expired(360, &[], &known), -1, "no client has compacted");
     assert_eq!(expired(360, &[("", 995)], &known), 640);
@@ -55,6 +55,32 @@ fn history_expires_when_neither_the_flag_nor_a_floor_holds_it() {
     assert_eq!(expired(0, &[("a", 990), ("b", 993)], &known), 940, "the shared floor holds for an hour");
     assert_eq!(expired(0, &[("", 900), ("a", 3)], &known), 900);
     assert_eq!(expired(360, &[("", 995), ("a", 3)], &known), 640);
+}
+
+#[test]
+fn no_tenant_shortens_the_retention_of_automatic_compaction() {
+    let known = |ago: Duration| Some(1_000 - ago.as_secs() as i64 / 60);
+    let users = ["a", "b"];
+    let mut random = Random::new(1);
+    let mut held = 0;
+    for _ in 0..1_000 {
+        let tenancy = Tenancy {
+            history: History { seconds: 3_600 * random.below(3), ..History::default() },
+            tenants: Arc::new(Tenants::new(users.map(|user| tenant(user, user.as_bytes(), user)).into())),
+            floors: users
+                .into_iter()
+                .chain([SHARED])
+                .map(|user| (user.to_owned(), 1_000 - random.below(400) as i64))
+                .filter(|(_, floor)| *floor > 700)
+                .collect(),
+        };
+        let shared = tenancy.stored_floor(SHARED);
+        let (with, without) = (tenancy.expired(true, known), tenancy.expired(false, known));
+        assert!(with <= shared, "{tenancy:?} expires up to {with}");
+        assert!(with == without || with == shared, "{tenancy:?} keeps more than the retention");
+        held += usize::from(with < without);
+    }
+    assert!(held > 100, "the retention held history in {held} cases");
 }
 
 #[test]
