@@ -1,7 +1,7 @@
 //! Collects the values of flags from their sources, and finds the directories that they name.
 //!
-//! The sources have etcd's precedence. With `--config-file` (or `ETCD_CONFIG_FILE`) only the file counts. Otherwise
-//! flags override `ETCD_*` variables, and a variable whose flag is also given is an error.
+//! The sources have etcd's precedence. With `--config-file` (or `ETCD_CONFIG_FILE`) only the file and [`PROTECTIONS`] count.
+//! Otherwise flags override `ETCD_*` variables, and a variable whose flag is also given is an error.
 
 use std::path::Path;
 
@@ -18,6 +18,9 @@ use crate::note::{Level, Note};
 
 /// The exit code for a flag that does not exist or does not parse. Service managers do not restart the member then.
 const WRONG_FLAG: u8 = 2;
+
+/// Cairn's flags that count beside a configuration file. To ignore one would upload clear text, open the peer port, or convert etcd's data.
+const PROTECTIONS: [&str; 3] = ["backup-key-file", secret::FILE, "no-takeover"];
 
 const UNRELATED: &str = "If that data belongs to an unrelated member, write the first argument with a space \
     instead of `=`; see the changelog of 0.6.0.";
@@ -178,8 +181,8 @@ fn from_sources(
     } else {
         let bytes = (system.read)(Path::new(&file))
             .map_err(|error| format!("open {file}: {}", go::system_words(&error)))?;
-        passed_over(&given, env, notes);
-        given = yaml::read(&file, &bytes, notes)?;
+        let of_file = yaml::read(&file, &bytes, notes)?;
+        given = with_protections(of_file, &given, env, notes);
         strays::remove_keys(&mut given, notes);
         notes.push(
             Note::new(
@@ -201,17 +204,29 @@ fn stray_words(stray: &str) -> String {
     }
 }
 
-/// Warns of flags and variables beside a configuration file, which counts alone.
-fn passed_over(given: &Given, env: &[(String, String)], notes: &mut Vec<Note>) {
-    let flags = given.names().filter(|name| *name != "config-file").map(|name| format!("--{name}"));
-    let is_set = |variable: &String| env.iter().any(|(name, value)| name == variable && !value.is_empty());
-    let others = flags::FLAGS.iter().filter(|flag| flag.name != "config-file");
-    let names: Vec<String> = flags.chain(others.map(flags::Flag::variable).filter(is_set)).collect();
+/// Adds the [`PROTECTIONS`] that a configuration file lacks, and warns of the other flags and variables beside it.
+fn with_protections(mut file: Given, line: &Given, env: &[(String, String)], notes: &mut Vec<Note>) -> Given {
+    let value_of = |variable: &str| env.iter().find(|(name, value)| name == variable && !value.is_empty());
+    let mut used = vec!["config-file"];
+    for flag in PROTECTIONS.map(Given::flag) {
+        let is_set = file.changed().any(|set| set.name == flag.name)
+            || flag.name == secret::FILE && value_of(secret::VARIABLE).is_some();
+        let of_line = line.has(flag.name).then(|| line.value(flag));
+        let value = of_line.or_else(|| flag.parse(&value_of(&flag.variable())?.1).ok());
+        if let Some(value) = value.filter(|_| !is_set) {
+            file.set(flag, value);
+            used.push(flag.name);
+        }
+    }
+    let flags = line.names().filter(|name| !used.contains(name)).map(|name| format!("--{name}"));
+    let others = flags::FLAGS.iter().filter(|flag| !used.contains(&flag.name)).map(flags::Flag::variable);
+    let names: Vec<String> = flags.chain(others.filter(|variable| value_of(variable).is_some())).collect();
     if !names.is_empty() {
         let message = "ignoring flags and environment variables because a configuration file is used; move \
             these settings into the file";
         notes.push(Note::new(Level::Warn, message).with("passed-over", names));
     }
+    file
 }
 
 /// Removes `ETCD_VERSION`, which some images set for their own use and which would be taken for the flag `--version`, and

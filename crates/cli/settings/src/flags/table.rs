@@ -52,7 +52,7 @@ const fn row(
 #[rustfmt::skip]
 pub const FLAGS: &[Flag] = &[
     row("", "config-file", Text, "", Active,
-        "Path to a YAML configuration file. If set, all other flags and their environment variables are ignored. ETCD_CLUSTER_SECRET still applies."),
+        "Path to a YAML configuration file. If set, all other flags and their environment variables are ignored. The cluster secret, --backup-key-file and --no-takeover still apply, unless the file sets them."),
     row("", "version", Bool, "false", Active, "Print the version and exit."),
     row("", "help", Bool, "false", Active, "Print this help and exit."),
 
