@@ -286,6 +286,8 @@ SUITES = {
              gate=f"{SERVER} tests/kubernetes-storage/"),
         Step(f"scripts/test/kubernetes-tenants {BINARY} {KUBERNETES}", 5, 1, "tenants", tools=["etcd", "kubernetes"],
              gate=f"{SERVER} crates/cli/ctl/"),
+        Step(f"scripts/test/kubernetes-recovery {BINARY} {KUBERNETES}", 3, LIGHT, "recovery", tools=["kubernetes"],
+             gate=f"{SERVER} crates/cli/ctl/"),
         Step(f"scripts/test/kubernetes-undo {BINARY} {KUBERNETES}", 5, LIGHT, "undo", tools=["kubernetes"],
              gate=f"{SERVER} crates/cli/ctl/"),
     ]),
