@@ -193,6 +193,11 @@ groups:
     annotations: { summary: "A background job, such as a defragmentation or a restore drill, is due, but is being skipped.", description: "Run `cairn status`, which shows the cause. Usually the job needs more memory or disk space." }
 - name: cairn-backups
   rules:
+  - alert: CairnBackupNotRestored
+    expr: max by (job) (cairn_problem{name="BackupNotRestored"}) == 1
+    for: 1m
+    labels: { severity: critical }
+    annotations: { summary: "The cluster started without the data of its own backups.", description: "Restore the older backups that `cairn status` shows. If you meant to start empty, run `cairn backup retire` with the ID of their timeline." }
   - alert: CairnBackupMissing
     expr: max by (job) (cairn_server_backups_configured) == 1 unless on (job) cairn_backup_newest_timestamp_seconds
     for: 10m
@@ -237,11 +242,11 @@ groups:
     for: 2h
     labels: { severity: warning }
     annotations: { summary: "Old backups cannot be deleted.", description: "Give the members permission to delete files at `--backup-url`." }
-  - alert: CairnBackupNotRestored
-    expr: max by (job) (cairn_problem{name="BackupNotRestored"}) == 1
+  - alert: CairnOlderBackups
+    expr: max by (job) (cairn_problem{name="OlderBackups"}) == 1
     for: 5m
     labels: { severity: warning }
-    annotations: { summary: "The cluster started empty, although the backup location has older backups with data.", description: "Restore the older backups that `cairn status` shows. If you meant to start empty, run `cairn backup retire` with the ID of their timeline." }
+    annotations: { summary: "The backup location has older backups with data, which this cluster does not continue.", description: "Restore the older backups that `cairn status` shows, or set them aside as it says." }
   - alert: CairnRestoreWouldFail
     expr: max by (job) (cairn_problem{name="RestoreWouldFail"}) == 1
     for: 5m

@@ -89,6 +89,11 @@ impl Site {
         Ok(fs::remove_dir_all(&self.machines[at].directory)?)
     }
 
+    /// Creates the cluster of the first machine while its backups are out of reach.
+    fn found_empty(&self) -> Result<()> {
+        self.serve(0, &["--backup-url="]).map(drop)
+    }
+
     /// Leaves only the backups of a machine that has written `value`.
     async fn run_and_lose(&self, at: usize, flags: &[&str], value: &str) -> Result<(String, i64)> {
         let process = self.serve(at, flags)?;
@@ -321,7 +326,7 @@ async fn the_backups_of_two_clusters_are_not_restored_and_the_status_says_so_bef
     site.run_and_lose(0, &[], "a").await?;
     let b = site.serve(1, &[])?;
     let status = site.status(1, WARNING).await?;
-    assert!(status.contains("move the directory") && status.contains("BackupNotRestored"), "{status}");
+    assert!(status.contains("move the directory") && status.contains("OlderBackups"), "{status}");
     drop(b);
     let b = site.serve(1, &[FLAG])?;
     site.status(1, "--restore-if-empty would wait for an operator").await?;
@@ -352,6 +357,7 @@ async fn the_status_names_the_settings_that_would_keep_members_from_returning() 
 async fn a_new_cluster_beside_older_backups_names_them() -> Result<()> {
     let site = Site::new(&["a"])?;
     site.run_and_lose(0, &[], "1").await?;
+    site.found_empty()?;
     let empty = site.serve(0, &[])?;
     logs(&empty, WARNING).await?;
     let status = site.status(0, WARNING).await?;
@@ -376,6 +382,7 @@ async fn a_new_cluster_beside_older_backups_names_them() -> Result<()> {
 async fn the_warning_outlasts_a_restart_and_ends_when_the_older_timeline_is_retired() -> Result<()> {
     let site = Site::new(&["a"])?;
     site.run_and_lose(0, &[], "1").await?;
+    site.found_empty()?;
     logs(&site.serve(0, &[])?, WARNING).await?;
     let _process = site.serve(0, &[])?;
     let status = site.status(0, WARNING).await?;

@@ -16,6 +16,9 @@ use crate::{logging, repair, systemd};
 /// The shortest and the longest pause before a start begins again.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
+/// The pause between two looks at the backups that wait for an operator, and for founders that run.
+const BACKUPS_INTERVAL: Duration = Duration::from_secs(5);
+
 /// A process between the opening of its ports and the start of its member.
 pub(crate) struct Launcher<'a> {
     config: &'a Config,
@@ -114,6 +117,17 @@ impl server::Launcher for Launcher<'_> {
         bootstrap::wait(pause).flatten().map_err(StartError::Cluster)
     }
 
+    fn await_restore(&mut self, member: &server::Config, reason: &str) -> Result<(), StartError> {
+        tracing::warn!(reason, "waiting for a restore");
+        let pause = async {
+            self.answer_probes(member)?;
+            tokio::time::sleep(self.backoff.min(BACKUPS_INTERVAL)).await;
+            self.backoff = BACKOFF.1.min(2 * self.backoff);
+            Ok(())
+        };
+        bootstrap::wait(pause).flatten().map_err(StartError::Cluster)
+    }
+
     fn peer_listeners(&self) -> &[tls::Listener] {
         &self.ports.as_ref().expect("the ports are open between two steps").listeners.peer
     }
@@ -133,6 +147,8 @@ impl server::Launcher for Launcher<'_> {
             Step::Search
             | Step::SearchAsSuccessor
             | Step::AwaitCluster
+            | Step::ReadBackups
+            | Step::AwaitRestore
             | Step::Found
             | Step::Join
             | Step::Follow
@@ -146,7 +162,7 @@ impl server::Launcher for Launcher<'_> {
 fn enter(config: &Config, cluster: Bootstrap, member: &mut server::Config) -> Answer {
     let Bootstrap { members, state, initial_cluster, token, server_name } = cluster;
     let message = match state {
-        ClusterState::New if member.restore_if_empty || config.member.cluster_state != state => {
+        ClusterState::New if member.backup.is_some() || config.member.cluster_state != state => {
             "found no cluster to join"
         }
         ClusterState::New => "beginning a new cluster",

@@ -4,6 +4,7 @@ mod apply;
 mod backups;
 mod binary;
 mod dev;
+mod empty_starts;
 mod forced;
 mod hosts;
 mod init;

@@ -91,6 +91,7 @@ problems! {
     Overloaded: Warning, "cairn top --once", "Find the heavy client with `cairn top`, or add memory.";
     JobSkipped: Warning, "cairn status", "Run `cairn status`, which shows the cause. Usually the job needs more memory or disk space.";
 
+    BackupNotRestored: Critical, "cairn status", "Restore the older backups that `cairn status` shows. If you meant to start empty, run `cairn backup retire` with the ID of their timeline.";
     BackupMissing: Error, "cairn status", "Run Cairn with `--backup-url` on every member, or move the leadership to a member that has the flag.";
     BackupFails: Error, "cairn backup now", "Read the leader's server log. Check that it can write to `--backup-url`, and that there is space.";
     BackupOld: Error, "cairn backup now", "Run `cairn backup now`, and read its error.";
@@ -100,7 +101,7 @@ problems! {
     BackupUnverified: Warning, "journalctl -u cairn -u etcd --grep drill", "Read the leader's server log. If the restore drill was skipped, add memory or disk space.";
     BackupGap: Warning, "journalctl -u cairn -u etcd --grep backup", "To avoid gaps during longer outages of the backup location, raise `--backup-log-bytes`.";
     BackupRetentionFails: Warning, "journalctl -u cairn -u etcd --grep backup", "Give the members permission to delete files at `--backup-url`.";
-    BackupNotRestored: Warning, "cairn status", "Restore the older backups that `cairn status` shows. If you meant to start empty, run `cairn backup retire` with the ID of their timeline.";
+    OlderBackups: Warning, "cairn status", "Restore the older backups that `cairn status` shows, or set them aside as it says.";
     RestoreWouldFail: Warning, "cairn status", "Run `cairn status`, which shows the cause and the next step.";
 
     TwoWritableSides: Critical, "cairn status", "Stop the members of the old cluster at once.";

@@ -121,7 +121,7 @@ pub(super) static COMMANDS: [Command; 8] = [
     },
     Command::leaf(
         "retire <timeline> [<url>]",
-        "Marks the timeline of a stopped cluster as retired, so that restores prefer the other timeline",
+        "Marks the timeline of a stopped cluster as retired, so that restores and new clusters ignore it",
         Run::Files(retire),
     ),
 ];

@@ -13,12 +13,14 @@
 //! |---|---|
 //! | `bootstrap` | the rule that says who bootstraps the cluster and who joins it |
 //! | `search` | what a machine without data, or with damaged data, does until it has a place in a cluster |
+//! | `empty_start` | when the backups of a cluster keep its founders from beginning it again |
 //! | `admission` | what the leader does for machines that join, and for learners |
 //! | `repair` | what the leader does for damaged members |
 //! | `removed` | when the directory of a removed member may join again |
 
 mod admission;
 mod bootstrap;
+mod empty_start;
 pub mod removed;
 mod repair;
 mod search;
@@ -28,6 +30,7 @@ pub use admission::{
     has_caught_up, promote_learners, removal,
 };
 pub use bootstrap::{Applicant, Known, Probe};
+pub use empty_start::EmptyStart;
 pub use repair::{
     ALARM_AFTER, Condition, Grant, MIN_VOTERS, RepairError, RepairRequest, continue_repairs, grant_repair,
     too_few_voters, undamaged_voter,

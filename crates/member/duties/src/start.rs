@@ -10,6 +10,7 @@
 #[cfg(test)]
 mod tests;
 
+use apply::recovery::{self, Facts, Surviving, Verdict, Way};
 pub use datadir::Data;
 
 /// What a start finds in the data directory.
@@ -68,6 +69,10 @@ pub struct Flags<'a> {
     pub no_takeover: bool,
     /// `--restore-if-empty`.
     pub restore_if_empty: bool,
+    /// `--backup-url` is given.
+    pub has_backup_url: bool,
+    /// `--allow-empty-start`.
+    pub allow_empty_start: bool,
     /// Another machine has the first address of `--join`. That one reads the backups for all founders.
     pub is_after_first: bool,
 }
@@ -77,8 +82,10 @@ pub struct Flags<'a> {
 pub enum Answer {
     /// There is no cluster, and this machine is one of its founders.
     NoCluster,
-    /// The same, and there are no backups either.
+    /// The same, and no backups are known that an empty cluster would leave out.
     NoBackups,
+    /// The same, but the cluster has backups with data. The text describes them, and the ways on.
+    OwnBackups(String),
     /// The cluster has a place for this machine.
     Admitted,
     /// The cluster has moved from these machines to the members at these peer URLs.
@@ -104,6 +111,10 @@ pub enum Step {
     Restore,
     /// Pause, and begin again: the flags say that the cluster exists, but no machine has it.
     AwaitCluster,
+    /// Look for backups of the cluster that this machine would found, and for founders that run it already.
+    ReadBackups,
+    /// Pause, and look again: an operator must restore these backups, or retire them.
+    AwaitRestore,
     /// Ask the members that a forced directory has gained. If one responds, `--force-new-cluster` is left over, and is ignored.
     AwaitMembers,
     /// Convert the directory of etcd.
@@ -159,6 +170,18 @@ impl Directory {
     }
 }
 
+/// Whether backups with data would keep a machine with these flags from founding a cluster.
+fn heeds_backups(flags: Flags<'_>) -> bool {
+    let facts = Facts {
+        way: Way::EmptyStart,
+        surviving: if flags.has_backup_url { Surviving::State } else { Surviving::Nothing },
+        is_explicit: flags.allow_empty_start,
+        has_every_write: false,
+        is_fenced: false,
+    };
+    recovery::decide(facts) == Verdict::WouldDropWrites
+}
+
 /// Decides the next step. The first matching row wins.
 #[rustfmt::skip]
 pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer>) -> Step {
@@ -205,6 +228,9 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
         (Member, _, Some(Answer::NoCluster)) if restores         => Step::Restore,
         (Member, _, Some(Answer::NoCluster | Answer::NoBackups))
             if flags.is_existing                                 => Step::AwaitCluster,
+        (Member, _, Some(Answer::NoCluster))
+            if heeds_backups(flags)                              => Step::ReadBackups,
+        (Member, _, Some(Answer::OwnBackups(_)))                 => Step::AwaitRestore,
         (Member, _, Some(Answer::NoCluster | Answer::NoBackups)) => Step::Found,
         (Member, _, Some(Answer::Admitted))                      => Step::Join,
         (Member, _, Some(Answer::Moved(_)))                      => Step::Fetch,

@@ -22,6 +22,7 @@ mod force_new_cluster;
 pub(crate) mod forgotten_force;
 pub(crate) mod log_id;
 pub(crate) mod mismatch;
+pub(crate) mod own_backups;
 mod second_name;
 pub(crate) mod supervisors;
 pub(crate) mod takeover;

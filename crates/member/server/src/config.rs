@@ -63,6 +63,8 @@ pub struct Config {
     pub is_named_etcd: bool,
     /// `--restore-if-empty`: restore the newest backup instead of creating an empty cluster.
     pub restore_if_empty: bool,
+    /// `--allow-empty-start`: create an empty cluster even beside its own backups with data.
+    pub allow_empty_start: bool,
     /// `--v2-deprecation`: any stage but `write-only` lets a takeover drop the keys of the v2 API.
     #[default(vec!["write-only".to_owned()])]
     pub v2_deprecation: Vec<String>,

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use api::cairnpb::Promotion;
 use datadir::{Contents, Data, DataDir, Listing, Replacement, StateFile};
-use duties::joining::removed;
+use duties::joining::{EmptyStart, removed};
 use duties::start::{self, Answer, Directory, Flags, Step};
 use replica::Learned;
 
-use crate::bootstrap::{StartError, forgotten_force, mismatch, or_warn, takeover};
+use crate::bootstrap::{StartError, forgotten_force, mismatch, or_warn, own_backups, takeover};
 use crate::calls::members;
 use crate::config::{ClusterState, Config};
 use crate::duty_host::PeerClient;
@@ -63,6 +63,11 @@ pub trait Launcher {
         ))
     }
 
+    /// Logs why the member founds no cluster beside its backups, and pauses.
+    fn await_restore(&mut self, _config: &Config, reason: &str) -> Result<(), StartError> {
+        Err(StartError::Cluster(reason.to_owned()))
+    }
+
     /// The ports for peers, if they are open yet.
     fn peer_listeners(&self) -> &[tls::Listener] {
         &[]
@@ -100,7 +105,7 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
     let is_first_start = !contents(&config.dir())?.has_started();
     // A search replaces this setting with its result.
     let is_existing = config.cluster_state == ClusterState::Existing;
-    let mut answer = None;
+    let (mut answer, mut empty_start) = (None, EmptyStart::default());
     loop {
         let (found, record) = read(config)?;
         let step = start::next_step(&found, Flags { is_existing, ..flags(config) }, answer.as_ref());
@@ -145,6 +150,20 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::AwaitCluster => {
                 launcher.await_cluster(config)?;
                 answer = None;
+            }
+            Step::ReadBackups => {
+                let ports = share(launcher.peer_listeners());
+                launcher.wait(Box::pin(responding(&ports, async {
+                    answer = Some(own_backups::check(config, &mut empty_start).await?);
+                    Ok(())
+                })))?;
+            }
+            Step::AwaitRestore => {
+                let Some(Answer::OwnBackups(reason)) = &answer else { unreachable!("only that leads here") };
+                launcher.await_restore(config, reason)?;
+                // Only `--join` can find something new, and a discovery service accepts a member once. A restore may be running.
+                let searches = !config.duties.join.is_empty() && !contents(&config.dir())?.is_restoring;
+                answer = (!searches).then_some(Answer::NoCluster);
             }
             Step::AwaitMembers => {
                 let ports = share(launcher.peer_listeners());
@@ -251,6 +270,8 @@ fn flags(config: &Config) -> Flags<'_> {
         is_existing: config.cluster_state == ClusterState::Existing,
         no_takeover: config.no_takeover,
         restore_if_empty: config.restore_if_empty,
+        has_backup_url: config.backup.is_some(),
+        allow_empty_start: config.allow_empty_start,
         is_after_first: config
             .duties
             .join

@@ -337,7 +337,12 @@ impl Catalog {
 
     /// Whether a later timeline has replaced the one that ends with this manifest, or an operator has retired it.
     fn is_replaced(&self, end: &Entry) -> bool {
-        self.is_retired(&end.name) || self.entries.iter().any(|other| self.replaces(other, end))
+        self.is_retired(&end.name) || self.is_followed(end)
+    }
+
+    /// Whether a later timeline has replaced the one that ends with this manifest.
+    pub(crate) fn is_followed(&self, end: &Entry) -> bool {
+        self.entries.iter().any(|other| self.replaces(other, end))
     }
 
     /// Whether the manifest `other` comes after the timeline that ends with `end`.

@@ -53,9 +53,11 @@
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal`, `checksum` | the objects and their formats |
 //! | `original` | whether the cluster from before a restore runs again |
-//! | `predecessor` | what a new cluster finds of an earlier one |
+//! | `ancestry`, `predecessor` | what a new timeline finds of earlier ones, and what its leader reports |
+//! | `standing` | which timelines no start and no restore drops unasked |
 //! | `objects`, `folder`, `http`, `proxy` | folders and buckets |
 
+mod ancestry;
 mod archive;
 mod attempts;
 mod catalog;
@@ -95,6 +97,7 @@ mod search;
 mod segments;
 mod session;
 mod source;
+mod standing;
 mod survey;
 mod tail;
 mod thread;
@@ -120,7 +123,7 @@ pub use moments::{Moment, Moments, time_text, unix_time};
 pub use objects::{Objects, Pieces};
 pub use origin::{Failover, Origin, default_bump, state_digest};
 pub use original::Original;
-pub use predecessor::unrestored;
+pub use predecessor::{Unrestored, unrestored};
 pub use protection::Protection;
 pub use prune::{Removed, Surplus, retire};
 pub use replay::{DECOMPRESSING, Progress, Rebuilt, rebuild, rehearse, save};
@@ -131,6 +134,7 @@ pub use schedule::{Schedule, seconds};
 pub use seal::Keys;
 pub use search::{RestorePoint, Until, Wanted, find};
 pub use source::{Beginning, Source};
+pub use standing::own_backups;
 pub use thread::on_thread;
 pub use timeline::{Route, Target, Timeline};
 pub use unattended::{EmptyMachine, Unattended};

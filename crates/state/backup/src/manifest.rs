@@ -16,7 +16,7 @@
 //! The first release wrote no timeline, writer and sequence number. It numbered *histories* instead, and it still reads manifests
 //! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -225,6 +225,9 @@ pub struct Manifest {
     /// Where its timeline has branched from another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Parent>,
+    /// The timelines whose data its own has left out, although no operator chose that. Absent up to release 0.7.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) unrestored: BTreeSet<Id>,
     /// The manifests that precede this one: those of each of these writers, up to that sequence number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) after: BTreeMap<Id, u64>,
@@ -265,6 +268,7 @@ impl Manifest {
             log: Vec::new(),
             spans: Vec::new(),
             parent: None,
+            unrestored: BTreeSet::new(),
             after: BTreeMap::new(),
             drilled: None,
             closed: false,

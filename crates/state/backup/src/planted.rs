@@ -43,6 +43,8 @@ pub(crate) enum Fault {
     ForgetsEncryption,
     /// A leader without a retention prunes by the default.
     ForgetsRetention,
+    /// A restore takes the latest timeline, although that began without the data of an earlier one.
+    RestoresEmptyStart,
 }
 
 #[cfg(test)]

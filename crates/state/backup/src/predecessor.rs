@@ -1,4 +1,4 @@
-//! Warns a cluster that has begun empty of the backups that were there before it.
+//! Tells a cluster that has begun empty of the backups that were there before it.
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
@@ -8,18 +8,39 @@ use crate::manifest::Id;
 use crate::objects::Objects;
 use crate::seal::Keys;
 use crate::search::HEARTBEAT;
-use crate::time_text;
+use crate::{Moment, time_text};
 
-/// A warning if the timeline `own` of `cluster` does not continue the last one that had ended before it. Revisions show that: a
-/// timeline that only follows a gap begins at no lower revision than its predecessor's last.
+/// Older backups whose data a cluster lacks.
+#[derive(Clone, Debug)]
+pub struct Unrestored {
+    /// What they have, and the ways on.
+    pub text: String,
+    /// Whether they are known to be the cluster's own, and to be left out by accident.
+    pub is_own: bool,
+}
+
+/// What the timeline `own` of `cluster` has recorded as left out. If it [`is_unchosen`](crate::Beginning::is_unchosen), also the last
+/// timeline that had ended before it, unless it continues that one. Revisions show that: a timeline that only follows a gap begins at
+/// no lower revision than its predecessor's last.
 ///
 /// # Errors
 /// The bucket failed.
-pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<String>, Error> {
+pub async fn unrestored(
+    root: &Objects,
+    cluster: u64,
+    own: Id,
+    is_unchosen: bool,
+) -> Result<Option<Unrestored>, Error> {
     let load = async |archive: &Archive| Catalog::of_manifests(archive, &mut Cache::new()).await;
     let catalog = load(&Archive::of(root, cluster, Keys::default())).await?;
-    let founded = catalog.timelines().into_iter().find(|one| one.id == own && one.newest().parent.is_none());
-    let Some(founded) = founded else { return Ok(None) };
+    let timelines = catalog.timelines();
+    let Some(founded) = timelines.iter().find(|one| one.id == own) else { return Ok(None) };
+    if let Some(older) = founded.left_out(&timelines).first() {
+        return Ok(Some(describe(older.id, older.last(), true, None)));
+    }
+    if !is_unchosen || founded.newest().parent.is_some() {
+        return Ok(None);
+    }
     let (begin, _) = founded.extent();
     // Once its first backup is pruned, a neighbour that has stopped since would look like a predecessor.
     let knows_beginning = founded.manifests().next().is_some_and(|first| {
@@ -40,21 +61,28 @@ pub async fn unrestored(root: &Objects, cluster: u64, own: Id) -> Result<Option<
             // That cluster only shares the URL.
             continue;
         }
-        let ahead = timelines.iter().filter(|one| one.last().revision > begin.revision);
-        older.extend(ahead.map(|one| (one.last().time, archive.cluster, one.id, one.last(), one.is_retired)));
+        let ahead = timelines.into_iter().filter(|one| one.last().revision > begin.revision);
+        older.extend(ahead.map(|one| (archive.cluster, one)));
     }
-    let Some((_, other, id, end, false)) = older.into_iter().max_by_key(|(time, ..)| *time) else {
-        return Ok(None);
+    let last = older.into_iter().max_by_key(|(_, one)| one.last().time).filter(|(_, one)| !one.is_retired);
+    Ok(last.map(|(other, one)| {
+        let is_own = other != cluster && one.has_one_of(&founded.newest().members);
+        describe(one.id, one.last(), is_own, (other != cluster && !is_own).then_some(other))
+    }))
+}
+
+/// `stranger` is the ID of a cluster that may only share the URL.
+fn describe(id: Id, end: Moment, is_own: bool, stranger: Option<u64>) -> Unrestored {
+    let dismiss = match stranger {
+        None => format!("run `cairn backup retire {id}`"),
+        Some(other) => format!("move the directory {other:016x} out of the backup location"),
     };
-    let dismiss = match other == cluster {
-        true => format!("run `cairn backup retire {id}`"),
-        false => format!("move the directory {other:016x} out of the backup location"),
-    };
-    Ok(Some(format!(
+    let text = format!(
         "This cluster started without the data of older backups at its --backup-url, which end with \
          revision {} at {}. To get that data back, restore the cluster with `cairn restore --timeline \
          {id}`. If the data is not needed, {dismiss}.",
         end.revision,
         time_text(end.time)
-    )))
+    );
+    Unrestored { text, is_own }
 }

@@ -21,7 +21,6 @@ use crate::error::Error;
 use crate::liveness::is_written_again;
 use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, first_index};
 use crate::planted::{Fault, is_planted};
-use crate::relatives::Relatives;
 use crate::retention::{Dated, Retention};
 use crate::search::{HEARTBEAT, Until, Wanted, choose};
 use crate::tail::Tail;
@@ -459,26 +458,18 @@ pub(crate) async fn delete_manifests(archive: &Archive, catalog: &Catalog, wante
     Removed { refused: removed.refused.or(unwritten), ..removed }
 }
 
-/// Marks a timeline as ended, so that it no longer competes with the latest one. Nothing is deleted, and the mark has no effect once
+/// Marks a timeline as ended, so that no restore selects it unasked, and no start waits for it. Nothing is deleted, and the mark has no effect once
 /// the timeline is written again.
 ///
 /// Unless its leader has recorded that it stopped, this first waits for the time in which a running one writes again. `on_wait` is
 /// then called with these seconds.
 ///
 /// # Errors
-/// There is no such timeline, it is the only latest one under all IDs of its cluster, its cluster is running, or the bucket failed.
+/// There is no such timeline, its cluster is running, or the bucket failed.
 pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Result<(), Error> {
     let catalog = Catalog::load(archive).await?;
     let timelines = catalog.timelines();
     let timeline = choose(&catalog, &timelines, Wanted { timeline: Some(id), until: Until::Newest })?;
-    if !timelines.iter().any(|other| other.is_latest && other.id != timeline.id)
-        && !has_relative(archive).await?
-    {
-        return Err(Error::Settings(format!(
-            "cannot retire timeline {id}: no other timeline competes with it, so a restore already selects \
-             it"
-        )));
-    }
     if !timeline.newest().closed {
         on_wait(HEARTBEAT);
         if is_written_again(archive, &timeline.end.name).await? {
@@ -495,13 +486,4 @@ pub async fn retire(archive: &Archive, id: Id, on_wait: impl FnOnce(i64)) -> Res
         archive.objects.put(&format!("{PUBLISHED}/{}{RETIRED}", name.file), Vec::new()).await?;
     }
     Ok(())
-}
-
-/// Whether a restore connects this cluster with another ID that has a latest timeline.
-async fn has_relative(archive: &Archive) -> Result<bool, Error> {
-    let all = Catalog::of_all(archive).await?;
-    let family = Relatives::of(&all).family(archive.cluster);
-    let mut others =
-        all.iter().filter(|(other, _)| other.cluster != archive.cluster && family.contains(&other.cluster));
-    Ok(others.any(|(_, catalog)| catalog.latest().next().is_some()))
 }

@@ -11,6 +11,7 @@ use crate::changes::Changes;
 use crate::error::Error;
 use crate::manifest::{Id, Part};
 use crate::planted::{Fault, is_planted};
+use crate::standing::check_choice;
 use crate::timeline::{Defects, Route, Target, Timeline};
 use crate::times;
 
@@ -196,6 +197,7 @@ impl<'a> Search<'a> {
             let catalog = Catalog::load(self.archive).await?;
             let timelines = catalog.timelines();
             let timeline = choose(&catalog, &timelines, self.wanted)?;
+            check_choice(&timelines, timeline, self.wanted)?;
             let missing = catalog.defects(timeline);
             let defects: Defects = missing.clone().into_iter().chain(self.rejected.clone()).collect();
             match self.within(&catalog, &timelines, timeline, &defects).await {
@@ -415,7 +417,7 @@ pub(crate) fn choose<'a>(
     let (why, listed) = match (&candidates[..], wanted.timeline) {
         ([one], _) => return Ok(one),
         ([], Some(id)) => (format!("there is no timeline {id}"), timelines.iter().collect()),
-        ([], None) => ("all timelines are retired".to_owned(), timelines.iter().collect()),
+        ([], None) => ("the latest timeline is retired".to_owned(), timelines.iter().collect()),
         (all, _) if all.iter().all(|timeline| timeline.is_latest || timeline.has_rival) => {
             ("several clusters with the same ID have written backups at the same time".to_owned(), candidates)
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::{Stream, stream};
 use moments::Moment;
 
+use crate::ancestry;
 use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, beginning_note};
 use crate::error::Error;
@@ -46,6 +47,7 @@ pub(crate) struct Session {
     pub(crate) retention: Option<Retention>,
     history: u32,
     parent: Option<Parent>,
+    unrestored: BTreeSet<Id>,
     after: BTreeMap<Id, u64>,
     sequence: u64,
     displaced_at: Option<i64>,
@@ -94,10 +96,6 @@ impl Session {
         }
         // A log that only passes through the end of a replaced timeline does not revive it, if it may belong to the latest one.
         let own = own.filter(|own| own.is_latest || may_be_own.is_none());
-        let branch = |timeline: &Timeline| {
-            let Moment { index, revision, .. } = timeline.newest().end();
-            Parent { timeline: timeline.end.name.timeline, index, revision }
-        };
         // Another member of the same timeline has lost its leadership. Any other writer may be the original of this copy.
         let may_still_run = |timeline: &&Timeline| {
             let is_continued = !is_forced && own.is_some_and(|own| own.id == timeline.id);
@@ -119,7 +117,8 @@ impl Session {
             settled_at: source.elapsed() + Duration::from_secs(doubt.unsigned_abs()),
             last_writer: before.map(|timeline| timeline.end.name.writer),
             history: catalog.names.iter().map(|name| name.history.saturating_add(1)).max().unwrap_or(0),
-            parent: own.map(branch).or(source.beginning().parent),
+            parent: source.beginning().parent,
+            unrestored: before.map(|timeline| timeline.newest().unrestored.clone()).unwrap_or_default(),
             after: BTreeMap::new(),
             sequence: 0,
             uptime: Duration::ZERO,
@@ -149,6 +148,15 @@ impl Session {
             return Ok(session);
         }
         catalog.names.iter().for_each(|name| session.follow_name(name));
+        // After a gap, the log may pass through an earlier timeline than the one that it continues.
+        if own.is_some() || may_be_own.is_none() {
+            session.parent = ancestry::parent(source, &timelines).await?.or(session.parent);
+        }
+        if source.beginning().is_unchosen {
+            session.unrestored.extend(ancestry::unrestored(source, catalog, &timelines).await?);
+        } else if source.beginning().is_restored {
+            session.unrestored.clear();
+        }
         if let Some(timeline) = may_be_own.filter(|_| own.is_none()) {
             session.lose(timeline.last().revision, source.moments().newest(0).revision);
             // A promoted replica never has the WAL of its predecessor, so no setting prevents that gap. It is only logged.
@@ -353,6 +361,7 @@ impl Session {
         (manifest.history, manifest.parent, manifest.drilled) = (self.history, self.parent, drilled);
         manifest.uptime = Some(self.uptime.as_secs() as i64);
         manifest.after.clone_from(&self.after);
+        manifest.unrestored.clone_from(&self.unrestored);
         (manifest.closed, manifest.displaced_at) = (self.is_closed, self.displaced_at);
         // Raised first, since a write that reports a failure may have happened.
         self.sequence += 1;

@@ -115,6 +115,8 @@ pub struct Beginning {
     pub is_forced: bool,
     /// The entry at which a planned promotion has made this cluster.
     pub handover: Option<u64>,
+    /// Whether no operator has chosen it: by a restore, a promotion, a forced start or `--allow-empty-start`.
+    pub is_unchosen: bool,
 }
 
 /// How far a fingerprint looks back for a request.

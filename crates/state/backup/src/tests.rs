@@ -6,6 +6,7 @@ mod age;
 mod choices;
 mod cluster;
 mod deletion;
+mod empty_starts;
 mod first_release;
 mod jobs;
 mod losses;

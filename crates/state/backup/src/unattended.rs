@@ -1,6 +1,7 @@
 //! Chooses the state for `--restore-if-empty`. No operator reads the result before clients do, so it has three properties:
 //!
-//! 1. **It is never empty by accident.** An empty cluster needs a store that accepts a write, and in which no machine sees backups.
+//! 1. **It is never empty by accident.** An empty cluster needs a store that accepts a write, and in which no machine sees backups
+//!    that are not retired.
 //! 2. **It never makes a second cluster** beside one that responds, or that this machine has seen running on other machines.
 //! 3. **No crash makes it wait without end.** What a dead leader has not published is left out.
 //!
@@ -19,6 +20,7 @@ use crate::manifest::{FULLS, Id, LOGS, Member, cluster_folder};
 use crate::planted::{Fault, is_planted};
 use crate::relatives::Relatives;
 use crate::search::{Until, Wanted, choose, find};
+use crate::standing::check_choice;
 
 /// The object by which a machine shows that it can write backups.
 const WRITE_TEST: &str = "write-test";
@@ -86,13 +88,14 @@ impl Store {
         self.check_unchanged(&chosen.seen, machine).await
     }
 
-    /// Whether any cluster has published a backup here.
+    /// Whether any cluster has published a backup here that is not retired.
     ///
     /// # Errors
     /// The folder cannot be read, or has only the remains of backups.
     pub async fn has_backups(&self) -> Result<bool, Error> {
         for archive in self.all().await? {
-            if has_published(&archive, &Catalog::of_names(&archive).await?).await? {
+            let catalog = Catalog::of_manifests(&archive, &mut Cache::new()).await?;
+            if has_published(&archive, &catalog).await? && !catalog.is_given_up() {
                 return Ok(true);
             }
         }
@@ -153,7 +156,7 @@ impl Store {
                 published.push(archive.clone());
             }
         }
-        if published.is_empty() {
+        if all.iter().all(|(_, catalog)| catalog.names.is_empty() || catalog.is_given_up()) {
             return Ok(None);
         }
         let archive = self.among(published, &relatives, Until::Newest.into()).await?;
@@ -166,6 +169,7 @@ impl Store {
         }
         let timelines = catalog.timelines();
         let timeline = choose(catalog, &timelines, Until::Newest.into())?;
+        check_choice(&timelines, timeline, Until::Newest.into())?;
         if timeline.last().revision <= 1
             && let Some(other) = relatives.alternative(archive.cluster, timeline.id)
         {

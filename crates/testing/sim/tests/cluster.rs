@@ -65,6 +65,11 @@ fn no_procedure_of_an_operator_leaves_two_clusters() {
 }
 
 #[test]
+fn no_order_of_starts_founds_a_cluster_beside_its_backups() {
+    run_scenario("empty-start", 1..41);
+}
+
+#[test]
 fn no_order_of_starts_restores_two_clusters() {
     run_scenario("restore-if-empty", 1..9);
 }

@@ -6,7 +6,7 @@ const ROLES: [Role; 6] =
     [Role::Member, Role::Fetched, Role::Following, Role::Diverged, Role::Promoting, Role::Promoted];
 const DATA: [Data; 7] =
     [Data::None, Data::Unused, Data::OnlyWal, Data::Complete, Data::LostWal, Data::LostDatabase, Data::Etcd];
-const OPTIONS: [&str; 15] = [
+const OPTIONS: [&str; 16] = [
     "removed",
     "restoring",
     "was-forced",
@@ -22,6 +22,7 @@ const OPTIONS: [&str; 15] = [
     "restore",
     "after-first",
     "backups",
+    "allow-empty",
 ];
 
 /// All steps of a start with some of the [`OPTIONS`], if every question gets `reply`.
@@ -35,6 +36,8 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         is_existing: has("existing"),
         no_takeover: has("no-takeover"),
         restore_if_empty: has("restore"),
+        has_backup_url: has("backups") || has("url"),
+        allow_empty_start: has("allow-empty"),
         is_after_first: has("after-first"),
     };
     let mut directory = Directory {
@@ -48,6 +51,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         is_restoring: has("restoring"),
         former_sources: source("former-source"),
     };
+    let own_backups = Answer::OwnBackups(String::new());
     let mut answer = None;
     let mut taken = Vec::new();
     loop {
@@ -70,12 +74,20 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
             Step::SetAside => directory = Directory { data: Data::None, ..member(Role::Member) },
             Step::Restore if has("backups") => (directory, answer) = (member(Role::Member), None),
             Step::Restore => answer = Some(&Answer::NoBackups),
+            Step::ReadBackups if has("backups") => answer = Some(&own_backups),
+            Step::ReadBackups => answer = Some(&Answer::NoBackups),
             Step::TakeOver => directory.data = Data::Complete,
             Step::Fetch | Step::Retire => directory = Directory { was_member, ..with_data(Role::Fetched) },
             Step::BeginLog => directory = Directory { was_member, ..with_data(Role::Following) },
             Step::Promote => directory = member(Role::Promoted),
             Step::JoinWithData => directory = member(Role::Member),
-            Step::AwaitCluster | Step::Found | Step::Join | Step::Resume | Step::Follow | Step::Refuse(_) => {
+            Step::AwaitCluster
+            | Step::AwaitRestore
+            | Step::Found
+            | Step::Join
+            | Step::Resume
+            | Step::Follow
+            | Step::Refuse(_) => {
                 return taken;
             }
         }
@@ -89,11 +101,14 @@ fn each_kind_of_start_has_its_steps() {
     use Role::{Diverged, Following, Member, Promoted, Promoting};
     for (role, data, options, reply, expected) in [
         (Member, Data::None, "", NoCluster, "[Search, Found]"),
-        (Member, Data::None, "backups", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "url", NoCluster, "[Search, ReadBackups, Found]"),
+        (Member, Data::None, "backups", NoCluster, "[Search, ReadBackups, AwaitRestore]"),
+        (Member, Data::None, "backups allow-empty", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "join backups", Admitted, "[Search, Join]"),
         (Member, Data::None, "restore", NoCluster, "[Search, Restore, Found]"),
         (Member, Data::None, "restore backups", NoCluster, "[Search, Restore, Resume]"),
         (Member, Data::None, "join restore backups", Admitted, "[Search, Join]"),
-        (Member, Data::None, "join restore backups after-first", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "join restore url after-first", NoCluster, "[Search, ReadBackups, Found]"),
         (Member, Data::None, "join existing", NoCluster, "[Search, AwaitCluster]"),
         (Member, Data::None, "join existing", Admitted, "[Search, Join]"),
         (Member, Data::None, "join existing restore", NoCluster, "[Search, Restore, AwaitCluster]"),
@@ -157,6 +172,7 @@ fn every_start_ends_and_none_replaces_the_data_of_a_member() {
                 let is_new = role == Role::Member && matches!(data, Data::None | Data::Unused);
                 let is_allowed = |step: &Step| match step {
                     Step::Found if options.contains(&"existing") => false,
+                    Step::Found if options.contains(&"backups") && !options.contains(&"allow-empty") => false,
                     // Only the first founder restores.
                     Step::Found if options.contains(&"restoring") && !options.contains(&"after-first") => {
                         false

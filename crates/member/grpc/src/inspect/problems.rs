@@ -47,7 +47,9 @@ pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     for judge in [availability, standby, storage, authentication, process, history] {
         judge(member, overview, &mut found);
     }
-    found.add(Kind::BackupNotRestored, member.scheduled_backups.unrestored());
+    if let Some(older) = member.scheduled_backups.unrestored() {
+        found.add(if older.is_own { Kind::BackupNotRestored } else { Kind::OlderBackups }, Some(older.text));
+    }
     found.add(Kind::RestoreWouldFail, member.scheduled_backups.forecast(member));
     found.0.extend(server::backup_problems(member));
     if let Some(other) = duties::RepairHost::repairs(member).other_member_list() {

@@ -2,14 +2,15 @@
 //! bucket delays no client.
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::limits::TXN_STACK_BYTES;
 use apply::snapshot::Format;
 use backup::{
-    Archive, Beginning, Control, Error, Full, Moment, Moments, Origin, Route, Source, Taken, time_text,
-    unix_time,
+    Archive, Beginning, Control, Error, Full, Moment, Moments, Origin, Route, Source, Taken, Unrestored,
+    time_text, unix_time,
 };
 use duties::backups::{self, Confirmations};
 use raft::{Entry, Index, Term};
@@ -29,19 +30,18 @@ use crate::spawn;
 /// The pieces of a full backup that are read ahead of the upload.
 const AHEAD: usize = 8;
 
-/// The intervals between checks of the other clusters' backups: the first, the longest with a warning, and the longest without.
+/// The intervals between checks of the other clusters' backups: the first, which a critical problem keeps, the longest with a
+/// warning, and the longest without.
 const OTHER_BACKUPS: [Duration; 3] =
     [Duration::from_secs(25), Duration::from_secs(600), Duration::from_secs(3_600)];
-
-type Warning = parking_lot::Mutex<Option<String>>;
 
 /// What the member shares with its backup thread.
 #[derive(Default)]
 pub struct ScheduledBackups {
     pub(crate) control: Control,
     pub(crate) confirmations: Confirmations,
-    unrestored: Warning,
-    forecast: Warning,
+    unrestored: parking_lot::Mutex<Option<Unrestored>>,
+    forecast: parking_lot::Mutex<Option<String>>,
 }
 
 impl ScheduledBackups {
@@ -50,8 +50,8 @@ impl ScheduledBackups {
         self.control.status()
     }
 
-    /// The leader's warning that the cluster has begun empty beside older backups.
-    pub fn unrestored(&self) -> Option<String> {
+    /// The leader's report that the cluster has begun empty beside older backups.
+    pub fn unrestored(&self) -> Option<Unrestored> {
         self.status().timeline.and(self.unrestored.lock().clone())
     }
 
@@ -111,11 +111,18 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
         Archive::of(&backups.to, member.cluster_id(), backups.keys.clone()).compressed(backups.zstd);
     let Origin { parent, state, failover, .. } = Origin::read(&member.config().dir())?;
     let handover = member.cluster().lineage.succession.as_ref().map(|succession| succession.index);
+    let may_be_empty = state.is_none() && !member.config().allow_empty_start;
+    // etcd's tools leave no record of a restore.
+    let is_etcds = member.config().dir().converted().is_ok_and(|kept| !kept.is_empty());
     let beginning = Beginning {
         parent,
         is_restored: state.is_some() && failover.is_none() && handover.is_none(),
         is_forced: member.config().duties.force_new_cluster,
         handover,
+        is_unchosen: may_be_empty
+            && handover.is_none()
+            && !member.config().duties.force_new_cluster
+            && !is_etcds,
     };
     let source = ThisMember { member: Arc::clone(member), reader, beginning };
     // A drill that was interrupted has left its files.
@@ -125,7 +132,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
         tokio::select! {
             biased;
             unsaved = backup::run(&source, &archive, &backups.plan, control) => unsaved,
-            () = check_other_backups(member, backups, state.is_none()) => None,
+            () = check_other_backups(member, backups, may_be_empty) => None,
         }
     });
     if let Some(unsaved) = unsaved {
@@ -142,38 +149,40 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
 }
 
 /// Keeps the warnings about other clusters' backups current, once this member has written its own. Never returns.
-async fn check_other_backups(member: &Member, backups: &Backups, mut may_lack_older: bool) {
+async fn check_other_backups(member: &Member, backups: &Backups, may_be_empty: bool) {
     let (shared, cluster, restores) =
         (&member.scheduled_backups, member.cluster_id(), member.config().restore_if_empty);
-    let [mut pause, with_warning, without] = OTHER_BACKUPS;
-    let update = |warning: &Warning, found: Option<String>, message| {
-        if let (None, Some(advice)) = (std::mem::replace(&mut *warning.lock(), found.clone()), found) {
-            tracing::warn!(advice, "{message}");
-        }
-    };
+    let [first, with_warning, without] = OTHER_BACKUPS;
+    let (mut pause, mut may_lack_older) = (first, true);
     while may_lack_older || restores {
         let backup::Status { timeline: Some(own), newest: Some(_), .. } = shared.status() else {
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
         // The writer reports a bucket that fails.
-        if restores && let Ok(found) = backups.store().forecast(cluster, own).await {
-            update(
-                &shared.forecast,
-                found,
-                "if all disks were lost now, --restore-if-empty would not restore this cluster automatically",
+        if restores
+            && let Ok(found) = backups.store().forecast(cluster, own).await
+            && let (None, Some(advice)) = (replace(&mut *shared.forecast.lock(), found.clone()), found)
+        {
+            tracing::warn!(
+                advice,
+                "if all disks were lost now, --restore-if-empty would not restore this cluster automatically"
             );
         }
-        if may_lack_older && let Ok(found) = backup::unrestored(&backups.to, cluster, own).await {
+        if may_lack_older && let Ok(found) = backup::unrestored(&backups.to, cluster, own, may_be_empty).await
+        {
             may_lack_older = found.is_some();
-            update(
-                &shared.unrestored,
-                found,
-                "this cluster started empty, although --backup-url holds older backups that were not \
-                 restored",
-            );
+            if let (None, Some(found)) = (replace(&mut *shared.unrestored.lock(), found.clone()), found) {
+                tracing::warn!(
+                    advice = found.text,
+                    "this cluster started empty, although --backup-url holds older backups that were not \
+                     restored"
+                );
+            }
         }
-        pause = pause.min(if may_lack_older || shared.forecast.lock().is_some() {
+        pause = pause.min(if shared.unrestored().is_some_and(|found| found.is_own) {
+            first
+        } else if may_lack_older || shared.forecast.lock().is_some() {
             with_warning
         } else {
             without

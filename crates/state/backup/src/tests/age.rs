@@ -324,7 +324,7 @@ fn a_cluster_with_another_id_is_a_predecessor_only_while_the_first_backup_shows_
             new.write();
             scene.idle(seconds).await;
             let warning =
-                crate::unrestored(&root, CLUSTER + 1, process.control.status().timeline.unwrap()).await;
+                crate::unrestored(&root, CLUSTER + 1, process.control.status().timeline.unwrap(), true).await;
             assert_eq!(warning.unwrap().is_some(), warns, "after {seconds} s");
         }
     });

@@ -97,11 +97,9 @@ fn the_old_cluster_is_reported_from_its_return_until_it_stops_or_is_retired() {
                 .flatten()
                 .map(|one| one.choice.archive.cluster);
             assert_eq!([by_hand, unattended], [(end == "retire").then_some(new.archive.cluster); 2], "{end}");
-            assert_eq!(
-                crate::retire(&new.archive, new.timeline, drop).await.is_err(),
-                end == "retire",
-                "one must stay"
-            );
+            crate::retire(&new.archive, new.timeline, drop).await.unwrap();
+            let begins_empty = matches!(store.unattended(&Machine::default()).await, Ok(None));
+            assert_eq!([begins_empty, !store.has_backups().await.unwrap()], [end == "retire"; 2], "{end}");
         });
     }
 }

@@ -15,6 +15,7 @@ use peer::client::ClientError;
 
 use super::checks::LogMirror;
 use super::duty_host::RecordFile;
+use super::empty_starts::Site;
 use super::event::{PendingResponse, ProcessId};
 use super::member::Identity;
 use super::network::machine_at;
@@ -151,6 +152,8 @@ pub(crate) struct Joining {
     pub(crate) serves: bool,
     /// With `--restore-if-empty`, whether there are backups.
     pub(crate) has_backups: Option<bool>,
+    /// With `--backup-url` alone, what the machines find there.
+    pub(crate) site: Option<Rc<Site>>,
 }
 
 impl Joining {

@@ -106,6 +106,12 @@ impl JoinDriver<'_> {
             restore_if_empty: joining.has_backups.is_some(),
             objection: None,
         };
+        if let Some(site) = joining.site.clone() {
+            let placeholder = Some(apply::to_json(&applicant));
+            return self.begin_search(machine, placeholder, async move |host| {
+                Outcome::Cluster(site.start(machine, &applicant, host).await)
+            });
+        }
         let restores = self.world.next_step(machine, Some(&Answer::NoCluster)) == Step::Restore;
         self.begin_search(machine, Some(apply::to_json(&applicant)), async move |host| {
             match duties::joining::find_cluster(&applicant, CLUSTER, &[peer_url(machine)], host).await {

@@ -71,6 +71,7 @@
 //! | `late_members` | runs of their own: a member that needs a snapshot, leaders that resume after an election |
 //! | `histories`, `operator` | runs of their own: machines that are restored, emptied or run alone, and a promoted standby |
 //! | `restores` | a run of its own: machines with `--restore-if-empty` lose all disks, and start in any order |
+//! | `empty_starts` | a run of its own: machines without data start beside the backups of their cluster |
 //! | `planned_stops` | a run of its own: all members of a cluster with backups get SIGTERM, in any order |
 //! | `locks` | a run of its own: clients of a lock and an election |
 //! | `late_leases` | runs of their own: leases beside blocked shards, and renewals during an election |
@@ -99,6 +100,7 @@ mod bad_links;
 mod checks;
 mod distance;
 mod duty_host;
+mod empty_starts;
 mod env;
 mod event;
 mod executor;
@@ -189,6 +191,7 @@ const SCENARIOS: [(&str, Scenario); 38] = [
     ("placement", placement::run),
     ("backup-key", placement::follow_key),
     ("restore-if-empty", restores::run),
+    ("empty-start", empty_starts::run),
     ("planned-stop", planned_stops::run),
     ("recovery", |seed| crate::recovery::run(seed).map(drop).map_err(checks::Violation)),
 ];

@@ -1,0 +1,120 @@
+//! The timelines whose data no start and no restore drops unasked.
+//!
+//! A timeline with keys *stands* until an operator retires it, or chooses another state with keys. So members that would found its
+//! cluster again wait. If they could not read the backups then, their timeline records what it has left out, and a restore asks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use apply::recovery::{self, Facts, Surviving, Verdict, Way};
+use futures_util::future::join_all;
+
+use crate::archive::Archive;
+use crate::catalog::{Cache, Catalog};
+use crate::choice::described;
+use crate::error::Error;
+use crate::manifest::{Id, Member};
+use crate::planted::{Fault, is_planted};
+use crate::search::{Until, Wanted};
+use crate::timeline::Timeline;
+
+impl Timeline {
+    fn has_keys(&self) -> bool {
+        self.last().revision > 1
+    }
+
+    /// Whether one of these members has written it, under any cluster ID. `localhost` names no machine.
+    pub(crate) fn has_one_of(&self, members: &[Member]) -> bool {
+        let is_same = |one: &Member, other: &Member| {
+            one.name == other.name
+                && one
+                    .peer_urls
+                    .iter()
+                    .any(|url| other.peer_urls.contains(url) && !url.contains("//localhost:"))
+        };
+        self.newest().members.iter().any(|one| members.iter().any(|other| is_same(one, other)))
+    }
+
+    /// The timelines that this one has left out unasked, and that no operator has retired since.
+    pub(crate) fn left_out<'a>(&self, timelines: &'a [Timeline]) -> Vec<&'a Timeline> {
+        let is_named = |other: &&Timeline| self.newest().unrestored.contains(&other.end.name.timeline);
+        timelines.iter().filter(is_named).filter(|other| !other.is_retired).collect()
+    }
+}
+
+impl Catalog {
+    /// Those of its `timelines` that stand.
+    pub(crate) fn standing<'a>(&self, timelines: &'a [Timeline]) -> Vec<&'a Timeline> {
+        let heads = timelines.iter().filter(|one| !self.is_followed(&one.end));
+        let mut ids =
+            BTreeSet::<Id>::from_iter(heads.flat_map(|one| one.left_out(timelines)).map(|one| one.id));
+        ids.extend(timelines.iter().rfind(|one| one.has_keys()).map(|one| one.id));
+        let stands =
+            |one: &&Timeline| one.has_keys() && !one.is_retired && (one.is_latest || ids.contains(&one.id));
+        timelines.iter().filter(stands).collect()
+    }
+
+    /// Whether an operator has given up all that it has.
+    pub(crate) fn is_given_up(&self) -> bool {
+        let timelines = self.timelines();
+        !timelines.is_empty()
+            && self.broken_heads().next().is_none()
+            && timelines.iter().all(|one| !one.is_latest)
+            && self.standing(&timelines).is_empty()
+    }
+}
+
+/// Checks that a request for the newest state does not drop, by `chosen`, what that timeline has left out.
+pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wanted) -> Result<(), Error> {
+    let left_out = chosen.left_out(timelines);
+    let facts = Facts {
+        way: Way::Restore,
+        surviving: if left_out.is_empty() { Surviving::Nothing } else { Surviving::State },
+        is_explicit: wanted != Until::Newest.into() || is_planted(Fault::RestoresEmptyStart),
+        has_every_write: false,
+        is_fenced: false,
+    };
+    if recovery::decide(facts) != Verdict::WouldDropWrites {
+        return Ok(());
+    }
+    let line = |one: &Timeline, which| {
+        format!("\n  --timeline {} selects {} ({which})", one.id, described(one.last()))
+    };
+    Err(Error::Ambiguous(format!(
+        "the newest backups are of a cluster that started without the data of older backups; run `cairn \
+         restore` with one of these:{}{}",
+        String::from_iter(left_out.iter().map(|one| line(one, "the older data"))),
+        line(chosen, "without the older data")
+    )))
+}
+
+/// Describes the backups that `founders` would leave out by founding `cluster`, and the ways on. None if there are none. Their own
+/// backups are those with this cluster ID or with one of these members: the ID of a cluster that was restored or has grown differs.
+///
+/// # Errors
+/// None were found, but not all of `archives` could be read.
+pub async fn own_backups(
+    archives: &[Archive],
+    cluster: u64,
+    founders: &[Member],
+) -> Result<Option<String>, Error> {
+    let read = async |archive: &Archive| Catalog::of_manifests(archive, &mut Cache::new()).await;
+    let (mut found, mut failure) = (BTreeMap::new(), None);
+    for (archive, catalog) in archives.iter().zip(join_all(archives.iter().map(read)).await) {
+        let Ok(catalog) = catalog.map_err(|error| failure = Some(error)) else { continue };
+        let timelines = catalog.timelines();
+        let is_own = |one: &&Timeline| archive.cluster == cluster || one.has_one_of(founders);
+        found.extend(catalog.standing(&timelines).into_iter().filter(is_own).map(|one| (one.id, one.last())));
+    }
+    let Some(newest) = found.values().max_by_key(|end| end.time) else {
+        return failure.map_or(Ok(None), Err);
+    };
+    let retire =
+        Vec::from_iter(found.keys().map(|id| format!("`cairn backup retire {id} URL`"))).join(" and ");
+    Ok(Some(format!(
+        "this member has no data and finds no running member, but --backup-url has backups of its cluster, up \
+         to {}. To get the data back, mount the data disks, or run `cairn restore URL` with the members' flags \
+         (see docs/recover.md). To begin without the data, run {retire}, or set --allow-empty-start on all \
+         members. URL is the value of --backup-url",
+        described(*newest)
+    )))
+}
