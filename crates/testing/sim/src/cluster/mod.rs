@@ -154,7 +154,7 @@ pub use world::Report;
 type Scenario = fn(u64) -> checks::Checked;
 
 /// The storm of all faults, and the runs with faults or clients of their own.
-const SCENARIOS: [(&str, Scenario); 38] = [
+const SCENARIOS: &[(&str, Scenario)] = &[
     ("storm", |seed| world::World::new(seed).run().map(drop)),
     ("distance", distance::run),
     ("bad-links", bad_links::run),
@@ -198,7 +198,7 @@ const SCENARIOS: [(&str, Scenario); 38] = [
 
 /// The names of the scenarios.
 pub fn scenarios() -> impl Iterator<Item = &'static str> {
-    SCENARIOS.into_iter().map(|(name, _)| name)
+    SCENARIOS.iter().map(|(name, _)| *name)
 }
 
 /// Runs the storm of a seed, its runs over distance and bad links, and then one of the other scenarios. Returns the report of the storm.
@@ -228,7 +228,7 @@ pub fn storm(seed: u64) -> Result<Report, String> {
 /// A description of what was wrong.
 pub fn run_scenario(name: &str, seed: u64) -> Result<(), String> {
     let (_, run) =
-        SCENARIOS.into_iter().find(|(known, _)| *known == name).ok_or("there is no such scenario")?;
+        SCENARIOS.iter().find(|(known, _)| *known == name).ok_or("there is no such scenario")?;
     describe_failure(|| run(seed)).map_err(|error| format!("{name}: {error}"))
 }
 

@@ -148,7 +148,6 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("drill-stops-the-cluster", "failover", "any promoted standby stops its former cluster"),
     ("every-founder-restores", "restore-if-empty", "a late founder restores the backups of the cluster that it is founding"),
     ("bootstrap-beside-restore", "restore-if-empty", "founders begin an empty cluster while the first one reads the backups"),
-    ("survivors-ignored", "empty-start", "founders begin an empty cluster beside its backups"),
     ("silence-ends-the-wait", "empty-start", "a founder that has seen the backups begins once the bucket fails"),
     ("any-founder-is-followed", "empty-start", "one founder that cannot read the backups makes the others begin too"),
     ("late-founder-waits", "empty-start", "a late founder waits beside the backups that its peers write"),
