@@ -188,7 +188,7 @@ OF_CLUSTERS = ["bad_input::", "expiry::", "extremes::", "forgers::", "kill::", "
 WITH_LAST_RELEASE = ["upgrade::", "two_releases", "released_backups::"]
 # The main job of a cluster: under faults, with etcdctl, beside etcd, and on the data of a release.
 MAIN_JOB = ["failover::", "partitions::", "processes::", "reads::", "watches::", "etcdctl::"]
-MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_of"]
+MAIN_JOB += ["both_systems_bootstrap", "a_killed_etcd", "replicas::directories_of", "terminal::"]
 
 # fmt: off
 SUITES = {

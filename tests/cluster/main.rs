@@ -47,6 +47,7 @@ mod survey;
 mod takeover;
 mod tenant_commands;
 mod tenants;
+mod terminal;
 mod tls;
 mod trial;
 mod undo;

@@ -15,9 +15,8 @@
 //! | `offline` | work on the files of a stopped member |
 //! | `proxies` | runs `gateway` and `grpc-proxy` |
 
-// Unlike the standard ones, these do not panic.
 #[macro_use(eprint, eprintln)]
-extern crate ctl;
+extern crate tty;
 
 mod bootstrap;
 mod core_files;
@@ -37,7 +36,6 @@ mod serve;
 mod systemd;
 mod tool;
 
-use std::io::{self, IsTerminal as _, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -58,6 +56,9 @@ pub fn main() -> ExitCode {
     // Keys, values and directories need not be UTF-8.
     let words = Vec::from_iter(std::env::args_os().map(|word| go::text::of(word.as_bytes())));
     let Invocation { line, action } = Invocation::read(&words, Path::is_dir);
+    if is_etcds(&line, &action) {
+        tty::pass_bytes();
+    }
     let result = match action {
         Action::Serve => return start(&line),
         Action::Proxy(words) => proxies::run(&line, &words),
@@ -70,6 +71,11 @@ pub fn main() -> ExitCode {
             ExitCode::from(failure.code)
         }
     }
+}
+
+/// Whether the process stands in for one of etcd's programs, as `cairn ctl` and `cairn util` do too.
+fn is_etcds(line: &Line, action: &Action) -> bool {
+    line.program != Program::Cairn || matches!(action, Action::Command(root, _) if root.name() != "cairn")
 }
 
 /// Reads the settings of the server, and acts on them.
@@ -104,7 +110,7 @@ fn start(line: &Line) -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        Verdict::Help => output::print(&help::of(line, io::stdout().is_terminal())),
+        Verdict::Help => output::print(&help::of(line, tty::stdout().is_terminal())),
         Verdict::Version => output::print(&help::version()),
         Verdict::Refuse(invalid) => {
             tool::explain_refusal(line, || log_refusal(&[notes, refusal_notes(&invalid.message)].concat()));
@@ -113,7 +119,7 @@ fn start(line: &Line) -> ExitCode {
         Verdict::Stop { stderr, code } => {
             tool::explain_refusal(line, || {
                 log_refusal(&notes);
-                let _ = io::stderr().write_all(stderr.as_bytes());
+                eprint!("{stderr}");
             });
             ExitCode::from(code)
         }

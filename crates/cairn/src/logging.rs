@@ -21,7 +21,7 @@ pub(crate) mod waiting;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fs::OpenOptions;
-use std::io::{self, IsTerminal as _, Write};
+use std::io::{self, Write};
 use std::path::Path;
 use std::sync::OnceLock;
 use std::time::SystemTime;
@@ -49,16 +49,18 @@ const QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The format, which depends on where lines go if no flag decides.
 fn settled_format(options: &Options) -> Format {
-    let is_terminal = options.outputs == ["stderr"] && io::stderr().is_terminal();
-    let is_coloured = ctl::takes_escapes() && std::env::var_os("NO_COLOR").is_none();
+    let is_terminal = options.outputs == ["stderr"] && tty::stderr().is_terminal();
+    let is_coloured = tty::stderr().has_colours();
     options.format.unwrap_or(if is_terminal { Format::People { is_coloured } } else { Format::Json })
 }
 
-fn open(options: &Options) -> Result<Vec<Box<dyn Write + Send>>, String> {
+fn open(options: &Options, format: Format) -> Result<Vec<Box<dyn Write + Send>>, String> {
     let open = |output: &String| -> Result<Box<dyn Write + Send>, String> {
         match output.as_str() {
-            "stderr" => Ok(Box::new(io::stderr())),
-            "stdout" => Ok(Box::new(io::stdout())),
+            // These lines are escaped before they get their colours.
+            "stderr" if matches!(format, Format::People { .. }) => Ok(Box::new(tty::stderr().unescaped())),
+            "stderr" => Ok(Box::new(tty::stderr())),
+            "stdout" => Ok(Box::new(tty::stdout())),
             JOURNAL => match Journal::open() {
                 Ok(journal) => Ok(Box::new(journal)),
                 Err(error) => Err(format!("can't find journal ({})", go::system_words(&error))),
@@ -105,8 +107,8 @@ pub(crate) fn start(options: &Options) -> Result<(), String> {
              seccomp profile allows clone3, which Docker before 20.10.10 does not"
         )
     })?;
-    let outputs = open(options)?;
     let (level, format) = (options.level, settled_format(options));
+    let outputs = open(options, format)?;
     let log = Log { level, format, queue: Queue::start(outputs, QUEUE_BYTES, dropped) };
     if LOG.set(log).is_err() {
         return Err("the log was started twice".to_owned());

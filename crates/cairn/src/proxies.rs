@@ -1,7 +1,5 @@
 //! `cairn gateway start` and `cairn grpc-proxy start`.
 
-use std::io::Write as _;
-
 use ctl::{Command, Failure, Run, group};
 use discovery::Resolver;
 use proxy::{COMMANDS, Proxy, Running, Verdict};
@@ -27,7 +25,7 @@ pub(crate) fn run(line: &Line, words: &[String]) -> Result<String, Failure> {
             }
         },
         Verdict::Stop { stdout, stderr, code } => {
-            let _ = std::io::stderr().write_all(stderr.as_bytes());
+            eprint!("{stderr}");
             if code == 0 { Ok(stdout) } else { Err(Failure::reported(code)) }
         }
     }

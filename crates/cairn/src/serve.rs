@@ -152,7 +152,8 @@ fn welcome(addresses: &[(&str, String, bool)], data_dir: &Path, has_console: boo
     let reachable = |url: &str| url.replace("://0.0.0.0:", "://127.0.0.1:").replace("://[::]:", "://[::1]:");
     let url = addresses.first().map(|(_, url, _)| reachable(url)).unwrap_or_default();
     let is_default = ["http://localhost:2379", "http://127.0.0.1:2379"].contains(&url.as_str());
-    let endpoints = if is_default { String::new() } else { format!(" --endpoints {url}") };
+    let endpoints =
+        if is_default { String::new() } else { format!(" --endpoints {}", tty::shell::quoted(&url)) };
     let pages = addresses.iter().find(|(traffic, ..)| has_console && traffic.contains("http"));
     let console = pages.map(|(_, url, _)| format!("    console  {}/console/\n", reachable(url)));
     let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());

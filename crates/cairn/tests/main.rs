@@ -10,6 +10,7 @@ mod hosts;
 mod init;
 mod outages;
 mod places;
+mod printing;
 mod releases;
 mod restore;
 mod revoke;

@@ -229,8 +229,8 @@ enum Target {
 impl Target {
     fn open(output: &str) -> io::Result<Self> {
         Ok(match output {
-            "stderr" => Self::Stream(Box::new(io::stderr())),
-            "stdout" => Self::Stream(Box::new(io::stdout())),
+            "stderr" => Self::Stream(Box::new(tty::stderr())),
+            "stdout" => Self::Stream(Box::new(tty::stdout())),
             JOURNAL => Self::Stream(Box::new(Journal::open()?)),
             path => {
                 let file = append(Path::new(path))?;

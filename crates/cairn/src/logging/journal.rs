@@ -71,7 +71,7 @@ impl Write for Journal {
         for line in String::from_utf8_lossy(&lines).lines() {
             if self.send(line).is_err() {
                 // The journal has stopped.
-                let _ = writeln!(io::stderr(), "{line}");
+                eprintln!("{line}");
             }
         }
         Ok(bytes.len())

@@ -8,13 +8,13 @@
 //! A warning is whole, however long it is. Bytes that a terminal would take for orders are written as text. Four colours, each a
 //! number, need no crate.
 
-use std::io;
 use std::time::SystemTime;
 
 use chrono::{DateTime, Local};
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 use settings::note::Level;
+use tty::one_line;
 
 /// The columns of a terminal that does not tell.
 const COLUMNS: usize = 100;
@@ -27,7 +27,7 @@ const LEAST: usize = 40;
 
 /// The columns of standard error.
 fn columns() -> usize {
-    match tcgetwinsize(io::stderr()) {
+    match tcgetwinsize(tty::stderr()) {
         Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).max(LEAST),
         _ => COLUMNS,
     }
@@ -61,10 +61,10 @@ fn assembled(
     room: usize,
 ) -> String {
     let paint = |code: &str, text: &str| match is_coloured && !text.is_empty() {
-        true => format!("\x1b[{code}m{text}\x1b[0m"),
+        true => tty::painted(code, text),
         false => text.to_owned(),
     };
-    let (message, left) = cut(&printable(message), room);
+    let (message, left) = cut(&one_line(message), room);
     let fields: Vec<String> = fields.iter().map(|(name, value)| field(name, value)).collect();
     let fields = if fields.is_empty() { String::new() } else { format!("  {}", fields.join(" ")) };
     // Less than a name and a few letters of its value is noise.
@@ -81,19 +81,10 @@ fn assembled(
 
 fn field(name: &str, value: &Value) -> String {
     let value = match value {
-        Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => printable(text),
-        value => printable(&value.to_string()),
+        Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => one_line(text),
+        value => one_line(&value.to_string()),
     };
     format!("{name}={value}")
-}
-
-/// The text without characters that a terminal acts on.
-fn printable(text: &str) -> String {
-    let escaped = |letter: char| match letter.is_control() {
-        true => letter.escape_default().to_string(),
-        false => letter.to_string(),
-    };
-    text.chars().map(escaped).collect()
 }
 
 /// As much of a text as there is room for, and the room that is left.
@@ -128,8 +119,7 @@ mod tests {
     #[test]
     fn nothing_but_colours_gives_orders_to_the_terminal() {
         let line = shown(Level::Error, "a\u{1b}]0;title\u{7}\nb", true, usize::MAX);
-        let start =
-            "\x1b[2m14:05:03\x1b[0m \x1b[1;31merror\x1b[0m a\\u{1b}]0;title\\u{7}\\nb\x1b[2m  name=m1";
+        let start = "\x1b[2m14:05:03\x1b[0m \x1b[1;31merror\x1b[0m a\\x1b]0;title\\a\\nb\x1b[2m  name=m1";
         assert!(line.starts_with(start), "{line:?}");
         assert_eq!(shown(Level::Error, "a\u{1b}", false, 99).matches('\u{1b}').count(), 0);
     }

@@ -160,7 +160,7 @@ pub(super) fn restore(call: &Call) -> Result<String, Failure> {
         |word: &&String| !word.contains("://") && (word.ends_with(".db") || Path::new(word).is_file());
     if let Some(file) = call.args.first().filter(is_file) {
         let why = "restore needs the URL of scheduled backups, such as file:///srv/backups";
-        let meant = format!("{} snapshot restore {}", call.program(), deploy::quoted(file));
+        let meant = format!("{} snapshot restore {}", call.program(), tty::shell::quoted(file));
         return Err(Failure::from(format!("{why}\nDid you mean {meant}?")));
     }
     let mut options = restore::new_member(call)?;
@@ -237,7 +237,7 @@ fn save(call: &Call) -> Result<String, Failure> {
     let (wanted, store) = (wanted_exactly(call)?, store(call)?);
     let found = block_on(async || save_to(&store.choose(wanted).await?, scratch.path(), &to).await)?;
     if argument(call)? == "-" {
-        io::copy(&mut File::open(&to)?, &mut io::stdout()).and_then(|_| io::stdout().flush())?;
+        io::copy(&mut File::open(&to)?, &mut tty::stdout()).and_then(|_| tty::stdout().flush())?;
         eprintln!("the snapshot has {}", described(found.moment));
         return Ok(String::new());
     }

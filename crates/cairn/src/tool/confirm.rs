@@ -17,7 +17,7 @@ pub(super) fn confirm(call: &Call, names: &[String]) -> Result<(), Failure> {
     if names.is_empty()
         || call.flags.is_set("yes")
         || !io::stdin().is_terminal()
-        || !io::stderr().is_terminal()
+        || !tty::stderr().is_terminal()
     {
         return Ok(());
     }

@@ -112,7 +112,7 @@ fn run(call: &Call) -> Result<String, Failure> {
         // Standard input is read only from then on, so the line is printed even if it is closed already.
         let (close, closed) = oneshot::channel();
         let ready = |line: &str| {
-            writeln!(io::stdout(), "{line}")?;
+            writeln!(tty::stdout(), "{line}")?;
             let wait = move || wait_for_end_of_input().then(|| close.send(()));
             std::thread::Builder::new().name("stdin".to_owned()).spawn(wait).map(drop)
         };

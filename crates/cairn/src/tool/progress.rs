@@ -1,6 +1,5 @@
 //! The progress of a subcommand, on a terminal.
 
-use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use api::human_size;
@@ -31,7 +30,7 @@ pub(super) fn show_progress<T>(work: impl FnOnce(Progress<'_>) -> T) -> T {
 
 impl Line {
     pub(super) fn new() -> Line {
-        Line { drawn: None, is_shown: ctl::takes_escapes() }
+        Line { drawn: None, is_shown: tty::stderr().is_screen() }
     }
 
     pub(super) fn draw(&mut self, phase: &str, done: u64, total: u64) {
@@ -41,9 +40,7 @@ impl Line {
         let is_due = self.drawn.is_none_or(|drawn| drawn.elapsed() >= REDRAW);
         if is_due || done == 0 {
             self.drawn = Some(Instant::now());
-            eprint!("\r\x1b[K{}", text(phase, done, total));
-            // Without a terminal there is nobody to show it to.
-            let _ = io::stderr().flush();
+            tty::stderr().progress(&text(phase, done, total));
         }
     }
 }
@@ -51,7 +48,7 @@ impl Line {
 impl Drop for Line {
     fn drop(&mut self) {
         if self.drawn.is_some() {
-            eprint!("\r\x1b[K");
+            tty::stderr().progress("");
         }
     }
 }

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use ctl::{Call, Failure};
-use deploy::quoted;
 use settings::config::cluster;
 use settings::config::directories::Directories;
 use settings::config::url::{self, Url};
 use settings::note::{Level, Note};
+use tty::shell::quoted;
 
 use super::progress::show_progress;
 use super::single_file;

@@ -1,8 +1,5 @@
 //! What every command needs: its line, its settings, its output and its exit code.
 
-#[macro_use]
-mod stderr;
-
 pub mod cleanup;
 pub(crate) mod client;
 pub(crate) mod command;

@@ -17,7 +17,9 @@
 //! | `base` | flags, settings, output and exit codes |
 #![forbid(unsafe_code)]
 
-#[macro_use]
+#[macro_use(eprint, eprintln)]
+extern crate tty;
+
 mod base;
 mod commands;
 mod connection;
@@ -26,7 +28,7 @@ mod tree;
 mod writing;
 
 pub use base::command::{Call, Command, Run, group, inherited, is_borrowed, names};
-pub use base::failure::{Failure, takes_escapes};
+pub use base::failure::Failure;
 pub use base::flags::CONNECTION;
 pub use base::output::{require_redirection, table};
 pub use base::password::prompt as prompt_password;

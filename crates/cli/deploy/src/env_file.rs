@@ -139,7 +139,7 @@ pub(crate) fn line(name: &str, value: &str) -> String {
     let escaped = value.chars().flat_map(|c| "\"\\`$".contains(c).then_some('\\').into_iter().chain([c]));
     match value.contains('\'') {
         true => format!("{name}=\"{}\"", String::from_iter(escaped)),
-        false => format!("{name}={}", crate::quoted(value)),
+        false => format!("{name}={}", tty::shell::portable(value)),
     }
 }
 

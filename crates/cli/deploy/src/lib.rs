@@ -14,6 +14,9 @@
 //! | `env_file` | reads settings by systemd's rules |
 //! | `files` | finds, reads and writes local files |
 
+#[macro_use(eprint, eprintln)]
+extern crate tty;
+
 mod apply;
 mod cert;
 mod env_file;
@@ -25,8 +28,4 @@ pub use self::apply::APPLY;
 pub use cert::COMMANDS as CERT;
 pub use init::INIT;
 
-/// A word for a POSIX shell.
-pub fn quoted(word: &str) -> String {
-    let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(&byte));
-    if is_plain && !word.is_empty() { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
+use tty::shell::quoted;

@@ -30,7 +30,7 @@ mod summary;
 mod worker;
 mod workloads;
 
-use std::io::{self, Write as _};
+use std::io::Write as _;
 
 pub use child::become_server;
 pub use options::{DESCRIPTION, EXAMPLES, FLAGS, Options};
@@ -55,7 +55,7 @@ pub fn conclude(options: &Options) -> anyhow::Result<u8> {
         summary::history(&bytes)
     };
     // A closed pipe must not change the exit code.
-    let _ = io::stdout().write_all(text.as_bytes());
+    let _ = tty::stdout().write_all(text.as_bytes());
     Ok(verdict as u8)
 }
 
@@ -75,5 +75,5 @@ fn conclude_run(options: &Options) -> anyhow::Result<(String, judge::Verdict)> {
 }
 
 fn progress(line: &str) {
-    let _ = writeln!(io::stderr(), "{line}");
+    let _ = writeln!(tty::stderr(), "{line}");
 }

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use go::flags::{Flag, Flags, Kind, flag, switch, text};
 use judge::Workload;
 use rig::Distance;
+use tty::shell::quoted;
 
 use crate::schedule::Fault;
 
@@ -269,10 +270,6 @@ fn faults(flags: &Flags, members: usize) -> Result<Vec<Fault>> {
 }
 
 fn command(flags: &Flags, seed: u64, server_flags: &[String]) -> String {
-    let quoted = |word: &str| match word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=,./:".contains(c)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', "'\\''")),
-    };
     let mut words = vec!["cairn check linearizability".to_owned()];
     words.push(if flags.is_given("endpoints") {
         "--endpoints …".to_owned()

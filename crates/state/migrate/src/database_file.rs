@@ -25,7 +25,7 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
         (None, Some(member)) => member.join("wal"),
         (None, None) => return Ok(()),
     };
-    let copy = format!("copy the database with `cp {} copy.db` and restore the copy", file.display());
+    let copy = format!("copy the database with `cp {} copy.db` and restore the copy", tty::shell::path(file));
     if !DataDir::new(file, Some(&log)).has_wal() {
         let why = format!(
             "no WAL was found here, and without it {} may lack the last acknowledged writes. If etcd ran \
@@ -50,10 +50,10 @@ pub fn check_complete(file: &Path, wal_dir: Option<&Path>) -> Result<(), Error> 
     };
     let Some(lacks) = lacking(&recovered, &log) else { return Ok(()) };
     let start = member.as_deref().and_then(Path::parent).map(|data_dir| {
-        let log = wal_dir.map(|dir| format!(" --wal-dir {}", dir.display())).unwrap_or_default();
+        let log = wal_dir.map(|dir| format!(" --wal-dir {}", tty::shell::path(dir))).unwrap_or_default();
         format!(
             "run `cairn --data-dir {}{log}`, which converts the data directory including its WAL, or ",
-            data_dir.display()
+            tty::shell::path(data_dir)
         )
     });
     let start = start.unwrap_or_default();

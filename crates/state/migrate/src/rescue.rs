@@ -57,7 +57,7 @@ pub fn rescue(database: &Path, wal_dir: Option<&Path>, scratch: &Path) -> Result
             "this database lacks {lacks}. The WAL is intact, so start the member instead of restoring it \
              (with --force-new-cluster if the other members are lost). To restore without the WAL, copy the \
              database with `cp {} copy.db` and restore the copy",
-            database.display()
+            tty::shell::path(database)
         );
         return Err(Error::refused(database, why));
     }
@@ -80,12 +80,15 @@ pub fn rescue_advice(dirs: &DataDir) -> String {
     let command = match dirs.contents().is_ok_and(|found| found.data == datadir::Data::Etcd) {
         true => {
             let database = dirs.etcd_database();
-            format!("cp {} copy.db && cairn snapshot restore copy.db --skip-hash-check", database.display())
+            format!(
+                "cp {} copy.db && cairn snapshot restore copy.db --skip-hash-check",
+                tty::shell::path(&database)
+            )
         }
         false if !dirs.has_database() && dirs.has_second_name() => {
-            format!("cairn snapshot restore {}", dirs.etcd_database().display())
+            format!("cairn snapshot restore {}", tty::shell::path(&dirs.etcd_database()))
         }
-        false => format!("cairn snapshot restore {}", dirs.database().display()),
+        false => format!("cairn snapshot restore {}", tty::shell::path(&dirs.database())),
     };
     format!(
         "If you have no newer snapshot or backup, run `{command} --data-dir NEW` to recover the database \

@@ -1,6 +1,6 @@
 //! `cairn backup get`.
 
-use std::io::{self, BufWriter, ErrorKind, IsTerminal as _, Write};
+use std::io::{self, BufWriter, ErrorKind, Write};
 
 use api::key_range::KeyRange;
 use api::mvccpb::KeyValue;
@@ -32,7 +32,7 @@ pub(super) fn get(call: &Call) -> Result<String, Failure> {
     let Some(first) = pairs.first() else {
         return Err(Failure::from(format!("there was no key {key:?} at that point in time")));
     };
-    let mut stdout = BufWriter::new(io::stdout().lock());
+    let mut stdout = BufWriter::new(tty::stdout());
     let written = if is_json {
         let kvs: Vec<Value> = pairs.iter().map(|pair| as_json(pair, is_set("keys-only"))).collect();
         let header = json!({ "cluster_id": cluster, "revision": state.revision });
@@ -67,7 +67,7 @@ fn as_json(pair: &KeyValue, is_key_only: bool) -> Value {
 
 /// A pipe gets the stored bytes and a newline after each key and value, as from etcdctl.
 fn write_lines(call: &Call, pairs: &[KeyValue], to: &mut impl Write) -> io::Result<()> {
-    let is_for_people = call.flags.is_set("yaml") || io::stdout().is_terminal();
+    let is_for_people = call.flags.is_set("yaml") || tty::stdout().is_terminal();
     let shown = |bytes: &Bytes| match is_for_people {
         true => Bytes::from(ctl::readable(bytes, call.flags.is_set("show-secrets"))),
         false => bytes.clone(),

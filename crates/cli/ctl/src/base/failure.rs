@@ -1,8 +1,7 @@
 //! Why a command fails. The exit codes are etcdctl's, for scripts that check them.
 
-use std::ffi::OsStr;
 use std::fmt;
-use std::io::{self, IsTerminal as _};
+use std::io;
 
 /// For errors without a code of their own.
 pub(crate) const ERROR: u8 = 1;
@@ -52,26 +51,14 @@ impl Failure {
     /// Prints the message to standard error, in red on a terminal.
     pub fn print(&self) {
         if let Some(message) = &self.message {
-            let is_red = takes_escapes() && std::env::var_os("NO_COLOR").is_none();
-            let error = if is_red { "\x1b[31mError:\x1b[0m" } else { "Error:" };
-            eprintln!("{error} {message}");
+            tty::stderr().error(message);
         }
     }
 }
 
-/// True if standard error is a terminal that knows escape sequences, such as those for colours.
-pub fn takes_escapes() -> bool {
-    is_terminal() && knows_escapes(std::env::var_os("TERM").as_deref())
-}
-
-/// Editors and build tools say `dumb` of their terminals.
-pub(crate) fn knows_escapes(term: Option<&OsStr>) -> bool {
-    term.is_some_and(|term| !term.is_empty() && term != "dumb")
-}
-
 /// True if standard error is a terminal.
 pub(crate) fn is_terminal() -> bool {
-    io::stderr().is_terminal()
+    tty::stderr().is_terminal()
 }
 
 impl From<client::Error> for Failure {
@@ -95,18 +82,5 @@ impl From<backup::Error> for Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         Failure::new(ERROR, go::system_words(&error))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn colours_need_a_terminal_that_knows_them() {
-        assert!(knows_escapes(Some(OsStr::new("xterm-256color"))));
-        for term in [None, Some(""), Some("dumb")] {
-            assert!(!knows_escapes(term.map(OsStr::new)), "{term:?}");
-        }
     }
 }

@@ -131,11 +131,16 @@ fn protobuf(answer: &Printable<'_>) -> Result<Option<Vec<u8>>, Failure> {
 /// # Errors
 /// Standard output is closed. If its reader has gone, as in `etcdctl get … | head`, nothing is said.
 pub(crate) fn bytes(bytes: &[u8]) -> Result<(), Failure> {
-    let mut stdout = io::stdout().lock();
-    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
+    let mut stdout = tty::stdout();
+    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(unwritten)
+}
+
+/// The failure for an error of standard output.
+pub(crate) fn unwritten(error: io::Error) -> Failure {
+    match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::reported(NO_READER),
         _ => error.into(),
-    })
+    }
 }
 
 /// Writes text to standard output.
@@ -159,7 +164,7 @@ pub(crate) fn line(line: &str) -> Result<(), Failure> {
 /// # Errors
 /// It is a terminal.
 pub fn require_redirection() -> Result<(), Failure> {
-    match io::IsTerminal::is_terminal(&io::stdout()) {
+    match tty::stdout().is_terminal() {
         true => Err(Failure::args(
             "the file name \"-\" writes the snapshot to standard output, which is a terminal: redirect the \
              output, or give a file name",

@@ -9,7 +9,7 @@ use super::terminal::ModesOff;
 
 /// Prompts for a password. Without a terminal it is the next line of standard input.
 pub fn prompt(prompt: &str) -> io::Result<String> {
-    let mut stdout = io::stdout();
+    let mut stdout = tty::stdout();
     write!(stdout, "{prompt}")?;
     stdout.flush()?;
     let mut line = String::new();

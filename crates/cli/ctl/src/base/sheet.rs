@@ -2,6 +2,7 @@
 
 use chrono::{DateTime, Local};
 use go::quote;
+pub(crate) use tty::{one_line as name, printable};
 
 use super::failure::{BAD_FEATURE, Failure};
 use super::output::{Format, Output, line, table, text};
@@ -123,33 +124,12 @@ pub(crate) fn is_json(output: &Output, command: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Escapes invalid UTF-8, and the characters that a terminal acts on, except for line feeds and tabs.
-pub(crate) fn printable(bytes: &[u8]) -> String {
-    let escaped = |bytes: &[u8]| quote(bytes).trim_matches('"').to_owned();
-    let mut text = String::new();
-    for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
-                ' '..='~' | '\n' | '\t' => text.push(letter),
-                _ => text += &escaped(letter.encode_utf8(&mut [0; 4]).as_bytes()),
-            }
-        }
-        text += &escaped(chunk.invalid());
-    }
-    text
-}
-
 /// A stored value for people: a Kubernetes object as YAML, anything else without control characters.
 pub fn readable(value: &[u8], show_secrets: bool) -> String {
     match kubernetes::render(value, kubernetes::Show { secrets: show_secrets, managed_fields: false }) {
         Some(object) => object.yaml.trim_end_matches('\n').to_owned(),
         None => printable(value),
     }
-}
-
-/// A name that a client has chosen, made safe for one line of a terminal.
-pub(crate) fn name(name: &str) -> String {
-    printable(name.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
 }
 
 /// The error for formats that only etcdctl's commands have.
@@ -242,12 +222,6 @@ mod tests {
         let sheet = Sheet { rows: vec![vec![wide.clone(); 2]], ..Sheet::new(&["right", " left"]) };
         assert!(sheet.columns(&[0, 1], usize::MAX).ends_with(&format!("RIGHT  LEFT\n{wide}  {wide}\n")));
         assert!(table(&sheet.heads, &sheet.rows).lines().all(|line| line.chars().count() == 140_007));
-    }
-
-    #[test]
-    fn text_for_a_terminal_has_no_control_characters() {
-        assert_eq!(printable("\"žluť\" \\\n\t".as_bytes()), "\"žluť\" \\\n\t");
-        assert_eq!(printable(b"\x1b[2J\r\xff\xc2\x9b\xe2\x80\xae"), "\\x1b[2J\\r\\xff\\u009b\\u202e");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use go::flags::Flags;
 use kubernetes::Container;
+pub(crate) use tty::shell::word;
 
 /// The `undo` command for the deletion of a Kubernetes namespace or definition.
 pub(crate) fn undo_container(Container { root, is_namespace, name }: &Container) -> String {
@@ -42,37 +43,11 @@ pub(crate) fn connection_flags(flags: &Flags) -> String {
     NAMES.into_iter().filter(|name| flags.is_given(name)).map(flag).collect()
 }
 
-/// Quotes bytes as one word of a shell, without characters that a terminal acts on.
-pub(crate) fn word(bytes: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-:@%+,".contains(byte);
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !bytes.is_empty() && bytes.iter().all(is_plain) => text.to_owned(),
-        Ok(text) if super::sheet::name(text) == text => format!("'{}'", text.replace('\'', "'\\''")),
-        _ => {
-            let escaped = |byte: &u8| {
-                if is_plain(byte) { char::from(*byte).to_string() } else { format!("\\{byte:03o}") }
-            };
-            format!("$'{}'", bytes.iter().map(escaped).collect::<String>())
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-
-    #[test]
-    fn a_shell_reads_every_word_as_it_was() {
-        let mut keys: Vec<Vec<u8>> = (1..=255).map(|byte| vec![b'a', byte, b'1']).collect();
-        keys.extend(["", "~", "$HOME", "žluť it's", "\u{202e}\u{9b}", "a\\n\n"].map(Vec::from));
-        let words: Vec<String> = keys.iter().map(|key| word(key)).collect();
-        assert!(!words.concat().contains(|letter: char| letter.is_control() || letter == '\u{202e}'));
-        let script = format!("printf '%s\\0' {}", words.join(" "));
-        let printed = std::process::Command::new("bash").args(["-c", &script]).output().unwrap().stdout;
-        assert_eq!(printed, [keys.join(&0), vec![0]].concat());
-    }
 
     #[test]
     fn printed_flags_have_no_secrets() {

@@ -1,13 +1,13 @@
 //! The size and the modes of the terminal.
 
-use std::io::{self, IsTerminal as _};
+use std::io;
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
 /// The columns of the terminal; none if standard output is not a terminal.
 pub(crate) fn width() -> Option<usize> {
-    let columns = tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_col));
-    io::stdout().is_terminal().then_some(if columns == 0 { 80 } else { columns })
+    let columns = tcgetwinsize(tty::stdout()).map_or(0, |size| usize::from(size.ws_col));
+    tty::stdout().is_terminal().then_some(if columns == 0 { 80 } else { columns })
 }
 
 /// Turns off modes of the terminal at standard input, and restores them when it is dropped.

@@ -77,7 +77,7 @@ pub(crate) async fn obtain(
         plan.check().await?;
         return Ok(Consent::InAdvance);
     }
-    let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
+    let can_ask = !is_json && io::stdin().is_terminal() && tty::stdout().is_terminal();
     if !can_ask || !plan.has_writes() || call.flags.is_set("dry-run") {
         plan.show()?;
         plan.check().await?;

@@ -26,7 +26,7 @@ use super::plan::{Action, Rules, Step};
 use super::quota;
 use super::rates::Rates;
 use crate::base::client::Error;
-use crate::base::failure::{ERROR, Failure, INTERRUPTED, takes_escapes};
+use crate::base::failure::{ERROR, Failure, INTERRUPTED};
 use crate::base::sheet;
 use crate::base::signals::Signals;
 use crate::connection::cluster::Cluster;
@@ -97,8 +97,10 @@ impl<'a> Batches<'a> {
             let writes = |steps: &[Step]| steps.iter().any(|step| step.action.writes());
             if let Some(resume) = self.resume.take_if(|_| writes(&rest[..count]) && writes(&rest[count..])) {
                 // Printed first, because a process that is killed prints nothing.
-                let erase = if takes_escapes() { "\r\x1b[K" } else { "" };
-                eprintln!("{erase}If the undo is interrupted, resume it with: {resume}");
+                if tty::stderr().is_screen() {
+                    tty::stderr().progress("");
+                }
+                eprintln!("If the undo is interrupted, resume it with: {resume}");
             }
             let is_limited =
                 |step: &&Step| step.action.writes() && self.size.rates.limit(&step.key).is_some();
@@ -135,13 +137,14 @@ impl<'a> Batches<'a> {
                 }
                 Ok(Written::Throttled(failure)) | Err(failure) => self.progress.stop = Some(failure),
             }
-            if takes_escapes() {
+            if tty::stderr().is_screen() {
                 let done = sheet::number(self.progress.steps as i64);
-                eprint!("\rWriting: {done} of {}", sheet::count(self.total, "key", "keys"));
+                let total = sheet::count(self.total, "key", "keys");
+                tty::stderr().progress(&format!("Writing: {done} of {total}"));
             }
         }
-        if takes_escapes() {
-            eprint!("\r\x1b[K");
+        if tty::stderr().is_screen() {
+            tty::stderr().progress("");
         }
     }
 }

@@ -247,7 +247,7 @@ impl World for Site<'_> {
 
     /// A closed output does not stop a step.
     fn report(&mut self, line: &str) {
-        let _ = writeln!(std::io::stdout(), "{line}");
+        let _ = writeln!(tty::stdout(), "{line}");
     }
 
     fn pause(&mut self) {

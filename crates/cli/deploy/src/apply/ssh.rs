@@ -11,7 +11,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::quoted;
+use tty::shell::portable;
 
 /// Every login shell reads this alike.
 const LOGIN: &str = r#"exec sh -c '[ "$(id -u)" = 0 ] || set -- sudo -S -p @"password"@; exec "$@" sh -c "printf @%s@ ok; exec sh" 2>&1'"#;
@@ -119,8 +119,9 @@ impl Session {
     /// Calls functions of the scripts in `remote` until one fails, and returns their output. The shell reads all calls before it begins, and finishes
     /// them even if the connection breaks.
     pub(super) fn call(&mut self, calls: &[Vec<&str>]) -> Result<String, String> {
-        let lines = calls.iter().map(|words| Vec::from_iter(words.iter().map(|word| quoted(word))).join(" "));
-        self.pipes().exchange(format!("call {}\n", quoted(&Vec::from_iter(lines).join("\n"))).as_bytes())
+        let lines =
+            calls.iter().map(|words| Vec::from_iter(words.iter().map(|word| portable(word))).join(" "));
+        self.pipes().exchange(format!("call {}\n", portable(&Vec::from_iter(lines).join("\n"))).as_bytes())
     }
 
     /// Holds the machine's lock until the session ends.

@@ -7,7 +7,7 @@ use ctl::Failure;
 
 use crate::env_file::{self, assignments};
 use crate::files::random;
-use crate::quoted;
+use tty::shell::{portable, quoted};
 
 pub(crate) const JOIN: &str = "ETCD_JOIN";
 /// The server ignores it.
@@ -149,7 +149,7 @@ pub(crate) fn apply_command(dir: &Path) -> String {
 
 /// `client.env`.
 pub(crate) fn client(hosts: &[String], certs: &Path) -> String {
-    let (endpoints, certs) = (quoted(&endpoints(hosts)), quoted(&certs.to_string_lossy()));
+    let (endpoints, certs) = (portable(&endpoints(hosts)), portable(&certs.to_string_lossy()));
     format!(
         "# `cairn init` rewrites this file. Run it again after moving the folder.
 export ETCDCTL_ENDPOINTS={endpoints}

@@ -72,7 +72,7 @@ Give kube-apiserver these flags, and copy their files from {dir}/certs to a fold
   --etcd-servers={}
   --etcd-cafile=DIR/ca.crt --etcd-certfile=DIR/{KUBERNETES}.crt --etcd-keyfile=DIR/{KUBERNETES}.key
 ",
-                endpoints(&self.lists[0])
+                quoted(&endpoints(&self.lists[0]))
             );
         }
         text

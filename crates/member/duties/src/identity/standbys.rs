@@ -252,8 +252,9 @@ pub(super) async fn check(host: &impl IdentityHost, limit: Duration) -> Option<C
         let promoted =
             format!("the standby cluster at {url} was promoted while this member was down or had no leader");
         let advice = format!(
-            "move {} away (it may have writes that the standby lacks), and start this machine with --replica-of {url}",
-            host.shared_identity().dir.root().display()
+            "move {} away (it may have writes that the standby lacks), and start this machine with --replica-of {}",
+            host.shared_identity().dir.root().display(),
+            tty::shell::quoted(url)
         );
         match judge(host, Evidence::Failover { predecessor, was_out: &was_out }) {
             Verdict::Admit => {}

@@ -183,7 +183,7 @@ impl<'a> Place<'a> {
             None => Err(format!(
                 "member {former:x} has been permanently removed from the cluster; to let this machine in \
                  again, run `cairn member add NAME --peer-urls={}`, and start the machine",
-                request.peer_urls.join(",")
+                tty::shell::quoted(&request.peer_urls.join(","))
             )),
         }
     }

@@ -43,8 +43,8 @@ pub(crate) async fn admit(
     };
     let why = format!(
         "{refusal}. To add this machine manually, run `cairn member add {} --peer-urls={}`",
-        request.name,
-        request.peer_urls.join(",")
+        tty::shell::quoted(&request.name),
+        tty::shell::quoted(&request.peer_urls.join(","))
     );
     if !host.raft().is_leader() && host.raft().leader() != 0 {
         return Err(AdmissionError::NotLeader);

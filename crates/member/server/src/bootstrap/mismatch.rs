@@ -72,8 +72,8 @@ pub(crate) fn explain(config: &Config, mismatch: Mismatch, is_member: bool) -> S
                 what += &format!(
                     ". This directory still has a database under its second name: if it belongs to this log, run \
                      `ln {} {}`, and start again",
-                    name.display(),
-                    database.display()
+                    tty::shell::path(&name),
+                    tty::shell::path(&database)
                 );
             }
             StartError::Damaged(wal_dir, what)
@@ -103,9 +103,10 @@ pub(crate) fn check_is_ours(dir: &DataDir) -> Result<(), StartError> {
     if dir.has_second_name() && migrate::is_etcds(&bolt) {
         let what = format!(
             "a snapshot was copied to {0}, which is a second name of this member's database, and has overwritten \
-             that database. To use the snapshot, run `cairn snapshot restore {0} --data-dir NEW`, and start on \
+             that database. To use the snapshot, run `cairn snapshot restore {1} --data-dir NEW`, and start on \
              that directory. To get the data from the other members instead, replace this member",
-            bolt.display()
+            bolt.display(),
+            tty::shell::path(&bolt)
         );
         return Err(StartError::NotOurs(dir.root().to_owned(), what));
     }
@@ -116,7 +117,7 @@ pub(crate) fn check_is_ours(dir: &DataDir) -> Result<(), StartError> {
              writes of both, and start again. If you copied the etcd database here from a restore, move it \
              away; then start on the restored directory, or restore the backup into an empty directory",
             bolt.display(),
-            dir.root().display()
+            tty::shell::path(dir.root())
         );
         return Err(StartError::NotOurs(dir.root().to_owned(), what));
     }

@@ -47,7 +47,7 @@ pub(super) fn check_consent(dir: &DataDir) -> Result<(), StartError> {
         "this looks like the data directory of {who}, so Cairn does not convert it. Nothing has been changed, \
          and etcd can start on it. To convert it anyway, read 'RKE2 and Gardener' in docs/migrate-from-etcd.md, \
          run `touch {}`, and start again",
-        dir.path(StateFile::AllowTakeover).display()
+        tty::shell::path(&dir.path(StateFile::AllowTakeover))
     );
     Err(StartError::NotOurs(dir.root().to_owned(), why))
 }

@@ -61,7 +61,7 @@ pub(crate) fn changed_scheme(member: &Member) -> Option<String> {
              That needs a quorum; if there is none, first restart the members with their previous settings.",
             stored.join(","),
             member.id(),
-            given.join(",")
+            tty::shell::quoted(&given.join(","))
         )
     })
 }

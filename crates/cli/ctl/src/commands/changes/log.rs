@@ -1,7 +1,6 @@
 //! `log`: who changed what, revision by revision.
 
 use std::collections::BTreeSet;
-use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use api::cairnpb::{Author, LogEntry, LogFilter, LogRequest, LogResponse};
@@ -67,7 +66,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
         )));
     }
     let limit = match usize::try_from(call.flags.uint("limit")).unwrap_or(usize::MAX) {
-        _ if !call.flags.is_given("limit") && since.is_none() && (follows || io::stdout().is_terminal()) => {
+        _ if !call.flags.is_given("limit") && since.is_none() && (follows || tty::stdout().is_terminal()) => {
             RECENT
         }
         0 => usize::MAX,
@@ -327,7 +326,7 @@ impl Printer<'_> {
             plan: entry.plan,
             flags: Vec::new(),
             // Keys that come back without their lease stay forever, which needs a decision.
-            is_confirmed: entry.lease == 0 && !io::stdout().is_terminal(),
+            is_confirmed: entry.lease == 0 && !tty::stdout().is_terminal(),
         };
         let is_counter = keys(entry) == 1 && is_compaction_counter(&entry.prefix);
         (!entry.only_locks && !is_counter).then(|| line.text(self.cluster))

@@ -219,7 +219,8 @@ fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
             "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions \
              continue.\n\
              The old members automatically become replicas of the new cluster. If either cluster runs an \
-             earlier release of Cairn, restart the old members with --replica-of {urls}"
+             earlier release of Cairn, restart the old members with --replica-of {}",
+            tty::shell::quoted(&urls)
         ),
         false => format!(
             "The last revision from the source is {last_revision}, {age}. Later writes of the source are \

@@ -14,7 +14,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::budget::Budgets;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::output::{Format, line, text};
+use crate::base::output::{Format, line, text, unwritten};
 use crate::base::sheet::{self, Sheet};
 use crate::base::signals::Signals;
 use crate::base::terminal::ModesOff;
@@ -182,13 +182,13 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     let mut members = cluster.reach_all().await?;
     if call.flags.is_set("once") {
         let merged = page.read(&mut members).await?;
-        page.print(&merged, str::to_owned)?;
+        page.print(&merged, text)?;
         return merged.shortfall().map_or(Ok(()), |missing| Err(Failure::new(ERROR, missing)));
     }
     let mut signals = Signals::catch()?;
     // A job in the background would be stopped for reading the terminal.
     let is_in_background = tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp());
-    let reads_keys = io::stdin().is_terminal() && io::stdout().is_terminal() && !is_in_background;
+    let reads_keys = io::stdin().is_terminal() && tty::stdout().is_terminal() && !is_in_background;
     let _keys = reads_keys.then(|| ModesOff::new(LocalModes::ICANON | LocalModes::ECHO));
     tokio::select! {
         failed = page.repeat(members) => failed,
@@ -240,19 +240,19 @@ impl Page<'_> {
         Ok(Merged { missing: missing.collect(), budgets, ..Merged::of(&responses, self.limit) })
     }
 
-    fn print(&self, merged: &Merged, arrange: impl Fn(&str) -> String) -> Result<(), Failure> {
+    fn print(&self, merged: &Merged, show: impl Fn(&str) -> Result<(), Failure>) -> Result<(), Failure> {
         match self.cluster.output.format {
             Format::Json => line(&merged.json()),
             Format::Table => merged.sheet(self.head).show(&self.cluster.output, String::new),
-            _ => text(&arrange(&(merged.head() + &merged.sheet(self.head).plain()))),
+            _ => show(&(merged.head() + &merged.sheet(self.head).plain())),
         }
     }
 
     /// Prints a page each second. Meanwhile it connects again to members that were lost.
     async fn repeat(&self, mut members: Vec<Reached>) -> Result<(), Failure> {
-        let is_redrawn = self.cluster.output.format == Format::Simple && is_screen();
+        let is_redrawn = self.cluster.output.format == Format::Simple && tty::stdout().is_screen();
         if is_redrawn {
-            text("\x1b[2J")?;
+            tty::stdout().clear().map_err(unwritten)?;
         }
         let mut tick = interval(EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -269,24 +269,14 @@ impl Page<'_> {
                 let merged = self.read(&mut members).await?;
                 let note = merged.shortfall().map(|missing| missing + "\n").unwrap_or_default();
                 let page = |page: &str| format!("{page}{note}");
-                self.print(
-                    &merged,
-                    |text| if is_redrawn { redrawn(&page(text)) } else { page(text) + "\n" },
-                )?;
+                self.print(&merged, |table| match is_redrawn {
+                    true => tty::stdout().redraw(&page(table)).map_err(unwritten),
+                    false => line(&page(table)),
+                })?;
             };
             members = reached.unwrap_or(members);
         }
     }
-}
-
-/// Whether standard output is a terminal that knows escape sequences.
-fn is_screen() -> bool {
-    io::stdout().is_terminal() && crate::base::failure::knows_escapes(std::env::var_os("TERM").as_deref())
-}
-
-/// A page in the place of the one before, without a flicker: from the upper left corner, each line to its end, then all below.
-fn redrawn(page: &str) -> String {
-    format!("\x1b[H{}\x1b[J", page.replace('\n', "\x1b[K\n"))
 }
 
 #[cfg(test)]

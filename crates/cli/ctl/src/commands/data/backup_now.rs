@@ -72,7 +72,11 @@ async fn now(mut call: Call) -> Result<(), Failure> {
 async fn show_progress(size: i64) -> Infallible {
     let began = Instant::now();
     loop {
-        eprint!("\rbacking up a database of {}: {} s", sheet::size(size), began.elapsed().as_secs());
+        tty::stderr().progress(&format!(
+            "backing up a database of {}: {} s",
+            sheet::size(size),
+            began.elapsed().as_secs()
+        ));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

@@ -148,7 +148,7 @@ async fn clean_up(client: &Client, settings: &Settings, prefix: &str, call: &Cal
 
 fn draw(done: usize, total: usize) {
     if is_terminal() {
-        eprint!("\r\x1b[K{done} of {total}");
+        tty::stderr().progress(&format!("{done} of {total}"));
     }
 }
 
@@ -202,7 +202,7 @@ pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
     };
     let took = start.elapsed().as_secs_f64();
     if is_terminal() {
-        eprint!("\r\x1b[K");
+        tty::stderr().progress("");
     }
     sent_all?;
     if let Err(failure) = clean_up(&clients[0], &settings, &prefix, &call).await {
@@ -277,7 +277,7 @@ pub(crate) async fn datascale(mut call: Call) -> Result<(), Failure> {
     };
     let (sent_all, stats) = tokio::join!(sending, write(&clients, requests));
     if is_terminal() {
-        eprint!("\r\x1b[K");
+        tty::stderr().progress("");
     }
     sent_all?;
     let after = memory("after");

@@ -50,7 +50,7 @@ pub(crate) async fn save(mut call: Call) -> Result<(), Failure> {
     let saving = async {
         let client = Client::connect(&settings).await.map_err(|error| error.to_string())?;
         if is_piped {
-            return download(&client, endpoint, &mut io::stdout()).await;
+            return download(&client, endpoint, &mut tty::stdout()).await;
         }
         if !is_cairn {
             return save_file(&client, endpoint, &path, format!("{path}.part")).await;
@@ -154,7 +154,7 @@ impl Progress {
         let is_due = self.drawn.is_none_or(|drawn| drawn.elapsed() > Duration::from_millis(100));
         if is_due && is_terminal() {
             self.drawn = Some(Instant::now());
-            eprint!("\r\x1b[K{} of {}", human_size(done), human_size(total));
+            tty::stderr().progress(&format!("{} of {}", human_size(done), human_size(total)));
         }
     }
 }
@@ -162,7 +162,7 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.drawn.is_some() {
-            eprint!("\r\x1b[K");
+            tty::stderr().progress("");
         }
     }
 }

@@ -2,8 +2,6 @@
 //!
 //! The brackets are closed last, so the output of an export that fails is no valid file.
 
-use std::io::{self, IsTerminal as _};
-
 use api::mvccpb::KeyValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -55,7 +53,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
             done += 1;
         }
         output::text(&text)?;
-        if !io::stdout().is_terminal() {
+        if !tty::stdout().is_terminal() {
             meter.show(done, total);
         }
     }

@@ -1,7 +1,5 @@
 //! `get`: etcdctl's, with `--at` and with readable values.
 
-use std::io::{self, IsTerminal as _};
-
 use tokio::time::Instant;
 
 use crate::base::command::Call;
@@ -46,7 +44,7 @@ pub(super) async fn get(mut call: Call) -> Result<(), Failure> {
     };
     let mut response = kv::read(&call, &connected, request).await?;
     // A pipe gets the bytes as they are, unless it asks for YAML.
-    let is_readable = io::stdout().is_terminal() || call.flags.is_set("yaml");
+    let is_readable = tty::stdout().is_terminal() || call.flags.is_set("yaml");
     if is_readable && cluster.output.format == Format::Simple && !call.flags.is_set("hex") {
         for pair in &mut response.kvs {
             let value = match call.flags.is_set("raw") {

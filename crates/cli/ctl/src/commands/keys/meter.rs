@@ -1,6 +1,5 @@
 //! The progress of a command that handles many keys.
 
-use crate::base::failure::takes_escapes;
 use crate::base::sheet;
 
 /// The keys between two updates. Fewer keys show no progress.
@@ -22,17 +21,17 @@ impl Meter {
             return;
         }
         self.shown = done;
-        if takes_escapes() {
+        if tty::stderr().is_screen() {
             let total = total.map(|total| format!(" of {}", sheet::number(total as i64))).unwrap_or_default();
-            eprint!("\r{}: {}{total} keys", self.phase, sheet::number(done as i64));
+            tty::stderr().progress(&format!("{}: {}{total} keys", self.phase, sheet::number(done as i64)));
         }
     }
 }
 
 impl Drop for Meter {
     fn drop(&mut self) {
-        if self.shown > 0 && takes_escapes() {
-            eprint!("\r\x1b[K");
+        if self.shown > 0 && tty::stderr().is_screen() {
+            tty::stderr().progress("");
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The command that undoes an undo. It changes only the keys that the undo wrote, whatever other clients wrote before or meanwhile.
 
 use std::collections::BTreeSet;
-use std::io::{self, IsTerminal as _};
 use std::ops::RangeInclusive;
 
 use api::cairnpb::DiffRequest;
@@ -57,7 +56,7 @@ impl Undo<'_> {
         .await?;
         let only = self.written.flag("only").filter(|_| !foreign.is_empty());
         let flags = only.into_iter().chain(has_leases.then(|| "--include-leased".to_owned())).collect();
-        let line = self.line(to, seen, sum, flags, !io::stdout().is_terminal());
+        let line = self.line(to, seen, sum, flags, !tty::stdout().is_terminal());
         let wider = if left.is_empty() { String::new() } else { self.reverse_all(left.len(), seen).await? };
         Ok(format!("{wider}To undo this undo: {line}\n"))
     }

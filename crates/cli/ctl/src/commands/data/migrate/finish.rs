@@ -45,7 +45,7 @@ async fn finish(mut call: Call) -> Result<(), Failure> {
         return line(&plan);
     }
     eprintln!("{plan}");
-    if !call.flags.is_set("yes") && io::stdin().is_terminal() && io::stderr().is_terminal() {
+    if !call.flags.is_set("yes") && io::stdin().is_terminal() && tty::stderr().is_terminal() {
         eprint!("Finish the migration? [y/N] ");
         let mut answer = String::new();
         io::stdin().read_line(&mut answer)?;

@@ -8,6 +8,7 @@ use api::etcdserverpb::{
 };
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
+use tty::shell::quoted;
 
 use super::members::{Kind, Member, Members};
 use super::verification::{self, Verdict};
@@ -238,9 +239,9 @@ impl Steps {
                 "  On the new machine, start {} on an empty data directory, with the usual flags and:",
                 self.members.to
             ))?;
-            line(&format!("    --name={name} --initial-cluster-state=existing"))?;
-            line(&format!("    --initial-advertise-peer-urls={}", urls.join(",")))?;
-            line(&format!("    --initial-cluster={founders}"))?;
+            line(&format!("    --name={} --initial-cluster-state=existing", quoted(name)))?;
+            line(&format!("    --initial-advertise-peer-urls={}", quoted(&urls.join(","))))?;
+            line(&format!("    --initial-cluster={}", quoted(&founders)))?;
         }
         line(&format!("  Waiting until {name} has all data ..."))?;
         self.promote(new.id, name).await

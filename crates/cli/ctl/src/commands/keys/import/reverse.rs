@@ -1,7 +1,5 @@
 //! The command that undoes an import, and nothing that other clients wrote meanwhile.
 
-use std::io::{self, IsTerminal as _};
-
 use api::cairnpb::{DiffRequest, Difference};
 use api::undo::PlanSum;
 use bytes::Bytes;
@@ -74,7 +72,7 @@ impl Reverse {
                 shell::word(&prefix)
             );
         };
-        let is_confirmed = !io::stdout().is_terminal();
+        let is_confirmed = !tty::stdout().is_terminal();
         let line =
             UndoLine { prefix: &prefix, is_exact: false, to, seen, plan: sum.value(), flags, is_confirmed };
         format!("To undo it: {}\n", line.text(cluster))

@@ -1,0 +1,81 @@
+//! Keeps the text of users from acting on a terminal or in a shell.
+//!
+//! **Problem.** Whoever may write a key, or name a member, chooses bytes that an operator's command prints. A terminal obeys some of
+//! them, and a shell obeys others when the operator pastes a printed command.
+//!
+//! **Idea.** Everything is printed through a [`Stream`], which passes it to [`printable`] if it leads to a terminal. So a command need
+//! not know which parts of a message are foreign. Every variable word of a printed command comes from [`shell::word`].
+//!
+//! Cairn's own colours and cursor movements are made here, around escaped text. `crates/cairn/tests/terminal.rs` checks that no other
+//! crate prints directly, or has escape sequences or shell quoting of its own.
+#![forbid(unsafe_code)]
+
+pub mod shell;
+mod stream;
+
+pub use stream::{Stream, pass_bytes, stderr, stdout};
+
+/// Escapes invalid UTF-8, and the characters that a terminal acts on, except for line feeds and tabs.
+pub fn printable(bytes: &[u8]) -> String {
+    let escaped = |bytes: &[u8]| go::quote(bytes).trim_matches('"').to_owned();
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            match letter {
+                ' '..='~' | '\n' | '\t' => text.push(letter),
+                _ => text += &escaped(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+            }
+        }
+        text += &escaped(chunk.invalid());
+    }
+    text
+}
+
+/// As [`printable`], for text that must stay within one line or cell.
+pub fn one_line(text: &str) -> String {
+    printable(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
+}
+
+/// Escapes a text, and gives it a colour such as `1;31`. Print the result [unescaped](Stream::unescaped).
+pub fn painted(colour: &str, text: &str) -> String {
+    format!("\x1b[{colour}m{}\x1b[0m", printable(text.as_bytes()))
+}
+
+/// As [`std::eprint`], through [`stderr`]. It ignores errors, because a lost message must not end a command.
+#[macro_export]
+macro_rules! eprint {
+    ($($format:tt)+) => {{
+        let _ = ::std::io::Write::write_all(&mut $crate::stderr(), ::std::format!($($format)+).as_bytes());
+    }};
+}
+
+/// As [`eprint`], with a line feed.
+#[macro_export]
+macro_rules! eprintln {
+    () => { $crate::eprint!("\n") };
+    ($($format:tt)+) => { $crate::eprint!("{}\n", format_args!($($format)+)) };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_stays_and_control_characters_are_escaped() {
+        assert_eq!(printable("\"žluť\" \\\n\t".as_bytes()), "\"žluť\" \\\n\t");
+        assert_eq!(printable(b"\x1b[2J\r\xff\xc2\x9b\xe2\x80\xae"), "\\x1b[2J\\r\\xff\\u009b\\u202e");
+    }
+
+    /// Text is escaped for its width in a table, and again when the table is printed.
+    #[test]
+    fn no_two_bytes_leave_a_control_character_or_are_escaped_twice() {
+        for bytes in (0..=u16::MAX).map(u16::to_be_bytes) {
+            let text = printable(&bytes);
+            assert!(
+                !text.contains(|letter: char| letter.is_control() && !"\n\t".contains(letter)),
+                "{text:?}"
+            );
+            assert_eq!(printable(text.as_bytes()), text);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Standard output and standard error.
+
+use std::ffi::OsStr;
+use std::io::{self, IsTerminal as _, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::printable;
+
+static PASSES_BYTES: AtomicBool = AtomicBool::new(false);
+
+/// Makes the streams that this process opens from now on pass all bytes to terminals too, as etcd's programs do.
+pub fn pass_bytes() {
+    PASSES_BYTES.store(true, Relaxed);
+}
+
+/// Standard output.
+pub fn stdout() -> Stream<io::Stdout> {
+    Stream::new(io::stdout())
+}
+
+/// Standard error.
+pub fn stderr() -> Stream<io::Stderr> {
+    Stream::new(io::stderr())
+}
+
+/// A stream that escapes what it writes to a terminal. Pipes and files get the bytes.
+///
+/// Each write is escaped by itself, so a character that is split over two writes appears as escaped bytes.
+#[derive(Debug)]
+pub struct Stream<T> {
+    to: T,
+    is_terminal: bool,
+    escapes: bool,
+}
+
+impl<T: Write + AsFd> Stream<T> {
+    fn new(to: T) -> Self {
+        let is_terminal = to.as_fd().is_terminal();
+        Stream { to, is_terminal, escapes: is_terminal && !PASSES_BYTES.load(Relaxed) }
+    }
+
+    /// Whether it leads to a terminal.
+    pub fn is_terminal(&self) -> bool {
+        self.is_terminal
+    }
+
+    /// Whether it leads to a terminal that knows escape sequences.
+    pub fn is_screen(&self) -> bool {
+        self.is_terminal && knows_escapes(std::env::var_os("TERM").as_deref())
+    }
+
+    /// Whether it shows colours, and the user has not turned them off.
+    pub fn has_colours(&self) -> bool {
+        self.is_screen() && std::env::var_os("NO_COLOR").is_none()
+    }
+
+    /// The stream for text whose parts are all [`printable`] or [`painted`](crate::painted).
+    #[must_use]
+    pub fn unescaped(self) -> Self {
+        Stream { escapes: false, ..self }
+    }
+
+    /// Prints a message after `Error:`, which is red if the stream has colours. Errors are ignored.
+    pub fn error(&mut self, message: &str) {
+        let label = if self.has_colours() { crate::painted("31", "Error:") } else { "Error:".to_owned() };
+        let message = if self.escapes { printable(message.as_bytes()) } else { message.to_owned() };
+        let _ = self.control(&format!("{label} {message}\n"));
+    }
+
+    /// Replaces the last line of a terminal. An empty text erases the line. Errors are ignored, and a pipe gets nothing.
+    pub fn progress(&mut self, text: &str) {
+        if self.is_terminal {
+            let erase = if self.is_screen() { "\x1b[K" } else { "" };
+            let _ = self.control(&format!("\r{erase}{}", printable(text.as_bytes())));
+        }
+    }
+
+    /// Clears the screen.
+    ///
+    /// # Errors
+    /// The stream is closed.
+    pub fn clear(&mut self) -> io::Result<()> {
+        self.control("\x1b[2J")
+    }
+
+    /// Puts a page in the place of the one before, without a flicker: from the upper left corner, each line to its end, then all below.
+    ///
+    /// # Errors
+    /// The stream is closed.
+    pub fn redraw(&mut self, page: &str) -> io::Result<()> {
+        self.control(&format!("\x1b[H{}\x1b[J", printable(page.as_bytes()).replace('\n', "\x1b[K\n")))
+    }
+
+    fn control(&mut self, text: &str) -> io::Result<()> {
+        self.to.write_all(text.as_bytes()).and_then(|()| self.to.flush())
+    }
+}
+
+impl<T: Write> Write for Stream<T> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.escapes {
+            true => self.to.write_all(printable(bytes).as_bytes()).map(|()| bytes.len()),
+            false => self.to.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}
+
+impl<T: AsFd> AsFd for Stream<T> {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.to.as_fd()
+    }
+}
+
+/// Editors and build tools call their terminals `dumb`.
+fn knows_escapes(term: Option<&OsStr>) -> bool {
+    term.is_some_and(|term| !term.is_empty() && term != "dumb")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn colours_need_a_terminal_that_knows_them() {
+        assert!(knows_escapes(Some(OsStr::new("xterm-256color"))));
+        for term in [None, Some(""), Some("dumb")] {
+            assert!(!knows_escapes(term.map(OsStr::new)), "{term:?}");
+        }
+    }
+}
