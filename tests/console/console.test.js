@@ -506,6 +506,24 @@ test('printed commands work when they are pasted', async (t) => {
   }
 });
 
+test('a printed command names the user and the namespace as they were typed', async (t) => {
+  const [member] = await cluster(t, 1, ['--bcrypt-cost=4']);
+  const names = ['rené', 'Ольга', "it's $HOME"];
+  for (const name of names) {
+    await member.call('auth/user/add', { name, password: 'a' });
+    await member.call('auth/user/grant', { user: name, role: 'root' });
+  }
+  await enableAuth(member);
+  for (const name of names) {
+    const page = await visit(t);
+    await page.goto(`${member.url}/console/#log?${new URLSearchParams({ namespace: name })}`);
+    await signIn(page, name, 'a');
+    const line = await page.locator('footer code').getByText('--user').textContent();
+    const words = paste(`printf '%s\\n' ${line}`).split('\n');
+    for (const flag of ['--user', '--namespace']) assert.equal(words[words.indexOf(flag) + 1], name, `${line}`);
+  }
+});
+
 test('the first screen has the restorable range, and the log finds a deletion among heartbeats', async (t) => {
   const backups = await mkdtemp(join(tmpdir(), 'cairn-console-'));
   const [member] = await cluster(t, 1, [`--backup-url=file://${backups}`, '--enable-console-writes']);

@@ -3,12 +3,13 @@
 
 import { session } from './api.js';
 import { h } from './dom.js';
-import { id, quoted } from './text.js';
+import { encode, id, quoted } from './text.js';
 
 /** These lack the flag --cluster. */
 const OF_ETCDCTL = ['alarm', 'auth', 'compact', 'ctl', 'lease', 'member', 'user'];
 
 /**
+ * The flags that lead to this cluster, as bytes.
  * @param {string} name The first word after `cairn`.
  * @param {string[]} [urls] Those of a member other than this one.
  */
@@ -18,7 +19,7 @@ function connection(name, urls) {
     ...['--endpoints', endpoints],
     ...(!OF_ETCDCTL.includes(name) && session.clusterId ? ['--cluster', id(session.clusterId)] : []),
     ...(session.user ? ['--user', session.user] : []),
-  ];
+  ].map(encode);
 }
 
 /** @param {string} line */

@@ -3,7 +3,7 @@
 import { call, Refusal } from './api.js';
 import { commandLine } from './command.js';
 import { empty, h, searchForm } from './dom.js';
-import { address, count, counted, dateTime, id, name, prefixEnd, visible } from './text.js';
+import { address, count, counted, dateTime, encode, id, name, prefixEnd, visible } from './text.js';
 
 /** @typedef {import('./messages').LogEntry} LogEntry */
 /** @typedef {LogEntry & { repeats?: number }} Row With the number of older entries that are folded into it. */
@@ -46,7 +46,7 @@ export const log = {
   command: ({ at, set }) => {
     const { namespace, exclude, only } = conditions(set);
     const flags = [
-      ...(namespace ? ['--namespace', namespace] : []),
+      ...(namespace ? ['--namespace', encode(namespace)] : []),
       ...split(exclude).flatMap((prefix) => ['--exclude', prefix]),
       ...(only ? ['--deletions'] : []),
     ];
