@@ -296,6 +296,11 @@ groups:
     for: 15m
     labels: { severity: error }
     annotations: { summary: "Members have different settings for a tenant.", description: "Upgrade any member that runs an earlier release. Then run `cairn tenant set NAME` again with all of the tenant's flags." }
+  - alert: CairnTenantsOverlap
+    expr: max by (job) (cairn_problem{name="TenantsOverlap"}) == 1
+    for: 15m
+    labels: { severity: error }
+    annotations: { summary: "A tenant's user gets the keys of another tenant, whose prefix begins with its own.", description: "Add a slash to the shorter prefix with `cairn tenant set NAME --prefix PREFIX/`." }
   - alert: CairnTenantNearlyFull
     expr: max by (job, subject) (cairn_problem{name="TenantNearlyFull"}) == 1
     for: 15m

@@ -71,13 +71,10 @@ async fn set_changes_only_the_users_and_roles_that_differ() -> Result<()> {
     cairn("tenant set shop --user ann")?.fails_with("log in, for example with --login root")?;
     cairn("tenant set shop --user ann --login ann:secret")?.fails_with("permission denied")?;
     let ran = cairn("tenant set shop --prefix /store --user ann --login root:secret")?;
-    ensure!(
-        ran.code == 0 && ran.err.contains("not end with a slash") && !ran.err.contains("is off"),
-        "{ran:?}"
-    );
+    ensure!(ran.code == 0 && ran.out.contains("prefix /store/,") && !ran.err.contains("is off"), "{ran:?}");
     let root = |line: &str| cairn(&format!("{line} --user root:secret"))?.ok();
     let permissions = "\tcompact_rev_key/shop\n";
-    let permissions = format!("\t[/store, /storf) (prefix /store)\n{permissions}");
+    let permissions = format!("\t[/store/, /store0) (prefix /store/)\n{permissions}");
     assert_eq!(
         root("ctl role get tenant-shop")?,
         format!("Role tenant-shop\nKV Read:\n{permissions}KV Write:\n{permissions}")
@@ -191,7 +188,7 @@ async fn only_a_new_tenant_or_a_move_revokes_and_prints_what() -> Result<()> {
     revokes("/shop/", &[])?;
     revokes("/store/", &["read /shared/ --prefix", "readwrite /shop/ --prefix"])?;
 
-    // A move that was interrupted once the tenant had changed: the role has another prefix.
+    // A role that has none of the tenant's keys is set up anew.
     share()?;
     cairn("role revoke-permission tenant-shop /store/ --prefix")?.ok()?;
     cairn("role grant-permission tenant-shop readwrite /shop/ --prefix")?.ok()?;
@@ -200,6 +197,36 @@ async fn only_a_new_tenant_or_a_move_revokes_and_prints_what() -> Result<()> {
     share()?;
     cairn("tenant remove shop")?.ok()?;
     revokes("/store/", &["read /shared/ --prefix"])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
+async fn an_overlap_is_kept_across_two_releases_and_status_names_the_way_out() -> Result<()> {
+    let released = std::env::var("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
+    let mut cluster = Cluster::prepare(Plan { systems: vec![System::Cairn], ..Plan::of(0) })?;
+    cluster.set_binary(0, Some(released.clone().into()));
+    cluster.start_member(0)?;
+    cluster.ready().await?;
+    let lines =
+        ["cp1", "cp10"].map(|name| format!("tenant set {name} --prefix /{name} --quota 1MiB --user {name}"));
+    for line in &lines {
+        run(&format!("'{released}' {line} --endpoints {}", cluster.endpoint(0)))?.ok()?;
+    }
+    cluster.terminate(0).await?;
+    cluster.set_binary(0, None);
+    cluster.restart(0).await?;
+    let cairn = at(cluster.endpoint(0));
+    let role = || cairn("role get tenant-cp1")?.ok();
+    for line in [&lines[0], &lines[1], "tenant set cp1 --quota 2MiB"] {
+        cairn(line)?.ok()?;
+        ensure!(role()?.contains("(prefix /cp1)"), "{line}");
+    }
+    cairn("tenant set cp11 --prefix /cp11/ --quota 1MiB")?.fails_with("covers the prefix /cp11/")?;
+    let (status, step) = (cairn("status")?.out, "tenant set cp1 --prefix /cp1/");
+    ensure!(status.contains("TenantsOverlap") && status.contains(step), "{status}");
+    cairn(step)?.ok()?;
+    ensure!(role()?.contains("(prefix /cp1/)") && !role()?.contains("(prefix /cp1)"));
+    tests::wait_for_problem(&cluster.endpoint(0), "TenantsOverlap", false).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -19,5 +19,6 @@ mod starts;
 mod stored;
 mod supervisors;
 mod survivors;
+mod tenants;
 mod waiting;
 mod workspace;

@@ -25,7 +25,7 @@ pub async fn change(host: &impl MembershipHost, request: ChangeTenantRequest) ->
     host.linearize().await.map_err(ProposalError::Failed)?;
     let cluster = host.cluster();
     let tenants = cluster.tenancy.tenants();
-    let changed = tenants.check(&request).map_err(TenantError::Invalid)?;
+    let changed = tenants.check_proposal(&request).map_err(TenantError::Invalid)?;
     if request.write_rate.is_some_and(|rate| rate > 0) {
         let checked = require_all(host, Capability::WriteRate).await;
         checked.map_err(|obstacle| TenantError::Unsupported("write rates", obstacle))?;

@@ -16,6 +16,7 @@
 //!   [`StateChange`] is an empty checkpoint of leases to etcd and earlier releases. So they can read every log, snapshot and
 //!   backup, and their keys cannot diverge.
 
+mod overlaps;
 mod tenants;
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,7 @@ use backend::{Table, TableOp};
 use mvcc::Store;
 use prost::Message;
 
+pub use self::overlaps::Overlap;
 pub use self::tenants::{Tenant, Tenants};
 use crate::rejection::{Failure, Rejection};
 use crate::tables::{Tables, damage};

@@ -182,6 +182,14 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
             .0
             .extend(about_tenant(tenant).map(|text| Kind::TenantNearlyFull.with(text).about(&tenant.name)));
     }
+    let (cluster, mut named) = (member.cluster(), std::collections::BTreeSet::new());
+    for overlap in cluster.tenancy.tenants().overlaps().filter(|overlap| named.insert(&overlap.outer.name)) {
+        let (user, command) = (&overlap.outer.user, overlap.command());
+        let problem =
+            Kind::TenantsOverlap.with(format!("The {overlap}, so user {user} gets the keys of both."));
+        // Not as the problem's command, to which `status` and the console add a `--user` that would name the tenant's user.
+        found.0.push(problem.instead(format!("Run `{command}`.")).about(&overlap.outer.name));
+    }
     found.add(Kind::TenantShortOfSpace, about_slowed_tenants(&overview.tenants));
     found.add(Kind::TenantShortensHistory, overview.history_warning());
     found.add_setting(Kind::TenantQuotasExceedDatabase, overview.quota_warning());

@@ -1,15 +1,17 @@
 //! `tenant`: prefixes with a quota, and how `status` and `du` show them.
 
 mod export;
-mod permissions;
+mod plan;
 mod user;
 
 use std::cmp::Reverse;
 
 use api::cairnpb::{ChangeTenantRequest, ChangeTenantResponse, OverviewResponse, Tenant};
 use api::tenants::WARN_PERCENT;
+use apply::tenancy::Tenants;
 use go::flags::Flags;
 
+use self::plan::{Change, Step};
 use crate::base::client::Error;
 use crate::base::command::{Call, Command, Run};
 use crate::base::failure::{ERROR, Failure};
@@ -17,13 +19,14 @@ use crate::base::flags::text;
 use crate::base::output;
 use crate::base::sheet::{self, Sheet};
 use crate::connection::cluster::Cluster;
-use crate::connection::link::{failure, is_unknown_call, reason};
+use crate::connection::link::{failure, is_unknown_call};
 
 /// The most tenants that `status` lists.
 const FULLEST: usize = 10;
 
 const SET: &str = r#"Creates a tenant, or changes it. A new one needs --prefix and --quota. Flags that
-are left out keep their values. Prefixes may nest.
+are left out keep their values. Prefixes may nest behind a slash. With a user, a
+new prefix such as /shop becomes /shop/, so that it does not cover /shop2.
 
 At its quota, the tenant's new keys are refused with "database space exceeded".
 No alarm is raised, and its keys can still be deleted.
@@ -38,7 +41,8 @@ password, add the user first, with `cairn user add`.
 
 Only --user adds the user and grants the role. A new --prefix moves the role to
 the prefix, and revokes its permissions elsewhere. The command prints each
-revoked permission. A read-only role stays read-only.
+revoked permission. A read-only role stays read-only. If the command is
+interrupted, run the same line again.
 
 Here --user is not the login. Log in with a client certificate, ETCDCTL_USER or
 --login."#;
@@ -125,27 +129,19 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         user: given("user").map(str::to_owned),
         remove: false,
     };
-    let asked = permissions::Asked { user: request.user.is_some(), prefix: request.prefix.is_some() };
     let cluster = connect(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "tenant set")?;
-    let response = change(&cluster, request).await?;
-    let tenant = response.after.as_ref().ok_or_else(|| {
-        Failure::new(
-            ERROR,
-            "another client removed the tenant while this command ran; run the command again to create it",
-        )
-    })?;
-    let Tenant { name, prefix, user, .. } = tenant;
-    let (shown, size, quota) = (sheet::key(prefix), sheet::size(tenant.bytes), sheet::size(tenant.quota));
-    output::line(&if is_json {
-        output::message("cairnpb.ChangeTenantResponse", &response)
-    } else {
-        let user = if user.is_empty() { "no user".to_owned() } else { format!("user {}", sheet::name(user)) };
-        let rate = shown_rate(tenant).map(|rate| format!(", write rate {rate}")).unwrap_or_default();
-        format!("Tenant {name}: prefix {shown}, {size} of {quota} ({}%), {user}{rate}", tenant.percent())
-    })?;
-    if !prefix.ends_with(b"/") {
-        let longer = sheet::key(&[prefix, &b"2/"[..]].concat());
+    let known = cluster.ask(api::cairnpb::OverviewRequest {}).await.map_err(refusal)?.tenants;
+    let planned = Change::new(&Tenants::reported(&known), request)?;
+    let steps = planned.steps(&user::read(&cluster, &planned).await.map_err(refusal)?)?;
+    let changes_access = steps.iter().any(|step| !matches!(step, Step::Save(_)));
+    let mut notes = Vec::new();
+    let saved = write(&cluster, &planned, steps, &mut notes).await;
+    let shown = saved.and_then(|response| show_saved(&response, is_json).map(|()| response));
+    notes.iter().for_each(|note| eprintln!("{note}"));
+    let tenant = shown?.after.unwrap_or_default();
+    if !tenant.prefix.ends_with(b"/") {
+        let longer = sheet::key(&[&tenant.prefix, &b"2/"[..]].concat());
         eprintln!("The prefix does not end with a slash, so it also covers keys such as {longer}.");
     }
     if tenant.bytes >= tenant.quota {
@@ -157,31 +153,59 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     if let Some(warning) = cluster.link().overview().await.ok().and_then(|own| own.quota_warning()) {
         eprintln!("{warning}");
     }
-    let before = response.before.as_ref().filter(|before| !before.user.is_empty());
-    let previous = match before {
-        _ if !asked.user => Vec::new(),
-        Some(before) => vec![before.user.clone()],
-        None => user::left_with_role(&cluster, tenant).await.map_err(failure)?,
-    };
-    for previous in previous {
-        user::revoke_previous(&cluster, tenant, &previous).await?;
-    }
-    user::grant(&cluster, before, tenant, asked).await.map_err(|error| {
-        let why = reason(error);
-        Failure::new(
-            ERROR,
-            format!(
-                "the tenant was saved, but setting up its user and role failed: {why}; run the command \
-                 again, with --user"
-            ),
-        )
-    })?;
+    user::report(&cluster, &planned, changes_access).await.map_err(failure)?;
     if write_rate.is_some_and(|rate| rate > 0) && tenant.write_rate == 0 {
         let why = "the tenant was saved without its write rate, because the member runs an earlier release \
                    of Cairn; upgrade the members, and run the command again";
         return Err(Failure::new(ERROR, why));
     }
     Ok(())
+}
+
+/// Takes the steps of a change, and collects what to tell the operator about them.
+async fn write(
+    cluster: &Cluster,
+    planned: &Change,
+    steps: Vec<Step>,
+    notes: &mut Vec<String>,
+) -> Result<ChangeTenantResponse, Failure> {
+    let mut saved: Option<ChangeTenantResponse> = None;
+    for (taken, step) in steps.into_iter().enumerate() {
+        let written = match step {
+            Step::Save(request) => change(cluster, request).await.map(|response| {
+                let before = saved.take().map_or(response.before, |first| first.before);
+                saved = Some(ChangeTenantResponse { before, ..response });
+            }),
+            step => user::write(cluster, &planned.after, step)
+                .await
+                .map(|note| notes.extend(note))
+                .map_err(refusal),
+        };
+        let advice = if taken > 0 { "; the change is unfinished, so run the same command again" } else { "" };
+        written.map_err(|Failure { message, code }| Failure {
+            message: message.map(|why| why + advice),
+            code,
+        })?;
+    }
+    Ok(saved.unwrap_or_default())
+}
+
+fn show_saved(response: &ChangeTenantResponse, is_json: bool) -> Result<(), Failure> {
+    let tenant = response.after.as_ref().ok_or_else(|| {
+        Failure::new(
+            ERROR,
+            "another client removed the tenant while this command ran; run the command again to create it",
+        )
+    })?;
+    let Tenant { name, prefix, user, .. } = tenant;
+    let (shown, size, quota) = (sheet::key(prefix), sheet::size(tenant.bytes), sheet::size(tenant.quota));
+    output::line(&if is_json {
+        output::message("cairnpb.ChangeTenantResponse", response)
+    } else {
+        let user = if user.is_empty() { "no user".to_owned() } else { format!("user {}", sheet::name(user)) };
+        let rate = shown_rate(tenant).map(|rate| format!(", write rate {rate}")).unwrap_or_default();
+        format!("Tenant {name}: prefix {shown}, {size} of {quota} ({}%), {user}{rate}", tenant.percent())
+    })
 }
 
 fn shown_rate(tenant: &Tenant) -> Option<String> {
@@ -210,7 +234,7 @@ async fn remove(mut call: Call) -> Result<(), Failure> {
     if user.is_empty() {
         return Ok(());
     }
-    let (user, role) = (sheet::name(&user), user::role(&name));
+    let (user, role) = (sheet::name(&user), plan::role(&name));
     output::line(&format!("User {user} and role {role} still exist, but the user can no longer compact."))
 }
 
@@ -259,7 +283,7 @@ async fn connect(call: &mut Call) -> Result<Cluster, Failure> {
 }
 
 async fn change(cluster: &Cluster, request: ChangeTenantRequest) -> Result<ChangeTenantResponse, Failure> {
-    // Not repeated: the second response would lack the previous user.
+    // Not repeated: the second response would lack the previous state.
     cluster.link().ask(request).await.map_err(refusal)
 }
 

@@ -1,152 +1,108 @@
-//! The user and the role of a tenant.
-//!
-//! Each change of users or roles fails the requests in flight with an old auth revision. So only what differs is changed.
+//! Reads and writes the user and the role of a tenant.
 
 use api::authpb::permission::Type;
 use api::authpb::{Permission, UserAddOptions};
-use api::cairnpb::Tenant;
 use api::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
-    AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserGetRequest,
-    AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+    AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest,
+    AuthStatusRequest, AuthUserAddRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
+    AuthUserRevokeRoleRequest,
 };
 use api::key_range::prefix_end;
+use apply::tenancy::Tenant;
 
-use super::permissions::{self, Asked, Change};
+use super::plan::{Access, Change, Step, on_prefix, role};
 use crate::base::client::Error;
-use crate::base::failure::{ERROR, Failure};
 use crate::base::{sheet, shell};
 use crate::connection::cluster::Cluster;
-use crate::connection::link::reason;
 
-/// The name of a tenant's role.
-pub(super) fn role(tenant: &str) -> String {
-    format!("tenant-{tenant}")
-}
-
-/// The users that have the role of a tenant before its first user, from a removed tenant with the same name.
-pub(super) async fn left_with_role(cluster: &Cluster, tenant: &Tenant) -> Result<Vec<String>, Error> {
-    let (role, mut found) = (role(&tenant.name), Vec::new());
-    if !tenant.user.is_empty() && cluster.ask(AuthRoleListRequest {}).await?.roles.contains(&role) {
-        for name in cluster.ask(AuthUserListRequest {}).await?.users {
-            if cluster.ask(AuthUserGetRequest { name: name.clone() }).await?.roles.contains(&role) {
-                found.push(name);
-            }
+/// What the plan of a change depends on.
+pub(super) async fn read(cluster: &Cluster, change: &Change) -> Result<Access, Error> {
+    if change.after.user.is_empty() && !change.sets_user() {
+        return Ok(Access::default());
+    }
+    let (role, user) = (role(&change.after.name), &change.after.user);
+    let users = cluster.ask(AuthUserListRequest {}).await?.users;
+    let mut access = Access { has_user: users.contains(user), ..Access::default() };
+    match cluster.ask(AuthRoleGetRequest { role: role.clone() }).await {
+        Err(error) if error.is(api::Error::RoleNotFound) => return Ok(access),
+        found => access.role = Some(found?.perm),
+    }
+    for name in users.into_iter().filter(|name| name == user || change.replaces(name)) {
+        if cluster.ask(AuthUserGetRequest { name: name.clone() }).await?.roles.contains(&role) {
+            access.holders.push(name);
         }
     }
-    Ok(found)
+    Ok(access)
 }
 
-/// Revokes the tenant's role from the user that it had before, if that is another one.
-pub(super) async fn revoke_previous(
-    cluster: &Cluster,
-    tenant: &Tenant,
-    previous: &str,
-) -> Result<(), Failure> {
-    if previous.is_empty() || previous == tenant.user {
-        return Ok(());
-    }
-    let role = role(&tenant.name);
-    match cluster.ask(AuthUserRevokeRoleRequest { name: previous.to_owned(), role: role.clone() }).await {
-        Ok(_) => eprintln!("Revoked role {role} from user {}.", sheet::name(previous)),
-        Err(error) if error.is(api::Error::UserNotFound) || error.is(api::Error::RoleNotGranted) => {}
-        Err(error) => {
-            let (why, user) = (reason(error), shell::word(previous.as_bytes()));
-            let advice = format!("run `cairn user revoke-role {user} {role}`, and this command again");
-            let message = format!(
-                "the tenant was saved, but revoking its role from its previous user failed: {why}; {advice}"
-            );
-            return Err(Failure::new(ERROR, message));
+/// Takes a step that changes a user or a role. Returns what to tell the operator about it.
+pub(super) async fn write(cluster: &Cluster, tenant: &Tenant, step: Step) -> Result<Option<String>, Error> {
+    let (role, user, name) = (role(&tenant.name), tenant.user.clone(), sheet::name(&tenant.user));
+    let written = match step {
+        Step::Save(_) => Ok(None),
+        Step::RevokeRole(name) => {
+            let note = format!("Revoked role {role} from user {}.", sheet::name(&name));
+            cluster.ask(AuthUserRevokeRoleRequest { name, role }).await.map(|_| Some(note))
         }
+        Step::AddRole => cluster.ask(AuthRoleAddRequest { name: role }).await.map(|_| None),
+        Step::Revoke(revoked) => {
+            let note = format!("Revoked the permission {} from role {role}.", shown(&revoked));
+            let Permission { key, range_end, .. } = revoked;
+            cluster.ask(AuthRoleRevokePermissionRequest { role, key, range_end }).await.map(|_| Some(note))
+        }
+        Step::Grant(perm) => {
+            cluster.ask(AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) }).await.map(|_| None)
+        }
+        Step::AddUser => {
+            let note =
+                format!("Added user {name}. It can only log in with a client certificate for CN={name}.");
+            let options = Some(UserAddOptions { no_password: true });
+            cluster
+                .ask(AuthUserAddRequest { name: user, options, ..Default::default() })
+                .await
+                .map(|_| Some(note))
+        }
+        Step::GrantRole => cluster.ask(AuthUserGrantRoleRequest { user, role }).await.map(|_| None),
+    };
+    match written {
+        // A request may be sent twice, and a role may list a range twice.
+        Err(error) if error.is(api::Error::RoleNotGranted) || error.is(api::Error::PermissionNotGranted) => {
+            Ok(None)
+        }
+        written => written,
     }
-    Ok(())
 }
 
-/// Changes the tenant's user and role as far as the flags ask, and reports what the user then lacks.
-pub(super) async fn grant(
-    cluster: &Cluster,
-    before: Option<&Tenant>,
-    tenant: &Tenant,
-    asked: Asked,
-) -> Result<(), Error> {
+/// Prints what the user lacks after a change, or what it has gained.
+pub(super) async fn report(cluster: &Cluster, change: &Change, has_changed: bool) -> Result<(), Error> {
+    let tenant = &change.after;
     if tenant.user.is_empty() {
         return Ok(());
     }
-    let (user, shown, role) = (tenant.user.clone(), sheet::name(&tenant.user), role(&tenant.name));
-    let found = match cluster.ask(AuthRoleGetRequest { role: role.clone() }).await {
-        Err(error) if error.is(api::Error::RoleNotFound) => {
-            if asked.user {
-                cluster.ask(AuthRoleAddRequest { name: role.clone() }).await?;
-            }
-            Vec::new()
-        }
-        found => found?.perm,
-    };
-    let wanted = permissions::wanted(&found, before, tenant, asked);
-    replace_permissions(cluster, &role, &found, &wanted).await?;
-    let is_granted = match cluster.ask(AuthUserGetRequest { name: user.clone() }).await {
-        Err(error) if error.is(api::Error::UserNotFound) && !asked.user => {
-            eprintln!(
-                "The tenant's user {shown} does not exist. To add the user, run the command again with \
-                 --user; client certificates that were issued for that name then work again."
-            );
-            return Ok(());
-        }
-        Err(error) if error.is(api::Error::UserNotFound) => {
-            let options = Some(UserAddOptions { no_password: true });
-            cluster.ask(AuthUserAddRequest { name: user.clone(), options, ..Default::default() }).await?;
-            eprintln!("Added user {shown}. It can only log in with a client certificate for CN={shown}.");
-            false
-        }
-        found => found?.roles.contains(&role),
-    };
-    if !is_granted {
-        if !asked.user {
-            eprintln!(
-                "User {shown} lacks role {role}. To grant the role, run the command again with --user."
-            );
-            return Ok(());
-        }
-        cluster.ask(AuthUserGrantRoleRequest { user, role: role.clone() }).await?;
+    let (access, shown, role) = (read(cluster, change).await?, sheet::name(&tenant.user), role(&tenant.name));
+    if !access.has_user {
+        eprintln!(
+            "The tenant's user {shown} does not exist. To add the user, run the command again with --user; \
+             client certificates that were issued for that name then work again."
+        );
+        return Ok(());
+    }
+    if !access.holders.contains(&tenant.user) {
+        eprintln!("User {shown} lacks role {role}. To grant the role, run the command again with --user.");
+        return Ok(());
     }
     let prefix = sheet::key(&tenant.prefix);
-    if permissions::on_prefix(&wanted, tenant) != Some(Type::Readwrite) {
+    if on_prefix(&access.role.unwrap_or_default(), &tenant.prefix) != Some(Type::Readwrite) {
         let grant =
             format!("cairn role grant-permission {role} readwrite {} --prefix", shell::word(&tenant.prefix));
         eprintln!(
             "User {shown} has role {role}, which lacks the permission readwrite for {prefix}. `{grant}` grants it."
         );
-    } else if wanted != found || !is_granted {
+    } else if has_changed {
         eprintln!("User {shown} has role {role}, which reads and writes {prefix}.");
     }
     if !cluster.ask(AuthStatusRequest {}).await?.enabled {
         eprintln!("Authentication is off, so user {shown} has no effect until `cairn auth enable`.");
-    }
-    Ok(())
-}
-
-async fn replace_permissions(
-    cluster: &Cluster,
-    role: &str,
-    found: &[Permission],
-    wanted: &[Permission],
-) -> Result<(), Error> {
-    for change in permissions::changes(found, wanted) {
-        match change {
-            Change::Grant(granted) => {
-                let perm = Some(granted);
-                cluster.ask(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm }).await?;
-            }
-            Change::Revoke(revoked) => {
-                let Permission { key, range_end, .. } = revoked.clone();
-                cluster
-                    .ask(AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end })
-                    .await?;
-                if revoked != permissions::move_marker() {
-                    eprintln!("Revoked the permission {} from role {role}.", shown(&revoked));
-                }
-            }
-        }
     }
     Ok(())
 }

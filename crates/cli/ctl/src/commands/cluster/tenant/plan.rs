@@ -1,0 +1,180 @@
+//! The writes of `tenant set`, as a function of what the cluster has. It grants only what its flags ask for.
+//!
+//! The writes are separate requests, and the command can be interrupted after each. Their order makes that harmless:
+//!
+//! 1. A previous user loses the role, before the role gains anything.
+//! 2. The role changes. It keeps its former prefix until it has the new one, so the kind of that permission is never forgotten.
+//! 3. The prefix and the user are saved. Until then, a repeated command sees what the first one saw.
+//! 4. The user gains the role, which has lost all that it is to lose.
+//!
+//! Each change of users or roles fails the requests in flight with an old auth revision. So only what differs is changed.
+
+#[cfg(test)]
+mod tests;
+
+use api::authpb::Permission;
+use api::authpb::permission::Type;
+use api::cairnpb::ChangeTenantRequest;
+use api::key_range::{KeyRange, prefix_end};
+use api::tenants::compaction_counter;
+use apply::tenancy::{Tenant, Tenants};
+use bytes::Bytes;
+
+use crate::base::shell;
+
+/// The name of a tenant's role.
+pub(super) fn role(tenant: &str) -> String {
+    format!("tenant-{tenant}")
+}
+
+/// A valid request, with the tenant before and after it.
+#[derive(Debug)]
+pub(super) struct Change {
+    request: ChangeTenantRequest,
+    before: Option<Tenant>,
+    pub(super) after: Tenant,
+}
+
+/// The tenant's role and user before the change.
+#[derive(Debug, Default)]
+pub(super) struct Access {
+    /// None if the role does not exist.
+    pub(super) role: Option<Vec<Permission>>,
+    /// The users that have the role. It need only list the new user and those that the change [replaces](Change::replaces).
+    pub(super) holders: Vec<String>,
+    pub(super) has_user: bool,
+}
+
+/// One request that writes.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Step {
+    Save(ChangeTenantRequest),
+    RevokeRole(String),
+    AddRole,
+    Revoke(Permission),
+    Grant(Permission),
+    AddUser,
+    GrantRole,
+}
+
+impl Change {
+    /// Checks a request as a member would, since the role changes before a member sees the whole request.
+    pub(super) fn new(tenants: &Tenants, mut request: ChangeTenantRequest) -> Result<Change, String> {
+        let before = tenants.named(&request.name).cloned();
+        let user = request.user.as_ref().or(before.as_ref().map(|before| &before.user));
+        if let Some(prefix) = request.prefix.as_ref().or(before.as_ref().map(|before| &before.prefix))
+            && user.is_some_and(|user| !user.is_empty())
+            && before.as_ref().is_none_or(|before| before.user.is_empty() || before.prefix != *prefix)
+            // That is how --etcd-prefix is written, to which kube-apiserver adds a slash too.
+            && prefix.starts_with(b"/")
+            && prefix.last().is_some_and(u8::is_ascii_alphanumeric)
+        {
+            request.prefix = Some([&prefix[..], b"/"].concat().into());
+        }
+        let after = tenants.check_proposal(&request)?.ok_or("tenant set removes no tenant")?;
+        Ok(Change { request, before, after })
+    }
+
+    /// Whether `--user` was given.
+    pub(super) fn sets_user(&self) -> bool {
+        self.request.user.is_some()
+    }
+
+    /// The tenant before the change, if it had a user. Otherwise its role can only be left over, as from a removed tenant.
+    fn in_use(&self) -> Option<&Tenant> {
+        self.before.as_ref().filter(|before| !before.user.is_empty())
+    }
+
+    /// Whether a user must not keep the role.
+    pub(super) fn replaces(&self, user: &str) -> bool {
+        let is_previous = self.in_use().map_or(!self.after.user.is_empty(), |before| before.user == user);
+        is_previous && user != self.after.user
+    }
+
+    /// The writes, in their order.
+    pub(super) fn steps(&self, access: &Access) -> Result<Vec<Step>, String> {
+        let replaced = access.holders.iter().filter(|user| self.replaces(user));
+        let mut steps = Vec::from_iter(replaced.cloned().map(Step::RevokeRole));
+        let grants = self.sets_user() && !self.after.user.is_empty();
+        steps.extend((grants && access.role.is_none()).then_some(Step::AddRole));
+        if !self.after.user.is_empty() {
+            steps.extend(self.permissions(access.role.as_deref().unwrap_or_default())?);
+        }
+        if !steps.is_empty() {
+            steps.splice(..0, self.trial().map(Step::Save));
+        }
+        steps.push(Step::Save(self.request.clone()));
+        steps.extend((grants && !access.has_user).then_some(Step::AddUser));
+        steps.extend((grants && !access.holders.contains(&self.after.user)).then_some(Step::GrantRole));
+        Ok(steps)
+    }
+
+    /// The part of the request that is refused unless all members support it. It changes no access, and is saved first.
+    fn trial(&self) -> Option<ChangeTenantRequest> {
+        let without_user = ChangeTenantRequest { user: None, ..self.request.clone() };
+        match self.before {
+            None => Some(without_user),
+            Some(_) => without_user.write_rate.is_some_and(|rate| rate > 0).then_some(ChangeTenantRequest {
+                prefix: None,
+                quota: None,
+                ..without_user
+            }),
+        }
+    }
+
+    /// Sets up a role that has none of the tenant's keys, or moves a role to a new prefix. Any other role stays as it is.
+    fn permissions(&self, found: &[Permission]) -> Result<Vec<Step>, String> {
+        let Tenant { name, prefix, .. } = &self.after;
+        let counter = compaction_counter(name);
+        let (counters, found): (Vec<Permission>, Vec<Permission>) =
+            found.iter().cloned().partition(|one| one.key == counter && one.range_end.is_empty());
+        let shared = |one: &Permission, prefix| range(one).intersection(&KeyRange::prefix(prefix));
+        let is_inside = |one: &Permission| shared(one, prefix) == range(one);
+        let is_set_up = self.in_use().is_some_and(|before| {
+            found.iter().any(|one| is_inside(one) || !shared(one, &before.prefix).is_empty())
+        });
+        let is_new = self.sets_user() && !is_set_up;
+        let former = self.in_use().map(|before| &before.prefix).filter(|former| *former != prefix);
+        if !is_new && former.is_none() {
+            return Ok(Vec::new());
+        }
+        let is_former = |one: &Permission| former.is_some_and(|former| is_on(one, former));
+        let kind = former.and_then(|former| on_prefix(&found, former)).or(is_new.then_some(Type::Readwrite));
+        if self.sets_user() && kind.is_none() && !found.iter().any(is_inside) {
+            // Nothing would remain of the role, and the same command would then set it up with `readwrite`.
+            let (role, prefix) = (role(name), shell::word(prefix));
+            return Err(format!(
+                "role {role} has no permission for exactly the tenant's prefix, so it cannot be moved; first \
+                 grant it what it needs in the new prefix, as with `cairn role grant-permission {role} read \
+                 {prefix} --prefix`"
+            ));
+        }
+        let granted =
+            |kind: Type, key, range_end| Step::Grant(Permission { perm_type: kind.into(), key, range_end });
+        let elsewhere = found.iter().filter(|one| !is_inside(one) && !is_former(one));
+        let mut steps = Vec::from_iter(elsewhere.cloned().map(Step::Revoke));
+        let present = on_prefix(&found, prefix);
+        // Before the prefix, with which the role counts as set up.
+        if is_new && counters.is_empty() && present.or(kind) == Some(Type::Readwrite) {
+            steps.push(granted(Type::Readwrite, counter, Bytes::new()));
+        }
+        let missing = kind.filter(|_| present.is_none());
+        steps.extend(missing.map(|kind| granted(kind, prefix.clone(), prefix_end(prefix))));
+        // Last, so that running clients keep the keys that are in both prefixes.
+        steps.extend(found.iter().filter(|one| is_former(one)).cloned().map(Step::Revoke));
+        Ok(steps)
+    }
+}
+
+/// What a role may do with a prefix, if it has a permission for exactly that.
+pub(super) fn on_prefix(role: &[Permission], prefix: &Bytes) -> Option<Type> {
+    role.iter().find(|one| is_on(one, prefix)).map(Permission::perm_type)
+}
+
+fn is_on(permission: &Permission, prefix: &Bytes) -> bool {
+    permission.key == prefix && permission.range_end == prefix_end(prefix)
+}
+
+fn range(permission: &Permission) -> KeyRange {
+    KeyRange::from_request(&permission.key, &permission.range_end)
+}

@@ -1,0 +1,93 @@
+//! Tenants whose keys the user of another tenant can reach, because one prefix merely begins with the other.
+//!
+//! New overlaps are refused before the log. Entries and stored tenants may have any.
+
+use api::cairnpb::ChangeTenantRequest;
+use tty::shell::word;
+
+use super::{Tenant, Tenants};
+
+/// A tenant with a user, and one inside its prefix that is not nested behind a slash, as with `/cp1` and `/cp10`.
+#[derive(Clone, Copy, Debug)]
+pub struct Overlap<'a> {
+    /// The tenant with the shorter prefix.
+    pub outer: &'a Tenant,
+    /// The tenant whose keys are exposed.
+    pub inner: &'a Tenant,
+}
+
+impl Overlap<'_> {
+    /// The command that ends the overlap.
+    pub fn command(&self) -> String {
+        format!("cairn tenant set {} {}", self.outer.name, self.flag())
+    }
+
+    fn flag(&self) -> String {
+        format!("--prefix {}", word(&[&self.outer.prefix[..], b"/"].concat()))
+    }
+}
+
+impl std::fmt::Display for Overlap<'_> {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Overlap { outer, inner } = self;
+        let (short, long) = (word(&outer.prefix), word(&inner.prefix));
+        write!(
+            to,
+            "prefix {short} of tenant {} covers the prefix {long} of tenant {}",
+            outer.name, inner.name
+        )
+    }
+}
+
+impl Tenants {
+    /// The tenants that a member has reported, without their ceilings.
+    pub fn reported(tenants: &[api::cairnpb::Tenant]) -> Tenants {
+        let stored = |tenant: &api::cairnpb::Tenant| Tenant {
+            name: tenant.name.clone(),
+            prefix: tenant.prefix.clone(),
+            quota: tenant.quota.unsigned_abs(),
+            user: tenant.user.clone(),
+            ceiling: 0,
+            write_rate: tenant.write_rate.unsigned_abs(),
+        };
+        Tenants::new(tenants.iter().map(stored).collect())
+    }
+
+    /// These tenants, with one added or replaced.
+    #[must_use]
+    pub fn with(&self, tenant: Tenant) -> Tenants {
+        let mut list = Vec::from_iter(self.iter().filter(|other| other.name != tenant.name).cloned());
+        list.push(tenant);
+        Tenants::new(list)
+    }
+
+    /// All overlaps, in the order of the exposed prefixes.
+    pub fn overlaps(&self) -> impl Iterator<Item = Overlap<'_>> {
+        let nested = self.iter().flat_map(move |inner| {
+            self.containing(&inner.prefix).map(move |at| Overlap { outer: &self[at], inner })
+        });
+        nested.filter(|Overlap { outer, inner }| {
+            let is_apart = inner.prefix.get(outer.prefix.len()).is_some_and(|next| *next != b'/');
+            is_apart && !outer.prefix.ends_with(b"/") && !outer.user.is_empty()
+        })
+    }
+
+    /// As [`Tenants::check`], for a request that is not in the log yet.
+    ///
+    /// # Errors
+    /// Also that the request would expose a tenant to a user that does not reach it yet.
+    pub fn check_proposal(&self, request: &ChangeTenantRequest) -> Result<Option<Tenant>, String> {
+        let Some(tenant) = self.check(request)? else { return Ok(None) };
+        let exposure = |overlap: &Overlap<'_>| (overlap.outer.user.clone(), overlap.inner.name.clone());
+        let known = std::collections::BTreeSet::from_iter(self.overlaps().map(|overlap| exposure(&overlap)));
+        let after = self.with(tenant.clone());
+        let Some(new) = after.overlaps().find(|overlap| !known.contains(&exposure(overlap))) else {
+            return Ok(Some(tenant));
+        };
+        let step = match new.outer.name == tenant.name {
+            true => format!("use {}", new.flag()),
+            false => format!("first run `{}`", new.command()),
+        };
+        Err(format!("the {new}, so user {} would get the keys of both; {step}", new.outer.user))
+    }
+}
