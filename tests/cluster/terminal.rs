@@ -57,7 +57,7 @@ async fn only_pipes_and_the_programs_of_etcd_get_control_characters() -> Result<
         r#"backup list "$TEXT""#,
         "ls -l",
         "log --limit 0",
-        "du",
+        "du --all",
         r#"--"$TEXT""#,
     ] {
         let page = printed(&server, &format!("cairn {line}"), Some("dumb"))?;

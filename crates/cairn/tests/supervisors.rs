@@ -24,10 +24,11 @@ fn a_supervised_directory_is_converted_only_after_a_marker_or_an_export() {
         fs::remove_dir_all(member.join("cairn-before-etcd")).unwrap();
         fs::remove_file(member.join("allow-takeover")).unwrap();
         let before = fs::read(member.join("snap/db")).unwrap();
-        std::os::unix::fs::symlink(data, machine.path("link")).unwrap();
-        for line in [&line, "$0 $@ --data-dir=link"] {
+        std::os::unix::fs::symlink(data, machine.path("a link")).unwrap();
+        let quoted = "`touch 'a link/member/allow-takeover'`";
+        for (line, advice) in [(&line[..], "member/allow-takeover`"), ("$0 $@ --data-dir='a link'", quoted)] {
             let (_, log) = machine.spawn(CAIRN, line).refusal().unwrap();
-            assert!(log.contains(name) && log.contains("member/allow-takeover`"), "{log}");
+            assert!(log.contains(name) && log.contains(advice), "{log}");
             assert!(
                 fs::read(member.join("snap/db")).unwrap() == before && !member.join("cairn.redb").exists()
             );
