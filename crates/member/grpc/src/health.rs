@@ -1,14 +1,14 @@
 //! gRPC's standard health service, for probes of containers and load balancers.
 //!
-//! As in etcd there is one name, the empty one, for the whole server. It is `SERVING` as long as the server answers, and
-//! `NOT_SERVING` during a defragmentation with the feature gate `StopGRPCServiceOnDefrag`, although Cairn serves requests
-//! then. Whether the member has a leader is part of `/health`.
+//! As in etcd there is one name, the empty one, for the whole server. It is `SERVING` as long as the server answers. It is
+//! `NOT_SERVING` while no keys are served, and during a defragmentation with the feature gate `StopGRPCServiceOnDefrag`, although Cairn
+//! serves requests then. Whether the member has a leader is part of `/health`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
 
 use api::error::Error as Etcd;
-use server::Member;
+use server::{GateCause, Member};
 use tokio::sync::watch;
 use tokio_stream::Stream;
 use tonic::Status;
@@ -61,29 +61,35 @@ use message::{CheckRequest, CheckResponse, ListRequest, ListResponse, Serving};
 pub(crate) struct Health {
     /// How many defragmentations run; none if they do not change the state.
     defragmentations: Option<watch::Receiver<usize>>,
+    /// The reasons why no keys are served.
+    refusals: watch::Receiver<BTreeMap<GateCause, String>>,
 }
 
 impl Health {
     pub(crate) fn of(member: &Member) -> Self {
         let changes_state = member.config().not_serving_on_defrag;
-        Self { defragmentations: changes_state.then(|| member.defragmentations.subscribe()) }
+        Self {
+            defragmentations: changes_state.then(|| member.defragmentations.subscribe()),
+            refusals: member.gate().subscribe(),
+        }
     }
 
     fn now(&self) -> Serving {
         match &self.defragmentations {
             Some(running) if *running.borrow() > 0 => Serving::No,
+            _ if !self.refusals.borrow().is_empty() => Serving::No,
             _ => Serving::Yes,
         }
     }
 
     /// Waits until the state may have changed.
     async fn changed(&mut self) {
-        if let Some(running) = &mut self.defragmentations
-            && running.changed().await.is_ok()
-        {
-            return;
+        let defragmented = async { self.defragmentations.as_mut()?.changed().await.ok() };
+        tokio::select! {
+            Some(()) = defragmented => {}
+            Ok(()) = self.refusals.changed() => {}
+            else => std::future::pending().await,
         }
-        std::future::pending().await
     }
 
     pub(crate) fn list(&self, _: ListRequest) -> ListResponse {
@@ -152,13 +158,13 @@ mod tests {
     }
 
     fn good() -> Health {
-        Health { defragmentations: None }
+        Health { defragmentations: None, refusals: watch::Sender::default().subscribe() }
     }
 
     #[test]
     fn a_server_is_not_serving_during_a_defragmentation() {
         let (running, defragmentations) = watch::channel(0);
-        let health = Health { defragmentations: Some(defragmentations) };
+        let health = Health { defragmentations: Some(defragmentations), ..good() };
         let now = || health.check(&about("")).unwrap().status();
         let mut answers = health.clone().watch(&about(""), pending());
         let mut next = || answers.next().now_or_never().map(|answer| answer.unwrap().unwrap().status());
@@ -171,6 +177,18 @@ mod tests {
         assert_eq!((now(), next()), (Serving::Yes, Some(Serving::Yes)));
         drop(running);
         assert_eq!(next(), None);
+    }
+
+    #[test]
+    fn a_server_is_not_serving_while_its_gate_is_closed() {
+        let gate = service::gate::KeyGate::default();
+        let mut answers = Health { refusals: gate.subscribe(), ..good() }.watch(&about(""), pending());
+        let mut next = || answers.next().now_or_never().map(|answer| answer.unwrap().unwrap().status());
+        assert_eq!((next(), next()), (Some(Serving::Yes), None));
+        gate.set(GateCause::Differs, Some(String::new()));
+        assert_eq!((next(), next()), (Some(Serving::No), None));
+        gate.set(GateCause::Differs, None);
+        assert_eq!(next(), Some(Serving::Yes));
     }
 
     #[test]

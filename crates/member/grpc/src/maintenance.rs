@@ -80,6 +80,7 @@ pub(crate) async fn status(member: &Member, call: &Call, _: StatusRequest) -> Re
     if member.cluster().lineage.fence.is_some() {
         errors.push(apply::Rejection::Fenced.to_string());
     }
+    errors.extend(member.gate().reason());
     let cluster = member.cluster();
     let downgrade = cluster.downgrade.clone().unwrap_or_default();
     let mut response = Response::new(StatusResponse {

@@ -6,8 +6,16 @@ use tonic::{Code, Status};
 
 /// A failed request.
 pub(crate) fn of(error: impl Into<service::Error>) -> Status {
-    let (code, text) = error.into().client_error();
-    Status::new(Code::from_i32(code.number()), text)
+    let error = error.into();
+    let (code, text) = error.client_error();
+    let mut status = Status::new(Code::from_i32(code.number()), text);
+    // The text of a refused write cannot have the reason.
+    if let service::Error::ServesNoKeys { reason, is_write: true } = &error
+        && let Ok(reason) = reason.parse()
+    {
+        status.metadata_mut().insert("cairn-reason", reason);
+    }
+    status
 }
 
 /// A row of etcd's error table.

@@ -256,7 +256,10 @@ impl WatchFrames {
                 self.handled += 1;
                 Poll::Ready(Ok(Next::Frame(frame)))
             }
-            Poll::Ready(None) => Poll::Ready(Err(status::etcd(Etcd::Stopped))),
+            Poll::Ready(None) => {
+                let refusal = self.member.gate().check(self.call.method).err();
+                Poll::Ready(Err(status::of(refusal.unwrap_or(Etcd::Stopped.into()))))
+            }
             Poll::Pending => {
                 self.count();
                 self.handled = 0;

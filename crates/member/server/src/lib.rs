@@ -127,6 +127,7 @@ pub use replicas::{
 };
 pub use run::{Server, Serving, ThreadFailure};
 pub use service::AuthToken;
+pub use service::gate::Cause as GateCause;
 pub use service::operations::{KeyOperation, OperationKind};
 pub use slow::{READ_STEPS, slow_range};
 pub use snapshots::backup::{Backup, BackupError, Piece, start_backup, start_backup_in_turn};

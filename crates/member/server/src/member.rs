@@ -178,6 +178,11 @@ impl Member {
         &self.shared().auth
     }
 
+    /// Whether this process serves keys.
+    pub fn gate(&self) -> &service::gate::KeyGate {
+        &self.service.gate
+    }
+
     /// The pipeline.
     pub(crate) fn engine(&self) -> &Engine {
         &self.engine

@@ -92,7 +92,7 @@ impl Shard {
                 shard.pipeline.sweep(&*shard.member, shard.member.config().request_timeout());
                 shard.watch_rights.borrow_mut().begin_round(shard.member.auth());
                 shard.is_superseded.set(crate::is_superseded(&shard.member));
-                if shard.is_superseded.get() {
+                if shard.is_superseded.get() || shard.member.gate().is_closed() {
                     shard.pipeline.wake_all_streams();
                 }
             }
@@ -150,7 +150,7 @@ impl Shard {
 
     /// Returns the next frame of a stream, or wakes `context` when there is one.
     pub(crate) fn poll_stream(&self, stream: StreamId, context: &mut Context<'_>) -> Poll<Option<Frame>> {
-        if self.is_superseded.get() && crate::is_superseded(&self.member) {
+        if self.member.gate().is_closed() || self.is_superseded.get() && crate::is_superseded(&self.member) {
             return Poll::Ready(None);
         }
         if !self.may_send(stream, context.waker()) {

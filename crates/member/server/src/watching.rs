@@ -54,7 +54,7 @@ impl WatchStream {
         self.shard.lock().hub(|hub| hub.has_more(self.id))
     }
 
-    /// The next frame to send; `None` once the member stops.
+    /// The next frame to send; `None` once the member stops, or serves no keys.
     pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Frame>> {
         self.shard.lock().poll_stream(self.id, context)
     }

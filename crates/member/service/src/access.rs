@@ -35,6 +35,7 @@ pub fn check_learner(host: &impl ServiceHost, method: Method) -> Result<(), Erro
 
 /// Checks that a call may start. A transport calls this before it reads the first request.
 pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
+    host.service().gate.check(call.method)?;
     if needs_current_users(host, call.method) {
         Box::pin(await_users(host)).await?;
     } else {

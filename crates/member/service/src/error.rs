@@ -29,6 +29,13 @@ pub enum Error {
     NameTooLong(usize),
     /// The request would stop a member that runs etcd, or have another effect there. The text says what cannot be done.
     BesideEtcd(&'static str),
+    /// The [`crate::gate`] is closed. The request had no effect.
+    ServesNoKeys {
+        /// Why it is closed.
+        reason: Box<str>,
+        /// Whether the method can write.
+        is_write: bool,
+    },
     /// The request cannot be decoded.
     Malformed(prost::DecodeError),
     /// A transaction would exceed the memory limit even if it ran alone.
@@ -103,6 +110,11 @@ impl Error {
             Error::BesideEtcd(what) => {
                 (Code::FailedPrecondition, format!("{what} while a member runs etcd").into())
             }
+            // Only after this text does etcd's Go client send a write or a transaction to its next endpoint.
+            Error::ServesNoKeys { is_write: true, .. } => {
+                (Code::Unavailable, "there is no connection available".into())
+            }
+            Error::ServesNoKeys { reason, .. } => (Code::Unavailable, reason.to_string().into()),
             Error::TxnNeedsTooMuchMemory { needed, limit } => {
                 let (needed, limit) = (needed >> 20, limit >> 20);
                 let text = format!(

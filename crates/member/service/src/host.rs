@@ -16,6 +16,7 @@ use raft::Proposal;
 use tokio::sync::oneshot;
 
 use crate::consensus::Outcome;
+use crate::gate::KeyGate;
 use crate::leases::{LeaseError, LeaseIds};
 use crate::locks::Places;
 use crate::quota::QuotaExceptions;
@@ -179,6 +180,8 @@ pub struct Service {
     pub(crate) places: Places,
     /// The clients that renew leases.
     pub renewers: Renewers,
+    /// Whether keys are served.
+    pub gate: KeyGate,
 }
 
 impl Service {
@@ -194,6 +197,7 @@ impl Service {
             meters: Meters::default(),
             places: Places::default(),
             renewers: Renewers::default(),
+            gate: KeyGate::default(),
         }
     }
 }

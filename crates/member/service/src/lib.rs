@@ -15,6 +15,7 @@
 //! | `host`, `call`, `error` | the traits, the call with its observer, and the errors with their gRPC codes |
 //! | [`consensus`] | proposals and read rounds |
 //! | [`access`], `tokens` | who calls, and whether the call is permitted |
+//! | [`gate`] | the refusal of all keys, by a process whose state is wrong or abandoned |
 //! | `beside_etcd` | requests that must not enter the log while a member runs etcd |
 //! | [`quota`] | the space quota, and its alarm |
 //! | [`tenants`], [`floors`] | the quota of each tenant, and the history that each client may read |
@@ -54,6 +55,7 @@ mod encoded_txn;
 mod error;
 pub mod floors;
 pub mod flow;
+pub mod gate;
 mod host;
 pub mod keep_alive;
 pub mod kv;

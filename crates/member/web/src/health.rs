@@ -55,6 +55,10 @@ fn alarm(member: &Member, excluded: &[String]) -> Option<&'static str> {
 /// Reads one key, serializable or linearizable.
 pub(crate) async fn read(member: &Arc<Member>, serializable: bool) -> Result<(), String> {
     if !serializable {
+        // Liveness probes read serializably, and a restart does not open the gate.
+        if let Some(reason) = member.gate().reason() {
+            return Err(reason);
+        }
         // Reads may succeed with the quorum of other members, while writes through this one would hang.
         if let Some(waited) = member.disk_silence() {
             return Err(format!("the disk of the write-ahead log has not responded for {waited:.1?}"));

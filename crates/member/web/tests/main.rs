@@ -8,6 +8,7 @@ mod console;
 mod disk_reads;
 mod encodings;
 mod fairness;
+mod gate;
 mod inspect;
 mod json;
 mod known_faults;
