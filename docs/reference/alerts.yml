@@ -63,7 +63,7 @@ groups:
     expr: max by (job) (cairn_problem{name="DataDiffers"}) == 1
     for: 1m
     labels: { severity: critical }
-    annotations: { summary: "Members have different data, so the `CORRUPT` alarm blocks writes.", description: "Restart all members with `--auto-repair`, or replace the member that the alarm names." }
+    annotations: { summary: "Members have different data.", description: "Replace the member that `cairn status` names, or restart all members with `--auto-repair`." }
   - alert: CairnMemberListsDiffer
     expr: max by (job) (cairn_problem{name="MemberListsDiffer"}) == 1
     for: 1m

@@ -9,6 +9,7 @@ mod forced;
 mod hosts;
 mod init;
 mod outages;
+mod outvoted;
 mod places;
 mod printing;
 mod releases;

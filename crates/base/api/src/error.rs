@@ -208,6 +208,12 @@ errors! {
     DeadlineExceeded, DeadlineExceeded, "etcdserver: context deadline exceeded";
 }
 
+/// The only text of `Unavailable` after which etcd's Go client sends a write to its next endpoint. The request had no effect.
+pub const NOT_PROCESSED: &str = "there is no connection available";
+
+/// The metadata that says why a server has responded with [`NOT_PROCESSED`].
+pub const REASON_HEADER: &str = "cairn-reason";
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.message())

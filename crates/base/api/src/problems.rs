@@ -63,7 +63,7 @@ problems! {
     MemberBehind: Warning, "cairn check cluster", "Check its disk and its network.";
 
     QuotaReached: Critical, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
-    DataDiffers: Critical, "cairn alarm list", "Restart all members with `--auto-repair`, or replace the member that the alarm names.";
+    DataDiffers: Critical, "cairn status", "Replace the member that `cairn status` names, or restart all members with `--auto-repair`.";
     MemberListsDiffer: Critical, "cairn status", "Do not replace any member yet. Follow 'Members have different member lists' in docs/reference/corruption.md.";
     DiskStalled: Critical, "journalctl -k -n 100", "Check the disk, or stop the member.";
     DiskNearlyFull: Critical, "df -h", "Free or add disk space: a member exits when its disk is full.";

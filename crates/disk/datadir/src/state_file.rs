@@ -22,6 +22,8 @@ pub enum StateFile {
     LostEntries,
     /// A marker: the cluster has gone on without this directory, which must not start.
     Outdated,
+    /// A marker: the member's data differ from those of a majority, so it serves no keys.
+    Outvoted,
     /// A marker: the database gets the second name `snap/db`, also after a repair.
     SecondName,
     /// A marker: requests on the peer port must be signed.
@@ -73,6 +75,7 @@ impl StateFile {
             Self::LogId => "log-id",
             Self::LostEntries => "lost-entries",
             Self::Outdated => "outdated",
+            Self::Outvoted => "outvoted",
             Self::SecondName => "second-name",
             Self::SecretIsDemanded => "secret-is-demanded",
             Self::Moments => "moments",

@@ -47,6 +47,12 @@ pub fn has_handed_over(engine: &Engine) -> bool {
     engine.shared().cluster.get().lineage.successor().is_some()
 }
 
+/// See [`backup::Source::is_outvoted`].
+pub fn is_outvoted(engine: &Engine) -> bool {
+    // Planted: outvoted-member-backs-up.
+    engine.status().waits().is_outvoted && !planted::is("outvoted-member-backs-up")
+}
+
 /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
 pub fn leading_term(engine: &Engine) -> Option<u64> {
     // The clocks of leases start when the first entry of its term is applied.
@@ -54,6 +60,7 @@ pub fn leading_term(engine: &Engine) -> Option<u64> {
     // The promoted replica may write to the same bucket.
     (raft.is_leader() && engine.shared().lessor.lock().is_primary() && !has_handed_over(engine))
         .then(|| raft.term())
+        .filter(|_| !is_outvoted(engine))
 }
 
 /// The IDs of the other members that are connected.

@@ -1,4 +1,4 @@
-//! Checks that all members have the same data, in etcd's three ways and one of Cairn's.
+//! Checks that all members have the same data, in etcd's three ways and two of Cairn's.
 //!
 //! | check | when | by | if members differ |
 //! |---|---|---|---|
@@ -6,10 +6,11 @@
 //! | periodic | every `--corrupt-check-time` | the leader | the alarm `CORRUPT` |
 //! | of compactions | every `--compact-hash-check-time`, unless the gate `CompactHashCheck` is off | the leader | the alarm `CORRUPT` |
 //! | of sums | every five seconds | the leader | the alarm `CORRUPT` |
+//! | of its own standing | after each start, and when another check names the member | every member | no alarm: see `standing` |
 //!
 //! The first two hash the whole store on every member when they run. The third compares the hashes that each member made at
 //! its last compactions: the compactor hashes the history that it is about to compact, so a member that compacts every five
-//! minutes reads its rows once in that time, in the background. The last one reads nothing: each member sums up what it
+//! minutes reads its rows once in that time, in the background. The fourth reads nothing: each member sums up what it
 //! applies, and keeps a checksum of its users, roles, leases, member list and revision ([`apply::Sums`]). Members of etcd
 //! have no such sums.
 //!
@@ -26,6 +27,7 @@ mod causes;
 pub mod copies;
 pub(crate) mod member_lists;
 mod peer_hashes;
+pub(crate) mod standing;
 mod verdict;
 
 use std::sync::atomic::Ordering;
@@ -41,6 +43,7 @@ use parking_lot::Mutex;
 use self::causes::Causes;
 pub use self::peer_hashes::hash_at;
 use self::peer_hashes::{PeerHash, request_hashes, request_sums};
+pub use self::standing::{Standing, standing, suspect};
 use self::verdict::{Findings, Ids, OwnHashes, UNKNOWN_MEMBER};
 use crate::calls::hashes::HashError;
 use crate::local::{alarmed_members, set_alarm};
@@ -90,14 +93,15 @@ enum ComparisonError {
     NoReadRound(#[from] engine::Error),
 }
 
-/// Runs the periodic checks while this member leads. Never returns.
+/// Runs the periodic checks while this member leads, and those of its own standing. Never returns.
 pub(crate) async fn monitor(host: &impl RepairHost) {
     let monitor = Monitor { host, causes: Mutex::default() };
     tokio::join!(
         monitor.check_current_data(),
         monitor.check_compactions(),
         monitor.check_sums(),
-        member_lists::monitor(host)
+        member_lists::monitor(host),
+        standing::monitor(host)
     );
 }
 
@@ -211,6 +215,7 @@ impl<H: RepairHost> Monitor<'_, H> {
             self.set_alarm(id, AlarmAction::Activate).await;
         }
         self.causes.lock().note(&raised(host), findings);
+        standing::notify(host, &damaged(host, findings)).await;
     }
 
     async fn end_alarms(&self, findings: &Findings) {
@@ -251,13 +256,6 @@ fn damaged(host: &impl CorruptionHost, findings: &Findings) -> Ids {
         return &findings.differing() - &Ids::from([host.id()]);
     }
     &findings.damaged(&cluster.voters(), &(&raised(host) | &cluster.removed)) - &cluster.removed
-}
-
-/// True if a majority of the voters has applied, compacted or stored something else than this member, and the member lists are equal.
-pub(crate) async fn differs_from_majority(host: &impl RepairHost) -> bool {
-    let is_named = |findings: Findings| damaged(host, &findings).contains(&host.id());
-    (is_named(compare_sums(host).await) || is_named(compare_all(host).await))
-        && member_lists::compare(host).await == Ok(None)
 }
 
 /// Compares the last compaction, the current data and the sums.

@@ -16,7 +16,7 @@
 //! | [`tenants`] | Creates, changes and removes tenants | [`MembershipHost`] |
 //! | [`capabilities`] | Checks that all members understand one of Cairn's own entries | [`MembershipHost`] |
 //! | [`snapshots`] | Sends and receives snapshots for lagging members | [`engine::Host`] |
-//! | [`corruption`] | Compares the data of all members, and raises the alarm `CORRUPT` | [`CorruptionHost`] |
+//! | [`corruption`] | Compares the data of all members, raises the alarm `CORRUPT`, and keeps an outvoted member from serving | [`CorruptionHost`] |
 //! | [`scrub`] | Checks the checksums of this member's files | [`ScrubHost`] |
 //! | [`repair`] | Replaces a damaged member | [`RepairHost`] |
 //! | [`backups`] | Confirms the leadership for the writer of backups, and judges its drills | [`LocalMember`] |

@@ -43,6 +43,7 @@ pub enum DutyFailure {
 
 /// Prepares the duties of a member that has just opened its data, before it serves anything.
 pub fn resume(host: &impl RepairHost, is_first_start: bool) {
+    corruption::standing::resume(host);
     let has_rejoined = repair::resume(host);
     if !has_rejoined && (is_first_start || !host.settings().initial_corrupt_check) {
         host.phases().checked.set();

@@ -16,6 +16,7 @@ pub struct Phases {
     /// The member was removed from the cluster, and must stop.
     pub removed: Latch,
     pub(crate) waits: crate::waits::Waits,
+    pub(crate) comparisons: crate::corruption::standing::Comparisons,
 }
 
 /// A flag that is set once and never cleared.

@@ -94,6 +94,12 @@ pub trait RepairHost: MembershipHost + CorruptionHost {
     /// The files, for calls that may block the caller.
     fn files(&self) -> &Self::Files;
 
+    /// The data directory.
+    fn data_dir(&self) -> datadir::DataDir;
+
+    /// Stops serving keys, for the reason that this member's data differ. With none it serves them.
+    fn refuse_keys(&self, reason: Option<&str>);
+
     /// Runs `work` on a thread that may block.
     fn with_files<T: Send + 'static>(
         &self,
@@ -117,8 +123,8 @@ pub struct Repairs {
     blocked_at: OnceLock<Duration>,
     /// The comparison before a snapshot has found a difference, for which no alarm may be raised yet.
     pub(crate) has_found_difference: AtomicBool,
-    /// The leader suspects this member.
-    suspected: Notify,
+    /// Damage was noted.
+    noted: Notify,
     /// On the leader: since when members are suspected.
     suspects: Mutex<BTreeMap<u64, Duration>>,
     other_member_list: Mutex<Option<String>>,
@@ -139,6 +145,7 @@ impl Repairs {
     pub fn note_damage(&self, damage: String) {
         // The first one is the cause of the others.
         let _ = self.damage.set(damage);
+        self.noted.notify_one();
     }
 
     /// True if the data must not be repaired, because no other member may have them.
@@ -213,9 +220,9 @@ pub(crate) fn condition(host: &impl RepairHost) -> Condition {
     Condition { process: host.repairs().process, is_damaged: host.damage().is_some() }
 }
 
-/// The leader suspects this member, which then compares its data with the others'. Returns true if it can be repaired.
+/// Another member suspects this one, which then compares its data with the others'. Returns true if it can be repaired.
 pub(crate) fn suspect(host: &impl RepairHost) -> bool {
-    host.repairs().suspected.notify_one();
+    corruption::suspect(host);
     host.settings().auto_repair && host.repairs().blocked_at.get().is_none_or(|at| host.now() < *at)
 }
 
@@ -275,32 +282,20 @@ pub(crate) async fn monitor(host: &impl RepairHost) -> String {
 }
 
 async fn wait_for_damage(host: &impl RepairHost) -> String {
-    // The last comparison because of an alarm, which may last long. A comparison reads all data.
-    let mut compared: Option<Duration> = None;
-    let mut is_suspected = false;
     loop {
         let is_ready = host.phases().published.is_set();
         if is_ready || host.repairs().record.lock().member != host.id() {
             record_members(host).await;
         }
-        let is_due = compared.is_none_or(|at| host.now() - at > REPAIR_TIMEOUT)
-            && corruption::raised(host).contains(&host.id());
-        if is_ready && (is_suspected || is_due) && host.damage().is_none() {
-            if corruption::differs_from_majority(host).await {
-                host.repairs()
-                    .note_damage("its data differ from those of a majority of the members".to_owned());
-            }
-            compared = is_due.then(|| host.now()).or(compared);
-        }
         if let Some(damage) = host.damage() {
             return damage;
         }
-        is_suspected = tokio::select! {
+        tokio::select! {
             biased;
-            () = host.repairs().suspected.notified() => true,
-            () = host.phases().published.wait(), if !is_ready => false,
-            () = crate::sleep_until_aligned_tick(host, INTERVAL) => false,
-        };
+            () = host.repairs().noted.notified() => {}
+            () = host.phases().published.wait(), if !is_ready => {}
+            () = crate::sleep_until_aligned_tick(host, INTERVAL) => {}
+        }
     }
 }
 

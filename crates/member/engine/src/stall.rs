@@ -26,6 +26,8 @@ pub struct Waits {
     pub unreachable: u64,
     /// Whether the write buffer is full, because the database's disk does not keep up.
     pub is_buffer_full: bool,
+    /// Whether its data differ from those of a majority, so that it waits for its replacement.
+    pub is_outvoted: bool,
 }
 
 /// The consequences of [`Waits`].
@@ -41,7 +43,7 @@ pub struct Stall {
     pub database_hangs: bool,
     /// The member is not ranked as a successor of the leader.
     pub is_unfit: bool,
-    /// It declines the leadership, because it could not renew leases.
+    /// It declines the leadership, because it could not renew leases, or has the wrong data.
     pub declines: bool,
     /// It refuses requests that require a leader, so that their clients move to another member.
     pub refuses: bool,
@@ -53,8 +55,8 @@ impl Waits {
         let lasts = |wait: u64, timeouts: u64| wait >= timeouts.saturating_mul(election_ticks);
         let blocked = self.apply.max(self.shard);
         let (wal_hangs, database_hangs) = (lasts(self.wal, 1), lasts(self.database, DISK_STALL));
-        // Renewals would stop once the write buffer is full, or followers could not forward them.
-        let cannot_lead = database_hangs || lasts(self.unreachable, 1);
+        // Renewals would stop once the write buffer is full, or followers could not forward them. A leader's data are copied.
+        let cannot_lead = database_hangs || lasts(self.unreachable, 1) || self.is_outvoted;
         let patience = if self.is_buffer_full { DISK_STALL } else { OTHER_STALL };
         Stall {
             // The shortest lease outlives half an election timeout, and the gap that the clock then counts.

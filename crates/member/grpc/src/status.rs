@@ -13,7 +13,7 @@ pub(crate) fn of(error: impl Into<service::Error>) -> Status {
     if let service::Error::ServesNoKeys { reason, is_write: true } = &error
         && let Ok(reason) = reason.parse()
     {
-        status.metadata_mut().insert("cairn-reason", reason);
+        status.metadata_mut().insert(api::error::REASON_HEADER, reason);
     }
     status
 }

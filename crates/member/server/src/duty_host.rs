@@ -248,6 +248,14 @@ impl RepairHost for Member {
         self.config()
     }
 
+    fn data_dir(&self) -> datadir::DataDir {
+        self.config().dir()
+    }
+
+    fn refuse_keys(&self, reason: Option<&str>) {
+        self.gate().set(crate::GateCause::Differs, reason.map(str::to_owned));
+    }
+
     async fn with_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Config, &Repairs) -> T + Send + 'static,

@@ -10,5 +10,6 @@ mod forged_messages;
 mod maintenance;
 mod member;
 mod membership;
+mod outvoted;
 mod support;
 mod wrong_disks;

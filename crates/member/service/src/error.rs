@@ -110,9 +110,8 @@ impl Error {
             Error::BesideEtcd(what) => {
                 (Code::FailedPrecondition, format!("{what} while a member runs etcd").into())
             }
-            // Only after this text does etcd's Go client send a write or a transaction to its next endpoint.
             Error::ServesNoKeys { is_write: true, .. } => {
-                (Code::Unavailable, "there is no connection available".into())
+                (Code::Unavailable, api::error::NOT_PROCESSED.into())
             }
             Error::ServesNoKeys { reason, .. } => (Code::Unavailable, reason.to_string().into()),
             Error::TxnNeedsTooMuchMemory { needed, limit } => {

@@ -183,14 +183,20 @@ impl Attempts {
         if is_broken {
             connection.retire();
         }
-        let is_unsent = was_not_processed(&status);
-        let status = for_caller(&status);
+        let endpoints = self.client.pool().names().len();
+        let is_turned_away = endpoints > 1 && status.message() == api::error::NOT_PROCESSED;
+        let is_unsent = was_not_processed(&status) || is_turned_away;
+        // A proxy's clients need the text as it is.
+        let reason = status.metadata().get(api::error::REASON_HEADER).filter(|_| !self.is_forwarded);
+        let status = match reason.and_then(|reason| reason.to_str().ok()) {
+            Some(reason) => Status::new(status.code(), reason),
+            None => for_caller(&status),
+        };
         self.report(&status);
         self.failures += 1;
         if self.until.is_some_and(|until| until <= Instant::now()) {
             return Err(Error::Late);
         }
-        let endpoints = self.client.pool().names().len();
         let is_at_learner = endpoints > 1 && status.message() == api::Error::NotSupportedForLearner.message();
         let is_unprocessed = is_unsent || is_at_learner;
         self.unknown += usize::from(!is_unprocessed);

@@ -52,6 +52,11 @@ pub trait Source: Send + Sync {
         false
     }
 
+    /// Whether this member's data differ from those of a majority. It then writes nothing, not even when it stops.
+    fn is_outvoted(&self) -> bool {
+        false
+    }
+
     /// Asks a quorum whether this member still leads in `term`. If so, it has applied all that was committed before the call.
     fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send;
 

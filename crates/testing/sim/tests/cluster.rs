@@ -90,6 +90,11 @@ fn the_alarm_names_the_member_whose_data_differ() {
 }
 
 #[test]
+fn a_member_with_an_old_difference_serves_no_keys_and_the_others_go_on() {
+    run_scenario("old-difference", 1..11);
+}
+
+#[test]
 fn only_dead_members_are_replaced_and_one_at_a_time() {
     run_scenario("replacements", 1..5);
 }

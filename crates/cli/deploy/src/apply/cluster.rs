@@ -83,12 +83,16 @@ impl Cluster {
     async fn visit(&self, host: &str) -> Result<(OverviewResponse, Vec<Member>, Server), String> {
         let client = self.connect(host).await?;
         // After this read, the other responses are current.
-        let is_ready =
+        let mut is_ready =
             ask(&client, RangeRequest { key: "health".into(), count_only: true, ..Default::default() })
                 .await
                 .is_ok();
-        let mut server = Server { is_ready, ..Server::default() };
         let overview = ask(&client, OverviewRequest {}).await?;
+        // A member that differs from the majority serves no keys but votes, so the others may restart, as with --auto-repair.
+        if !is_ready && overview.problems.iter().any(|problem| problem.is(api::problems::Kind::DataDiffers)) {
+            is_ready = ask(&client, MemberListRequest { linearizable: true }).await.is_ok();
+        }
+        let mut server = Server { is_ready, ..Server::default() };
         let mut members = Vec::new();
         if is_ready && !overview.is_replica {
             members = ask(&client, MemberListRequest { linearizable: false }).await?.members;

@@ -2,14 +2,14 @@
 //!
 //! A snapshot is a copy of the leader's data. Its receiver would agree with the leader in every later comparison, and the two
 //! could outvote a healthy member. So while the alarm `CORRUPT` names the leader or member 0, the leader sends no snapshot, and no
-//! member is added or promoted. A difference may not be known yet, so the leader also compares its data with the other voters'
+//! member is added or promoted. Nor does a leader send one against its own `standing`. A difference may not be known yet, so the leader also compares its data with the other voters'
 //! before it sends a snapshot to a new member.
 
 use std::sync::atomic::Ordering;
 
 use super::peer_hashes::{hash_at, request_hashes_of};
 use super::verdict::{Findings, UNKNOWN_MEMBER};
-use super::{RETRY, confirmed, raised};
+use super::{RETRY, confirmed, raised, standing};
 use crate::{LocalMember, RepairHost};
 
 /// True if an alarm says that the leader's data may be the damaged ones.
@@ -28,7 +28,9 @@ pub async fn may_send_snapshot(host: &impl RepairHost, to: u64) -> bool {
     }
     let is_new = !cluster.members.get(&to).is_some_and(apply::Member::has_started);
     let check = async {
-        if !(is_leader_disputed(host) || is_new && is_in_doubt(host).await) {
+        let is_disputed = is_leader_disputed(host) || is_new && is_in_doubt(host).await;
+        let standing = standing(host);
+        if !(is_disputed || standing.is_outvoted || standing.is_in_doubt()) {
             return true;
         }
         host.sleep(4 * RETRY).await;

@@ -190,6 +190,11 @@ impl Findings {
         self.differences().flatten().collect()
     }
 
+    /// The other members that differ from this one.
+    pub(crate) fn differing_from(&self, id: u64) -> Ids {
+        self.differences().filter(|pair| pair.contains(&id)).flatten().filter(|other| *other != id).collect()
+    }
+
     /// Whether two members were compared and do not differ. A member agrees with itself.
     pub(crate) fn agree(&self, one: u64, other: u64) -> bool {
         self.relation(one, other).map_or(one == other, |relation| relation != Relation::Different)

@@ -40,6 +40,7 @@ impl Fitness {
             database: self.commit.tick(backend.commit_in_progress()),
             unreachable: self.check_reachability(host),
             is_buffer_full: !backend.has_room(),
+            is_outvoted: host.phases().comparisons.is_outvoted(),
             ..Waits::default()
         });
         let Stall { wal_hangs, database_hangs, refuses, .. } = stall(host);

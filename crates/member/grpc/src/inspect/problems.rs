@@ -86,6 +86,9 @@ fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found)
     }
     found.add(Kind::VoteWithheld, server::voting_obstacle(member));
     found.0.extend(overview.alarms.iter().filter_map(|alarm| about_alarm(member, alarm)));
+    if !member.alarms().corrupt() {
+        found.0.extend(about_standing(member));
+    }
     for peer in &overview.peers {
         let name = name(member, peer.id);
         let secret = peer.lacks_secret.then(|| {
@@ -234,7 +237,7 @@ fn about_alarm(member: &Member, alarm: &AlarmMember) -> Option<Problem> {
             &who,
             "Nothing was written since the restore, so the alarm may have come with the restored data.",
         ),
-        AlarmType::Corrupt => about_other_data(member, alarm.member_id),
+        AlarmType::Corrupt => about_other_data(member, alarm.member_id, ", and writes are refused"),
         AlarmType::None if alarm.alarm == apply::REPAIR_BLOCKED => Kind::DataDamaged
             .with(format!(
                 "Member {who} is damaged, and its repair is blocked or --auto-repair is not set. The \
@@ -253,20 +256,39 @@ fn about_restored_alarm(who: &str, origin: &str) -> Problem {
         .run("cairn alarm disarm")
 }
 
+/// The differences that this member has found without an alarm.
+fn about_standing(member: &Member) -> Vec<Problem> {
+    let standing = duties::corruption::standing(member);
+    if standing.is_outvoted {
+        return vec![about_other_data(member, member.id(), ", so it serves no keys")];
+    }
+    let about = |id: &u64| match standing.is_confirmed {
+        true => about_other_data(member, *id, ""),
+        false => {
+            let (own, other) = (name(member, member.id()), name(member, *id));
+            let (one, other) = ((&own).min(&other), (&own).max(&other));
+            Kind::DataDiffers
+                .with(format!(
+                    "Members {one} and {other} have different data, and no majority shows which one is damaged."
+                ))
+                .instead(
+                    "Start all members, remove no data, and follow 'Without a majority' in \
+                     docs/reference/corruption.md.",
+                )
+        }
+    };
+    standing.differing.iter().map(about).collect()
+}
+
 /// A majority has outvoted this member, so its removal loses nothing. But that would keep it from repairing itself.
-fn about_other_data(member: &Member, id: u64) -> Problem {
-    let fact = format!(
-        "Member {} has different data from the other members, and writes are refused.",
-        name(member, id)
-    );
+fn about_other_data(member: &Member, id: u64, consequence: &str) -> Problem {
+    let fact = format!("Member {} has different data from the other members{consequence}.", name(member, id));
     let removal = duties::joining::removal(&member.cluster(), id);
-    let by_hand = format!(
-        "run {removal}, which clears the alarm, and add the member again with an empty data directory"
-    );
+    let by_hand = format!("run {removal}, and add the member again with an empty data directory");
     let problem = Kind::DataDiffers.with(fact);
     match member.config().duties.auto_repair {
         true => problem.instead(format!(
-            "If all members have --auto-repair, the member repairs itself, and the alarm is cleared. Otherwise {by_hand}."
+            "If all members have --auto-repair, the member repairs itself. Otherwise {by_hand}."
         )),
         false => problem
             .instead(format!("Restart all members with --auto-repair; or {by_hand}."))

@@ -37,7 +37,7 @@ const LOG_EVERY: u64 = 100;
 
 /// The files that bind a directory to one member of one cluster. A replica has no use for them, and they would mislead it once it
 /// is a member again.
-const MEMBER_FILES: [StateFile; 10] = [
+const MEMBER_FILES: [StateFile; 11] = [
     StateFile::Standbys,
     StateFile::FormerSources,
     StateFile::HandedOver,
@@ -47,6 +47,7 @@ const MEMBER_FILES: [StateFile; 10] = [
     StateFile::LogId,
     StateFile::LostEntries,
     StateFile::Outdated,
+    StateFile::Outvoted,
     StateFile::Repair,
 ];
 

@@ -113,6 +113,7 @@ async fn agree(member: &Member) -> Result<Agreed, String> {
             "this member's data differs from that of a majority of the voters, so it has stopped serving \
              replicas; run `cairn status`"
         );
+        duties::corruption::suspect(member);
     }
     Ok(Agreed { began, hash: HashKv { hash, ..own }, is_own: hash == own.hash })
 }

@@ -306,6 +306,10 @@ impl Source for ThisMember {
         backups::has_handed_over(self.member.engine())
     }
 
+    fn is_outvoted(&self) -> bool {
+        backups::is_outvoted(self.member.engine())
+    }
+
     async fn confirm(&self, term: u64) -> bool {
         self.member.scheduled_backups.confirmations.confirm(self.member.engine(), &*self.member, term).await
     }

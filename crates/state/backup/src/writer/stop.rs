@@ -74,7 +74,7 @@ async fn give_up(source: &impl Source, archive: &Archive, limit: Duration) -> Er
 impl<S: Source> Writer<'_, S> {
     pub(super) async fn stop(&mut self, limit: Duration) -> Option<Unsaved> {
         let Writer { source, archive, .. } = *self;
-        if source.has_handed_over() {
+        if source.has_handed_over() || source.is_outvoted() {
             return None;
         }
         let applied = source.moments().newest(0);

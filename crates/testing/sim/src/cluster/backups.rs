@@ -370,6 +370,10 @@ impl Source for ThisMember {
         backups::leading_term(&self.member.engine)
     }
 
+    fn is_outvoted(&self) -> bool {
+        backups::is_outvoted(&self.member.engine)
+    }
+
     fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send {
         self.member.duties.confirmations.confirm(&self.member.engine, self, term)
     }

@@ -17,7 +17,7 @@ const SPARE: usize = MACHINES - 1;
 
 const STEP: Time = 10 * MILLISECOND;
 
-fn plan(seed: u64, members: usize) -> Plan {
+pub(super) fn plan(seed: u64, members: usize) -> Plan {
     Plan { clients: 3, readers: 1, watchers: 1, think_time: SECOND / 4, ..Plan::quiet(seed, members) }
 }
 
@@ -138,13 +138,16 @@ pub(crate) fn wrong_hashes(seed: u64) -> Checked {
     world.run_for(8 * SECOND)?;
     let any = random.below(members as u64) as usize;
     let id = world.leader().filter(|_| random.one_in(2)).unwrap_or(any) as u64 + 1;
-    world.env.corrupt = Some(id);
+    (world.env.corrupt, world.env.outvoted) = (Some(id), Some(id));
     for is_wrong in [true, false] {
         world.env.wrong_hashes = is_wrong.then_some(id);
         world.run_for(15 * SECOND)?;
         let alarms = world.slots[any].member().map(|member| member.shared().alarms.get());
         let is_raised = alarms.is_some_and(|alarms| alarms.get(AlarmType::Corrupt.into()).next().is_some());
         ensure!(is_raised == is_wrong, "member {id} differs: {is_wrong}; the alarm is raised: {is_raised}");
+        if is_wrong {
+            world.expect_outvoted(id as usize - 1)?;
+        }
     }
     Ok(())
 }
@@ -157,7 +160,7 @@ impl World {
     }
 
     /// Runs until the current leader has applied a new write.
-    fn expect_write_within(&mut self, bound: Time, after: &str) -> Checked {
+    pub(super) fn expect_write_within(&mut self, bound: Time, after: &str) -> Checked {
         let (deadline, before) = (self.env.queue.now + bound, self.env.checks.revision());
         let is_done = |world: &World| {
             let leader = world.leader().and_then(|leader| world.slots[leader].member());
@@ -201,7 +204,7 @@ impl World {
     }
 
     /// Ends all faults. Every member must then vote and have the whole log, and the clients' history must be linearizable.
-    fn settle(&mut self) -> Checked {
+    pub(super) fn settle(&mut self) -> Checked {
         self.env.sync_delay.fill(0);
         self.run_for(10 * SECOND)?;
         self.clients_stopped = true;

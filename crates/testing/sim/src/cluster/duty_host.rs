@@ -33,6 +33,7 @@ use peer::{Health, Quality};
 use raft::{Change, Term};
 use service::consensus::{self, ProposalMode};
 
+use super::checks::Violation;
 use super::floors::LONGEST_AGO;
 use super::member::STORE;
 use super::network::{machine_at, peer_url};
@@ -376,6 +377,18 @@ impl RepairHost for Thread<'_> {
 
     fn files(&self) -> &RecordFile {
         &self.member.duties.record
+    }
+
+    fn data_dir(&self) -> datadir::DataDir {
+        super::member::data_dir(&self.member.disk)
+    }
+
+    fn refuse_keys(&self, reason: Option<&str>) {
+        let id = self.member.id;
+        if reason.is_some() && self.env(|env| env.outvoted != Some(id)) {
+            self.env(|env| env.check(Err(Violation(format!("the healthy member {id:x} serves no keys")))));
+        }
+        self.member.service.gate.set(service::gate::Cause::Differs, reason.map(str::to_owned));
     }
 
     async fn with_files<T: Send + 'static>(

@@ -66,6 +66,8 @@ pub(crate) struct Env {
     pub(crate) added: Vec<(u64, usize)>,
     /// A member whose hashes differ from all others.
     pub(crate) wrong_hashes: Option<u64>,
+    /// The only member that may stop serving keys.
+    pub(crate) outvoted: Option<u64>,
     /// The only member that the alarm `CORRUPT` may name.
     pub(crate) corrupt: Option<u64>,
     /// The logins of the user whose permission changes, in the order of their responses.
@@ -105,6 +107,7 @@ impl Env {
             headers: BTreeMap::new(),
             added: Vec::new(),
             wrong_hashes: None,
+            outvoted: None,
             corrupt: None,
             logins: Vec::new(),
             user_was_served: false,

@@ -98,6 +98,7 @@ mod backups;
 mod bad_disks;
 mod bad_links;
 mod checks;
+mod differences;
 mod distance;
 mod duty_host;
 mod empty_starts;
@@ -177,6 +178,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("rolled-back-disk", bad_disks::rolled_back),
     ("cloned-disk", bad_disks::cloned),
     ("wrong-hashes", bad_disks::wrong_hashes),
+    ("old-difference", differences::run),
     ("backups", backups::run),
     ("locks", locks::run),
     ("abandoned", abandoned::run),

@@ -128,6 +128,7 @@ async fn serve_client(thread: &Thread<'_>, request: ClientRequest) -> Result<Opt
         }
         Err(service::Error::Rejected(_)) => Some(ClientAnswer::Rejected),
         Err(service::Error::Member(Error::TooManyRequests)) => Some(ClientAnswer::Refused),
+        Err(service::Error::ServesNoKeys { .. }) => Some(ClientAnswer::Refused),
         Err(service::Error::Member(_)) => None,
         Err(error) => return Err(Halt::Stopped(error.to_string())),
     })

@@ -156,8 +156,10 @@ async fn cluster_version(members: &Members, all: &[Member], to: Kind) -> Finding
 
 async fn health(members: &Members, all: &[Member]) -> Finding {
     let asked = all.iter().map(|member| async move {
-        if member.info.is_err() {
-            return Some(format!("{} does not respond", member.name()));
+        let Ok(info) = &member.info else { return Some(format!("{} does not respond", member.name())) };
+        // A member that differs from the majority still votes, and a difference does not stop the way back.
+        if let Some(reason) = info.status.errors.iter().find(|error| error.contains("serves no keys")) {
+            return (members.to == Kind::Cairn).then(|| format!("{}: {reason}", member.name()));
         }
         let question = RangeRequest { key: "health".into(), ..RangeRequest::default() };
         match members.ask_one(&member.listed, question).await {
