@@ -15,6 +15,7 @@ mod printing;
 mod releases;
 mod restore;
 mod revoke;
+mod root_password;
 mod second_name;
 mod starts;
 mod stored;

@@ -90,6 +90,7 @@ impl<'a> Container<'a> {
             );
         }
         let setup = PasswordSetup {
+            is_required: false,
             has_port: source == Source::File || given.has("listen-client-urls"),
             has_join: given.has("join"),
             joins_otherwise: given.has("replica-of") || given.text("initial-cluster-state") == "existing",

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use datadir::{Contents, DataDir, Listing};
+use server::{PasswordSetup, RootPassword};
 
 use super::directories::Directories;
 use super::reading::{Reading, Refusal, home};
@@ -95,7 +96,7 @@ pub enum Verdict {
 pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
     let (args, mut notes) = (&cleaned::arguments(&line.words, system, &mut Vec::new()), Vec::new());
     let configured = Reading::choose(line, env, system, &mut notes).and_then(|mut reading| {
-        configure(&mut reading, system, &mut notes).map_err(|Invalid { flags, mut message }| {
+        configure(&mut reading, env, system, &mut notes).map_err(|Invalid { flags, mut message }| {
             if let Some(line) = flags.iter().find_map(|flag| reading.given.line(flag)) {
                 message = format!("{}, line {line}: {message}", reading.file);
             }
@@ -127,6 +128,7 @@ pub fn refusal_notes(message: &str) -> Vec<Note> {
 
 fn configure(
     reading: &mut Reading,
+    raw_env: &[(String, String)],
     system: &System,
     notes: &mut Vec<Note>,
 ) -> Result<(Config, Note), Invalid> {
@@ -141,7 +143,7 @@ fn configure(
     (config.member.data_dir, config.member.wal_dir) = (directories.data.clone(), directories.wal.clone());
     notes.extend(advice.iter().map(|advice| Note::new(Level::Warn, advice)));
     config.member.directory_warning = advice.take();
-    config.member.root_password = root_password;
+    config.member.root_password = required_password(raw_env)?.or(root_password);
     config.member.volume_warning = container.as_ref().and_then(|image| image.volume_warning(&config.member));
     notes.extend(config.member.volume_warning.iter().map(|warning| Note::new(Level::Warn, warning)));
     config.member.duties.secret = secret::read(given, env, system, notes)?;
@@ -160,6 +162,15 @@ fn configure(
             .map(|warning| Note::new(Level::Warn, &warning).text("manual", "docs/migrate-from-etcd.md")),
     );
     Ok((config, starting))
+}
+
+/// The password without which no client is served. It is taken exactly as given, as by a client that gets the same variable.
+fn required_password(env: &[(String, String)]) -> Result<Option<RootPassword>, Invalid> {
+    const VARIABLE: &str = "CAIRN_ROOT_PASSWORD";
+    let setup = PasswordSetup { is_required: true, ..PasswordSetup::default() };
+    let password =
+        env.iter().find(|(name, _)| name == VARIABLE).map(|(_, text)| RootPassword::new(text, setup));
+    password.transpose().map_err(|why| Invalid::new([], format!("{VARIABLE}: {why}")))
 }
 
 /// Names the flags that change nothing, with the reason.

@@ -1,4 +1,5 @@
-//! `ETCD_ROOT_PASSWORD`: enables authentication before the first client is accepted, unless [`PasswordSetup::effect`] spares the cluster.
+//! `CAIRN_ROOT_PASSWORD` and `ETCD_ROOT_PASSWORD`: enable authentication before the first client is accepted. The second may be left
+//! over from an image that ignored it, so [`PasswordSetup::effect`] can spare the cluster.
 
 use std::fmt;
 use std::sync::Once;
@@ -16,6 +17,8 @@ use crate::Member;
 /// The facts about a container that decide what its password does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PasswordSetup {
+    /// It is `CAIRN_ROOT_PASSWORD`, for which no other fact matters.
+    pub is_required: bool,
     /// `--listen-client-urls` or a configuration file chooses the client port.
     pub has_port: bool,
     /// `--join` is given. Such a member detects its address, so the password supplies none.
@@ -51,7 +54,7 @@ impl PasswordSetup {
     #[rustfmt::skip]
     fn effect(self, is_in_use: bool, was_added: bool) -> Effect {
         match self {
-            _ if !is_in_use                                       => Effect::Lock,
+            _ if self.is_required || !is_in_use                   => Effect::Lock,
             Self { was_ignored: true, .. }                        => Effect::Ignore,
             Self { may_be_etcds_image: true, has_port: true, .. } => Effect::Ignore,
             _ if !was_added                                       => Effect::Lock,
@@ -192,6 +195,7 @@ mod tests {
             ] = std::array::from_fn::<bool, 9, _>(|at| bits >> at & 1 == 1);
             (
                 PasswordSetup {
+                    is_required: false,
                     has_port,
                     has_join,
                     joins_otherwise,
@@ -216,6 +220,7 @@ mod tests {
             assert!(!(is_added && is_in_use && effect == Effect::Lock), "{setup:?} {facts:?}");
             assert!(!(setup.opens_port() && effect == Effect::Ignore), "{setup:?} {facts:?}");
             assert!(is_in_use || effect == Effect::Lock, "{setup:?} {facts:?}");
+            assert_eq!(self::effect(PasswordSetup { is_required: true, ..setup }, facts), Effect::Lock);
         }
     }
 

@@ -1,0 +1,24 @@
+//! `CAIRN_ROOT_PASSWORD`. `scripts/test/chart-pods` covers several members, replicas and restores.
+#![allow(clippy::unwrap_used)]
+
+use crate::hosts::{command, member, refusal, serving};
+
+const SOCKET: &str = "--listen-client-urls=unix://client:1";
+
+#[test]
+fn a_required_password_closes_a_cluster_in_use_and_is_taken_as_given() {
+    let directory = tempfile::tempdir().unwrap();
+    let can_put = |user: &str| {
+        let line =
+            ["put", "a", "b", "--endpoints=unix://client:1", "--dial-timeout=60s", "--command-timeout=60s"];
+        command(directory.path(), &[]).args(line).args(["--user", user]).output().unwrap().status.success()
+    };
+    for (variable, is_open) in
+        [("OTHER=1", true), ("CAIRN_ROOT_PASSWORD=first\n", false), ("CAIRN_ROOT_PASSWORD=second", false)]
+    {
+        let mut start = member(directory.path(), &["CAIRN_IMAGE=1", variable]);
+        let _running = serving(start.args([SOCKET, "--bcrypt-cost=4"]));
+        assert_eq!((can_put(""), can_put("root:first\n")), (is_open, true), "{variable}");
+    }
+    assert!(refusal(&mut member(directory.path(), &["CAIRN_ROOT_PASSWORD="])).contains("1 to 72 bytes"));
+}
