@@ -213,6 +213,10 @@ SUITES = {
     ]),
     "chart": Suite(["helm"], [Step('scripts/test/chart "$(scripts/install/helm)"', 0.5, LIGHT)],
                    paths="scripts/kubernetes/ scripts/install/helm docs/reference/alerts.yml"),
+    "chart-pods": Suite(["helm"], long=[
+        Step('scripts/test/chart-pods "$(scripts/install/helm)" "$CAIRN_BIN"', 2, LIGHT,
+             gate="scripts/kubernetes/ crates/member/server/src/access/root.rs"),
+    ]),
     "client": Suite(RUST, [Step(Tests("client"), 0.4, LIGHT)], [Step(Tests("client"), 0.5, LIGHT, variables=THREE)]),
     "clients": Suite(["clients"], [Step("scripts/test/clients", 0.7, LIGHT)],
                      paths="proto/ crates/member/web/src/"),

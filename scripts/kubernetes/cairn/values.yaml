@@ -1,5 +1,6 @@
 # Values that also exist in Bitnami's etcd chart have the same names.
 # A new value also needs its default in `cairn.addedValues` (templates/_helpers.tpl), for `helm upgrade --reuse-values`.
+# One under `auth` or `backup` also needs its name in `cairn.knownValues` (templates/_checks.tpl), since any other key there fails.
 
 # The number of members. Change it with `helm upgrade --reuse-values`: new members join, and surplus ones are removed from
 # the cluster before their pods stop. Empty means as many as the release has, and 3 for a new one.
@@ -28,10 +29,10 @@ clusterDomain: cluster.local
 
 auth:
   rbac:
-    # Authentication is enabled if root has a password, either here or in an existing Secret. If you change the password in
-    # the cluster, change it here too.
-    create: true
-    rootPassword: ""
+    # Empty enables authentication if root has a password, true requires a password, and false ignores it.
+    create: ""
+    # The password of root, either here or in an existing Secret. If you change it in the cluster, change it here too.
+    rootPassword: null
     existingSecret: ""
     existingSecretPasswordKey: etcd-root-password
   # The cluster secret, which members need to join and to sign peer requests. It is generated unless existingSecret is set.

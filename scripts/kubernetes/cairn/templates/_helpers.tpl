@@ -119,12 +119,19 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 
 {{/* The Secret with root's password; empty without authentication. */}}
 {{- define "cairn.passwordSecret" -}}
-{{- if .Values.auth.rbac.create -}}
+{{- if ne (toString .Values.auth.rbac.create) "false" -}}
 {{- if .Values.auth.rbac.existingSecret -}}
 {{ .Values.auth.rbac.existingSecret }}
-{{- else if .Values.auth.rbac.rootPassword -}}
+{{- else if include "cairn.given" .Values.auth.rbac.rootPassword -}}
 {{ include "cairn.fullname" . }}
 {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The `valueFrom` of a variable with root's password, as JSON; empty without authentication. */}}
+{{- define "cairn.password" -}}
+{{- with include "cairn.passwordSecret" . -}}
+{{- toJson (dict "secretKeyRef" (dict "name" . "key" (include "cairn.plain" $.Values.auth.rbac.existingSecretPasswordKey))) -}}
 {{- end -}}
 {{- end -}}
 
@@ -181,15 +188,12 @@ containers:
         value: {{ include "cairn.scheme" (dict "root" $root "kind" "client") }}://{{ include "cairn.fullname" $root }}.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}:{{ $root.Values.service.ports.client }}
       - name: ETCDCTL_COMMAND_TIMEOUT
         value: 60s
-      {{- /* Longer than new members need to become ready. During the back-off after a failure, they would serve without authentication. */}}
+      {{- /* Longer than new members need to become ready. */}}
       - name: ETCDCTL_DIAL_TIMEOUT
         value: 120s
-      {{- with include "cairn.passwordSecret" $root }}
-      - name: ROOT_PASSWORD
-        valueFrom:
-          secretKeyRef:
-            name: {{ include "cairn.text" . }}
-            key: {{ include "cairn.text" $root.Values.auth.rbac.existingSecretPasswordKey }}
+      {{- with include "cairn.password" $root }}
+      - {name: ETCDCTL_USER, value: root}
+      - {name: ETCDCTL_PASSWORD, valueFrom: {{ . }}}
       {{- end }}
       {{- if $certificates }}
       {{- with $root.Values.auth.client }}

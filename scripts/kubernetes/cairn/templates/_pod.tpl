@@ -193,6 +193,10 @@ yes
       key: {{ .Values.auth.members.existingSecretKey }}
 - name: ETCD_CLUSTER_SECRET
   value: $(MEMBERS_SECRET){{ if .Values.auth.members.acceptUnsigned }},unsigned{{ end }}
+{{- with include "cairn.password" . }}
+# The pod accepts no client until authentication is enabled.
+- {name: CAIRN_ROOT_PASSWORD, valueFrom: {{ . }}}
+{{- end }}
 {{- end -}}
 
 {{/* keepHistory replaces its variable in extraEnvVars. An upgrade that drops one of two entries with one name would drop both. */}}

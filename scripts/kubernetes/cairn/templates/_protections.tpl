@@ -127,8 +127,7 @@ keep-history:
 {{/*
 Fails if a protection would be lost. Otherwise returns the annotations of the StatefulSet for the next upgrade:
 
-  cairn/protections    those that the values give. The pods do not show the password, and Helm leaves variables alone that
-                       others have added to them.
+  cairn/protections    those that the values give. Helm leaves variables alone that others have added to the pods.
   cairn/allow-removal  the value allowRemoval. An entry counts only in the upgrade that sets or changes it, so one that is
                        carried along covers no later mistake.
 */}}

@@ -7,7 +7,6 @@ was not known yet, so this hook removes every surplus member that exists, up to 
 */}}
 {{- $count := int .Values.replicaCount }}
 {{- $before := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "cairn.fullname" .) }}
-{{- $login := ternary (list "--user=root:$(ROOT_PASSWORD)") (list) (not (empty (include "cairn.passwordSecret" .))) }}
 {{- $metadata := include "cairn.jobMetadata" . }}
 {{- range $job := list
   (dict "name" "scale-down" "hook" "pre-upgrade" "from" (dig "spec" "replicas" $count ($before | default dict)))
@@ -17,7 +16,7 @@ was not known yet, so this hook removes every surplus member that exists, up to 
 {{- $commands := list }}
 {{- range untilStep $count (int $job.from) 1 | reverse }}
 {{- $member := printf "%s-%d" (include "cairn.fullname" $) . }}
-{{- $commands = append $commands (concat (list "member" "remove" $member "--if-exists") $login) }}
+{{- $commands = append $commands (list "member" "remove" $member "--if-exists") }}
 {{- end }}
 {{- $pod := include "cairn.commands" (dict "root" $ "commands" $commands) }}
 ---

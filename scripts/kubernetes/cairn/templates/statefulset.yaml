@@ -4,6 +4,7 @@
 {{- if lt (int .Values.replicaCount) 1 }}
 {{- fail "replicaCount has to be 1 or more; `helm uninstall` stops all members and keeps their volumes" }}
 {{- end }}
+{{- include "cairn.checkValues" . }}
 {{- $annotations := include "cairn.checkProtections" . }}
 {{- $backup := .Values.backup }}
 {{- $emptied := list }}

@@ -1,6 +1,6 @@
 {{- include "cairn.defaults" . }}
 {{- with .Values.auth.rbac }}
-{{- if and .create .rootPassword (not .existingSecret) }}
+{{- if and (include "cairn.passwordSecret" $) (not .existingSecret) }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -12,7 +12,8 @@ data:
 {{- end }}
 {{- if include "cairn.passwordSecret" . }}
 ---
-# Sets root's password and enables authentication. If it is enabled already, the command changes nothing.
+# Enables authentication without waiting for new pods, and for images before CAIRN_ROOT_PASSWORD. If it is enabled already, the
+# command only checks the password.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -28,6 +29,5 @@ spec:
     metadata: {{ . }}
     {{- end }}
     spec:
-      {{- $commands := list (list "auth" "enable" "--user=root:$(ROOT_PASSWORD)") }}
-      {{- include "cairn.commands" (dict "root" . "commands" $commands) | nindent 6 }}
+      {{- include "cairn.commands" (dict "root" . "commands" (list (list "auth" "enable"))) | nindent 6 }}
 {{- end }}

@@ -1,0 +1,56 @@
+{{/* Fails for values that ask for a protection which the release would not get. */}}
+{{- define "cairn.checkValues" -}}
+{{- $unknown := list -}}
+{{- range $group, $known := include "cairn.knownValues" . | fromYaml -}}
+  {{- $found := include "cairn.unknownValues" (dict "path" $group "value" (get $.Values $group) "known" $known) -}}
+  {{- $unknown = concat $unknown (splitList "\n" $found | compact) -}}
+{{- end -}}
+{{- with $unknown -}}
+  {{- fail (printf "this chart has no value %s. Check the spelling in values.yaml. To drop a value that the release has stored, add --set %s=" (join ", " .) (join "= --set " .)) -}}
+{{- end -}}
+
+{{- range $kind := list "client" "peer" -}}
+  {{- $wanted := (get $.Values.auth $kind).enableAuthentication -}}
+  {{- if and (include "cairn.given" $wanted) (ne (toString $wanted) "false") (not (include "cairn.certificates" (dict "root" $ "kind" $kind))) -}}
+    {{- fail (printf "auth.%s.enableAuthentication needs TLS. Set auth.%s.existingSecret or auth.certManager.issuerName, or add --set auth.%s.enableAuthentication=" $kind $kind $kind) -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if not (include "cairn.passwordSecret" .) -}}
+  {{- $rbac := .Values.auth.rbac -}}
+  {{- $advice := "needs a password. Set auth.rbac.rootPassword or auth.rbac.existingSecret" -}}
+  {{- if eq (toString $rbac.allowNoneAuthentication) "false" -}}
+    {{- fail (printf "auth.rbac.allowNoneAuthentication=false %s with auth.rbac.create=true, or add --set auth.rbac.allowNoneAuthentication=" $advice) -}}
+  {{- end -}}
+  {{- /* `create: true` beside `rootPassword: ""` is the default of earlier charts, and survives in reused and copied values. */ -}}
+  {{- if and (eq (toString $rbac.create) "true") (kindIs "invalid" $rbac.rootPassword) -}}
+    {{- fail (printf "auth.rbac.create=true %s, or add --set auth.rbac.create=" $advice) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The groups of values in which a misspelled key would cost a protection. */}}
+{{- define "cairn.knownValues" -}}
+auth:
+  rbac: {create, rootPassword, existingSecret, existingSecretPasswordKey, allowNoneAuthentication}
+  members: {existingSecret, existingSecretKey, acceptUnsigned}
+  certManager: {issuerName, issuerKind}
+  client: {secureTransport, existingSecret, enableAuthentication, certFilename, certKeyFilename, caFilename}
+  peer: {secureTransport, existingSecret, enableAuthentication, commonName, certFilename, certKeyFilename, caFilename}
+backup: {url, existingClaim, schedule, retention, compression, drillSchedule, credentialsSecret, caSecret, keySecret, keyNames, restoreIfEmpty}
+{{- end -}}
+
+{{/*
+The paths below `value` that `known` lacks, one per line. An empty value asks for nothing, and is the only way to drop a key under
+`helm upgrade --reuse-values`.
+*/}}
+{{- define "cairn.unknownValues" -}}
+{{- range $key, $value := .value -}}
+  {{- $path := printf "%s.%s" $.path $key -}}
+  {{- if kindIs "map" $value -}}
+    {{- include "cairn.unknownValues" (dict "path" $path "value" $value "known" (get $.known $key | default dict)) -}}
+  {{- else if and (include "cairn.given" $value) (not (hasKey $.known $key)) -}}
+    {{- printf "%s\n" $path -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
