@@ -44,7 +44,9 @@ pub(crate) fn serve(config: &Config) -> ExitCode {
             {
                 error += "; under systemd, add the directory to ReadWritePaths= with `systemctl edit cairn`";
             }
-            logging::note(&Note::new(Level::Fatal, "failed to start").text("error", &error));
+            logging::note(
+                &Note::new(Level::Fatal, "failed to start").text("error", &api::secrets::in_message(&error)),
+            );
             ExitCode::FAILURE
         }
     }

@@ -17,6 +17,7 @@ mod restore;
 mod revoke;
 mod root_password;
 mod second_name;
+mod secrets;
 mod starts;
 mod stored;
 mod supervisors;

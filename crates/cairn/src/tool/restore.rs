@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use api::secrets::is_secret;
 use ctl::{Call, Failure};
 use settings::config::cluster;
 use settings::config::directories::Directories;
@@ -126,16 +127,23 @@ pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String 
         return String::new();
     }
     let mut steps = "restore the other members with these commands, and then start all members:\n".to_owned();
+    let url = call.args.iter().map(String::as_str);
+    let mut urls =
+        url.chain(["url", "backup-url"].into_iter().filter(is_given).map(|flag| call.flags.text(flag)));
+    if urls.any(|url| is_secret("", url)) {
+        steps += "\n  # on each, first set ETCD_BACKUP_URL to the URL of the backups, which has a secret\n";
+    }
     for (name, urls) in options.members.iter().filter(|(name, _)| **name != options.name) {
         let shared =
             SHARED_FLAGS.into_iter().filter(is_given).map(|flag| (flag, call.flags.text(flag).to_owned()));
+        let shared = shared.filter(|(flag, value)| !is_secret(flag, value));
         let own = [("name", name.clone()), ("initial-advertise-peer-urls", urls.join(","))];
         let paths = ["data-dir", "wal-dir"].into_iter().filter(is_given);
         let paths = paths.map(|flag| (flag, path_of(call.flags.text(flag), &options.name, name)));
         let flags =
             shared.chain(own).chain(paths).map(|(flag, value)| format!("--{flag} {}", quoted(&value)));
-        let words: Vec<String> =
-            call.args.iter().map(|url| quoted(url)).chain([state.to_owned()]).chain(flags).collect();
+        let url = call.args.iter().filter(|url| !is_secret("", url));
+        let words: Vec<String> = url.map(|url| quoted(url)).chain([state.to_owned()]).chain(flags).collect();
         steps += &format!("\n  # on {name}\n  cairn restore {}\n", words.join(" "));
     }
     steps + "\n"
@@ -173,6 +181,14 @@ mod tests {
         assert_eq!(commands, [second]);
         assert_eq!(steps(&format!("{first} --index 5 --bump-revision 9")), "");
         assert_eq!(steps(&format!("{first} --index 5")), printed, "an operator has chosen that state");
+        for spelling in ["", "--backup-url "] {
+            let printed =
+                steps(&first.replace("s3://b?x=1", &format!("{spelling}s3://b?proxy_url=a:hunter2@p")));
+            assert!(
+                printed.contains("set ETCD_BACKUP_URL") && printed.contains("cairn restore STATE --initial")
+            );
+            assert!(!printed.contains("hunter2"), "{printed}");
+        }
         assert!(steps("restore s3://b").contains("start them with empty data directories"));
     }
 

@@ -240,7 +240,7 @@ fn shown(given: &Given, name: &str) -> Value {
     let Some(flag) = flags::find(name) else { return Value::Null };
     match (given.value(flag), flag.kind) {
         (flags::Value::Bool(value), _) => value.into(),
-        (flags::Value::Text(value), _) => value.into(),
+        (flags::Value::Text(value), _) => api::secrets::shown(name, &value).into(),
         (flags::Value::Number(millis), Kind::Millis) => {
             let nanos = i64::try_from(millis).unwrap_or(i64::MAX).saturating_mul(1_000_000);
             go::duration::show(nanos).into()

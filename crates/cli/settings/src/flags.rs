@@ -196,29 +196,6 @@ pub fn variable(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// True for values that must not be logged: a password, also in a user's name or a URL, and a key given in place of
-/// its path.
-pub fn is_secret(name: &str, value: &str) -> bool {
-    name == "discovery-password"
-        || (name == "discovery-user" && value.contains(':'))
-        || (name == "discovery-endpoints" && value.contains('@'))
-        || (name == "backup-url"
-            && (value.contains('@') || value.contains("%40") || has_secret_option(value)))
-        || is_pem(value)
-}
-
-/// True if a backup URL has credentials among its options. It is refused, but only after the command line was logged.
-fn has_secret_option(url: &str) -> bool {
-    let options = url.split_once('?').map_or("", |(_, options)| options).to_ascii_lowercase();
-    let mut names = options.split('&').filter_map(|option| Some(option.split_once('=')?.0));
-    names.any(|name| ["key", "secret", "token", "password", "sig"].iter().any(|word| name.contains(word)))
-}
-
-/// True if a text contains a certificate or a key in PEM.
-pub fn is_pem(value: &str) -> bool {
-    value.contains("-----BEGIN")
-}
-
 /// Finds a flag.
 pub fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)

@@ -54,7 +54,7 @@ impl Vars {
             (hex(Some(peer.id.0)), Progress { matched, next, state: state(&peer.flow) })
         });
         Self {
-            cmdline: without_secrets(std::env::args_os().map(|word| word.to_string_lossy().into_owned())),
+            cmdline: api::secrets::own_command_line(),
             file_descriptor_limit: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
             raft: Raft {
                 id: hex(Some(raft.id.0)),
@@ -68,75 +68,5 @@ impl Vars {
                 leadtransferee: hex(raft.transferee.map(|id| id.0)),
             },
         }
-    }
-}
-
-/// What stands in place of a secret.
-const HIDDEN: &str = "***";
-
-/// A command line without passwords and private keys.
-fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
-    let mut flag = String::new();
-    let shown = words.map(|word| match word.split_once('=') {
-        Some((name, value)) if word.starts_with('-') => {
-            flag.clear();
-            format!("{name}={}", without_secret(name, value))
-        }
-        _ if word.starts_with('-') => {
-            flag.clone_from(&word);
-            word
-        }
-        _ => without_secret(&std::mem::take(&mut flag), &word),
-    });
-    shown.collect()
-}
-
-/// The value of a flag: of a user only the name, and of an address only the host.
-fn without_secret(flag: &str, value: &str) -> String {
-    if flag.ends_with("password") || value.contains("-----BEGIN") {
-        return HIDDEN.to_owned();
-    }
-    match value.split_once(':') {
-        Some((name, _)) if flag.ends_with("user") => format!("{name}:{HIDDEN}"),
-        _ => without_user(value),
-    }
-}
-
-/// A word without `user:password@` in the addresses that it contains.
-fn without_user(word: &str) -> String {
-    let mut parts = word.split("://");
-    let mut shown = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let authority = part.find(['/', ',', '?', '#']).unwrap_or(part.len());
-        let host = part[..authority].rfind('@').map_or(0, |at| at + 1);
-        shown.push_str("://");
-        if host > 0 {
-            shown.push_str(HIDDEN);
-            shown.push('@');
-        }
-        shown.push_str(&part[host..]);
-    }
-    shown
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn passwords_are_not_shown() {
-        let shown = |line: &str| without_secrets(line.split(' ').map(str::to_owned)).join(" ");
-        assert_eq!(
-            shown("cairn --discovery-user ann:s3cret --discovery-password s3cret --name a"),
-            "cairn --discovery-user ann:*** --discovery-password *** --name a"
-        );
-        assert_eq!(
-            shown("cairn -discovery-password=s3=cret -name=a"),
-            "cairn -discovery-password=*** -name=a"
-        );
-        assert_eq!(
-            shown("cairn --discovery-proxy=http://ann:s3cret@p:1/x --urls http://a:1,http://u:p@b:2 --x=a@b"),
-            "cairn --discovery-proxy=http://***@p:1/x --urls http://a:1,http://***@b:2 --x=a@b"
-        );
     }
 }

@@ -4,7 +4,6 @@ use http::uri::Authority;
 use tls::Client as Tls;
 
 use crate::Settings;
-use crate::settings::without_user;
 
 /// The protocol inside TLS.
 const PROTOCOLS: [&str; 1] = ["h2"];
@@ -18,7 +17,7 @@ pub(crate) fn parse(text: &str) -> Result<String, String> {
     if text.starts_with("unix:") || text.starts_with("unixs:") {
         return Ok(text.to_owned());
     }
-    let wrong = |words: &str| format!("endpoint {:?}: {words}", without_user(text));
+    let wrong = |words: &str| format!("endpoint {:?}: {words}", api::secrets::place(text));
     let (scheme, rest) = match text.split_once("://") {
         Some(("http", rest)) => ("http://", rest),
         Some(("https", rest)) => ("https://", rest),
@@ -88,7 +87,7 @@ mod tests {
             ("", "missing host and port"),
         ] {
             let error = parse(text).expect_err("it is malformed");
-            assert_eq!(error, format!("endpoint {:?}: {words}", without_user(text)));
+            assert_eq!(error, format!("endpoint {:?}: {words}", api::secrets::place(text)));
         }
     }
 }

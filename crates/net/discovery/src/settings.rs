@@ -87,18 +87,7 @@ impl Settings {
 
     /// The endpoints for logs.
     pub fn shown_endpoints(&self) -> Vec<String> {
-        self.endpoints.iter().map(|endpoint| without_user(endpoint)).collect()
-    }
-}
-
-/// Hides the user and the password in a URL. They have no effect there, but people write them.
-pub(crate) fn without_user(url: &str) -> String {
-    let (scheme, rest) = url.split_once("://").map_or(("", url), |(scheme, rest)| (scheme, rest));
-    match rest.rsplit_once('@') {
-        // If the `@` is in the path, more is hidden than necessary.
-        Some((_, host)) if scheme.is_empty() => format!("***@{host}"),
-        Some((_, host)) => format!("{scheme}://***@{host}"),
-        None => url.to_owned(),
+        self.endpoints.iter().map(|endpoint| api::secrets::place(endpoint)).collect()
     }
 }
 

@@ -51,10 +51,7 @@ const FIRST_STACK_BYTES: usize = 200 << 20;
 pub async fn answer(path: &str, seconds: Option<&str>, spare: Option<usize>) -> Response<Bytes> {
     match path {
         "" | "/" => index(),
-        "/cmdline" => {
-            let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-            reply(StatusCode::OK, TEXT, words.collect::<Vec<_>>().join("\0"))
-        }
+        "/cmdline" => reply(StatusCode::OK, TEXT, api::secrets::own_command_line().join("\0")),
         "/profile" => cpu(length(seconds), spare).await,
         other if ABSENT.contains(&other.trim_start_matches('/')) => error(
             StatusCode::NOT_IMPLEMENTED,

@@ -106,7 +106,7 @@ impl Objects {
 
     fn open_in(url: &str, tls: &tls::Client, environment: &Environment) -> Result<Objects, Error> {
         let url = url.trim_end_matches(['\r', '\n']);
-        let about = |why: &str| format!("{}: {why}", without_secrets(url));
+        let about = |why: &str| format!("{}: {why}", api::secrets::place(url));
         let mut warnings = Vec::new();
         // Dropping the comment would lose sight of the backups that were written with it.
         if url.contains(" #") || url.contains("\t#") {
@@ -636,12 +636,6 @@ impl Content<'_> {
         }
         Ok((!part.is_empty()).then(|| part.freeze()))
     }
-}
-
-/// A URL without its options, and without what precedes an `@`.
-fn without_secrets(url: &str) -> &str {
-    let place = url.split('?').next().unwrap_or(url);
-    place.rsplit('@').next().unwrap_or(place)
 }
 
 /// The size of the parts in which an object of `size` bytes is uploaded.

@@ -377,7 +377,7 @@ impl Goal {
         names.retain(|name| !FOR_JOINING.contains(name) || *name == JOIN && machine.data != Data::Member);
         let shown = |name: &str| match (value(&config.variables, name), flag_of(name)) {
             ("", _) => format!("no {name}"),
-            (value, Some(flag)) if !flags::is_secret(flag.name, value) => {
+            (value, Some(flag)) if !api::secrets::is_secret(flag.name, value) => {
                 format!("{name}={}", value.escape_debug())
             }
             _ => format!("a new {name}"),

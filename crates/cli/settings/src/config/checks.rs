@@ -5,7 +5,7 @@ use std::path::Path;
 use super::join::Join;
 use super::url::{self, Url};
 use super::{Source, UNSET_ADVERTISE};
-use crate::flags::{FLAGS, Given, Value, is_pem};
+use crate::flags::{FLAGS, Given, Value};
 use crate::invalid::Invalid;
 
 /// The flags for addresses to listen at.
@@ -18,7 +18,7 @@ const MAX_ELECTION_MS: u64 = 50_000;
 /// # Errors
 /// A flag for a path holds a certificate or a key itself.
 pub(super) fn no_keys(given: &Given) -> Result<(), Invalid> {
-    let holds_key = |value: Value| matches!(value, Value::Text(text) if is_pem(&text));
+    let holds_key = |value: Value| matches!(value, Value::Text(text) if api::secrets::is_pem(&text));
     match FLAGS.iter().find(|flag| holds_key(given.value(flag))) {
         Some(flag) => Err(Invalid::new(
             [flag.name],

@@ -4,6 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use api::secrets;
 use datadir::{Contents, DataDir, Listing};
 use server::{PasswordSetup, RootPassword};
 
@@ -94,6 +95,16 @@ pub enum Verdict {
 
 /// Reads the command line, the environment and, if one is named, the file.
 pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
+    let mut loaded = read(line, env, system);
+    if let Verdict::Refuse(Invalid { message, .. }) | Verdict::Stop { stderr: message, .. } =
+        &mut loaded.verdict
+    {
+        *message = secrets::in_message(message);
+    }
+    loaded
+}
+
+fn read(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
     let (args, mut notes) = (&cleaned::arguments(&line.words, system, &mut Vec::new()), Vec::new());
     let configured = Reading::choose(line, env, system, &mut notes).and_then(|mut reading| {
         configure(&mut reading, env, system, &mut notes).map_err(|Invalid { flags, mut message }| {
@@ -199,23 +210,5 @@ fn without_effect(given: &Given) -> Vec<Note> {
 
 /// Logs the command line, without secrets.
 fn running(args: &[String]) -> Note {
-    let mut before = "";
-    // A key that is not quoted is split into several arguments.
-    let key = args.iter().position(|arg| flags::is_pem(arg)).map_or(args.len(), |first| first + 1);
-    let hidden = args[key..].iter().map(|_| "***".to_owned());
-    let shown: Vec<String> = args[..key]
-        .iter()
-        .map(|arg| {
-            let flag = arg.trim_start_matches('-');
-            let shown = match flag.split_once('=') {
-                _ if flags::is_secret(before, arg) => "***".to_owned(),
-                Some((name, value)) if flags::is_secret(name, value) => format!("--{name}=***"),
-                _ => arg.clone(),
-            };
-            before = flag;
-            shown
-        })
-        .chain(hidden)
-        .collect();
-    Note::new(Level::Info, "Running: ").with("args", shown)
+    Note::new(Level::Info, "Running: ").with("args", secrets::in_command_line(args.iter().cloned()))
 }

@@ -13,7 +13,7 @@ use crate::invalid::Invalid;
 use crate::line::Line;
 use crate::note::Note;
 
-fn run(case: &str) -> String {
+fn loaded(case: &str) -> Loaded {
     let mut env = Vec::new();
     let mut args = None;
     let mut file = String::new();
@@ -39,7 +39,11 @@ fn run(case: &str) -> String {
         is_own_host: &|host| host.starts_with("own"),
         ..System::EMPTY
     };
-    let Loaded { notes, verdict } = load(&Line::read(&args.unwrap(), |_| false), &env, &system);
+    load(&Line::read(&args.unwrap(), |_| false), &env, &system)
+}
+
+fn run(case: &str) -> String {
+    let Loaded { notes, verdict } = loaded(case);
     let mut out: String = notes.iter().filter(|note| !is_always_there(note)).map(show).collect();
     match verdict {
         Verdict::Help | Verdict::Version => out += &format!("{verdict:?}\n"),
@@ -221,6 +225,33 @@ fn passwords_are_not_logged() {
         assert!(matches!(verdict, Verdict::Serve(_)), "{flags}");
         let log: String = notes.iter().map(show).collect();
         assert!(log.contains("***") && !log.contains("hunter2"), "{log}");
+    }
+}
+
+#[test]
+fn no_address_is_logged_or_refused_with_its_password() {
+    let is_address = |name: &&str| {
+        name.ends_with("-urls")
+            || ["join", "replica-of", "initial-cluster", "discovery-endpoints"].contains(name)
+    };
+    for name in crate::flags::FLAGS.iter().map(|flag| flag.name).filter(is_address) {
+        for url in
+            ["http://ann:hunter2@h:1", "http://ann:hunter2@h", "ftp://ann:hunter2@h:1/x", "ann:hunter2@h:1"]
+        {
+            let value = if name == "initial-cluster" { format!("default={url}") } else { url.to_owned() };
+            for case in [
+                format!("cairn --{name}={value}"),
+                format!("cairn --{name}= {value}"),
+                format!("{}={value}\ncairn", crate::flags::variable(name)),
+                format!("cairn --config-file=c.yml\n{name}: {value}"),
+            ] {
+                let Loaded { notes, verdict } = loaded(&case);
+                let error =
+                    if matches!(verdict, Verdict::Serve(_)) { String::new() } else { format!("{verdict:?}") };
+                let log: String = notes.iter().map(show).chain([error]).collect();
+                assert!(!log.contains("hunter2"), "{case}: {log}");
+            }
+        }
     }
 }
 

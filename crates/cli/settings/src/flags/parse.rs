@@ -141,7 +141,7 @@ pub(crate) fn environment(
         match flag.parse(value) {
             Ok(parsed) => {
                 given.set(flag, parsed);
-                let shown = if super::is_secret(flag.name, value) { "***" } else { value };
+                let shown = api::secrets::shown(flag.name, value);
                 notes.push(
                     Note::new(Level::Info, "recognized and used environment variable")
                         .text("variable-name", &variable)

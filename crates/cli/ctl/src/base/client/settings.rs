@@ -77,7 +77,7 @@ pub(crate) async fn read(Call { flags, path, .. }: &mut Call) -> Result<Settings
         let mut known = flags.known().to_vec();
         known.sort_by_key(|flag| flag.name);
         for flag in known.iter().filter(|flag| crate::base::flags::is_global(flag)) {
-            let secret = ["password", "auth-jwt-token", "user"].contains(&flag.name);
+            let secret = api::secrets::is_secret(flag.name, flags.text(flag.name));
             let value = if secret && flags.is_given(flag.name) { "********" } else { flags.text(flag.name) };
             eprintln!("{}={value}", variable(flag.name));
         }

@@ -62,9 +62,8 @@ impl Backup {
             Moment::Revision(revision) => Until::Revision(revision),
             Moment::Time(time) => Until::Time(time.seconds),
         };
-        // The URL of a proxy can have a password, and printed commands end up in logs.
-        let is_secret =
-            url.splitn(3, ':').nth(2).is_some_and(|rest| rest.contains('@')) || url.contains("%40");
+        // Printed commands end up in logs.
+        let is_secret = api::secrets::is_secret("backup-url", &url);
         let wanted = Wanted { timeline, until };
         let place = if is_secret { String::new() } else { format!(" at {url}") };
         let source = Source {

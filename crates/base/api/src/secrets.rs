@@ -1,0 +1,145 @@
+//! Which settings are secret. The server log, `/debug`, errors and printed commands all ask [`is_secret`].
+
+/// What stands in place of a secret.
+pub const HIDDEN: &str = "***";
+
+/// True for a password or a token, also in a user's name or an address, and for a key in place of its path. `flag` has no dashes
+/// in front, and is empty if it is unknown.
+pub fn is_secret(flag: &str, value: &str) -> bool {
+    ["password", "secret", "jwt-token", "-auth-token"].iter().any(|end| flag.ends_with(end))
+        || flag.ends_with("user") && value.contains(':')
+        || is_pem(value)
+        || !is_path(value) && (has_user(value) || has_secret_option(value))
+}
+
+/// True if a text contains a certificate or a key in PEM.
+pub fn is_pem(value: &str) -> bool {
+    value.contains("-----BEGIN")
+}
+
+fn is_path(url: &str) -> bool {
+    url.starts_with("file://")
+}
+
+/// An option can have a URL of its own, which is then percent-encoded.
+fn has_user(url: &str) -> bool {
+    url.split_once(':').is_some_and(|(_, rest)| rest.contains('@') || rest.contains("%40"))
+}
+
+fn has_secret_option(url: &str) -> bool {
+    let options = url.split_once('?').map_or("", |(_, options)| options).to_ascii_lowercase();
+    options.split('&').filter_map(|option| option.split_once('=')).any(|(name, value)| {
+        !["true", "false"].contains(&value)
+            && ["key", "secret", "token", "password", "sig"].iter().any(|word| name.contains(word))
+    })
+}
+
+/// The value of a flag, unless it is secret.
+pub fn shown<'a>(flag: &str, value: &'a str) -> &'a str {
+    if is_secret(flag, value) { HIDDEN } else { value }
+}
+
+/// The part of an address that names the place, and is never secret: it has no user and no options.
+pub fn place(url: &str) -> String {
+    let place = url.split('?').next().unwrap_or(url);
+    let (scheme, rest) = place.split_at(place.find("://").map_or(0, |at| at + 3));
+    match rest.rsplit_once('@') {
+        Some((_, host)) if !is_path(url) => format!("{scheme}{HIDDEN}@{host}"),
+        _ => place.to_owned(),
+    }
+}
+
+/// An error without the secret addresses that it quotes.
+pub fn in_message(message: &str) -> String {
+    let is_gap = |letter: char| letter.is_whitespace() || letter == '"';
+    let pieces = message.split_inclusive(is_gap).flat_map(|piece| {
+        let (word, gap) = piece.split_at(piece.trim_end_matches(is_gap).len());
+        [if is_pem(word) { word } else { shown("", word) }, gap]
+    });
+    pieces.collect()
+}
+
+/// A command line without its secrets.
+pub fn in_command_line(words: impl IntoIterator<Item = String>) -> Vec<String> {
+    // A key that is not quoted is split into several words.
+    let (mut awaiting, mut follows_key) = (String::new(), false);
+    let shown = words.into_iter().map(|word| {
+        let (flag, body) = (std::mem::take(&mut awaiting), word.trim_start_matches('-'));
+        let is_flag = body.len() < word.len();
+        let text = match body.split_once('=') {
+            _ if follows_key || !flag.is_empty() && is_secret(&flag, "") => HIDDEN.to_owned(),
+            Some((name, value)) if is_flag && !is_pem(&word[..word.len() - value.len()]) => {
+                [&word[..word.len() - value.len()], shown(name, value)].concat()
+            }
+            _ => shown(&flag, &word).to_owned(),
+        };
+        follows_key |= is_pem(&word);
+        if is_flag && !body.contains('=') {
+            awaiting = body.to_owned();
+        }
+        text
+    });
+    shown.collect()
+}
+
+/// The command line of this process without its secrets.
+pub fn own_command_line() -> Vec<String> {
+    in_command_line(std::env::args_os().map(|word| word.to_string_lossy().into_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECRET: [(&str, &str); 11] = [
+        ("discovery-password", "hunter2"),
+        ("password", "-a=hunter2"),
+        ("auth-jwt-token", "hunter2"),
+        ("discovery-user", "ann:hunter2"),
+        ("discovery-endpoints", "a:1,ann:hunter2@b:2"),
+        ("endpoints", "https://hunter2@a:1"),
+        ("backup-url", "s3://b?proxy_url=http%3A%2F%2Fann%3Ahunter2%40p%3A1"),
+        ("backup-url", "s3://b?region=r&AWS_SSE_CUSTOMER_KEY_BASE64=hunter2=="),
+        ("backup-url", "az://c?sv=1&sig=hunter2"),
+        ("key-file", "-----BEGIN PRIVATE KEY-----\nhunter2=\n"),
+        ("key-file", "-----BEGIN PRIVATE KEY----- a=hunter2"),
+    ];
+    const PLAIN: [(&str, &str); 6] = [
+        ("discovery-user", "ann@example.com"),
+        ("auth-token", "jwt,priv-key=/key"),
+        ("cluster-secret-file", "/etc/cairn@1/secret"),
+        ("backup-url", "file:///srv/a@b"),
+        ("backup-url", "s3://b/key?endpoint=http://e:1&skip_signature=true"),
+        ("name", "password"),
+    ];
+
+    fn spellings((flag, value): (&str, &str)) -> [Vec<String>; 4] {
+        [
+            vec![format!("--{flag}={value}")],
+            vec![format!("-{flag}={value}")],
+            vec![format!("--{flag}"), value.to_owned()],
+            Vec::from_iter(format!("--{flag} {value}").split_whitespace().map(str::to_owned)),
+        ]
+    }
+
+    #[test]
+    fn a_command_line_loses_its_secrets_and_nothing_else() {
+        let plain = Vec::from_iter(PLAIN.into_iter().flat_map(spellings).flatten());
+        for words in SECRET.into_iter().flat_map(spellings) {
+            let shown = in_command_line([&plain[..], &words, &plain].concat());
+            assert!(!shown.concat().contains("hunter2"), "{words:?}");
+            assert!(shown.starts_with(&plain), "{shown:?}");
+            assert!(shown.ends_with(&plain) || is_pem(&words.concat()), "{shown:?}");
+        }
+    }
+
+    #[test]
+    fn errors_and_places_have_no_credentials() {
+        for (_, url) in &SECRET[4..9] {
+            assert_eq!(in_message(&format!("parse {url:?}: no {url}\n")), "parse \"***\": no ***\n");
+            assert!(!place(url).contains("hunter2"), "{url}");
+        }
+        assert_eq!(place("s3://ann:a/b@c@bucket/path?region=r"), "s3://***@bucket/path");
+        assert_eq!(place("file:///srv/a@b"), "file:///srv/a@b");
+    }
+}
