@@ -126,6 +126,11 @@ groups:
     annotations: { summary: "Compression is off, but the database is still compressed.", description: "Run `cairn ctl defrag --command-timeout 1h`." }
 - name: cairn-members
   rules:
+  - alert: CairnKeyUnsafe
+    expr: cairn_problem{name="KeyUnsafe"} == 1
+    for: 1m
+    labels: { severity: critical }
+    annotations: { summary: "A member signs with an RSA key that a timing attack can reveal.", description: "Replace the key with an RSA key of 2048 to 4096 bits, or an ECDSA P-256 key." }
   - alert: CairnCertificateExpires
     expr: cairn_problem{name="CertificateExpires"} == 1
     for: 1h

@@ -87,6 +87,11 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
     // The ports come first: a port in use is the most common mistake, and is found without touching the data directory.
     let ports = Ports::open(config)?;
     let mut member = member_config(config, &ports)?;
+    member.certificates = ports.certificates.clone();
+    // A member with data starts and reports the key, since its cluster may need its vote.
+    if let Some(why) = server::unsafe_keys(&member).pop_first().filter(|_| config.is_vacant) {
+        return Err(why.into());
+    }
     let mut launcher = Launcher::new(config, ports);
     let role =
         server::prepare(&mut member, &mut launcher).map_err(|error| NotStarted::after(&member, &error))?;

@@ -23,5 +23,6 @@ mod stored;
 mod supervisors;
 mod survivors;
 mod tenants;
+mod unsafe_keys;
 mod waiting;
 mod workspace;

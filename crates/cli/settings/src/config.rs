@@ -88,6 +88,9 @@ pub struct Config {
     /// The same for `--auto-replace`.
     #[serde(skip)]
     pub is_auto_replace_given: bool,
+    /// The data directory has no member yet, neither Cairn's nor etcd's.
+    #[serde(skip)]
+    pub is_vacant: bool,
     /// The file with the secret that members share. What it holds is in `member`.
     pub cluster_secret_file: Option<PathBuf>,
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::cairnpb::{CertificateExpiry, Certificates};
 
 use crate::member::Member;
+use crate::{AuthToken, Config};
 
 /// Loads the TLS files that have changed, as a handshake would.
 pub(crate) async fn reload(member: &Member) {
@@ -26,6 +27,16 @@ pub async fn unread_revocation_list(member: &Member) -> Option<String> {
         }
     }
     None
+}
+
+/// The private keys in use whose signatures can reveal them, each with the remedy.
+pub fn unsafe_keys(config: &Config) -> BTreeSet<String> {
+    let of_tokens = match &config.auth_token {
+        AuthToken::Jwt(jwt) => jwt.weakness().map(|why| format!("the key of --auth-token: {why}")),
+        _ => None,
+    };
+    let of_ports = config.certificates.iter().filter_map(|(_, server)| server.weakness());
+    of_ports.chain(config.peer_tls.weakness()).chain(of_tokens).collect()
 }
 
 /// Reports the result of the last reload.

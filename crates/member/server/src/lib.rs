@@ -95,7 +95,7 @@ pub use bootstrap::supervisors::supervisor_warning;
 pub use calls::authors::{find_authors, find_renewers};
 pub use calls::reports::{ReportError, Reports};
 pub use calls::serve_peers;
-pub use certificates::{certificates, unread_revocation_list};
+pub use certificates::{certificates, unread_revocation_list, unsafe_keys};
 pub use compaction::defragment::{Defragmentations, defragment};
 pub use compaction::free_space::{disk_free, disks_free};
 pub use compaction::kept_history::kept_history;

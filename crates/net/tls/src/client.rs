@@ -107,6 +107,11 @@ impl Client {
         tokio::join!(self.ready.reload(), list);
     }
 
+    /// Why signing with the key in use is unsafe.
+    pub fn weakness(&self) -> Option<String> {
+        self.ready.now_or_before().ok()?.weakness.clone()
+    }
+
     /// When the certificates in use expire. `now` is in seconds since 1970.
     pub fn expiries(&self, now: i64) -> Vec<Expiry> {
         self.ready.now_or_before().map(|ready| ready.files.expiries(now)).unwrap_or_default()
@@ -152,6 +157,7 @@ fn next_number() -> u64 {
 /// The contents of a client's files.
 struct Ready {
     files: CertificateFiles,
+    weakness: Option<String>,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     /// None without a certificate.
@@ -166,12 +172,13 @@ impl Ready {
             (Some(cert), Some(key)) => Some((cert, key)),
             _ => settings.cert_file.as_ref().zip(settings.key_file.as_ref()),
         };
-        let pair = shown.map(|(cert, key)| material::pair(cert, key)).transpose()?;
+        let (pair, weakness) = shown.map(|(cert, key)| material::pair(cert, key)).transpose()?.unzip();
         let revoked = revoked.map(|list| Arc::clone(&list.file));
         let rules = (!settings.self_signed).then(|| Rules::new(settings, revoked)).transpose()?;
         let own = shown.map(|(cert, _)| cert).zip(pair.as_deref());
         let ready = Ready {
             files: CertificateFiles::in_use(settings, own, rules.as_ref()),
+            weakness: weakness.flatten(),
             provider: settings.provider(),
             versions: settings.versions.list(),
             pair: pair.map(|pair| Arc::new(SingleCertAndKey::from(pair))),

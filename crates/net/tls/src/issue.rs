@@ -149,7 +149,7 @@ fn authority(dir: &Path, holder: Holder<'_>) -> Result<(Issuer<'static, KeyPair>
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     if files.iter().any(|file| file.exists()) {
         // Fails unless both are there and belong together.
-        let pair = material::pair(&files[0], &files[1])?;
+        let (pair, _) = material::pair(&files[0], &files[1])?;
         // During a replacement the file has two CAs, of which the one with the key signs.
         let name = pair.cert.first().and_then(|der| Some(Certificate::read(der).ok()?.common_name));
         let Some(name) = name.as_ref().filter(|name| name.trim_end_matches(OLD_SUFFIX) == common_name) else {

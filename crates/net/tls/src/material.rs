@@ -80,8 +80,9 @@ pub fn common_names(file: &Path) -> Result<Vec<String>, Error> {
     Ok(names.filter(|name| !name.is_empty()).collect())
 }
 
-/// A certificate with its chain and its key. If the files have several, the first key that fits a certificate decides.
-pub(crate) fn pair(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, Error> {
+/// A certificate with its chain and its key, and why signing with that key is unsafe. If the files have several, the first key
+/// that fits a certificate decides.
+pub(crate) fn pair(cert: &Path, key: &Path) -> Result<(Arc<CertifiedKey>, Option<String>), Error> {
     let mut chain = Vec::new();
     for (place, certificate) in certificates(cert)?.into_iter().enumerate() {
         // Most clients reject an incomplete chain.
@@ -101,9 +102,10 @@ pub(crate) fn pair(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, Error> 
                     if let Some(weakness) = secret.weakness() {
                         tracing::warn!(path = %key.display(), "{weakness}");
                     }
+                    let weakness = secret.weakness().map(|why| format!("{}: {why}", key.display()));
                     chain[..=place].rotate_right(1);
                     let chain = chain.into_iter().map(|certificate| certificate.der).collect();
-                    return Ok(Arc::new(CertifiedKey::new(chain, Arc::new(Key::new(secret)))));
+                    return Ok((Arc::new(CertifiedKey::new(chain, Arc::new(Key::new(secret)))), weakness));
                 }
                 failure.get_or_insert("tls: private key does not match public key".to_owned());
             }

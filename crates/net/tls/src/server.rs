@@ -123,6 +123,11 @@ impl Server {
         tokio::join!(ready.reload(), list, pair);
     }
 
+    /// Why signing with the key in use is unsafe.
+    pub fn weakness(&self) -> Option<String> {
+        self.0.ready.now_or_before().ok()?.weakness.clone()
+    }
+
     /// When the certificates in use expire. `now` is in seconds since 1970.
     pub fn expiries(&self, now: i64) -> Vec<Expiry> {
         self.0.ready.now_or_before().map(|ready| ready.files.expiries(now)).unwrap_or_default()
@@ -229,6 +234,7 @@ pub async fn close(mut connection: impl AsyncRead + AsyncWrite + Unpin) {
 /// The contents of a server's files.
 struct Ready {
     files: CertificateFiles,
+    weakness: Option<String>,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     protocols: Vec<Vec<u8>>,
@@ -247,9 +253,10 @@ impl Ready {
             return Err(Error::Settings("no TLS certificate and key are configured".to_owned()));
         };
         let rules = settings.asks_clients().then(|| Rules::new(settings, revoked)).transpose()?;
-        let pair = material::pair(cert, key)?;
+        let (pair, weakness) = material::pair(cert, key)?;
         let ready = Ready {
             files: CertificateFiles::in_use(settings, Some((cert, &*pair)), rules.as_ref()),
+            weakness,
             provider: settings.provider(),
             versions: settings.versions.list(),
             protocols: protocols.to_vec(),

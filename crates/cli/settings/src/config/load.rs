@@ -155,6 +155,7 @@ fn configure(
     notes.extend(advice.iter().map(|advice| Note::new(Level::Warn, advice)));
     config.member.directory_warning = advice.take();
     config.member.root_password = required_password(raw_env)?.or(root_password);
+    config.is_vacant = found.is_vacant();
     config.member.volume_warning = container.as_ref().and_then(|image| image.volume_warning(&config.member));
     notes.extend(config.member.volume_warning.iter().map(|warning| Note::new(Level::Warn, warning)));
     config.member.duties.secret = secret::read(given, env, system, notes)?;

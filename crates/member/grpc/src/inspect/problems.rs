@@ -168,6 +168,9 @@ fn process(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     found.0.extend(
         overview.certificates.iter().flat_map(|all| problems::of_certificates(all, overview.clock / 1_000)),
     );
+    found
+        .0
+        .extend(server::unsafe_keys(member.config()).into_iter().map(|why| Kind::KeyUnsafe.with(why + ".")));
     let last_loss = member.config().access_log.as_ref().and_then(|log| *log.counts.last_loss.lock());
     if last_loss.is_some_and(|at| at.elapsed() < LOSS_REPORTED) {
         found.0.push(Kind::AccessLogLosesLines.advise("The access log has recently lost lines."));

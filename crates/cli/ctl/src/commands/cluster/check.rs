@@ -170,7 +170,7 @@ fn add(findings: &mut Vec<Finding>, names: &str, problem: &Problem) {
     }
     let check = match Kind::ALL.iter().find(|kind| problem.is(**kind)) {
         Some(Kind::DiskSlow | Kind::DiskStalled | Kind::DiskNearlyFull) => "disks",
-        Some(Kind::CertificateExpires | Kind::CertificateReloadFails) => "certificates",
+        Some(Kind::KeyUnsafe | Kind::CertificateExpires | Kind::CertificateReloadFails) => "certificates",
         Some(Kind::DataDiffers | Kind::DataDamaged) => "alarms",
         Some(Kind::MemberListsDiffer) => "agreement",
         Some(Kind::TaskBlocked | Kind::TaskPanicked) => "survey",
