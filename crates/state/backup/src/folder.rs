@@ -4,9 +4,9 @@
 //! So files are written and read at the pace of the calling thread: see [`backend::pace`].
 
 use std::ffi::OsString;
-use std::fs::{DirBuilder, File, Metadata};
+use std::fs::{DirBuilder, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub(crate) fn write(
     let words = |error: io::Error| format!("cannot write {}: {error}", path.display());
     let dir = path.parent().unwrap_or(path);
     create(dir).map_err(words)?;
-    let (unfinished, file) = create_beside(path).map_err(words)?;
+    let (unfinished, file) = dir.metadata().and_then(|dir| create_beside(path, &dir)).map_err(words)?;
     let publish = || std::fs::rename(&unfinished, path).and_then(|()| sync(dir)).map_err(words);
     let written = fill(&file, size, pieces, words).and_then(|()| publish());
     if written.is_err() {
@@ -54,17 +54,32 @@ pub(crate) fn write(
 
 /// A new file, whose name has a `#` and a number behind that of the object. [`remove_unfinished`] knows it by that, and lists leave
 /// it out.
-fn create_beside(path: &Path) -> io::Result<(PathBuf, File)> {
+fn create_beside(path: &Path, dir: &Metadata) -> io::Result<(PathBuf, File)> {
     let mut number = 1;
     loop {
         let mut name = OsString::from(path);
         name.push(format!("#{number}"));
-        match File::create_new(&name) {
+        match create_as_private_as(Path::new(&name), dir) {
             // Of a leader that has died, or does not know yet that another one leads.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
             file => return Ok((name.into(), file?)),
         }
     }
+}
+
+/// A new file for the same readers as its folder. If the folder's group is not the file's, its members read the file as others.
+fn create_as_private_as(path: &Path, dir: &Metadata) -> io::Result<File> {
+    let allowed = dir.mode() & 0o666 | 0o600;
+    let for_others = (allowed & 0o040) >> 3;
+    let file = File::options().write(true).create_new(true).mode(allowed | for_others).open(path)?;
+    if for_others & !allowed != 0
+        && let Ok(own) = file.metadata()
+        && own.gid() == dir.gid()
+    {
+        // Some shares have fixed modes. The folder keeps others out anyway.
+        let _ = file.set_permissions(Permissions::from_mode(own.mode() & allowed));
+    }
+    Ok(file)
 }
 
 fn fill(
@@ -187,6 +202,29 @@ mod tests {
         assert_eq!(names(&dir.path().join("full")), ["one.db", "one.db#1"]);
         remove_unfinished(dir.path()).unwrap();
         assert_eq!(names(&dir.path().join("full")), ["one.db"]);
+    }
+
+    #[test]
+    fn a_file_has_the_readers_of_its_folder() {
+        let root = tempfile::tempdir().unwrap();
+        let written = |name: &str| {
+            let path = root.path().join(name);
+            write(&path, 1, [Ok(Bytes::from("x"))]).unwrap();
+            path.metadata().unwrap().mode() & 0o777
+        };
+        assert_eq!(written("new/file"), 0o600);
+        let unmasked = File::create(root.path().join("plain")).unwrap().metadata().unwrap().mode();
+        for (dir, file) in [(0o700, 0o600), (0o750, 0o640), (0o2770, 0o660), (0o755, 0o644)] {
+            std::fs::set_permissions(root.path(), Permissions::from_mode(dir)).unwrap();
+            assert_eq!(written("file"), file & unmasked, "{dir:o}");
+        }
+        // Only root may choose any group.
+        if std::os::unix::fs::chown(root.path(), None, Some(54321)).is_ok() {
+            for (dir, file) in [(0o750, 0o644), (0o2750, 0o640)] {
+                std::fs::set_permissions(root.path(), Permissions::from_mode(dir)).unwrap();
+                assert_eq!(written("file"), file & unmasked, "{dir:o}");
+            }
+        }
     }
 
     #[tokio::test]
