@@ -252,3 +252,11 @@ fn a_run_inside_the_folder_continues_its_cluster_and_can_start_backups() {
     assert!(output.contains("cairn apply\n") && !output.contains("NEW cluster"), "{output}");
     assert!(operator.read("a/cairn.env").contains("file:///b") && !operator.path("cairn-cluster").exists());
 }
+
+#[test]
+fn init_keeps_snapshots_out_of_git_and_keeps_other_patterns() {
+    let operator = Operator::after("cairn init a");
+    assert_eq!(operator.read(".gitignore"), "*.db\n*.db.part\n/client.env\n");
+    operator.run("printf '*.db\nnotes' > cairn-cluster/.gitignore; cairn init; cairn init").unwrap();
+    assert_eq!(operator.read(".gitignore"), "*.db\nnotes\n*.db.part\n/client.env\n");
+}

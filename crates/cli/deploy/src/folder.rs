@@ -221,6 +221,18 @@ impl Folder {
     }
 }
 
+/// Adds what git must leave out to the folder's `.gitignore`: snapshots, which have all data, and the paths of this copy.
+pub(crate) fn keep_out_of_git(dir: &Path) -> Result<(), String> {
+    let mut text = read(&dir.join(".gitignore"))?;
+    for pattern in ["*.db", "*.db.part", "/client.env"] {
+        if !text.lines().any(|line| line == pattern) {
+            let gap = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+            text += &format!("{gap}{pattern}\n");
+        }
+    }
+    write(dir, ".gitignore", &text, PUBLIC)
+}
+
 /// Identifies settings, whatever their spelling, and whether or not they may create a cluster.
 pub(crate) fn settings_digest(variables: &Variables, counts_lists: bool) -> String {
     let pairs = variables.iter().filter(|(name, _)| !uncounted(counts_lists).contains(&name.as_str()));

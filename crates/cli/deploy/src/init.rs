@@ -13,7 +13,7 @@ use crate::cert;
 use crate::cert::record::{LOOPBACK, Owner};
 use crate::files::{self, PRIVATE, entries, write};
 use crate::folder::texts::{JOIN, STANDBYS};
-use crate::folder::{DIR, Folder, KUBERNETES, parse_hosts};
+use crate::folder::{DIR, Folder, KUBERNETES, keep_out_of_git, parse_hosts};
 use steps::Steps;
 
 /// `cairn init`.
@@ -122,6 +122,7 @@ fn run(call: &Call) -> Result<String, Failure> {
     let is_new = !dir.join(files::SHARED).exists();
     folder.write(&machines)?;
     folder.write_client(&hosts)?;
+    keep_out_of_git(dir)?;
 
     let steps = Steps { folder: &folder, lists: &lists, has_kubernetes: users.contains(KUBERNETES) };
     write(dir, "steps.txt", &steps.create(), PRIVATE)?;

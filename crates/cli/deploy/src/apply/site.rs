@@ -17,7 +17,7 @@ use super::ssh::Session;
 use crate::env_file::{Variables, value};
 use crate::files::{ISSUED, is_list};
 use crate::folder::texts::{BACKUP_URL, STATE};
-use crate::folder::{Files, Folder, SETTINGS};
+use crate::folder::{Files, Folder, SETTINGS, keep_out_of_git};
 
 pub(super) struct Site<'a> {
     pub dir: &'a Path,
@@ -213,6 +213,7 @@ impl World for Site<'_> {
                 let file = self
                     .dir
                     .join(format!("before-upgrade-{}.db", chrono::Utc::now().format("%Y%m%d-%H%M%S")));
+                keep_out_of_git(self.dir)?;
                 self.cluster.save_snapshot(other?.0, &file)?;
                 self.has_snapshot = true;
                 self.report(&format!(
