@@ -49,3 +49,26 @@ fn the_lists_are_signed_again_by_a_new_ca() {
     operator.run("cp new/certs/ca.key cairn-cluster/certs; cairn init").unwrap();
     assert!(operator.run(lists).unwrap().lines().all(|line| !before.contains(line)));
 }
+
+#[test]
+fn a_machine_that_apply_has_revoked_can_be_listed_again_unless_the_operator_has_too() {
+    let operator = Operator::after("cairn init a b");
+    for (between, addition, is_issued) in [
+        ("true", "a b", true),
+        ("true", "--standby b", true),
+        ("cairn cert revoke b", "a b", false),
+        ("cairn cert revoke b", "a b --reissue b", true),
+    ] {
+        // This is what `cairn apply` leaves in the folder.
+        operator.run("cairn init --remove b; cairn cert revoke b").unwrap();
+        let mut record: serde_json::Value =
+            serde_json::from_str(&operator.read("certs/issued.json")).unwrap();
+        record["retired"] = ["b"].as_slice().into();
+        std::fs::write(operator.path("certs/issued.json"), record.to_string()).unwrap();
+        operator.run(between).unwrap();
+        let before = operator.read("b/peer.crt");
+        let output = operator.run(&format!("cairn init {addition}")).unwrap();
+        assert_eq!(operator.read("b/peer.crt") != before, is_issued, "{addition}: {output}");
+        assert_eq!(output.contains("--reissue b"), !is_issued, "{output}");
+    }
+}

@@ -153,7 +153,13 @@ def returning(site: Site) -> None:
         assert "Note: 10.0.0.3 was removed from the cluster folder" in cluster.apply()
     machines[2].power_on()
     until("it joins", lambda: machines[2].attempt("systemctl is-active cairn")[0] == 0)
+    assert "revoked" not in operator.run("cairn cert list")
     assert "10.0.0.3: stop and disable" in cluster.apply()
+    assert operator.run("cairn cert list | grep 10.0.0.3").count("revoked") == 2
+    serial = machines[2].run("openssl x509 -noout -serial -in /etc/cairn/peer.crt").strip().removeprefix("serial=")
+    for machine in (*machines[:2], machines[3]):
+        machine.run(f"openssl crl -inform DER -noout -text -in /etc/cairn/peer-ca.crl | grep {serial}")
+    assert "Left out" not in operator.run("cp -R cairn-cluster copy; cairn init --standby 10.0.0.3 --dir copy")
     assert "10.0.0.3" not in operator.run("cairn member list") + cluster.apply()
 
     machines[2].run("rm -r /var/lib/cairn/member /etc/cairn")

@@ -108,7 +108,7 @@ fn apply(call: &Call) -> Result<String, Failure> {
         goal.packages.push(observe::package(&path, &bytes).ok_or(Failure::args(why))?);
         packages.insert(path, bytes);
     }
-    converge(call, &goal, &files, packages).map_err(|why| {
+    converge(call, &goal, files, packages).map_err(|why| {
         if !Folder::open(dir).is_ok_and(|folder| folder.history.is_creating) {
             return why.into();
         }
@@ -124,7 +124,7 @@ fn apply(call: &Call) -> Result<String, Failure> {
 fn converge(
     call: &Call,
     goal: &Goal,
-    files: &BTreeMap<String, Files>,
+    files: BTreeMap<String, Files>,
     packages: BTreeMap<String, Vec<u8>>,
 ) -> Result<String, String> {
     let (dir, is_dry) = (Folder::named(call), call.flags.is_set("dry-run"));

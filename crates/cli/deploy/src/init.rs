@@ -72,7 +72,7 @@ fn run(call: &Call) -> Result<String, Failure> {
             "--reissue: the cluster folder does not list {host} as a member or standby"
         )));
     }
-    for host in hosts.extract_if(.., |host| folder.is_revoked(host) && !reissued.contains(host)) {
+    for host in hosts.extract_if(.., |host| folder.record.distrusts(host) && !reissued.contains(host)) {
         notes += &format!(
             "Left out {host}, whose certificates are revoked. To remove the machine, pass --remove {host}. \
              To give it new certificates, pass --reissue {host}.\n"

@@ -340,6 +340,14 @@ impl Goal {
         history.is_complete = true;
     }
 
+    /// Follows the folder, which has revoked `hosts`, and has these lists for clients and for peers.
+    pub(super) fn revoke(&mut self, hosts: &Hosts, lists: &[Option<BTreeSet<String>>; 2]) {
+        self.revoked.extend(hosts.iter().cloned());
+        for (tls, list) in self.configs.values_mut().flat_map(|config| config.tls.iter_mut().zip(lists)) {
+            tls.revoked.clone_from(list);
+        }
+    }
+
     pub(super) fn needs_restart(&self, host: &str, machine: &Machine) -> bool {
         self.new_package(machine).is_some() || !self.changes(host, machine).is_empty()
     }

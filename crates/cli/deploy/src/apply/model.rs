@@ -225,7 +225,7 @@ impl Model {
         self.sessions =
             self.operator.goal.contacted().filter(|host| self.accepts_ssh(host)).cloned().collect();
         (self.events, self.performed) = (0, BTreeSet::new());
-        (self.has_lost_lock, self.has_failed, self.failure) = (false, false, None);
+        (self.has_lost_lock, self.has_failed, self.has_revoked, self.failure) = (false, false, false, None);
         let facts = self.observe()?;
         first_plan(&self.operator.goal, &facts)
     }
@@ -249,7 +249,7 @@ impl Model {
         let plan = result?;
         outcome(&plan, self.operator.goal.history.is_creating)?;
         assert_eq!(self.voters, goal.members().cloned().collect());
-        for (host, config) in &goal.configs {
+        for (host, config) in &self.operator.goal.configs {
             let machine = &self.nodes[host].machine;
             assert!(
                 machine.config == *config
@@ -270,7 +270,14 @@ impl Model {
         for host in goal.history.removed.difference(&goal.revoked) {
             let is_remembered = self.operator.goal.history.removed.contains(host);
             assert!(is_remembered || !self.nodes[host].machine.is_enabled, "{host} is forgotten");
+            assert_ne!(
+                is_remembered,
+                self.operator.goal.revoked.contains(host),
+                "{host} and its certificates"
+            );
         }
+        let Goal { revoked, history, .. } = &mut self.operator.goal;
+        revoked.retain(|host| history.removed.contains(host));
         (self.operator.goal.overwrite, self.operator.goal.creates) = (Hosts::new(), false);
         Ok(())
     }

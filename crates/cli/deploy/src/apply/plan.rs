@@ -25,6 +25,8 @@ pub(super) enum Action {
     Authenticate,
     Remove,
     Disable,
+    /// Revokes the certificates of removed machines in the folder, and installs the lists on all others.
+    Revoke,
     Snapshot,
     /// Installs the package, and restarts.
     Upgrade,
@@ -75,6 +77,7 @@ pub(super) fn plan(goal: &Goal, facts: &Facts) -> Result<Plan, String> {
         planner.roll(&Vec::from_iter(planner.voters.difference(&planner.ready).cloned()));
         planner.authenticate();
         planner.change_members();
+        planner.revoke();
         planner.start_standbys();
         let mut order = Vec::from_iter(goal.configs.keys().cloned());
         order.sort_by_key(|host| {
@@ -381,6 +384,21 @@ impl<'a> Planner<'a> {
                 ),
                 _ => {}
             }
+        }
+    }
+
+    /// An unreachable machine keeps its certificates. It may be in a lost region, and needs them to learn of a promotion.
+    fn revoke(&mut self) {
+        let Planner { goal, facts, .. } = *self;
+        let is_stopped = |host: &&String| {
+            self.has(host, &[Action::Disable])
+                || !self.voters.contains(*host)
+                    && facts.machine(host).is_some()
+                    && facts.server(host).is_none()
+        };
+        let hosts = Vec::from_iter(goal.history.removed.difference(&goal.revoked).filter(is_stopped));
+        if !hosts.is_empty() {
+            self.add(Action::Revoke, hosts, "revoke the certificates");
         }
     }
 

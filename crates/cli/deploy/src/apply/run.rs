@@ -2,6 +2,7 @@
 
 mod failures;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::facts::{Facts, Goal, Hosts, listed};
@@ -35,6 +36,8 @@ pub(super) trait World {
     fn perform(&mut self, action: Action, host: &str, facts: &Facts) -> Result<(), String>;
     /// Puts back the files that [`Action::Restart`] has replaced.
     fn put_back(&mut self, host: &str, restarts: bool) -> Result<(), String>;
+    /// Revokes machines in the folder, and ends their sessions. Returns the lists for clients and for peers.
+    fn revoke(&mut self, hosts: &Hosts) -> Result<[Option<BTreeSet<String>>; 2], String>;
     fn record(&mut self, milestone: Milestone) -> Result<(), String>;
     fn report(&mut self, line: &str);
     fn pause(&mut self);
@@ -48,6 +51,7 @@ pub(super) fn run(
     approved: &Plan,
     timeout: Duration,
 ) -> Result<Plan, String> {
+    let goal = &mut goal.clone();
     let (mut taken, mut since, mut has_uploaded) = (Vec::new(), world.now(), false);
     let (mut is_recorded, mut is_creating) = (goal.exists, goal.history.is_creating);
     loop {
@@ -72,7 +76,8 @@ pub(super) fn run(
             return Ok(plan);
         }
         let step = plan.steps.remove(0);
-        if !step.action.withdraws() && !std::mem::replace(&mut has_uploaded, true) {
+        let may_install = !step.action.withdraws() && step.action != Action::Revoke;
+        if may_install && !std::mem::replace(&mut has_uploaded, true) {
             let planned = |host: &&String| approved.steps.iter().any(|step| step.hosts.contains(*host));
             let outdated = goal.reached(&facts).filter(|(.., machine)| goal.new_package(machine).is_some());
             let hosts = Hosts::from_iter(outdated.map(|(host, ..)| host).filter(planned).cloned());
@@ -91,7 +96,16 @@ pub(super) fn run(
         let number = taken.len() + 1;
         world.report(&format!("[{number}/{}] {}", number + plan.steps.len(), planned.unwrap_or(&step).text));
         taken.push(step.clone());
-        if step.action.withdraws() {
+        if step.action == Action::Revoke {
+            goal.revoke(&step.hosts, &world.revoke(&step.hosts)?);
+            let in_use = goal.reached(&facts).filter(|(.., machine)| machine.is_in_use());
+            let lists = Step {
+                action: Action::Lists,
+                hosts: in_use.map(|(host, ..)| host.clone()).collect(),
+                ..step
+            };
+            failures::withdraw(world, goal, &lists, &facts, approved, &taken, timeout)?;
+        } else if step.action.withdraws() {
             failures::withdraw(world, goal, &step, &facts, approved, &taken, timeout)?;
         } else {
             take(world, goal, &step, &facts, timeout)?;

@@ -1,6 +1,6 @@
 //! The real machines: each action as calls of `remote/changes.sh` or requests to the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,14 +15,14 @@ use super::run::{Milestone, World};
 use super::sealed::Seal;
 use super::ssh::Session;
 use crate::env_file::{Variables, value};
-use crate::files::{ISSUED, is_list};
+use crate::files::{ISSUED, is_list, machines};
 use crate::folder::texts::{BACKUP_URL, STATE};
 use crate::folder::{Files, Folder, SETTINGS, keep_out_of_git};
 
 pub(super) struct Site<'a> {
     pub dir: &'a Path,
     pub goal: &'a Goal,
-    pub files: &'a BTreeMap<String, Files>,
+    pub files: BTreeMap<String, Files>,
     /// By their path.
     pub packages: BTreeMap<String, Vec<u8>>,
     pub sessions: BTreeMap<String, Result<Session, String>>,
@@ -231,6 +231,17 @@ impl World for Site<'_> {
         self.check_locks()?;
         let calls = [vec!["put_back"], vec!["mark"], vec!["restart"]];
         self.session(host)?.call(if restarts { &calls } else { &calls[..1] }).map(drop)
+    }
+
+    fn revoke(&mut self, hosts: &Hosts) -> Result<[Option<BTreeSet<String>>; 2], String> {
+        self.check_locks()?;
+        let Folder { mut record, certs, .. } = Folder::open(self.dir)?;
+        hosts.iter().for_each(|host| record.retire(host));
+        record.write_lists(&machines(&certs))?;
+        let lists = record.lists()?;
+        self.files.values_mut().for_each(|files| files.extend(lists.clone()));
+        self.sessions.retain(|host, _| !hosts.contains(host));
+        Ok(observe::config(&lists, BTreeMap::new())?.tls.map(|tls| tls.revoked))
     }
 
     fn record(&mut self, milestone: Milestone) -> Result<(), String> {

@@ -61,6 +61,9 @@ struct Stored {
     lists: BTreeSet<String>,
     /// The serial numbers of the CAs that have signed without this record.
     incomplete: BTreeSet<String>,
+    /// The machines that were revoked only because they had left the cluster.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    retired: BTreeSet<String>,
 }
 
 /// The record of one folder, which is locked meanwhile.
@@ -148,7 +151,22 @@ impl Record {
     pub(super) fn revoke(&mut self, owner: &Owner) -> Vec<Entry> {
         let all = Vec::from_iter(self.of(owner).cloned());
         all.iter().for_each(|entry| self.put_on_list(&entry.ca, entry.serial.clone()));
+        self.stored.retired.remove(owner.name());
         all
+    }
+
+    /// Revokes the certificates of a machine that has left the cluster, except those that other machines use too.
+    pub(crate) fn retire(&mut self, host: &str) {
+        let owner = Owner::machine(host);
+        let own = Vec::from_iter(self.of(&owner).filter(|entry| entry.owners.len() == 1).cloned());
+        own.into_iter().for_each(|entry| self.put_on_list(&entry.ca, entry.serial));
+        self.stored.retired.insert(owner.name().to_owned());
+    }
+
+    /// Whether the operator has revoked a machine, so that an intruder may have it.
+    pub(crate) fn distrusts(&self, host: &str) -> bool {
+        let owner = Owner::machine(host);
+        self.is_revoked(&owner) && !self.stored.retired.contains(owner.name())
     }
 
     fn put_on_list(&mut self, ca: &str, serial: String) {

@@ -143,6 +143,33 @@ fn a_user_is_revoked_although_ssh_reaches_no_majority() {
 }
 
 #[test]
+fn a_removed_machine_is_revoked_once_it_is_stopped_wherever_a_run_is_interrupted() {
+    for host in ["m1", "m4"] {
+        let mut removed = running(4, 1);
+        removed.operator.remove(host);
+        let is_rejected = |model: &Model| {
+            let lists =
+                model.operator.goal.configs.keys().map(|other| &model.nodes[other].machine.config.tls[1]);
+            Vec::from_iter(lists.map(|tls| tls.revoked.as_ref().unwrap().contains(&format!("{host}-0"))))
+        };
+        let mut whole = removed.clone();
+        whole.apply().unwrap();
+        for event in 1..=whole.events {
+            let mut model = removed.clone();
+            model.fault = Some((event, Fault::Interruption, host.to_owned()));
+            model.apply().unwrap_err();
+            model.fault = None;
+            model.apply().unwrap();
+            assert_eq!(is_rejected(&model), [true; 4], "{host} at {event}");
+        }
+        removed.suffer(Fault::PowerCut, host);
+        removed.apply().unwrap();
+        assert_eq!(is_rejected(&removed), [false; 4]);
+        assert!(removed.dry_run().unwrap().notes.concat().contains(&format!("`cairn cert revoke {host}`")));
+    }
+}
+
+#[test]
 fn a_machine_that_was_off_during_its_removal_is_remembered() {
     for (host, ending) in ["m1", "m3"].into_iter().flat_map(|host| (0..3).map(move |ending| (host, ending))) {
         let mut model = running(3, 1);

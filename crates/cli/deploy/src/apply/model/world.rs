@@ -59,6 +59,8 @@ pub(super) struct Model {
     /// A step of this run has failed.
     pub has_failed: bool,
     pub performed: BTreeSet<(Action, String)>,
+    /// This run has revoked machines, which includes the installation of the lists.
+    pub has_revoked: bool,
     /// No run can know of a fault after its last observation.
     is_observed: bool,
     now: u64,
@@ -346,7 +348,8 @@ impl World for Model {
             return Err("no space".to_owned());
         }
         self.guarded(host, |model, finishes| {
-            assert!(model.performed.insert((action, host.to_owned())), "{action:?} is repeated");
+            let is_part = model.has_revoked && action == Action::Lists;
+            assert!(is_part || model.performed.insert((action, host.to_owned())), "{action:?} is repeated");
             let goal = &model.operator.goal;
             match action {
                 Action::Authenticate => {
@@ -386,6 +389,22 @@ impl World for Model {
                 model.start(host);
             }
         })
+    }
+
+    fn revoke(&mut self, hosts: &Hosts) -> Result<[Option<BTreeSet<String>>; 2], String> {
+        self.event()?;
+        for host in hosts {
+            let machine = &self.nodes[host].machine;
+            assert!(self.operator.goal.history.removed.contains(host) && !self.voters.contains(host));
+            assert!(!machine.is_enabled && machine.process.is_none(), "{host} is not stopped");
+            assert!(self.sessions.remove(host), "{host} is unreachable");
+            self.performed.insert((Action::Revoke, host.clone()));
+            self.operator.revoke(host);
+            self.operator.goal.revoked.insert(host.clone());
+        }
+        self.has_revoked = true;
+        self.operator.derive();
+        Ok([Some(self.operator.users.clone()), self.operator.tls.revoked.clone()])
     }
 
     fn record(&mut self, milestone: Milestone) -> Result<(), String> {
