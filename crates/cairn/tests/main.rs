@@ -5,6 +5,7 @@ mod backups;
 mod binary;
 mod dev;
 mod empty_starts;
+mod exports;
 mod forced;
 mod hosts;
 mod init;

@@ -215,6 +215,11 @@ static MIGRATE: [Command; 4] = [
             WAL_DIR,
             text("to", "data directory to create for etcd; must be empty or not exist"),
             switch("in-place", "convert the member's own data directory"),
+            switch(
+                "compact",
+                "without a quorum: compact kept history; all members must be stopped and exported",
+            ),
+            switch("lift-fence", "without a quorum: export a fenced member, which then accepts writes"),
         ],
         run: Some(Run::Files(migration::export)),
         ..Command::NONE

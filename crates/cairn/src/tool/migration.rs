@@ -63,10 +63,12 @@ pub(super) fn export(call: &Call) -> Result<String, Failure> {
         return Err(Failure::args("migrate export requires either --to or --in-place"));
     }
     let to = &if in_place { dirs.root().to_owned() } else { Directories::of_command(to, "", "")?.data };
+    let [lift_fence, compact] = ["lift-fence", "compact"].map(|flag| call.flags.is_set(flag));
+    let overrides = migrate::Overrides { lift_fence, compact };
     let exported = retry_while_in_use(call, || {
         show_progress(|progress| match in_place {
-            true => migrate::export_in_place(&dirs, progress),
-            false => migrate::export(&dirs, to, progress),
+            true => migrate::export_in_place(&dirs, overrides, progress),
+            false => migrate::export(&dirs, to, overrides, progress),
         })
     })
     .map_err(failure)?;

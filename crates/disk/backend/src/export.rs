@@ -9,11 +9,12 @@ use crate::compressed_row::{COMPRESSED_MARK, DICTIONARY_BUCKET};
 use crate::dictionaries::DICTIONARIES;
 use crate::error::{Error, failed};
 use crate::health::Health;
-use crate::tables::{Consistent, RowKey, STORAGE_VERSION, Stored, Table, decode_row};
+use crate::tables::{Consistent, RowKey, STORAGE_VERSION, Stored, Table, TableOp, decode_row};
 use crate::view::{Durable, RowReader};
 use crate::{open, pairs};
 use bytes::Bytes;
 use redb::ReadableTable as _;
+use std::collections::BTreeMap;
 use std::io::{self, Seek, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,6 +30,7 @@ pub struct Export {
     durable: Arc<Durable>,
     consistent: Consistent,
     live: u64,
+    amendments: Vec<TableOp>,
     health: Arc<Health>,
 }
 
@@ -49,7 +51,7 @@ impl Backend {
         let mut consistent = self.shared.health.guard(|| open::position(durable.transaction()))?;
         consistent.conf_state = newest.flatten().or(consistent.conf_state);
         let live = self.shared.health.guard(|| open::live(durable.transaction()))?.bytes;
-        Ok(Export { durable, consistent, live, health: self.shared.health.clone() })
+        Ok(Export { durable, consistent, live, amendments: Vec::new(), health: self.shared.health.clone() })
     }
 
     /// Notes that a receiver has accepted a snapshot of this store: see [`Export::write_pairs`].
@@ -67,6 +69,11 @@ impl Export {
     /// The least that this state occupies without compression, in a store or in a bbolt file.
     pub fn live_bytes(&self) -> u64 {
         self.live
+    }
+
+    /// Changes an entry of a table in what is written. The store and the reads of this state are not affected.
+    pub fn amend(&mut self, op: TableOp) {
+        self.amendments.push(op);
     }
 
     /// The key of the last row.
@@ -231,25 +238,25 @@ impl Export {
         &self,
         writer: &mut dyn Sink,
         table: Table,
-        mut storage_version: Option<&str>,
+        storage_version: Option<&str>,
     ) -> Result<(), Error> {
         let bucket = table.name().as_bytes();
         writer.bucket(bucket)?;
+        let amended = self.amendments.iter().filter(|op| op.table == table);
+        let mut amended = BTreeMap::from_iter(amended.map(|op| (&op.key[..], op.value.as_deref())));
+        amended.insert(STORAGE_VERSION, storage_version.map(str::as_bytes));
+        let mut added = amended.iter().filter_map(|(key, value)| Some((*key, (*value)?))).peekable();
         let entries = self.read(|| self.durable.table(table))?;
         for entry in self.read(|| entries.iter().map_err(failed))? {
             let (key, value) = self.read(|| entry.map_err(failed))?;
-            if key.value() >= STORAGE_VERSION
-                && let Some(version) = storage_version.take()
-            {
-                writer.put(bucket, STORAGE_VERSION, version.as_bytes())?;
+            while let Some((key, value)) = added.next_if(|(added, _)| *added < key.value()) {
+                writer.put(bucket, key, value)?;
             }
-            if key.value() != STORAGE_VERSION {
+            if !amended.contains_key(key.value()) {
                 writer.put(bucket, key.value(), value.value())?;
             }
         }
-        if let Some(version) = storage_version {
-            writer.put(bucket, STORAGE_VERSION, version.as_bytes())?;
-        }
+        added.try_for_each(|(key, value)| writer.put(bucket, key, value))?;
         Ok(())
     }
 

@@ -213,7 +213,7 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
         change_store(setup, |_| {});
         // After this the log does not begin with the first entry.
         let dirs = datadir::DataDir::new(&setup.data_dir, None);
-        migrate::export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
+        migrate::export_in_place(&dirs, Default::default(), &mut |_, _, _| {}).unwrap();
         let config =
             with_duties(checks_sums(setup.config(&[])), |duties| duties.strict_reconfig_check = false);
         RunningMember::start(setup, setup.listen(), config).unwrap()

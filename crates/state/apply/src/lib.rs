@@ -49,6 +49,7 @@
 //! | [`Lineage`], [`Machine::promote`] | the incarnation of a cluster, its fence, and the promotion of a replica |
 //! | [`tenancy`] | tenants, and the compaction floors above the kept history |
 //! | [`snapshot`] | exports the state and installs that of another member |
+//! | [`for_etcd`] | translates floors and fences for an export to etcd |
 //! | [`restore`], [`take_over`] | begin a cluster from a backup, or continue from etcd's own data |
 //! | [`recovery`] | what a restore, a forced start, a promotion, an empty start and an export may do |
 //! | [`Doubts`] | changes of members that etcd may have refused |
@@ -63,6 +64,7 @@ mod cluster;
 mod command;
 mod compare;
 mod doubts;
+pub mod for_etcd;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod lineage;

@@ -88,7 +88,7 @@ impl Layout {
 /// A consistent state to be written out. It holds disk space: drop it soon.
 pub struct StateSnapshot {
     meta: SnapshotMeta,
-    export: Export,
+    pub(crate) export: Export,
 }
 
 /// Takes a snapshot of the state, including everything sealed. May be called on any thread; it blocks neither

@@ -15,7 +15,7 @@ fn converted(is_cairn: bool) -> (tempfile::TempDir, DataDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let dirs = DataDir::new(&dir.path().join("data"), None);
     create_member(&dirs);
-    export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
+    export_in_place(&dirs, Default::default(), &mut |_, _, _| {}).unwrap();
     if is_cairn {
         take_over(&dirs, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
     }

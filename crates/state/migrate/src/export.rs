@@ -10,6 +10,8 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use apply::for_etcd::{self, Translated};
+use apply::recovery::{self, Facts, Surviving, Verdict, Way};
 use apply::snapshot;
 use backend::{Backend, Storage};
 use datadir::{Data, DataDir, FileSystem as _, Local, Replacement, StateFile};
@@ -22,13 +24,13 @@ use crate::log;
 use crate::progress::{Phase, Progress};
 use crate::rescue::advise;
 
+const HANDED_OVER: &str = "this member cannot be exported: a promoted replica has replaced its cluster, and \
+    after an export both clusters would accept writes. Export a member of the new cluster. Nothing has been \
+    changed";
+
 /// The files that keep a member from voting or from starting, which etcd would ignore, and why each prevents an export.
 const MARKS: [(StateFile, &str); 3] = [
-    (
-        StateFile::HandedOver,
-        "this member cannot be exported: a promoted replica has replaced its cluster, and after an export \
-         both clusters would accept writes. Export a member of the new cluster. Nothing has been changed",
-    ),
+    (StateFile::HandedOver, HANDED_OVER),
     (
         StateFile::LostEntries,
         "this member cannot be exported: it has lost Raft log entries, and under etcd its vote could lose \
@@ -42,6 +44,15 @@ const MARKS: [(StateFile, &str); 3] = [
          instead, stop the other members permanently and delete this file. Nothing has been changed",
     ),
 ];
+
+/// What the operator allows an export to do in place of a cluster that has no quorum.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Overrides {
+    /// Export a fenced member, unless its cluster has handed over.
+    pub lift_fence: bool,
+    /// Compact kept history, although the member has peers.
+    pub compact: bool,
+}
 
 /// A member converted for etcd.
 #[derive(Clone, Debug)]
@@ -64,7 +75,12 @@ pub struct Exported {
 ///
 /// # Errors
 /// `to` is not empty, or the member is running or damaged. There is no copy then.
-pub fn export(dirs: &DataDir, to: &Path, progress: Progress<'_>) -> Result<Exported, Error> {
+pub fn export(
+    dirs: &DataDir,
+    to: &Path,
+    overrides: Overrides,
+    progress: Progress<'_>,
+) -> Result<Exported, Error> {
     match fs::read_dir(to) {
         Ok(mut entries) => {
             let is_expected = |name: &OsStr| *name == *Replacement::Create.building() || name == "lost+found";
@@ -83,7 +99,7 @@ pub fn export(dirs: &DataDir, to: &Path, progress: Progress<'_>) -> Result<Expor
     let copy = DataDir::new(to, None);
     copy.recover()?;
     let staged = copy.stage(Replacement::Create)?;
-    let exported = write(dirs, staged.dir(), progress)?;
+    let exported = write(dirs, staged.dir(), overrides, progress)?;
     Local::SYNCED.own_as(dirs.member(), to).map_err(Error::io("change the owner of", to))?;
     staged.commit()?;
     Ok(Exported { kept: dirs.member().to_owned(), ..exported })
@@ -94,7 +110,11 @@ pub fn export(dirs: &DataDir, to: &Path, progress: Progress<'_>) -> Result<Expor
 ///
 /// # Errors
 /// The member is running or damaged. It is unchanged.
-pub fn export_in_place(dirs: &DataDir, progress: Progress<'_>) -> Result<Exported, Error> {
+pub fn export_in_place(
+    dirs: &DataDir,
+    overrides: Overrides,
+    progress: Progress<'_>,
+) -> Result<Exported, Error> {
     dirs.recover()?;
     let kept = dirs.kept(&Replacement::ToEtcd).member;
     if dirs.contents()?.data == Data::Etcd && kept.exists() {
@@ -102,7 +122,7 @@ pub fn export_in_place(dirs: &DataDir, progress: Progress<'_>) -> Result<Exporte
     }
     let _alone = held(dirs)?;
     let staged = dirs.stage(Replacement::ToEtcd)?;
-    let exported = write(dirs, staged.dir(), progress)?;
+    let exported = write(dirs, staged.dir(), overrides, progress)?;
     Ok(Exported { kept: staged.commit()?.member, ..exported })
 }
 
@@ -140,10 +160,46 @@ fn held(dirs: &DataDir) -> Result<impl Sized + use<>, Error> {
     Ok(locked)
 }
 
-fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Exported, Error> {
+/// Checks that etcd would allow clients no more than Cairn has.
+fn check(dirs: &DataDir, translated: Translated, overrides: Overrides) -> Result<(), Error> {
+    let Translated { fence, compacts, is_alone } = translated;
+    let is_final = fence.as_ref().is_some_and(|fence| fence.successor.is_some());
+    let facts = Facts {
+        way: Way::Export,
+        surviving: Surviving::Nothing,
+        is_explicit: overrides.lift_fence && !is_final,
+        has_every_write: true,
+        is_fenced: fence.is_some(),
+    };
+    let why = match recovery::decide(facts) {
+        Verdict::WouldLiftFence if is_final => HANDED_OVER.to_owned(),
+        Verdict::WouldLiftFence => format!(
+            "this member cannot be exported: its cluster is fenced for the promotion of replica {}, and etcd \
+             would accept writes. To use this cluster, start it with Cairn and run `cairn replica promote \
+             --revert`; without a quorum, add --lift-fence. Nothing has been changed",
+            fence.map(|fence| fence.name).unwrap_or_default()
+        ),
+        // Peers that still run Cairn would have another compacted revision, and would raise floors that etcd ignores.
+        _ if compacts && !is_alone && !overrides.compact => {
+            "this member cannot be exported: its cluster keeps history that clients have compacted, and etcd \
+             would serve that history. Follow 'Switch it off' in docs/tenants.md. Without a quorum, stop all \
+             members, and export each with --compact. Nothing has been changed"
+                .to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::refused(dirs.root(), why))
+}
+
+fn write(
+    dirs: &DataDir,
+    new: &DataDir,
+    overrides: Overrides,
+    progress: Progress<'_>,
+) -> Result<Exported, Error> {
     let store = dirs.database();
     let backend = Backend::open(Storage::File(store), backend::Options::sequential())?;
-    let (held, recovered) =
+    let (held, mut recovered) =
         log::read(dirs.wal(), Index(backend.consistent().index)).map_err(|error| advise(dirs, error))?;
     if recovered.install.is_some() {
         let why = "this member has received a snapshot from the leader, but has not installed it yet. Start \
@@ -154,7 +210,7 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
     let total = backend.size_in_use();
 
     progress(Phase::Reading, 0, total);
-    let taken = snapshot::take(&backend)?;
+    let mut taken = snapshot::take(&backend)?;
     let meta = taken.meta().clone();
     // A promoted replica keeps the file, and is a member.
     if dirs.has(StateFile::Replica)? && !meta.conf_state.contains(NodeId(member_id)) {
@@ -162,6 +218,7 @@ fn write(dirs: &DataDir, new: &DataDir, progress: Progress<'_>) -> Result<Export
                    member, or promote the replica first. Nothing has been changed";
         return Err(Error::refused(dirs.root(), why));
     }
+    check(dirs, for_etcd::translate(&mut taken, &mut recovered.entries)?, overrides)?;
     let snapshots = new.snapshots();
     new.disk().create_dir(&snapshots).map_err(Error::io("create", &snapshots))?;
     let database = new.etcd_database();

@@ -31,6 +31,8 @@ mod digest;
 mod error;
 mod etcd;
 mod export;
+#[cfg(test)]
+mod export_tests;
 mod log;
 mod lone_database;
 mod progress;
@@ -49,7 +51,7 @@ pub use clean::dispensable;
 pub use database_file::check_complete;
 pub use error::Error;
 pub use etcd::{is_etcds, is_unused};
-pub use export::{Exported, export, export_in_place};
+pub use export::{Exported, Overrides, export, export_in_place};
 pub use lone_database::{Founder, take_over_database};
 pub use progress::{Phase, Progress, ProgressReader};
 pub use rescue::{Rescued, rescue, rescue_advice};

@@ -67,7 +67,7 @@ fn invalid_files_are_named_and_not_changed() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = DataDir::new(&dir.path().join("data"), None);
         create_member(&dirs);
-        export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
+        export_in_place(&dirs, Default::default(), &mut |_, _, _| {}).unwrap();
         dirs.remove_converted().unwrap();
         damage(&dirs);
         let before = tree(dir.path());
@@ -85,14 +85,14 @@ fn a_member_that_has_lost_entries_or_is_outdated_is_not_exported() {
     for name in ["lost-entries", "outdated"] {
         let mark = dirs.member().join(name);
         fs::write(&mark, "").unwrap();
-        let copied = export(&dirs, &dir.path().join("copy"), &mut |_, _, _| {});
-        for result in [copied, export_in_place(&dirs, &mut |_, _, _| {})] {
+        let copied = export(&dirs, &dir.path().join("copy"), Default::default(), &mut |_, _, _| {});
+        for result in [copied, export_in_place(&dirs, Default::default(), &mut |_, _, _| {})] {
             let said = result.unwrap_err().to_string();
             assert!(said.contains(&format!("member/{name}: this member")), "{said}");
         }
         fs::remove_file(mark).unwrap();
     }
-    export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
+    export_in_place(&dirs, Default::default(), &mut |_, _, _| {}).unwrap();
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn v2_keys_are_dropped_only_on_request() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = DataDir::new(dir.path(), None);
         create_member(&dirs);
-        export_in_place(&dirs, &mut |_, _, _| {}).unwrap();
+        export_in_place(&dirs, Default::default(), &mut |_, _, _| {}).unwrap();
         let (mut wal, _) = wal::Wal::open(dirs.disk(), dirs.wal(), raft::Index(1)).unwrap();
         wal.append(None, &[v2_entry(5, requests[0]), v2_entry(6, requests[1])]).unwrap();
         wal.sync().unwrap();

@@ -32,9 +32,10 @@ fn a_member_keeps_its_data_and_its_log_wherever_that_is() {
         let dir = DataDir::new(&path("data"), wal_dir.map(path).as_deref());
         create_member(&dir);
         let before = held(&dir);
-        export(&dir, &path("copy"), &mut |_, _, _| {}).unwrap();
+        export(&dir, &path("copy"), Default::default(), &mut |_, _, _| {}).unwrap();
         assert_eq!(held(&DataDir::new(&path("copy"), None)), before);
-        let convert = || format!("{:?}", export_in_place(&dir, &mut |_, _, _| {}).unwrap());
+        let convert =
+            || format!("{:?}", export_in_place(&dir, Default::default(), &mut |_, _, _| {}).unwrap());
         assert_eq!(convert(), convert(), "a repeated call returns the same result");
         assert!(is_etcd(&dir) && held(&dir) == before);
         take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
@@ -54,7 +55,7 @@ fn only_a_restored_directory_gets_an_origin_and_it_is_that_of_cairns_restore() {
             backup::state_digest(&apply::Machine::open(backend, apply::Options::default()).unwrap().1)
                 .unwrap()
         };
-        export_in_place(&dir, &mut |_, _, _| {}).unwrap();
+        export_in_place(&dir, Default::default(), &mut |_, _, _| {}).unwrap();
         take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
         assert_eq!(backup::Origin::read(&dir).unwrap().state, is_restored.then_some(digest));
     }
@@ -71,7 +72,7 @@ fn without_a_snapshot_file_the_members_come_from_etcds_database() {
         (cluster.members.clone(), cluster.conf_state.clone())
     };
     let before = (members(), held(&dir));
-    export_in_place(&dir, &mut |_, _, _| {}).unwrap();
+    export_in_place(&dir, Default::default(), &mut |_, _, _| {}).unwrap();
     let mut files = fs::read_dir(dir.member().join("snap")).unwrap().map(|entry| entry.unwrap().path());
     fs::remove_file(files.find(|path| path.extension() == Some("snap".as_ref())).unwrap()).unwrap();
     take_over(&dir, V2Keys::Refuse, 1, &mut |_, _, _| {}).unwrap();
