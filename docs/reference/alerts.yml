@@ -268,7 +268,7 @@ groups:
     expr: max by (job) (cairn_problem{name="Fenced"}) == 1
     for: 5m
     labels: { severity: critical }
-    annotations: { summary: "The cluster refuses writes, because a replica is being promoted to replace it.", description: "Finish the promotion with `cairn replica promote --planned` at the replica, or cancel it with `cairn replica promote --revert`." }
+    annotations: { summary: "The cluster refuses writes, because a replica is being promoted to replace it.", description: "Finish the promotion with `cairn replica promote --planned` at the replica, or cancel it with `cairn replica promote --revert`. After a failover, point the clients at the new cluster." }
   - alert: CairnReplicaBehind
     expr: max by (job, replica) (cairn_replica_current) == 0
     for: 5m

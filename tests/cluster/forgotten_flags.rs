@@ -71,7 +71,7 @@ async fn a_member_without_the_key_serves_and_leaves_the_backups_to_one_that_has_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promoted_standby_inherits_the_encryption() -> Result<()> {
-    for promotion in ["replica promote --planned", "replica promote"] {
+    for promotion in ["replica promote --planned", "replica promote --failover"] {
         let mut cluster = prepare(1, &["--backup-key-file=FILES/key"])?;
         let secret = cluster.directory().join("key");
         cluster.flags_mut().insert(0, format!("--cluster-secret-file={}", secret.display()));
@@ -99,7 +99,7 @@ async fn a_promoted_standby_needs_no_key_beside_the_encrypted_backups_of_another
     stranger.start_member(0)?;
     stranger.ready().await?;
     back_up(&stranger, 0).await?;
-    for promotion in ["replica promote --planned", "replica promote"] {
+    for promotion in ["replica promote --planned", "replica promote --failover"] {
         let mut cluster = Cluster::start_with_secret(Plan::of(1)).await?;
         cluster.flags_mut().push(format!("--backup-url=file://{}/backups", stranger.directory().display()));
         let standby = cluster.add_replica(&[0]).await?;

@@ -67,8 +67,8 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
     cluster.kill(0)?;
     promote(&cluster, standby, "--planned", (false, "nothing was changed"))?;
     promote(&cluster, standby, "--dry-run", (true, "has revision 2. Nothing was changed"))?;
-    promote(&cluster, standby, "", (true, "The last revision from the source is 2, current"))?;
-    promote(&cluster, standby, "", (true, "was already promoted"))?;
+    promote(&cluster, standby, "--failover", (true, "The last revision from the source is 2, current"))?;
+    promote(&cluster, standby, "--failover", (true, "was already promoted"))?;
     promote(&cluster, standby, "--planned", (false, "promoted without --planned"))?;
     let mut client = cluster.client(&[standby]).await?;
     let revision = client.put("new", "1", None).await?.header().unwrap().revision();
@@ -231,7 +231,7 @@ async fn damage_to_the_notes_of_a_standby_is_reported() -> Result<()> {
     until_unready(&cluster, standby, "this replica is not current").await?;
     assert_eq!(cluster.log(standby).matches("is damaged").count(), 2, "{}", cluster.log(standby));
     promote(&cluster, standby, "", (false, "replica-rival is damaged"))?;
-    promote(&cluster, standby, "--force", (true, "replica-current-at is damaged"))
+    promote(&cluster, standby, "--force --failover", (true, "replica-current-at is damaged"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -380,11 +380,16 @@ async fn the_source_and_the_sibling_of_a_promoted_replica_refuse_a_second_promot
     let (lower, sibling) = (cluster.add_replica(&[upper]).await?, cluster.add_replica(&[upper]).await?);
     until_it_knows(&cluster, lower, sibling).await?;
     cluster.kill(0)?;
-    promote(&cluster, lower, "", (true, "The last revision from the source"))?;
+    promote(&cluster, lower, "--failover", (true, "The last revision from the source"))?;
     for at in [upper, sibling] {
-        promote(&cluster, at, "", (false, &format!("replica m{lower} has announced its promotion")))?;
+        promote(
+            &cluster,
+            at,
+            "--failover",
+            (false, &format!("replica m{lower} has announced its promotion")),
+        )?;
     }
-    promote(&cluster, upper, "--force", (true, "The last revision from the source"))
+    promote(&cluster, upper, "--force --failover", (true, "The last revision from the source"))
 }
 
 /// Waits until the replica `at` has the peer URL of `other` on its disk.
@@ -404,13 +409,18 @@ async fn of_the_siblings_of_a_lost_cluster_only_one_is_promoted() -> Result<()> 
     }
     [0, 1, down].into_iter().try_for_each(|at| cluster.kill(at))?;
     // Neither an ordinary sibling nor one that is down is an obstacle.
-    promote(&cluster, standby, "", (true, "The last revision from the source"))?;
-    promote(&cluster, running, "", (false, &format!("replica m{standby} has announced its promotion")))?;
+    promote(&cluster, standby, "--failover", (true, "The last revision from the source"))?;
+    promote(
+        &cluster,
+        running,
+        "--failover",
+        (false, &format!("replica m{standby} has announced its promotion")),
+    )?;
     // This one has missed the announcement.
     cluster.start_member(down)?;
     until_unready(&cluster, down, "this replica is not current").await?;
     promote(&cluster, down, "", (false, "has been promoted from this one"))?;
-    promote(&cluster, down, "--force", (true, "The last revision from the source"))
+    promote(&cluster, down, "--force --failover", (true, "The last revision from the source"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -489,10 +499,8 @@ async fn a_forced_copy_does_not_block_a_later_promotion() -> Result<()> {
     let standby = cluster.add_replica(&[0]).await?;
     let copy = cluster.add_replica(&[standby]).await?;
     promote(&cluster, copy, "--force", (true, "The last revision from the source"))?;
-    let note = cluster.data_directory(standby).join("member/replica-rival");
-    wait_for("the standby forgets the copy", async || (!note.exists()).then_some(())).await?;
     cluster.kill(0)?;
-    promote(&cluster, standby, "", (true, "The last revision from the source"))
+    promote(&cluster, standby, "--failover", (true, "The last revision from the source"))
 }
 
 #[tokio::test(flavor = "multi_thread")]

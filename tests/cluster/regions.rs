@@ -78,13 +78,11 @@ async fn follows(replica: &Server, member: &Server, key: &str) -> Result<()> {
 async fn a_lost_region_gives_way_and_gets_its_voters_back_after_a_move() -> Result<()> {
     let (regions, [a, b, standby]) = Regions::new().await?;
     drop((a, b));
-    promote(&standby, &[])?;
+    promote(&standby, &["--failover"])?;
     let first = regions.boot(0)?;
-    first.says("If that promotion was only a test, start the other members")?;
+    first.says("To use this cluster instead, start its other members")?;
     let second = regions.boot(1)?;
-    second.says("was promoted while this member was down")?;
-    let is_marked = |name| regions.directory.path().join(name).join("member/outdated").exists();
-    wait_for("no quorum is left", async || (is_marked("a") || is_marked("b")).then_some(())).await?;
+    second.says("refusing reads, writes and watches")?;
     drop((first, second));
 
     let (a, b) = tokio::try_join!(regions.start_empty(0, Some(2)), regions.start_empty(1, Some(2)))?;
@@ -116,19 +114,6 @@ async fn a_copy_for_a_drill_and_a_missing_standby_block_no_start() -> Result<()>
     follows(&a, &b, "again").await
 }
 
-/// Otherwise an earlier drill would seem to lie within the outage.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_stops_records_that_it_had_a_leader() -> Result<()> {
-    let (regions, [a, _b, _standby]) = Regions::new().await?;
-    let dir = DataDir::new(&regions.directory.path().join("a"), None);
-    let recorded = || dir.read::<serde_json::Value>(StateFile::Standbys).ok()??["had_leader_at"].as_u64();
-    let before = recorded();
-    follows(&a, &a, "later").await?;
-    a.terminate()?;
-    ensure!(recorded() > before);
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn old_members_that_are_emptied_after_a_move_follow_the_cluster() -> Result<()> {
     let (regions, [a, b, standby]) = Regions::new().await?;
@@ -152,5 +137,5 @@ async fn a_standby_is_not_promoted_beside_its_restored_source() -> Result<()> {
     let refusal = promote(&standby, &[]).unwrap_err().to_string();
     ensure!(refusal.contains("its cluster was restored"), "{refusal}");
     drop(restored);
-    promote(&standby, &[])
+    promote(&standby, &["--failover"])
 }

@@ -175,7 +175,7 @@ async fn writes_and_logins_keep_the_identity_of_their_caller() -> Result<()> {
         let (is_ok, text) = cairn(&cluster, replica, &format!("replica promote{user}"))?;
         assert!(!is_ok && text.contains(words), "{text}");
     }
-    let (is_ok, text) = cairn(&cluster, replica, "replica promote --user=root:password")?;
+    let (is_ok, text) = cairn(&cluster, replica, "replica promote --failover --user=root:password")?;
     assert!(is_ok, "{text}");
     let mut root = connect_as(Some(("root", "password")), &endpoints, TIMEOUT).await?;
     assert_eq!(root.get("own", None).await?.kvs()[0].value(), b"1");
@@ -390,9 +390,8 @@ async fn another_incarnation_another_history_and_a_circle_are_refused() -> Resul
         wait_for(words, async || cluster.log(replica)[logged..].contains(words).then_some(())).await?;
     }
     until_unready(&cluster, replica, "no longer shares").await?;
-    let read =
-        cluster.client(&[replica]).await?.get("key", Some(GetOptions::new().with_serializable())).await?;
-    assert_eq!(read.kvs()[0].value(), b"kept");
+    let (is_ok, text) = cairn(&cluster, replica, "ctl get key --consistency=s --command-timeout=1s")?;
+    assert!(!is_ok && text.contains("abandoned"), "{text}");
 
     cluster.kill(replica)?;
     let upper = cluster.add_replica(&[0]).await?;
@@ -556,7 +555,7 @@ async fn siblings_of_two_releases_do_not_block_a_promotion() -> Result<()> {
     cluster.restart(old).await?;
     let standby = cluster.add_replica(&[0]).await?;
     cluster.kill(0)?;
-    let (is_ok, text) = cairn(&cluster, standby, "replica promote")?;
+    let (is_ok, text) = cairn(&cluster, standby, "replica promote --failover")?;
     assert!(is_ok, "{text}");
     Ok(())
 }

@@ -396,7 +396,7 @@ async fn times_and_history_outlive_the_members_that_have_seen_them() -> Result<(
     assert_eq!(inherited(&cluster, standby).await?, 9);
     cluster.kill(0)?;
     cluster.kill(second)?;
-    let (is_ok, text) = cairn(&cluster, standby, "replica promote --force")?;
+    let (is_ok, text) = cairn(&cluster, standby, "replica promote --force --failover")?;
     ensure!(is_ok, "{text}");
     assert_eq!(inherited(&cluster, standby).await?, 9);
     assert_eq!(kept(&cluster, standby, 9).await?, "9");

@@ -100,12 +100,10 @@ class Runbooks:
         lost = [self.deployment.processes[name] for name in MEMBERS]
         for process in lost:
             process.kill()
-        self.deployment.command("replica", "promote", at="standby")
+        self.deployment.command("replica", "promote", "--failover", at="standby")
         for process in lost:
             process.start()
-        wait("the old members give way", lambda: all("was promoted while" in process.output() for process in lost))
-        if any("ready to serve client requests" in process.output() for process in lost):
-            raise RuntimeError("an old member has served")
+        wait("the old members give way", lambda: all("has replaced this cluster" in it.output() for it in lost))
         self.empty(MEMBERS)
         self.start(MEMBERS, {"replica-of": f"https://{HOSTS['standby']}:2380"})
         self.expect_voters(["standby"])

@@ -6,6 +6,7 @@ mod binary;
 mod dev;
 mod empty_starts;
 mod exports;
+mod failovers;
 mod forced;
 mod hosts;
 mod init;

@@ -111,5 +111,5 @@ def lost_region(site: Site) -> None:
     standby.execute(START)
     witness.check(*endpoints([standby]))
     lose_disks(*members)
-    standby.run("cairn replica promote --dry-run && cairn replica promote")
+    standby.run("cairn replica promote --dry-run && cairn replica promote --failover")
     witness.check_cluster([standby])

@@ -5,6 +5,11 @@
 
 use std::fmt;
 
+/// The refusal of a promotion that does not state its intent. `cairn replica promote` recognizes it, and asks on a terminal.
+pub const INTENT_NEEDED: &str = "nothing was changed: the source cluster does not respond with a quorum. Add \
+    --failover to replace that cluster, which then stops serving as soon as it reaches the new one. For a \
+    drill, add --copy";
+
 /// A gRPC status code, with its number in the trailer `grpc-status`.
 ///
 /// Crates without gRPC use this enum, and `grpc` converts it to tonic's.

@@ -106,7 +106,7 @@ problems! {
     RestoreWouldFail: Warning, "cairn status", "Run `cairn status`, which shows the cause and the next step.";
 
     TwoWritableSides: Critical, "cairn status", "Stop the members of the old cluster at once.";
-    Fenced: Critical, "cairn replica promote --revert", "Finish the promotion with `cairn replica promote --planned` at the replica, or cancel it with `cairn replica promote --revert`.";
+    Fenced: Critical, "cairn replica promote --revert", "Finish the promotion with `cairn replica promote --planned` at the replica, or cancel it with `cairn replica promote --revert`. After a failover, point the clients at the new cluster.";
     ReplicaBehind: Warning, "cairn status", "Run `cairn status` with the replica's endpoint, which shows the cause.";
     ReplicaGone: Warning, "cairn status", "Start the replica. If you have removed it, the alert clears after a day.";
     StandbyUnreachable: Warning, "journalctl -u cairn -u etcd -n 100", "Set the replica's `--listen-peer-urls` to an address that the members can reach.";

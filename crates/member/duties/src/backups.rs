@@ -44,7 +44,7 @@ pub fn finish(control: &Control, elapsed: Duration) {
 
 /// See [`backup::Source::has_handed_over`].
 pub fn has_handed_over(engine: &Engine) -> bool {
-    engine.shared().cluster.get().lineage.successor().is_some()
+    engine.shared().cluster.get().lineage.is_replaced()
 }
 
 /// See [`backup::Source::is_outvoted`].

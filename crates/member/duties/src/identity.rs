@@ -21,7 +21,7 @@
 //! | `origins` | the peers that were restored with it |
 //! | `outdated` | members that its log has never added |
 //! | `machines` | a second cluster on its machines |
-//! | `standbys` | a standby that was promoted while its cluster was down |
+//! | `standbys` | a standby that has replaced its cluster in a failover |
 
 mod decision;
 mod directories;
@@ -47,7 +47,7 @@ pub use self::duty::{IdentityHost, SharedIdentity, admit, with};
 pub(crate) use self::duty::{check_caught_up, check_start, run};
 pub(crate) use self::machines::describe;
 pub use self::rivals::{Machine, Standing};
-pub use self::standbys::{Outage, note_standby, note_stop, standby_urls};
+pub use self::standbys::{note_standby, standby_urls};
 
 /// How long a request of a peer counts as evidence. Peers repeat a refused one ten times in a second.
 pub const RECENT: Duration = Duration::from_secs(5);

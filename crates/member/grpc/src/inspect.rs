@@ -97,16 +97,17 @@ pub(crate) async fn back_up(member: &Member, _: &Call, _: BackUpRequest) -> Resu
 pub(crate) async fn promote_replica(
     member: &Arc<Member>,
     call: &Call,
-    PromoteReplicaRequest { action, force, user, password, dry_run }: PromoteReplicaRequest,
+    PromoteReplicaRequest { action, force, user, password, dry_run, intent }: PromoteReplicaRequest,
 ) -> Result<PromoteReplicaResponse, Status> {
     let action = Action::try_from(action).map_err(|_| Status::invalid_argument("unknown action"))?;
+    let intent = intent.try_into().map_err(|_| Status::invalid_argument("unknown intent"))?;
     call.record(|details| {
         details.only_read = action == Action::Get;
         details.request = format!("promote_replica:<action:{} force:{force}>", action.as_str_name());
     });
     service::access::require_root_locally(&**member, call, &user, password).await.map_err(status::of)?;
     let response =
-        server::promote(member, action, force, Action::try_from(dry_run).unwrap_or_default()).await;
+        server::promote(member, action, force, Action::try_from(dry_run).unwrap_or_default(), intent).await;
     response.map_err(|error| Status::failed_precondition(error.to_string()))
 }
 

@@ -27,6 +27,11 @@ pub enum FenceError {
     )]
     HandedOver(String),
     #[error(
+        "replica {0} has replaced the cluster in a failover. To follow the new cluster, start this replica \
+         with an empty data directory"
+    )]
+    Replaced(String),
+    #[error(
         "the planned promotion did not complete: it was reverted, or the cluster's members changed \
          meanwhile. Run the command again, unless `cairn status` shows that another replica was promoted"
     )]
@@ -80,6 +85,7 @@ pub fn own_fence(host: &impl FenceHost, claim: Claim) -> Result<Option<u64>, Fen
     match lineage.fence {
         None => Ok(None),
         Some(Fence { successor: Some(_), name, .. }) if !is_granted => Err(FenceError::HandedOver(name)),
+        Some(Fence { name, is_failover: true, successor: None, .. }) => Err(FenceError::Replaced(name)),
         Some(Fence { replica, name, .. }) if replica != host.identity().0 => {
             Err(FenceError::FencedForOther(name))
         }

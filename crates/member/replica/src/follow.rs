@@ -64,10 +64,21 @@ async fn follow(host: &impl ReplicaHost, upstream: &Upstream) {
                 raise_limit(upstream);
             }
             failures = 0;
+            note_abandonment(host, upstream);
             let is_lasting = matches!(error.reason(), Some(Reason::Incompatible | Reason::Diverged));
             host.sleep(if is_lasting { RETRY_REFUSED } else { RETRY }).await;
         }
     }
+}
+
+/// Called once all sources have failed, since one source with another history may be a copy beside the cluster.
+fn note_abandonment(host: &impl ReplicaHost, upstream: &Upstream) {
+    let mut state = upstream.state.lock();
+    if state.learned.abandoned.is_none() && !planted::is("abandoned-replica-serves") {
+        state.learned.abandoned = state.disowned.clone();
+    }
+    drop(state);
+    publish(host, upstream);
 }
 
 /// Doubles the time limit of requests. Returns false if it is the longest already.
@@ -134,6 +145,7 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
         };
         let is_stuck = response.source.applied <= received.index && needed > received.index;
         received = entries.last().map_or(received, Position::of);
+        let is_abandoned = response.source.is_abandoned && response.source.applied <= received.index;
         let backlog = if response.source.applied > received.index {
             Backlog::Remains
         } else {
@@ -165,6 +177,11 @@ async fn follow_log<'a, H: ReplicaHost>(host: &'a H, upstream: &'a Upstream, url
                 Reason::Unavailable,
                 "has been replaced by a promoted replica",
             ));
+        }
+        if is_abandoned {
+            let text = "is a replica whose own source no longer shares its history";
+            upstream.state.lock().disowned = Some(format!("{url} {text}"));
+            return Error::Refused(Refusal::new(Reason::Incompatible, text));
         }
         if is_stuck {
             return Error::Refused(Refusal::new(Reason::Unavailable, "is behind the cluster"));
@@ -201,6 +218,9 @@ fn attach(upstream: &Upstream, url: &Url, Response { source, .. }: Response, too
     if source.leader != 0 {
         state.problems.remove(url);
         state.learned.note_role(&upstream.named, url, source.path.is_empty());
+    }
+    if source.leader != 0 && !source.is_abandoned {
+        (state.disowned, state.learned.abandoned) = (None, None);
     }
     state.limit = (3 * took).max(state.limit * 7 / 8).clamp(SHORTEST_LIMIT, LONGEST_LIMIT);
     state.source = Some(source);

@@ -51,6 +51,7 @@ pub fn describe(host: &impl Host) -> Source {
         leader,
         applied: applied(host),
         keeps_turns: true,
+        is_abandoned: host.upstream().is_some_and(|upstream| upstream.abandonment().is_some()),
     }
 }
 

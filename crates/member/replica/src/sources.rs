@@ -35,6 +35,9 @@ pub struct Learned {
     /// The peer URLs of the siblings, by the source that has listed them. The list of a source that is down stays.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub siblings: BTreeMap<String, Vec<String>>,
+    /// See [`Upstream::abandonment`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) abandoned: Option<String>,
 }
 
 /// What a source in `--replica-of` is to this replica. Its URL does not tell, since a machine has several names.

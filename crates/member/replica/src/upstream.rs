@@ -77,6 +77,8 @@ pub(crate) struct State {
     pub(crate) problems: BTreeMap<Url, String>,
     /// The sources that have shown other entries. Their snapshots would replace the replica's history unnoticed.
     pub(crate) diverged: BTreeSet<Url>,
+    /// The refusal of a source that has gone on with another history, until a source serves the replica again.
+    pub(crate) disowned: Option<String>,
     pub(crate) limit: Duration,
 }
 
@@ -96,6 +98,7 @@ impl Upstream {
             current_at: None,
             problems: BTreeMap::new(),
             diverged: BTreeSet::new(),
+            disowned: None,
             limit: SHORTEST_LIMIT,
         };
         Upstream {
@@ -169,6 +172,12 @@ impl Upstream {
     pub fn problems(&self) -> Vec<String> {
         let (urls, state) = (self.urls(), self.state.lock());
         urls.iter().filter_map(|url| Some(format!("{url} {}", state.problems.get(url)?))).collect()
+    }
+
+    /// Why this replica's history counts as abandoned: a source has gone on with another one, and no other source serves this one.
+    /// Silence neither begins nor ends that.
+    pub fn abandonment(&self) -> Option<String> {
+        self.state.lock().learned.abandoned.clone()
     }
 
     /// The IDs of the replicas between the cluster and this one.
@@ -291,7 +300,24 @@ impl Upstream {
                 "has been replaced by a promoted replica",
             )));
         }
+        if let Some(refusal) = &response.refusal
+            && shows_other_history(&describe(host), &response.source, refusal)
+        {
+            self.state.lock().disowned = Some(format!("{url} {}", refusal.text));
+        }
         response.refusal.take().map_or(Ok(response), |refusal| Err(Error::Refused(refusal)))
+    }
+}
+
+/// Whether a refusal shows that `source` has gone on without the history of the replica `own`. The cluster that a failover has
+/// replaced shows nothing.
+fn shows_other_history(own: &Source, source: &Source, refusal: &Refusal) -> bool {
+    let is_other = (source.cluster_id, source.incarnation) != (own.cluster_id, own.incarnation);
+    let is_replaced = own.predecessor != 0 && own.predecessor == source.incarnation;
+    match refusal.reason() {
+        Reason::Diverged => true,
+        Reason::Incompatible => is_other && !is_replaced && !source.continues(own.incarnation),
+        _ => false,
     }
 }
 

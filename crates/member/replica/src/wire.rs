@@ -316,6 +316,9 @@ pub struct Source {
     /// Whether it honours [`Request::turn`].
     #[prost(bool, tag = "10")]
     pub keeps_turns: bool,
+    /// Whether it is a replica whose history its own source has abandoned.
+    #[prost(bool, tag = "11")]
+    pub is_abandoned: bool,
 }
 
 impl Source {

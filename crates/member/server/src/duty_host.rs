@@ -274,6 +274,10 @@ impl IdentityHost for Member {
         self.peers().status().iter().any(|peer| peer.id == id && peer.is_member)
     }
 
+    fn follow_failover(&self) {
+        crate::replicas::gate_abandoned_keys(self);
+    }
+
     fn unix_millis(&self) -> u64 {
         SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
     }

@@ -205,6 +205,7 @@ async fn flush(member: &Member) -> io::Result<()> {
 /// Follows a possible change of the lineage. A member that has handed over closes its ports, and notes that on disk for a later
 /// start with `--replica-of`.
 pub(crate) fn follow_lineage(member: &Member) {
+    gate_abandoned_keys(member);
     let successor = member.cluster().lineage.successor();
     if let Some(follower) = &member.replication.follower {
         follower.incarnation.send_replace(successor.is_none().then(|| member.cluster().lineage.incarnation));
@@ -235,6 +236,24 @@ pub(crate) fn follow_lineage(member: &Member) {
                  this member will need an empty data directory"
             );
         }
+    }
+}
+
+/// Serves no keys while their history is known to be abandoned: in a failover, or by the source of this replica.
+pub(crate) fn gate_abandoned_keys(member: &Member) {
+    // Read first, since it ends once the fence is there.
+    let unfenced = member.identity.replaced_by();
+    let fence = member.cluster().lineage.fence.clone().filter(|fence| fence.is_failover);
+    let standby = fence.map(|fence| fence.name).or(unfenced);
+    let failover = standby
+        .map(|name| format!("standby {name} has replaced this cluster in a failover; see `cairn status`"));
+    let refusal = member.replication.upstream().and_then(Upstream::abandonment);
+    let reason =
+        failover.or(refusal.map(|refusal| format!("this replica's history is abandoned: {refusal}")));
+    if member.gate().set(crate::GateCause::Abandoned, reason.clone())
+        && let Some(reason) = reason
+    {
+        tracing::warn!(reason, "refusing reads, writes and watches");
     }
 }
 

@@ -273,7 +273,6 @@ impl Server {
         // After a handover the other members are leaving too.
         if !crate::is_superseded(&member) {
             wait(duties::leadership::hand_over(&*member));
-            wait(duties::identity::note_stop(&*member));
         }
         if let Some(send_away) = self.send_clients_away.take() {
             send_away();

@@ -246,7 +246,10 @@ fn as_member(config: &mut Config, record: Option<Record>) -> Role {
     let promotion = match record.map(|record| record.stage) {
         Some(Stage::Promoted { is_planned, last_revision, first_revision, age, .. }) => {
             let peer_urls = config.duties.peer_urls.clone();
-            Some(Promotion { is_planned, last_revision, age, first_revision, peer_urls })
+            // A damaged origin stops the start later.
+            let failover = backup::Origin::read(&dir).ok().and_then(|origin| origin.failover?.successor);
+            let is_failover = failover.is_some();
+            Some(Promotion { is_planned, last_revision, age, first_revision, peer_urls, is_failover })
         }
         _ => None,
     };

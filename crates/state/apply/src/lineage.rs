@@ -1,4 +1,4 @@
-//! The incarnation of a cluster, and the fence of a planned promotion.
+//! The incarnation of a cluster, and the fence of a promotion.
 //!
 //! A cluster ID follows from flags, so a restored, forced or recreated cluster has the ID of the original and another log. The
 //! *incarnation* is a random number in the replicated state that tells them apart. A cluster gets one for its first replica. A restore
@@ -17,6 +17,8 @@
 //!
 //! A fence freezes keys, leases and users. So every process that has applied the final fence can compute the first state of the
 //! next incarnation from its own data and a small [`Succession`].
+//!
+//! After a failover, the members raise the fence themselves once they reach the promoted replica. No handover follows it.
 
 use api::cairnpb::{ChangeFence, FenceAction};
 use backend::{Table, TableOp};
@@ -44,6 +46,9 @@ pub struct Lineage {
     /// How this incarnation began, after a planned promotion. Release 5b93d97e stores none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub succession: Option<Succession>,
+    /// The incarnations for whose failover a fence was raised. Release 0.7.0 stores none, so no command's effect may depend on them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failovers: Vec<u64>,
 }
 
 /// The difference between the last state of an incarnation that has handed over, and the first state of its successor.
@@ -83,12 +88,20 @@ pub struct Fence {
     /// The peer URLs of the successor. Release 5b93d97e names none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peer_urls: Vec<String>,
+    /// A replica with this name has replaced the cluster in a failover.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_failover: bool,
 }
 
 impl Lineage {
     /// The incarnation to which this cluster has handed over.
     pub fn successor(&self) -> Option<u64> {
         self.fence.as_ref()?.successor
+    }
+
+    /// Whether a promoted replica serves in place of this cluster, after a handover or a failover.
+    pub fn is_replaced(&self) -> bool {
+        self.fence.as_ref().is_some_and(|fence| fence.successor.is_some() || fence.is_failover)
     }
 
     /// Returns false if the command has no effect.
@@ -108,14 +121,23 @@ impl Lineage {
         }
         match (FenceAction::try_from(command.action), &mut self.fence) {
             (Ok(FenceAction::Raise), None) if command.members == members => {
-                let (replica, name) = (command.replica, command.name.clone());
-                self.fence = Some(Fence { replica, name, successor: None, peer_urls: Vec::new() });
+                let (replica, name, is_failover) =
+                    (command.replica, command.name.clone(), command.failover != 0);
+                self.fence =
+                    Some(Fence { replica, name, successor: None, peer_urls: Vec::new(), is_failover });
+            }
+            // An unfinished planned promotion has raised it, or another member.
+            (Ok(FenceAction::Raise), Some(fence)) if command.failover != 0 => {
+                (fence.name, fence.is_failover) = (command.name.clone(), true);
             }
             (Ok(FenceAction::Lift), _) => (self.fence, self.fence_number) = (None, self.fence_number + 1),
             (Ok(FenceAction::HandOver), Some(fence)) if fence.replica == command.replica => {
                 (fence.successor, fence.peer_urls) = (Some(command.successor), command.peer_urls.clone());
             }
             _ => return false,
+        }
+        if command.failover != 0 && !self.failovers.contains(&command.failover) {
+            self.failovers.push(command.failover);
         }
         true
     }
@@ -146,7 +168,7 @@ mod tests {
             name,
             members,
             successor,
-            peer_urls: Vec::new(),
+            ..ChangeFence::default()
         }
     }
 
@@ -185,6 +207,36 @@ mod tests {
         assert!(!lineage.change_fence(&change(FenceAction::Raise, 0, 1, 0), &MEMBERS));
         assert!(!lineage.change_fence(&change(FenceAction::Raise, 1, 1, 0), &[7, 8, 9]), "9 was not asked");
         assert!(lineage.change_fence(&change(FenceAction::Raise, 1, 1, 0), &MEMBERS));
+    }
+
+    /// Release 0.7.0 does not know the field `failover`, and must refuse the same writes.
+    #[test]
+    fn a_failover_is_remembered_and_changes_the_effect_of_no_command() {
+        use FenceAction::{HandOver, Lift, Raise};
+        let failover = |number| ChangeFence { failover: 30, ..change(Raise, number, 3, 0) };
+        let commands = [
+            failover(0),
+            failover(1),
+            change(Raise, 0, 1, 0),
+            change(HandOver, 0, 1, 10),
+            change(Lift, 0, 0, 0),
+            change(Lift, 1, 0, 0),
+        ];
+        let effect = |it: &Lineage| (it.fence_number, it.fence.as_ref().map(|it| (it.replica, it.successor)));
+        for mut order in 0..commands.len().pow(5) {
+            let (mut new, mut old, mut was_fenced) = (Lineage::default(), Lineage::default(), false);
+            for _ in 0..5 {
+                let command = &commands[order % commands.len()];
+                order /= commands.len();
+                let is_meant = command.number == new.fence_number && new.successor().is_none();
+                new.change_fence(command, &MEMBERS);
+                old.change_fence(&ChangeFence { failover: 0, ..command.clone() }, &MEMBERS);
+                assert_eq!(effect(&new), effect(&old));
+                assert!(new.is_replaced() || !is_meant || command.failover == 0);
+                was_fenced |= is_meant && command.failover != 0;
+                assert_eq!(new.failovers, Vec::from_iter(was_fenced.then_some(30)));
+            }
+        }
     }
 
     #[test]

@@ -67,6 +67,7 @@ fn released_entries_lead_to_the_released_state() {
         name: "standby".to_owned(),
         successor: Some(0xa5e6_d3b6_b4b8_1744),
         peer_urls: vec!["http://127.0.0.1:31322".to_owned()],
+        is_failover: false,
     };
     assert_eq!(cluster.lineage.fence, Some(fence));
 }

@@ -22,18 +22,21 @@ pub struct Origin {
     /// The members that were to be restored too, and that have not shown that they were.
     #[serde(default)]
     pub unconfirmed: BTreeSet<u64>,
-    /// Set if the state is that of a standby which was promoted without its source.
+    /// Set if the state is that of a standby which has replaced its source without a handover. A copy has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
 }
 
-/// The promotion of a standby that could not reach its cluster.
+/// The promotion of a standby that replaces its cluster without a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover {
     /// The incarnation of that cluster.
     pub predecessor: u64,
-    /// When the promotion began, in milliseconds since 1970.
+    /// When the promotion began, in milliseconds since 1970. Only members of release 0.7.0 use it.
     pub at: u64,
+    /// The new incarnation. Release 0.7.0 stores none, and did not ask its operator: its promotion may have been a drill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<u64>,
 }
 
 impl Origin {

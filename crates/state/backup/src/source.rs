@@ -47,7 +47,7 @@ pub trait Source: Send + Sync {
     /// The term in which this member leads, as far as it knows, once it has applied the entries of earlier terms.
     fn leading_term(&self) -> Option<u64>;
 
-    /// Whether the cluster has handed over to a promoted replica, which writes the backups from then on.
+    /// Whether the cluster is replaced by a promoted replica, which writes the backups from then on.
     fn has_handed_over(&self) -> bool {
         false
     }

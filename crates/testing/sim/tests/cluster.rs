@@ -76,7 +76,7 @@ fn no_order_of_starts_restores_two_clusters() {
 
 #[test]
 fn a_lost_region_gives_way_to_its_standby_and_a_drill_stops_nothing() {
-    run_scenario("failover", 1..13);
+    run_scenario("failover", 0..60);
 }
 
 #[test]

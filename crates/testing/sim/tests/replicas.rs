@@ -58,6 +58,11 @@ fn a_byte_crosses_any_link_once() {
 }
 
 #[test]
+fn a_restore_abandons_the_whole_tree_and_an_outage_abandons_no_replica() {
+    testkit::seeds::each(1..20, |seed| sim::replicas::restored(seed).unwrap());
+}
+
+#[test]
 fn replicas_follow_their_cluster_under_faults() {
     let mut snapshots = 0;
     let sample = testkit::seeds::each(1..5, |seed| {

@@ -982,6 +982,9 @@ pub struct Fence {
     /// Whether the cluster has handed over to that replica. The fence can no longer be lifted then.
     #[prost(bool, tag = "3")]
     pub is_final: bool,
+    /// Whether that replica was promoted in a failover, and has replaced the cluster already.
+    #[prost(bool, tag = "4")]
+    pub is_failover: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteReplicaRequest {
@@ -998,6 +1001,9 @@ pub struct PromoteReplicaRequest {
     /// With GET: runs the checks of this action, which is PLANNED or UNPLANNED.
     #[prost(enumeration = "promote_replica_request::Action", tag = "5")]
     pub dry_run: i32,
+    /// With UNPLANNED: what the promotion means for the source.
+    #[prost(enumeration = "promote_replica_request::Intent", tag = "6")]
+    pub intent: i32,
 }
 /// Nested message and enum types in `PromoteReplicaRequest`.
 pub mod promote_replica_request {
@@ -1047,6 +1053,48 @@ pub mod promote_replica_request {
                 "PLANNED" => Some(Self::Planned),
                 "FENCE" => Some(Self::Fence),
                 "REVERT" => Some(Self::Revert),
+                _ => None,
+            }
+        }
+    }
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Intent {
+        /// A copy if the source has a quorum. Otherwise the request is refused.
+        Unstated = 0,
+        /// The new cluster replaces the source, which fences itself as soon as it reaches the new one.
+        Failover = 1,
+        /// The source is not affected.
+        Copy = 2,
+    }
+    impl Intent {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unstated => "UNSTATED",
+                Self::Failover => "FAILOVER",
+                Self::Copy => "COPY",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNSTATED" => Some(Self::Unstated),
+                "FAILOVER" => Some(Self::Failover),
+                "COPY" => Some(Self::Copy),
                 _ => None,
             }
         }
@@ -1138,6 +1186,9 @@ pub struct Promotion {
     pub first_revision: i64,
     #[prost(string, repeated, tag = "5")]
     pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the promotion was made with the intent FAILOVER.
+    #[prost(bool, tag = "6")]
+    pub is_failover: bool,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1711,6 +1762,9 @@ pub struct ChangeFence {
     pub successor: u64,
     #[prost(string, repeated, tag = "7")]
     pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// To raise after a failover: the incarnation that has replaced the cluster. Release 0.7.0 ignores it, and raises the same fence.
+    #[prost(fixed64, tag = "8")]
+    pub failover: u64,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

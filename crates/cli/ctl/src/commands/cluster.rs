@@ -58,12 +58,14 @@ With --planned, the source cluster is first fenced: it permanently refuses write
 continue, and the old members become replicas. If the command is interrupted, at most one of the two clusters
 accepts writes: run the command again, or use --revert.
 
-Without --planned, the source cluster must be down. Writes that had not reached the replica are lost, the revision
-is raised, earlier revisions are marked as compacted, and clients lose their locks."#;
+With --failover, the source cluster must be down or cut off, and is fenced as soon as it reaches the new cluster.
+With --copy, as for a drill, the source cluster is not affected. In both cases, writes that had not reached the
+replica are missing, the revision is raised, earlier revisions are marked as compacted, and clients lose their locks.
+Without any of the three flags, the command asks on a terminal."#;
 
 const PROMOTE_EXAMPLE: &str = r#"  cairn replica promote --planned --dry-run --endpoints http://standby:2379
   cairn replica promote --planned --endpoints http://standby:2379
-  cairn replica promote --endpoints http://standby:2379"#;
+  cairn replica promote --failover --endpoints http://standby:2379"#;
 
 const CHECK_CLUSTER: &str = r#"Tests a running cluster, and prints what to do about each failure:
 
@@ -163,9 +165,12 @@ pub(crate) static COMMANDS: &[Command] = &[
                     "fence-only",
                     "with --planned: only fence the source cluster; --revert can still lift the fence",
                 ),
+                switch("failover", "replace a source cluster that is lost or cut off"),
+                switch("copy", "create an independent cluster, and leave the source cluster as it is"),
                 switch(
                     "revert",
-                    "lift the fence of an unfinished planned promotion; a member's endpoint works too",
+                    "lift the fence of a failover or of an unfinished planned promotion; a member's endpoint \
+                     works too",
                 ),
                 switch("dry-run", "only print the checks and the last revision that the replica has"),
                 switch(

@@ -238,7 +238,8 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
         refuse_if!(
             server.is_fenced,
             "a promotion has fenced the cluster, which therefore rejects writes. Finish the promotion with \
-             `cairn replica promote`, or cancel it with `cairn replica promote --revert`"
+             `cairn replica promote`, or cancel it with `cairn replica promote --revert`. After a \
+             failover, follow 'Recover from a lost region' in docs/replicas.md"
         );
         for member in server.members.keys() {
             refuse_if!(

@@ -1,4 +1,4 @@
-//! A replica tells the members where it is, so that they can ask it after an outage whether it was promoted.
+//! A replica tells the members where it is, so that they can ask it whether it was promoted once it falls silent.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -32,13 +32,14 @@ pub(super) async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) 
     let Some(Report { incarnation, peer_urls }) = apply::from_json(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
-    if incarnation == host.cluster().lineage.incarnation && note_standby(host, peer_urls).await {
+    if incarnation == host.cluster().lineage.incarnation {
+        note_standby(host, peer_urls).await;
         return reply(StatusCode::OK, TEXT, Bytes::new());
     }
     error(
         StatusCode::CONFLICT,
-        "this member has no leader, or belongs to another incarnation: the cluster or the replica was \
-         restored, recreated or promoted",
+        "this member belongs to another incarnation: the cluster or the replica was restored, recreated or \
+         promoted",
     )
 }
 

@@ -1,7 +1,5 @@
 //! The one table that admits or refuses a peer, or stops this member.
 
-use std::collections::BTreeMap;
-
 use backup::Origin;
 use peer::{Greeting, Refusal};
 use raft::quorum::majority;
@@ -54,10 +52,10 @@ pub enum Evidence<'a> {
     Machine(super::Machine<'a>),
     /// A standby was promoted without its source.
     Failover {
-        /// The incarnation that it followed.
-        predecessor: u64,
-        /// For this member and those that have responded: whether it was down or had no leader at that moment.
-        was_out: &'a BTreeMap<u64, bool>,
+        /// What it has recorded.
+        failover: backup::Failover,
+        /// This member has just applied all committed entries.
+        is_current: bool,
     },
 }
 
@@ -89,14 +87,15 @@ pub enum Stop {
     Outdated,
     /// A majority of another cluster runs on the same machines, and has the better claim to them.
     OtherCluster,
-    /// A standby was promoted while a majority of this cluster had no leader.
+    /// A standby has replaced this cluster, which must be fenced.
     Replaced,
 }
 
 /// Judges evidence. The first matching row wins.
 ///
 /// One peer's word only refuses that peer, or a restore that has not become a cluster yet. A member stops only on evidence about
-/// itself that a majority confirms: by its refusals, by having committed a member's addition, or by running without it.
+/// itself that a majority confirms: by its refusals, by having committed a member's addition, or by running without it. A failover
+/// is the operator's own word.
 #[rustfmt::skip]
 pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict {
     use Evidence::{Failover, Machine, Probe, Refusals, Request, Response, Stranger};
@@ -124,11 +123,10 @@ pub fn decide(own: &Identity, view: View<'_>, evidence: Evidence<'_>) -> Verdict
         Machine(other) if other.outranks(view)                        => Verdict::Stop(Stop::OtherCluster),
         Machine(other) if other.overlooks_this_member(view)           => Verdict::Exit,
         Machine(_)                                                    => Wait,
-        Failover { predecessor, .. } if !own.may_be(predecessor)      => Admit,
-        Failover { .. } if planted::is("drill-stops-the-cluster")     => Verdict::Stop(Stop::Replaced),
-        Failover { .. } if planted::is("lost-region-serves")          => Admit,
-        Failover { was_out, .. } if own.is_majority_out(was_out)      => Verdict::Stop(Stop::Replaced),
-        Failover { was_out, .. } if was_out.values().all(|out| *out)  => Wait,
+        Failover { failover, is_current }
+            if !own.is_replaced_by(failover, is_current)              => Admit,
+        Failover { is_current: false, .. }                            => Wait,
+        Failover { .. }                                               => Verdict::Stop(Stop::Replaced),
         _                                                             => Admit,
     }
 }
@@ -224,13 +222,16 @@ impl Judge<'_> {
         has_met || running >= majority(voters.count()) && running > ours.voters().len()
     }
 
-    /// After a kill, a member may have yet to apply the entry that has begun its incarnation.
-    fn may_be(&self, incarnation: u64) -> bool {
-        [0, incarnation].contains(&self.view.cluster.lineage.incarnation)
-    }
-
-    fn is_majority_out(&self, was_out: &BTreeMap<u64, bool>) -> bool {
-        let voters = self.view.cluster.voters();
-        voters.iter().filter(|id| was_out.get(*id) == Some(&true)).count() >= majority(voters.len())
+    /// Whether the failover calls for a fence that this cluster has never had.
+    fn is_replaced_by(&self, failover: backup::Failover, is_current: bool) -> bool {
+        let lineage = &self.view.cluster.lineage;
+        let is_forgotten = lineage.fence.is_none() && planted::is("fenced-after-revert");
+        let is_new = |successor| !lineage.failovers.contains(&successor) || is_forgotten;
+        // After a kill, a member may have yet to apply the entry that has begun its incarnation.
+        let is_ours = lineage.incarnation == failover.predecessor || lineage.incarnation == 0 && !is_current;
+        is_ours
+            && lineage.successor().is_none()
+            && failover.successor.map_or(planted::is("drill-stops-the-cluster"), is_new)
+            && !planted::is("lost-region-serves")
     }
 }

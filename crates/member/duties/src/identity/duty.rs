@@ -1,6 +1,5 @@
 //! The identity of a running member, and the tasks that gather evidence about it.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -35,6 +34,9 @@ pub trait IdentityHost: RepairHost {
 
     /// The wall clock, in milliseconds since 1970.
     fn unix_millis(&self) -> u64;
+
+    /// Refuses clients, or stops refusing them, as [`SharedIdentity::replaced_by`] requires.
+    fn follow_failover(&self) {}
 }
 
 /// The identity of a running member, which the thread of its peers and its tasks share.
@@ -76,6 +78,11 @@ impl SharedIdentity {
     /// What the member has learned.
     pub fn lock(&self) -> MutexGuard<'_, Identity> {
         self.identity.lock()
+    }
+
+    /// The peer URL of a standby that has replaced this cluster, while the fence for that is still missing.
+    pub fn replaced_by(&self) -> Option<String> {
+        self.standbys.replaced_by.lock().clone()
     }
 
     /// The conflict with another cluster that is not decided yet, in words for the operator.
@@ -140,7 +147,9 @@ pub(super) enum Conflict {
 
 /// Looks once for another cluster. Returns true if there is none.
 async fn is_only_cluster(host: &impl IdentityHost, limit: Duration) -> Result<bool, DutyFailure> {
-    let (machines, standbys) = tokio::join!(machines::check(host, limit), standbys::check(host, limit));
+    let is_ignored = planted::is("cut-off-region-serves") && host.phases().published.is_set();
+    let standbys = async { if is_ignored { None } else { standbys::check(host, limit).await } };
+    let (machines, standbys) = tokio::join!(machines::check(host, limit), standbys);
     let mut undecided = None;
     for conflict in [machines, standbys].into_iter().flatten() {
         match conflict {
@@ -199,7 +208,6 @@ pub(crate) async fn run(host: &impl IdentityHost) -> DutyFailure {
             }
         }
     };
-    let records = clock::race::<Infallible>(origins::monitor(host), standbys::monitor(host));
     tokio::select! {
         biased;
         reason = directories::monitor(host) => {
@@ -208,6 +216,6 @@ pub(crate) async fn run(host: &impl IdentityHost) -> DutyFailure {
         }
         reason = outdated::monitor(host) => DutyFailure::Untrusted(reason),
         failure = other_cluster => failure,
-        never = records => match never {},
+        never = origins::monitor(host) => match never {},
     }
 }

@@ -42,7 +42,6 @@ pub(crate) fn describe(host: &impl IdentityHost) -> Description {
         is_recovered: shared.recovered.is_set(),
         serves_for: shared.serves_since.get().map(|since| host.now().saturating_sub(*since)),
         clock: host.unix_millis(),
-        outages: shared.standbys.outages(host),
     };
     Description {
         known: Known { cluster_id: host.engine().cluster_id(), members },

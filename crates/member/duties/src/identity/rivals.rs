@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft::quorum::majority;
 use serde::{Deserialize, Serialize};
 
-use super::{Outage, View};
+use super::View;
 use crate::calls::members::Description;
 
 /// A cluster that has served for less than this may only have booted before the other one.
@@ -25,10 +25,8 @@ pub struct Standing {
     pub is_recovered: bool,
     /// For how long it has served clients.
     pub serves_for: Option<Duration>,
-    /// Its wall clock, in milliseconds since 1970.
+    /// Its wall clock, in milliseconds since 1970. Members of release 0.7.0 compute the age of a failover from it.
     pub clock: u64,
-    /// When it had no leader, by that clock. Only members with standbys record these.
-    pub outages: Vec<Outage>,
 }
 
 /// Another process that has responded at the address of one of the cluster's machines.

@@ -237,18 +237,23 @@ fn members_of_one_cluster_are_no_rivals() {
 }
 
 #[test]
-fn a_failover_stops_a_cluster_only_if_a_majority_was_out() {
-    let mut cluster = cluster(3, true);
-    cluster.lineage.incarnation = 5;
-    let verdict = |predecessor, was_out: &[bool]| {
-        let was_out = &(1..).zip(was_out.iter().copied()).collect();
-        decide(&founder(), view(&cluster), Evidence::Failover { predecessor, was_out })
+fn a_failover_fences_its_own_cluster_once_and_only_if_the_operator_has_stated_it() {
+    let verdicts = |incarnation, failovers: &[u64], successor| {
+        let mut cluster = cluster(3, true);
+        (cluster.lineage.incarnation, cluster.lineage.failovers) = (incarnation, failovers.to_vec());
+        let failover = backup::Failover { predecessor: 5, at: 0, successor };
+        [false, true]
+            .map(|is_current| decide(&founder(), view(&cluster), Evidence::Failover { failover, is_current }))
     };
-    assert_eq!(verdict(5, &[true, true]), Verdict::Stop(Stop::Replaced));
-    assert_eq!(verdict(5, &[true]), Verdict::Wait, "the others may have served");
-    assert_eq!(verdict(5, &[true, false]), Verdict::Admit, "it was down during a drill");
-    assert_eq!(verdict(5, &[false]), Verdict::Admit, "a drill");
-    assert_eq!(verdict(6, &[true, true]), Verdict::Admit, "the standby of another cluster");
+    assert_eq!(verdicts(5, &[8], Some(9)), [Verdict::Wait, Verdict::Stop(Stop::Replaced)]);
+    assert_eq!(
+        verdicts(0, &[], Some(9)),
+        [Verdict::Wait, Verdict::Admit],
+        "its log may name the incarnation"
+    );
+    assert_eq!(verdicts(5, &[9, 8], Some(9)), [Verdict::Admit; 2], "the fence was raised or lifted");
+    assert_eq!(verdicts(5, &[], None), [Verdict::Admit; 2], "release 0.7.0 has made the promotion");
+    assert_eq!(verdicts(6, &[], Some(9)), [Verdict::Admit; 2], "the standby of another cluster");
 }
 
 #[test]

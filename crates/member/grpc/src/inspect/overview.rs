@@ -74,6 +74,7 @@ fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
             replica_id: fence.replica,
             replica_name: fence.name,
             is_final: fence.successor.is_some(),
+            is_failover: fence.is_failover,
         }),
         history: server::kept_history(member),
         tenants: service::tenants::list(member),

@@ -80,7 +80,8 @@ fn standby(member: &Member, _: &OverviewResponse, found: &mut Found) {
 fn availability(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     found.0.extend(overview.fence.as_ref().map(about_fence));
     if let Some(obstacle) = server::replica_obstacle(member) {
-        found.add(Kind::ReplicaBehind, [format!("Only serializable reads are served, because {obstacle}.")]);
+        let served = if member.gate().is_closed() { "No keys" } else { "Only serializable reads" };
+        found.add(Kind::ReplicaBehind, [format!("{served} are served, because {obstacle}.")]);
     } else if overview.leader == 0 {
         found.0.push(Kind::NoLeader.advise("There is no leader, so nothing can be written."));
     }
@@ -320,7 +321,7 @@ fn about_slowed_tenants(tenants: &[Tenant]) -> Option<String> {
     ))
 }
 
-fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> Problem {
+fn about_fence(Fence { replica_name: name, is_final, is_failover, .. }: &Fence) -> Problem {
     match is_final {
         true => Kind::Fenced
             .with(format!(
@@ -329,6 +330,17 @@ fn about_fence(Fence { replica_name: name, is_final, .. }: &Fence) -> Problem {
             .instead(
                 "The members and replicas will follow that replica as soon as it serves clients. If that \
                  replica is stopped, start it.",
+            )
+            .run("cairn status"),
+        false if *is_failover => Kind::Fenced
+            .with(format!(
+                "The promoted standby {name} has replaced this cluster in a failover. This cluster serves \
+                 no keys, and may have writes that {name} lacks."
+            ))
+            .instead(
+                "Point the clients at the new cluster, and follow 'Recover from a lost region' in \
+                 docs/replicas.md. To use this cluster instead, stop the new one, and run `cairn replica \
+                 promote --revert` here.",
             )
             .run("cairn status"),
         false => Kind::Fenced.with(format!(

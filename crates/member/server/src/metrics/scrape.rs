@@ -440,7 +440,7 @@ fn replicas(member: &Member, to: &Readings) {
     to.gauge("cairn_server_is_replica", "Whether this process is a replica.", flag(is_replica));
     to.gauge(
         "cairn_server_fenced",
-        "Whether the cluster refuses writes because of the planned promotion of a replica.",
+        "Whether the cluster refuses writes because of the promotion of a replica.",
         flag(is_fenced),
     );
     let mut replicas = crate::replicas(member);

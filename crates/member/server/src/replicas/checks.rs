@@ -55,7 +55,7 @@ pub(super) async fn run(member: &Member, follower: &Follower, plan: Plan) -> (Ve
             verdict(other_side(member, follower).await, "no other known member or replica accepts writes"),
             Vec::new(),
         ),
-        Plan::Forced => (ok("not checked, because of --force"), Vec::new()),
+        Plan::Forced => (ok("not checked, because of --force or --copy"), Vec::new()),
     };
     // An emergency must not wait for a source.
     let is_connected = match plan {
@@ -123,7 +123,7 @@ async fn members(member: &Member, follower: &Follower) -> Result<Vec<u64>, Strin
 pub(super) fn two_sides(what: &str) -> String {
     format!(
         "{what}, so after this promotion two clusters would accept writes. Use --planned to switch over \
-         without losing writes, or --force to create an independent cluster"
+         without losing writes, or --copy to create an independent cluster"
     )
 }
 
@@ -144,6 +144,7 @@ async fn other_side(member: &Member, follower: &Follower) -> Option<String> {
         Some(Fence { name, successor: Some(_), .. }) => {
             return Some(FenceError::HandedOver(name).to_string());
         }
+        Some(Fence { name, is_failover: true, .. }) => return Some(FenceError::Replaced(name).to_string()),
         Some(Fence { name, replica, .. }) if replica != member.id() => {
             return Some(two_sides(&format!(
                 "another promotion is in progress (the cluster is fenced for the promotion of replica {name})"

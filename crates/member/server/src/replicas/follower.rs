@@ -338,6 +338,7 @@ impl ReplicaHost for Member {
             engine::set_leadership(self, Leadership { term, leader, leads: false });
         }
         self.leadership.set_stalled(leader == 0);
+        super::gate_abandoned_keys(self);
         if let Some(obstacle) = super::replica_obstacle(self).filter(|_| was_current && leader == 0) {
             tracing::warn!("{obstacle}");
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use api::cairnpb::promote_replica_request::Action;
+use api::cairnpb::promote_replica_request::{Action, Intent};
 use api::cairnpb::promotion_check::Verdict;
 use api::cairnpb::{PromoteReplicaResponse, Promotion, PromotionCheck};
 use apply::{ChangeFence, FenceAction, Lineage};
@@ -45,6 +45,8 @@ pub enum PromotionError {
     IsPromoted,
     #[error("nothing was changed: {0}")]
     Refused(String),
+    #[error("{}", api::error::INTENT_NEEDED)]
+    IntentNeeded,
     #[error(transparent)]
     Fence(#[from] FenceError),
 }
@@ -58,8 +60,9 @@ pub async fn promote(
     action: Action,
     force: bool,
     dry_run: Action,
+    intent: Intent,
 ) -> Result<PromoteReplicaResponse, PromotionError> {
-    let step = spawn_step(Arc::clone(member), action, force, dry_run);
+    let step = spawn_step(Arc::clone(member), action, force, dry_run, intent);
     let (has_changed, checks) = step.await.map_err(|error| FenceError::Unknown(error.to_string()))??;
     let promotion = member.replication.promotion.clone().filter(|_| member.phases.published.is_set());
     let (header, name) = (Some(member.header(0)), member.config().duties.name.clone());
@@ -72,16 +75,21 @@ fn spawn_step(
     action: Action,
     force: bool,
     dry_run: Action,
+    intent: Intent,
 ) -> tokio::task::JoinHandle<Result<(bool, Vec<PromotionCheck>), PromotionError>> {
     tokio::spawn(async move {
         match action {
-            Action::Get => report(&member, dry_run).await.map(|checks| (false, checks)),
-            _ => take_step(&member, action, force).await,
+            Action::Get => report(&member, dry_run, intent).await.map(|checks| (false, checks)),
+            _ => take_step(&member, action, force, intent).await,
         }
     })
 }
 
-async fn report(member: &Member, dry_run: Action) -> Result<Vec<PromotionCheck>, PromotionError> {
+async fn report(
+    member: &Member,
+    dry_run: Action,
+    intent: Intent,
+) -> Result<Vec<PromotionCheck>, PromotionError> {
     let Some(follower) = &member.replication.follower else {
         return if dry_run == Action::Planned { Err(PromotionError::NotReplica) } else { Ok(Vec::new()) };
     };
@@ -94,6 +102,7 @@ async fn report(member: &Member, dry_run: Action) -> Result<Vec<PromotionCheck>,
             fence::own_fence(member, None)?;
             checks::run(member, follower, Plan::Planned).await.0
         }
+        Action::Unplanned if intent == Intent::Copy => checks::run(member, follower, Plan::Forced).await.0,
         Action::Unplanned => check_unplanned(member, follower).await.0,
         _ => Vec::new(),
     })
@@ -112,6 +121,7 @@ async fn take_step(
     member: &Member,
     action: Action,
     force: bool,
+    intent: Intent,
 ) -> Result<(bool, Vec<PromotionCheck>), PromotionError> {
     let (replication, lineage) = (&member.replication, member.applied_lineage());
     let follower = match (action, &replication.follower, &replication.promotion) {
@@ -139,21 +149,22 @@ async fn take_step(
     }
     change_record(member, |_| {}).await.map_err(unwritable)?;
     if action == Action::Unplanned {
-        let failover = Failover { predecessor: lineage.incarnation, at: member.unix_millis() };
-        // A copy of a running cluster does not replace it.
-        let limit = 2 * member.config().duties.peer_timeout();
-        let is_copy = force && matches!(timeout(limit, follower.upstream.read_index()).await, Ok(Some(_)));
-        let (checks, catch_up) = passed(match force {
+        let (checks, catch_up) = passed(match force || intent == Intent::Copy {
             true => (checks::run(member, follower, Plan::Forced).await.0, None),
             false => check_unplanned(member, follower).await,
         })?;
+        let is_failover = is_failover(member, follower, intent, force).await?;
         let (incarnation, promoted) =
             (member.cluster().lineage.incarnation, Some(member.config().duties.name.clone()));
         let notice = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
-        if let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force) {
+        // A copy must not keep other replicas from a failover.
+        if is_failover && let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force) {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
         }
-        decide(member, random_id(), checks::age(member, follower), (!is_copy).then_some(failover), catch_up)
+        let successor = random_id();
+        let failover =
+            Failover { predecessor: incarnation, at: member.unix_millis(), successor: Some(successor) };
+        decide(member, successor, checks::age(member, follower), is_failover.then_some(failover), catch_up)
             .await
             .map_err(unwritable)?;
         return Ok((true, checks));
@@ -177,6 +188,23 @@ async fn take_step(
             .map_err(FenceError::Disk)?;
     }
     Ok((!was_fenced || action == Action::Planned, checks))
+}
+
+/// Whether an unplanned promotion replaces the source. Without a quorum there, only the operator can tell a disaster from a drill.
+async fn is_failover(
+    member: &Member,
+    follower: &Follower,
+    intent: Intent,
+    force: bool,
+) -> Result<bool, PromotionError> {
+    let limit = 2 * member.config().duties.peer_timeout();
+    let has_quorum = async || matches!(timeout(limit, follower.upstream.read_index()).await, Ok(Some(_)));
+    match intent {
+        Intent::Failover => Ok(true),
+        Intent::Copy => Ok(false),
+        Intent::Unstated if force && has_quorum().await => Ok(false),
+        Intent::Unstated => Err(PromotionError::IntentNeeded),
+    }
 }
 
 /// Returns whether the fence was raised already, and the checks that have run. `lineage` is from before any wait, so that every

@@ -146,7 +146,7 @@ impl Env {
         }
     }
 
-    /// The wall clock of a machine for its outages, in milliseconds. Those of two machines differ by hours.
+    /// The wall clock of a machine, in milliseconds. Those of two machines differ by hours.
     pub(crate) fn unix_millis(&self, machine: usize) -> u64 {
         1_700_000_000_000 + self.now() / 1000 + machine as u64 * 3_600_000
     }

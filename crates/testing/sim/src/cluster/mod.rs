@@ -161,6 +161,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("bad-links", bad_links::run),
     ("replicas", |seed| crate::replicas::run(seed, 20).map(drop).map_err(checks::Violation)),
     ("slow-link", |seed| crate::replicas::slow_link(seed).map(drop).map_err(checks::Violation)),
+    ("restored-source", |seed| crate::replicas::restored(seed).map_err(checks::Violation)),
     ("promotion", |seed| crate::replicas::promotion::run(seed).map(drop).map_err(checks::Violation)),
     ("identity", |seed| crate::identity::run(seed).map(drop).map_err(checks::Violation)),
     ("round-trips", round_trips::run),

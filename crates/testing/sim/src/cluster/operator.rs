@@ -8,7 +8,8 @@
 //! | a member stops only beside a majority of another cluster, which goes on | `one-machine-stops-a-member` |
 //! | a restore that has served outlasts old members that boot with it | `judged-before-recovery` |
 //! | once the others are emptied, all machines vote at their own addresses | `admitted-while-starting` |
-//! | a lost region does not serve beside its standby, and a drill stops nothing | `lost-region-serves`, `drill-stops-the-cluster` |
+//! | a lost or cut-off region accepts no writes once it reaches the standby of a failover | `lost-region-serves`, `cut-off-region-serves` |
+//! | a drill stops nothing, and a revert lasts | `drill-stops-the-cluster`, `fenced-after-revert` |
 
 use std::collections::BTreeSet;
 
@@ -110,7 +111,8 @@ pub(crate) fn growth(seed: u64) -> Checked {
     world.empty_the_others()
 }
 
-/// A standby is promoted while none, one or all of the members are down. Later all of them boot, with or without a link to it.
+/// A standby is cut off, and is promoted while any number of the members is down. The members return or keep running, before or after
+/// the link returns. In the end the operator may prefer the old cluster.
 pub(crate) fn failover(seed: u64) -> Checked {
     let mut world = founded(seed)?;
     for machine in 0..SIZE {
@@ -124,40 +126,81 @@ pub(crate) fn failover(seed: u64) -> Checked {
         world.deliver(machine, MemberEvent::Spawn(0, report))?;
     }
     world.run_for(SECOND)?;
+    world.isolate(STANDBY, true);
     let down = [0, 1, 2, SIZE][seed as usize % 4];
-    let is_lost = down > SIZE / 2;
     (0..down).for_each(|machine| world.joins().stop_machine(machine));
+    if down == 0 && world.env.random.one_in(2) {
+        // The standby does not learn of this.
+        world.lift_fence()?;
+    }
     world.run_for(10 * SECOND)?;
-    let failover = Failover { predecessor: INCARNATION, at: world.env.unix_millis(STANDBY) };
-    let origin = Origin { state: Some("promoted".to_owned()), failover: Some(failover), ..Origin::default() };
+    // A failover, a drill with release 0.7.0, or a copy.
+    let successor = [Some(Some(INCARNATION + 1)), Some(None), None][[0, 1, 0, 2][seed as usize / 4 % 4]];
+    let is_replaced = successor.flatten().is_some();
+    let at = world.env.unix_millis(STANDBY);
+    let failover = successor.map(|successor| Failover { predecessor: INCARNATION, at, successor });
+    let origin = Origin { state: Some("promoted".to_owned()), failover, ..Origin::default() };
     world.begin_lone_log(STANDBY, super::applicants::CLUSTER, &origin, false);
     world.start(STANDBY)?;
-    let is_cut = world.env.random.one_in(2);
-    world.isolate(STANDBY, is_cut);
-    world.run_for(10 * SECOND)?;
+    world.run_for(5 * SECOND)?;
 
-    world.stop_all();
-    world.boot_all(0..SIZE);
+    if world.env.random.one_in(2) {
+        world.boot_all(0..down);
+        world.run_for(SETTLE)?;
+        ensure!(world.accepts_writes(), "a missing standby blocks the start");
+    }
+    world.isolate(STANDBY, false);
+    if !world.up().iter().all(|machine| *machine == STANDBY) {
+        // The members that have kept running reach the standby.
+        world.run_for(5 * SECOND)?;
+    }
+    // One member may stay down.
+    let first = usize::from(world.env.random.one_in(3));
+    world.boot_all(first..SIZE);
     for _ in 0..SETTLE / (50 * MILLISECOND) {
         world.run_for(50 * MILLISECOND)?;
-        ensure!(
-            !is_lost || is_cut || world.writable_logs().is_empty(),
-            "the lost region serves beside its standby"
-        );
+        ensure!(!is_replaced || !world.accepts_writes(), "two clusters accept writes beside each other");
     }
-    ensure!(!is_cut || !world.writable_logs().is_empty(), "a missing standby blocks the start");
-    world.isolate(STANDBY, false);
+    ensure!(is_replaced || world.accepts_writes(), "a drill has stopped the cluster");
+
+    if is_replaced {
+        world.lift_fence()?;
+    }
+    world.stop_all();
+    world.boot_all(0..SIZE);
     world.run_for(SETTLE)?;
-    ensure!(
-        world.writable_logs().is_empty() == is_lost,
-        "{down} were down, and {:?} serve",
-        world.writable_logs()
-    );
-    ensure!(is_lost || world.up().len() == SIZE + 1, "after a drill only {:?} run", world.up());
+    ensure!(world.accepts_writes(), "the cluster is fenced after a revert or a drill");
+    ensure!(world.up().len() == SIZE + 1, "only {:?} run", world.up());
     Ok(())
 }
 
 impl World {
+    /// Whether a client can write at any machine of `--join`.
+    fn accepts_writes(&self) -> bool {
+        let is_open = |it: &super::member::Member| {
+            it.duties.phases.published.is_set()
+                && it.shared().cluster.get().lineage.fence.is_none()
+                && it.duties.identity.replaced_by().is_none()
+        };
+        !self.writable_logs().is_empty()
+            && self.slots[..SIZE].iter().filter_map(|it| it.member()).any(is_open)
+    }
+
+    /// `cairn replica promote --revert`, at the last member.
+    fn lift_fence(&mut self) -> Checked {
+        let lift = Task::new(|thread| {
+            Box::pin(async move {
+                let (action, number) =
+                    (apply::FenceAction::Lift.into(), thread.cluster().lineage.fence_number);
+                let _ =
+                    thread.commit(apply::ChangeFence { action, number, ..Default::default() }, None).await;
+                Ok(())
+            })
+        });
+        self.deliver(SIZE - 1, MemberEvent::Spawn(0, lift))?;
+        self.run_for(SECOND)
+    }
+
     fn operate(&mut self, act: &str, machine: usize) -> Checked {
         match act {
             "stop" => self.joins().stop_machine(machine),

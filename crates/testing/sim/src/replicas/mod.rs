@@ -13,6 +13,7 @@
 //! | a [`change_of_source`] without a fault loses no write | |
 //! | a source keeps its log from before it takes a snapshot | |
 //! | after the faults, all replicas are current and have the whole log | |
+//! | a replica counts as abandoned once its members are [`restored`], and not for an outage | `abandoned-replica-serves` |
 //! | over a [`slow_link`] that is faster than the writes, one snapshot is enough | `slow-source-left` |
 //! | over a [`distance`], the link is kept full, a byte crosses it once, and writes keep their order | |
 
@@ -78,6 +79,8 @@ struct World {
     /// The one link that all responses share, if it is slow. It is locked while it carries one.
     slow_link: Option<tokio::sync::Mutex<()>>,
     far_link: Option<Rc<FarLink>>,
+    /// The incarnation of the members. That of the replicas is 1.
+    incarnation: Cell<u64>,
 }
 
 /// Runs one seed with so many replicas.
@@ -94,8 +97,8 @@ pub fn run(seed: u64, replicas: usize) -> Result<Report, String> {
     // The last faults last a while.
     let is_done = |process: &Option<Rc<Process>>| {
         let Some(process) = process else { return false };
-        let is_current =
-            process.upstream.as_ref().is_none_or(|upstream| upstream.current_at() > Some(FAULTS));
+        let is_current = |it: &Upstream| it.current_at() > Some(FAULTS) && it.abandonment().is_none();
+        let is_current = process.upstream.as_ref().is_none_or(is_current);
         is_current && process.applied.get() == world.committed()
     };
     while !world.processes.borrow().iter().all(is_done) && world.failure.borrow().is_none() {
@@ -109,6 +112,35 @@ pub fn run(seed: u64, replicas: usize) -> Result<Report, String> {
     world.processes.take();
     let report = Report { recovery: world.executor.now() - FAULTS, ..world.report.take() };
     world.failure.take().map_or(Ok(report), Err)
+}
+
+/// Runs a tree of replicas whose members are down for a while, and then return with another incarnation.
+///
+/// # Errors
+/// The first invariant that was broken.
+pub fn restored(seed: u64) -> Result<(), String> {
+    let world = Rc::new(World::new(seed, 8));
+    let replicas = IMPOSTOR + 1..world.machines.len();
+    world.commit(&Bytes::from_static(b"first"));
+    (0..MEMBERS).chain(replicas.clone()).for_each(|number| world.start(number));
+    let abandoned_after = |seconds| {
+        world.executor.run_until(world.executor.now() + Duration::from_secs(seconds));
+        let processes = replicas.clone().filter_map(|number| world.process(number));
+        processes.filter(|it| it.upstream.as_ref().and_then(Upstream::abandonment).is_some()).count()
+    };
+    let isolate = |is_cut| world.machines[..MEMBERS].iter().for_each(|it| it.is_isolated.set(is_cut));
+    world.require(abandoned_after(5) == 0, || "a replica of a running cluster is abandoned".to_owned());
+    isolate(true);
+    world.require(abandoned_after(20) == 0, || "an outage abandons a replica".to_owned());
+    world.incarnation.set(3);
+    isolate(false);
+    let becomes = |count| (0..RECOVERY.as_secs()).any(|_| abandoned_after(1) == count);
+    world.require(becomes(replicas.len()), || "a replica serves the abandoned history".to_owned());
+    world.incarnation.set(1);
+    world.require(becomes(0), || "a replica stays abandoned".to_owned());
+    world.executor.clear();
+    world.processes.take();
+    world.failure.take().map_or(Ok(()), Err)
 }
 
 /// Runs one replica under steady writes, which returns to its preferred source when that comes up. Nothing fails, so each write
@@ -208,6 +240,7 @@ impl World {
             failure: RefCell::default(),
             slow_link: None,
             far_link: None,
+            incarnation: Cell::new(1),
         }
     }
 

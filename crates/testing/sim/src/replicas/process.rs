@@ -138,7 +138,12 @@ impl Host for Process {
     }
 
     fn lineage(&self) -> Lineage {
-        Lineage { incarnation: if self.number == IMPOSTOR { 2 } else { 1 }, ..Lineage::default() }
+        let incarnation = match self.number {
+            ..MEMBERS => self.world.incarnation.get(),
+            IMPOSTOR => 2,
+            _ => 1,
+        };
+        Lineage { incarnation, ..Lineage::default() }
     }
 
     fn applied(&self) -> u64 {

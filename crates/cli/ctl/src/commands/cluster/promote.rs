@@ -1,10 +1,12 @@
 //! `replica promote`: turns a replica into a cluster, and waits until that serves.
 
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use api::cairnpb::promote_replica_request::Action;
+use api::cairnpb::promote_replica_request::{Action, Intent};
 use api::cairnpb::promotion_check::Verdict;
 use api::cairnpb::{PromoteReplicaRequest, PromoteReplicaResponse, Promotion, PromotionCheck};
+use api::error::INTENT_NEEDED;
 use client::FailedAttempt;
 use tokio::time::{Instant, sleep};
 
@@ -22,6 +24,7 @@ const POLL: Duration = Duration::from_millis(50);
 
 pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
+    let intent = intent(&call)?;
     let (settings, output) = call.settings().await?;
     let is_json = sheet::is_json(&output, "replica promote")?;
     let mut surveyor = Surveyor::new(&call, settings.clone());
@@ -50,6 +53,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         user: user.clone(),
         password: password.clone(),
         dry_run: Action::Get.into(),
+        intent: intent.into(),
     };
     // An earlier release ignores this field, and only reports.
     let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
@@ -69,18 +73,23 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
             format!("{endpoint} belongs to cluster {found:x}, but this command is for cluster {wanted:x}"),
         ));
     }
-    let mut response =
-        client.ask(step, Some(Instant::now() + patience)).await.map_err(|error| match error {
-            _ if error.is_unavailable() || matches!(error, Error::Late) => Failure::new(
-                ERROR,
-                format!(
-                    "the request got no result ({error}), so it may or may not have taken effect. Run the \
+    let mut result = client.ask(step.clone(), Some(Instant::now() + patience)).await;
+    let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
+    if can_ask && matches!(&result, Err(Error::Refused(status)) if status.message() == INTENT_NEEDED) {
+        let step = PromoteReplicaRequest { intent: ask_intent()?.into(), ..step };
+        result = client.ask(step, Some(Instant::now() + patience)).await;
+    }
+    let mut response = result.map_err(|error| match error {
+        _ if error.is_unavailable() || matches!(error, Error::Late) => Failure::new(
+            ERROR,
+            format!(
+                "the request got no result ({error}), so it may or may not have taken effect. Run the \
                      command again; `cairn status` shows the state"
-                ),
             ),
-            Error::Refused(status) => Failure::new(ERROR, status.message()),
-            error => failure(error),
-        })?;
+        ),
+        Error::Refused(status) => Failure::new(ERROR, status.message()),
+        error => failure(error),
+    })?;
     drop(client);
     // Only a dry run: an emergency must not wait for members, or for a login.
     if action == Action::Get && response.promotion.is_none() {
@@ -186,9 +195,37 @@ fn action(call: &Call) -> Result<Action, Failure> {
     }
 }
 
+fn intent(call: &Call) -> Result<Intent, Failure> {
+    let has_other = ["planned", "revert"].into_iter().any(|flag| call.flags.is_set(flag));
+    match (call.flags.is_set("failover"), call.flags.is_set("copy"), has_other) {
+        (false, false, _) => Ok(Intent::Unstated),
+        (true, false, false) => Ok(Intent::Failover),
+        (false, true, false) => Ok(Intent::Copy),
+        _ => Err(Failure::args(
+            "--failover and --copy cannot be combined with each other, --planned or --revert",
+        )),
+    }
+}
+
+fn ask_intent() -> Result<Intent, Failure> {
+    output::text(
+        "The source cluster does not respond with a quorum. What is this promotion for?\n  \
+         failover  The new cluster replaces the old one, which stops serving as soon as it reaches the new one.\n  \
+         copy      A drill or a test. The old cluster is not affected.\n\
+         Type failover or copy: ",
+    )?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    match answer.trim() {
+        "failover" => Ok(Intent::Failover),
+        "copy" => Ok(Intent::Copy),
+        _ => Err(Failure::new(ERROR, INTENT_NEEDED)),
+    }
+}
+
 fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
     let (name, revision) = (sheet::name(&response.name), response.header.unwrap_or_default().revision);
-    let Promotion { is_planned, last_revision, age, first_revision, peer_urls } =
+    let Promotion { is_planned, last_revision, age, first_revision, peer_urls, is_failover } =
         match (action, &response.promotion) {
             (Action::Get, _) => return format!("{name} has revision {revision}. Nothing was changed."),
             (Action::Revert, _) if response.has_changed => {
@@ -214,6 +251,12 @@ fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
     };
     let age =
         if *age < 0 { "of unknown age".to_owned() } else { format!("current {age} s before the promotion") };
+    let old_members = match is_failover {
+        true => {
+            "The old members stop serving as soon as they reach the new cluster. Stop any that cannot reach it."
+        }
+        false => "The old members are not fenced, and may still accept writes.",
+    };
     let result = match is_planned {
         true => format!(
             "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions \
@@ -227,8 +270,7 @@ fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
              lost.\n\
              Revisions continue at {first_revision}, and earlier ones are compacted. Clients have lost their \
              locks.\n\
-             The old members are not fenced, and may still accept writes: stop them, or keep clients away \
-             from them."
+             {old_members}"
         ),
     };
     format!(
