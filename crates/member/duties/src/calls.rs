@@ -27,7 +27,7 @@ use self::join::JOIN;
 use self::keep_history::KEEP_HISTORY;
 use self::members::MEMBERS;
 use self::placement::{APPOINTMENT, LATENCIES};
-use self::repair::{CONDITION, REPAIR, REPAIRED, SUSPECTED};
+use self::repair::{CONDITION, REPAIR, SUSPECTED};
 use self::standbys::STANDBYS;
 use self::sums::SUMS;
 use self::versions::{DOWNGRADE_ENABLED, VERSION};
@@ -80,7 +80,7 @@ pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Opti
         {
             not_allowed(&Method::GET)
         }
-        JOIN | REPAIR | REPAIRED | SUSPECTED | STANDBYS | APPOINTMENT if method != Method::POST => {
+        JOIN | REPAIR | SUSPECTED | STANDBYS | APPOINTMENT if method != Method::POST => {
             not_allowed(&Method::POST)
         }
         // The data of such a member differs without being corrupt.
@@ -102,7 +102,6 @@ pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Opti
         APPOINTMENT => placement::respond_appointment(host, request),
         CONDITION => repair::respond_condition(host),
         REPAIR => repair::respond_repair(host, request).await,
-        REPAIRED => repair::respond_repaired(host, request).await,
         SUSPECTED => repair::respond_suspicion(host),
         JOIN => with_cluster_id(host, join::respond(host, request).await),
         path => match path.strip_prefix(promote::PROMOTE)? {

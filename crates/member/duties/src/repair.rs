@@ -46,7 +46,7 @@ use tokio::sync::Notify;
 
 use self::record::{LastRepair, Obstacle, RepairRecord, Stage};
 use self::rejoin::{log_refusal, log_waiting, record_damage};
-use crate::calls::repair::{report_suspicion, request_vote};
+use crate::calls::repair::report_suspicion;
 use crate::joining::{ALARM_AFTER, Condition, Known, MIN_VOTERS, RepairError};
 use crate::local::set_alarm;
 use crate::membership::is_learner;
@@ -408,22 +408,8 @@ async fn finish(host: &impl RepairHost) {
     let record = host.repairs().record.lock().clone();
     let Some(last) = record.in_stage(Stage::Joining).cloned() else { return };
     host.phases().published.wait().await;
-    let mut logged = String::new();
-    // A leader of an earlier release promotes it only on request.
     while is_learner(&host.cluster(), host.id()) && record.is_owed_vote(host.cluster().voters().len()) {
         host.sleep(RETRY).await;
-        let (cluster, limit) = (host.cluster(), host.settings().request_timeout());
-        let leader =
-            cluster.members.get(&host.raft().leader()).filter(|_| is_learner(&host.cluster(), host.id()));
-        let Some(leader) = leader else { continue };
-        for url in &leader.peer_urls {
-            if let Err(error) = request_vote(host, (leader.id, url), host.id(), limit).await
-                && error.to_string() != logged
-            {
-                tracing::info!(%error, "the repaired member has not been promoted to a voting member yet");
-                logged = error.to_string();
-            }
-        }
     }
     let done = LastRepair { stage: Stage::Done, ..last.clone() };
     store(host, |record, _| record.last = Some(done)).await;

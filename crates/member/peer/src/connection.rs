@@ -172,8 +172,8 @@ impl Requests {
         Ok(())
     }
 
-    /// The id of the peer if it shares this member's secret, and whether it requires signatures if its release says so.
-    pub(crate) async fn fellow(&mut self) -> io::Result<Option<(u64, Option<bool>)>> {
+    /// The id of the peer if it shares this member's secret, and whether it requires signatures.
+    pub(crate) async fn fellow(&mut self) -> io::Result<Option<(u64, bool)>> {
         self.greet().await?;
         Ok(match &self.host {
             Some(Host::Fellow { id, signer }) => Some((*id, signer.is_required())),
@@ -183,16 +183,7 @@ impl Requests {
 
     /// True if the peer shares this member's secret and requires signatures.
     pub(crate) async fn requires_signatures(&mut self) -> io::Result<bool> {
-        match self.fellow().await? {
-            None => Ok(false),
-            Some((_, Some(is_required))) => Ok(is_required),
-            // An earlier release shows it only by refusing an unsigned request.
-            Some((_, None)) => {
-                let mut request = Request::new(Content::Whole(Bytes::new()));
-                *request.uri_mut() = paths::MESSAGE.parse().map_err(|_| invalid(paths::MESSAGE))?;
-                Ok(self.exchange(request).await?.status() == StatusCode::UNAUTHORIZED)
-            }
-        }
+        Ok(self.fellow().await?.is_some_and(|(_, is_required)| is_required))
     }
 
     async fn greet(&mut self) -> io::Result<()> {

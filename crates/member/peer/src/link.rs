@@ -27,8 +27,6 @@ pub(crate) struct Link {
     pub(crate) accepts_pairs: AtomicBool,
     /// True if it has proved that it knows this member's secret.
     pub(crate) shares_secret: AtomicBool,
-    /// It has proved that in the way of an earlier release.
-    pub(crate) greets_without_proof: AtomicBool,
     /// True if it has responded to the last attempt to connect, but without that proof.
     pub(crate) lacks_secret: AtomicBool,
     pub(crate) message: Channel,
@@ -152,7 +150,6 @@ impl Link {
             accepts_pairs: AtomicBool::new(false),
             lacks_secret: AtomicBool::new(false),
             shares_secret: AtomicBool::new(false),
-            greets_without_proof: AtomicBool::new(false),
             message: Channel::new(Bound::of_stream(queue_bytes)),
             append: Channel::new(Bound::of_stream(queue_bytes)),
             pipeline: Channel::new(Bound::of_pipeline(queue_bytes)),

@@ -244,8 +244,7 @@ async fn check_secret(hub: &Hub, link: &Link, requests: &mut Requests) -> Result
     link.lacks_secret.store(secret.is_set() && matches!(fellow, Ok(None)), Ordering::Relaxed);
     let is_required = fellow?.filter(|(id, _)| *id == link.id).map(|(_, is_required)| is_required);
     let shares_secret = is_required.is_some();
-    link.greets_without_proof.store(is_required == Some(None), Ordering::Relaxed);
-    if is_required == Some(Some(true)) {
+    if is_required == Some(true) {
         secret.demand();
     }
     let knew = link.shares_secret.swap(shares_secret, Ordering::Relaxed);

@@ -435,14 +435,7 @@ fn probing(hub: &Hub, guest: &Guest, headers: &HeaderMap) -> PeerResponse {
             .headers_mut()
             .insert(probe::RECEIVED, link.counters.received_bytes.load(Ordering::Relaxed).into());
     }
-    let has_earlier_peer =
-        || hub.links().iter().any(|link| link.greets_without_proof.load(Ordering::Relaxed));
-    answer.headers_mut().extend(guest.greet(
-        &hub.settings.secret,
-        hub.settings.id,
-        headers,
-        has_earlier_peer,
-    ));
+    answer.headers_mut().extend(guest.greet(&hub.settings.secret, hub.settings.id, headers));
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     answer
 }

@@ -16,12 +16,8 @@
 //! A proof lets its receiver guess the secret offline. So a member that requires signatures sends one only to a client that has
 //! sent its own.
 //!
-//! # Earlier releases
-//!
-//! They send no proof with the greeting, do not sign the sender, and sign no responses. The current form is used if `a` begins
-//! and `b` ends with [`VERSION`]. Both numbers are part of every signature, so the marks cannot be removed on the way. `b` also says
-//! whether the member requires signatures. A member answers greetings without a proof while one of its peers is known to run an
-//! earlier release, which it learns from its own connections to that peer.
+//! `a` begins and `b` ends with [`VERSION`], and `b` also says whether the member requires signatures. Both numbers are part of
+//! every signature, so the marks cannot be changed on the way. A greeting without its mark gets no proof.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
@@ -44,7 +40,7 @@ const LATER: &str = "trailer";
 /// The digest of a response that is a stream.
 const STREAM: &str = "stream";
 
-/// The mark in the random numbers of this release.
+/// The mark in the random numbers.
 const VERSION: &str = "v2";
 /// The mark before it, of a member that requires signatures.
 const REQUIRED: &str = "r";
@@ -116,11 +112,6 @@ struct Session {
 }
 
 impl Session {
-    /// True unless one end runs an earlier release.
-    fn is_current(&self) -> bool {
-        self.numbers.starts_with(VERSION) && self.numbers.ends_with(VERSION)
-    }
-
     /// What the signature of the response to the last request covers.
     fn response(&self, status: StatusCode, headers: &HeaderMap) -> Vec<u8> {
         let (number, status) = (self.requests.to_le_bytes(), status.as_str().as_bytes());
@@ -135,9 +126,7 @@ impl Session {
         let (numbers, method) = (self.numbers.as_bytes(), method.as_str().as_bytes());
         let mut parts =
             vec![OF_REQUEST, numbers, &number, method, path.as_bytes(), to.as_bytes(), digest.as_bytes()];
-        if self.is_current() {
-            parts.extend([FROM, PEER_URLS, CLUSTER_ID].map(|name| identity::text(headers, &name).as_bytes()));
-        }
+        parts.extend([FROM, PEER_URLS, CLUSTER_ID].map(|name| identity::text(headers, &name).as_bytes()));
         joined(&parts)
     }
 
@@ -177,7 +166,9 @@ impl Greeting {
     /// Reads the answer.
     pub(crate) fn read(&self, secret: &Secret, headers: &HeaderMap) -> Host {
         let mut words = identity::text(headers, &PROOF).split(' ');
-        let (Some(id), Some(number)) = (words.next().and_then(parse_id), words.next()) else {
+        let (Some(id), Some(number)) =
+            (words.next().and_then(parse_id), words.next().filter(|number| number.ends_with(VERSION)))
+        else {
             return Host::Stranger;
         };
         let (numbers, proofs) = (self.0.clone() + number, words.collect::<Vec<&str>>());
@@ -199,17 +190,14 @@ impl Greeting {
 pub(crate) struct Signer(Session);
 
 impl Signer {
-    /// Whether the member requires signatures. None if it runs an earlier release, which does not say.
-    pub(crate) fn is_required(&self) -> Option<bool> {
-        self.0.numbers.strip_suffix(VERSION).map(|rest| rest.ends_with(REQUIRED))
+    /// Whether the member requires signatures.
+    pub(crate) fn is_required(&self) -> bool {
+        self.0.numbers.strip_suffix(VERSION).is_some_and(|rest| rest.ends_with(REQUIRED))
     }
 
     /// Checks the response to the last signed request. Its extension [`SignedBody`] then checks the body.
     pub(crate) fn check<B>(&self, response: &mut Response<B>) -> Result<(), Forged> {
         let Signer(session) = self;
-        if !session.is_current() {
-            return Ok(());
-        }
         let headers = response.headers();
         let signature = unhex(identity::text(headers, &SIGNATURE)).ok_or(Forged)?;
         hmac::verify(&session.keys[0], &session.response(response.status(), headers), &signature)
@@ -261,22 +249,20 @@ pub(crate) struct Signed {
 pub(crate) struct Forged;
 
 impl Guest {
-    /// The header that answers a greeting, if the request is one and there is a secret. `has_earlier_peer` says whether a
-    /// member runs a release that greets without a proof.
+    /// The header that answers a greeting, if the request is one and there is a secret.
     pub(crate) fn greet(
         &self,
         secret: &Secret,
         id: u64,
         headers: &HeaderMap,
-        has_earlier_peer: impl FnOnce() -> bool,
     ) -> Option<(HeaderName, HeaderValue)> {
         let theirs = identity::text(headers, &NONCE);
-        if theirs.is_empty() || !secret.is_set() {
+        if !theirs.starts_with(VERSION) || !secret.is_set() {
             return None;
         }
         let is_proof = |proof| is_signed(secret.keys(), &[OF_GREETING, theirs.as_bytes()], proof);
         let is_required = secret.is_demanded();
-        if is_required && !identity::text(headers, &PROOF).split(' ').any(is_proof) && !has_earlier_peer() {
+        if is_required && !identity::text(headers, &PROOF).split(' ').any(is_proof) {
             return None;
         }
         let ours = format!("{}{}{VERSION}", random(), if is_required { REQUIRED } else { "" });
@@ -310,11 +296,9 @@ impl Signed {
 
     /// Signs the response to this request. `body` is none for a stream.
     pub(crate) fn sign_response(&self, status: StatusCode, headers: &mut HeaderMap, body: Option<&[u8]>) {
-        if self.session.is_current() {
-            headers.insert(DIGEST, value(body.map(digest_of).as_deref().unwrap_or(STREAM)));
-            let signature = hmac::sign(&self.session.keys[0], &self.session.response(status, headers));
-            headers.insert(SIGNATURE, value(&hex(signature.as_ref())));
-        }
+        headers.insert(DIGEST, value(body.map(digest_of).as_deref().unwrap_or(STREAM)));
+        let signature = hmac::sign(&self.session.keys[0], &self.session.response(status, headers));
+        headers.insert(SIGNATURE, value(&hex(signature.as_ref())));
     }
 
     /// For the body, if a trailer signs it.
@@ -375,7 +359,7 @@ mod tests {
     /// Greets a member with the id 7.
     fn greet(ours: &str, theirs: &str) -> (Host, Guest) {
         let (greeting, guest) = (Greeting::new(), Guest::default());
-        let answer = guest.greet(&secret(theirs), 7, &greeting.headers(&secret(ours)), || false);
+        let answer = guest.greet(&secret(theirs), 7, &greeting.headers(&secret(ours)));
         (greeting.read(&secret(ours), &HeaderMap::from_iter(answer)), guest)
     }
 
@@ -472,16 +456,13 @@ mod tests {
         let required = secret(OLD);
         required.demand();
         let greeting = Greeting::new();
-        let response = |headers: &HeaderMap, has_earlier_peer: bool| {
-            Guest::default().greet(&required, 7, headers, || has_earlier_peer)
-        };
-        let without_proof = HeaderMap::from_iter([(NONCE, value("00"))]);
-        assert_eq!(response(&without_proof, false), None);
-        assert_eq!(response(&greeting.headers(&secret(NEW)), false), None);
-        assert!(response(&without_proof, true).is_some(), "a member of an earlier release greets like this");
-        let proof = HeaderMap::from_iter(response(&greeting.headers(&required), false));
+        let response = |headers: &HeaderMap| Guest::default().greet(&required, 7, headers);
+        assert_eq!(response(&HeaderMap::from_iter([(NONCE, value("v200"))])), None);
+        assert_eq!(response(&greeting.headers(&secret(NEW))), None);
+        assert_eq!(response(&Greeting("00".to_owned()).headers(&required)), None, "it has no mark");
+        let proof = HeaderMap::from_iter(response(&greeting.headers(&required)));
         let Host::Fellow { signer, .. } = greeting.read(&required, &proof) else { panic!("no proof") };
-        assert_eq!((signer.is_required(), connected().0.is_required()), (Some(true), Some(false)));
+        assert_eq!((signer.is_required(), connected().0.is_required()), (true, false));
         let (name, text) = (PROOF, identity::text(&proof, &PROOF));
         for unmarked in [text.replace("rv2", "v2"), text.replace("rv2", "r")] {
             let changed = HeaderMap::from_iter([(name.clone(), value(&unmarked))]);

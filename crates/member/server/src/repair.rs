@@ -190,7 +190,7 @@ pub async fn rejoin(
         crate::start::contents(&dir).is_ok_and(|found| matches!(found.data, Data::None | Data::Unused));
     let grant = tokio::select! {
         biased;
-        grant = rejoin::rejoin(config, &peers, name, process) => grant?,
+        grant = rejoin::rejoin(config, &peers, process) => grant?,
         () = rejoin::wait_until_replaced(&peers, &record, &config.duties, &config.replica_of), if is_empty => {
             tracing::warn!(
                 "abandoning the unfinished repair in repair.json, because its cluster has been replaced by \

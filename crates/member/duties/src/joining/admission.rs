@@ -39,9 +39,6 @@ pub struct JoinRequest {
     /// The random number of the process; 0 from versions that send none.
     #[serde(default)]
     pub process: u64,
-    /// The id of a damaged member of an earlier release, which asks for its repair in this way; else 0.
-    #[serde(default)]
-    pub repairs: u64,
 }
 
 /// Why a machine is not admitted, for now at least.
@@ -374,12 +371,7 @@ mod tests {
     }
 
     fn request(name: &str, host: &str) -> JoinRequest {
-        JoinRequest {
-            name: name.to_owned(),
-            peer_urls: vec![format!("http://{host}:2380")],
-            process: 7,
-            repairs: 0,
-        }
+        JoinRequest { name: name.to_owned(), peer_urls: vec![format!("http://{host}:2380")], process: 7 }
     }
 
     fn judged(cluster: &Cluster, name: &str, host: &str, connected: &[u64]) -> Verdict {

@@ -52,8 +52,8 @@ pub struct RepairRequest {
     pub member: u64,
     /// Its peer URLs, as it last knew them.
     pub peer_urls: Vec<String>,
-    /// The random number of the process. None from earlier releases, which do not listen while they wait.
-    pub process: Option<u64>,
+    /// The random number of the process.
+    pub process: u64,
     /// Why the member cannot be repaired now. The request then only raises the alarm.
     pub obstacle: Option<String>,
 }
@@ -253,10 +253,7 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
     };
     let (id, urls) = (place.id(), place.peer_urls());
     let is_connected = view.of(id).connected_for.is_some();
-    let is_the_member = match request.process {
-        Some(_) => urls.iter().any(|url| view.requester_at.contains(url)),
-        None => !is_connected && urls == request.peer_urls,
-    };
+    let is_the_member = urls.iter().any(|url| view.requester_at.contains(url));
     // Planted: copy-is-repaired.
     if !is_the_member && !planted::is("copy-is-repaired") {
         let reason = format!(
@@ -277,7 +274,7 @@ fn decide(cluster: &Cluster, request: &RepairRequest, view: &View) -> Decision {
         Place::Ready(member) | Place::Taken(member) => member,
     };
     match request.obstacle.clone().map_or_else(|| may_remove(cluster, member, view), Err) {
-        Ok(()) => Decision::Remove(id, plan(cluster, member, request.process.unwrap_or(0))),
+        Ok(()) => Decision::Remove(id, plan(cluster, member, request.process)),
         Err(reason) => Decision::Wait(id, reason),
     }
 }
@@ -452,7 +449,7 @@ fn observe(
             false => member.peer_urls.iter().filter_map(|url| conditions.get(url)).any(|one| one.is_damaged),
         },
     };
-    let requester = conditions.iter().filter(|(_, condition)| Some(condition.process) == request.process);
+    let requester = conditions.iter().filter(|(_, condition)| condition.process == request.process);
     View {
         leader: leader.id(),
         members: cluster.members.values().map(|member| (member.id, observed(member))).collect(),

@@ -6,8 +6,8 @@ use http::Request;
 
 use super::{ChangeError, MembershipHost, checked_urls};
 use crate::corruption::copies::is_leader_disputed;
-use crate::joining::{AdmissionError, JoinRequest, RepairError, RepairRequest};
-use crate::{LocalMember, RepairHost, repair};
+use crate::joining::{AdmissionError, JoinRequest};
+use crate::{LocalMember, RepairHost};
 
 /// Lets a machine without data join, if this member leads. Returns the member list.
 pub(crate) async fn admit(
@@ -18,14 +18,6 @@ pub(crate) async fn admit(
     let request: JoinRequest =
         apply::from_json(request.body()).ok_or_else(|| refused("the request is malformed"))?;
     let peer_urls = checked_urls(&request.peer_urls).ok_or_else(|| refused("the peer URLs are invalid"))?;
-    if request.repairs != 0 {
-        let request = RepairRequest { member: request.repairs, peer_urls, process: None, obstacle: None };
-        return match repair::leader::grant(host, request, is_signed).await {
-            Ok(grant) => Ok(grant.members),
-            Err(RepairError::NotLeader) => Err(AdmissionError::NotLeader),
-            Err(RepairError::Blocked(reason) | RepairError::Removed(reason)) => Err(refused(&reason)),
-        };
-    }
     let refusal = match host.settings().auto_replace {
         true => missing_signature(host, is_signed),
         false => Some(

@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use apply::REPAIR_BLOCKED;
-use futures_util::future::join_all;
 
 use super::RepairHost;
-use crate::calls::repair::request_condition;
 use crate::joining::{Grant, RepairError, RepairRequest};
 use crate::local::{alarmed_members, set_alarm};
 use crate::membership;
@@ -76,19 +74,6 @@ fn may_have_etcd(host: &impl RepairHost) -> bool {
     host.oldest_etcd().is_some() || host.cluster().storage_version() == "3.5.0"
 }
 
-/// True if a connected member other than `damaged` does not report its condition, as earlier releases do not.
-async fn has_earlier_release(host: &impl RepairHost, damaged: u64) -> bool {
-    let cluster = host.cluster();
-    let others = cluster.members.values().filter(|other| ![host.id(), damaged].contains(&other.id));
-    for other in others.filter(|other| host.connected_for(other.id).is_some()).collect::<Vec<_>>() {
-        let responses = join_all(other.peer_urls.iter().map(|url| request_condition(host, url))).await;
-        if responses.iter().all(Option::is_none) {
-            return true;
-        }
-    }
-    false
-}
-
 /// The number of learners that the cluster can have, including the successor of a repair.
 pub(crate) fn learner_limit(host: &impl RepairHost) -> usize {
     // etcd checks its own limit when it applies the entry, and would then have other members than the rest.
@@ -102,8 +87,8 @@ pub(crate) fn blocked(host: &impl RepairHost) -> Vec<u64> {
 
 /// Raises or ends that alarm for a member. A failure is retried by a later call.
 pub(crate) async fn set_blocked(host: &impl RepairHost, id: u64, is_blocked: bool) {
-    // etcd 3.5 panics at an unknown alarm, and later versions and earlier releases of Cairn fail their health checks.
-    if is_blocked && (may_have_etcd(host) || has_earlier_release(host, id).await) {
+    // etcd 3.5 panics at an unknown alarm, and later versions fail their health checks.
+    if is_blocked && may_have_etcd(host) {
         return;
     }
     let action = if is_blocked { AlarmAction::Activate } else { AlarmAction::Deactivate };

@@ -142,7 +142,7 @@ impl RepairRecord {
         RepairRequest {
             member: self.member,
             peer_urls: self.peer_urls.clone(),
-            process: Some(process),
+            process,
             obstacle: obstacle.map(Obstacle::to_string),
         }
     }

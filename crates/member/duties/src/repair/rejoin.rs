@@ -8,8 +8,7 @@ use futures_util::future::join_all;
 
 use super::RepairFiles;
 use super::record::{LastRepair, Obstacle, RepairRecord, Stage};
-use crate::calls::repair::request_of_earlier_release;
-use crate::joining::{Grant, PROBE_INTERVAL, Probe, RepairError, RepairRequest};
+use crate::joining::{Grant, PROBE_INTERVAL, Probe, RepairError};
 use crate::{DutySettings, Transport};
 
 /// How long a damaged member requests its repair before it tries to start with its data, which a quorum may need.
@@ -149,7 +148,6 @@ pub fn is_repairing(files: &impl RepairFiles, settings: &DutySettings) -> bool {
 pub async fn rejoin(
     files: &impl RepairFiles,
     peers: &(impl Transport + Clock),
-    name: &str,
     process: u64,
 ) -> Result<Option<Grant>, RejoinError> {
     let record = files.read_record();
@@ -164,8 +162,9 @@ pub async fn rejoin(
     };
     let grant = loop {
         let request = record.request(process, files.check_replaceable().err().as_ref());
-        match request_of_any_release(peers, &record, &request, name, last.gets_vote).await {
-            Ok(grant) => break grant,
+        match crate::joining::request_repair(record.cluster, &record.others, &request, peers).await {
+            // The log has no role for a successor that the operator has added.
+            Ok(grant) => break Grant { gets_vote: grant.gets_vote.or(last.gets_vote), ..grant },
             Err(RepairError::Removed(reason)) => return Err(RejoinError::Removed(reason + way_out)),
             Err(RepairError::Blocked(reason)) if reason != logged => {
                 log_waiting(&format!("{reason}{way_out}"));
@@ -224,26 +223,6 @@ fn is_replaced(cluster: u64, former: &[Probe], named: &[Probe], place: Option<&[
     };
     let are_all_empty = !named.is_empty() && named.iter().all(|probe| matches!(probe, Probe::Applicant(_)));
     !is_alive && (are_all_empty || named.iter().any(is_successor))
-}
-
-/// Requests the repair once. `gets_vote` counts if the log has no role for the successor, unless the leader runs an earlier
-/// release, which keeps no record of repairs in the log.
-async fn request_of_any_release(
-    peers: &(impl Transport + Clock),
-    record: &RepairRecord,
-    request: &RepairRequest,
-    name: &str,
-    gets_vote: Option<bool>,
-) -> Result<Grant, RepairError> {
-    match crate::joining::request_repair(record.cluster, &record.others, request, peers).await {
-        Ok(grant) => Ok(Grant { gets_vote: grant.gets_vote.or(gets_vote), ..grant }),
-        Err(RepairError::Blocked(reason)) if request.obstacle.is_none() => {
-            let earlier =
-                request_of_earlier_release(peers, (record.cluster, &record.others), request, name).await;
-            earlier.unwrap_or(Err(RepairError::Blocked(reason)))
-        }
-        Err(error) => Err(error),
-    }
 }
 
 #[cfg(test)]

@@ -152,12 +152,12 @@ impl RepairDriver<'_> {
 
     /// Starts a process that requests its repair.
     pub(crate) fn start_rejoin(&mut self, machine: usize) -> Checked {
-        let (record, name) = (self.world.env.records[machine].clone(), self.world.joining().name(machine));
+        let record = self.world.env.records[machine].clone();
         let process = self.world.env.random.next_u64();
         self.world.joins().begin_search(
             machine,
             Some(apply::to_json(&Condition { process, is_damaged: true })),
-            async move |host| Outcome::Rejoined(rejoin::rejoin(&record, host, &name, process).await),
+            async move |host| Outcome::Rejoined(rejoin::rejoin(&record, host, process).await),
         )
     }
 

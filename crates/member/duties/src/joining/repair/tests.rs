@@ -30,7 +30,7 @@ fn cluster(letters: &str) -> (Cluster, View) {
 }
 
 fn request(member: u64) -> RepairRequest {
-    RepairRequest { member, peer_urls: vec![url(member)], process: Some(7), obstacle: None }
+    RepairRequest { member, peer_urls: vec![url(member)], process: 7, obstacle: None }
 }
 
 /// The decision about a request from the process at the member's address.
@@ -157,15 +157,6 @@ fn a_copy_neither_removes_the_original_nor_raises_the_alarm() {
         let (cluster, view) = cluster(letters);
         let decision = decide(&cluster, &request(3), &view);
         assert!(matches!(decision, Decision::Refuse(RepairError::Blocked(_))), "{decision:?}");
-    }
-}
-
-#[test]
-fn an_earlier_release_is_repaired_only_while_its_member_is_down() {
-    for (letters, is_removed) in [("VVV", false), ("VV-", true)] {
-        let (cluster, view) = cluster(letters);
-        let decision = decide(&cluster, &RepairRequest { process: None, ..request(3) }, &view);
-        assert_eq!(matches!(decision, Decision::Remove(3, _)), is_removed, "{decision:?}");
     }
 }
 
