@@ -146,6 +146,15 @@ groups:
     for: 30m
     labels: { severity: error }
     annotations: { summary: "A member has no cluster secret, or a different one from another member.", description: "Give all members the same cluster secret (`cairn apply`)." }
+  - alert: CairnSecretPublic
+    expr: max by (job) (cairn_problem{name="SecretPublic"}) == 1
+    labels: { severity: critical }
+    annotations: { summary: "The cluster secret is a comment or the example from the manual, so anyone can act as a member.", description: "Set a new cluster secret on all members and replicas: first `NEW,OLD`, and then `NEW`." }
+  - alert: CairnPeerCredentialMissing
+    expr: max by (job) (cairn_problem{name="PeerCredentialMissing"}) == 1
+    for: 15m
+    labels: { severity: warning }
+    annotations: { summary: "Clients need a credential, but a member has none that its peers accept, so repairs, joins and replicas are refused.", description: "Set the same `ETCD_CLUSTER_SECRET` on all members and replicas, and restart them one at a time." }
   - alert: CairnPasswordIgnored
     expr: max by (job) (cairn_problem{name="PasswordIgnored"}) == 1
     for: 5m

@@ -151,16 +151,16 @@ async fn where_users_log_in_a_machine_needs_the_word_of_root() -> Result<()> {
     let mut root = log_in(&a).await?;
 
     let stranger = Waiting::start(&path.join("c"), "c", &ports[2], &join, "")?;
-    stranger.says("authentication is on, so a machine needs the cluster secret to join")?;
+    stranger.says("needs the cluster secret or a peer certificate")?;
     ensure!(root.member_list().await?.members().len() == 2, "it is no member");
     // A secret that the members do not know helps as little.
     drop(stranger);
     let stranger = Waiting::start(&path.join("c"), "c", &ports[2], &join, "a-secret-of-its-own")?;
-    stranger.says("authentication is on")?;
+    stranger.says("needs the cluster secret")?;
     drop(stranger);
 
     let stranger = Waiting::start(&path.join("c"), "c", &ports[2], &join, "")?;
-    stranger.says("authentication is on")?;
+    stranger.says("needs the cluster secret")?;
     wait_for("the members are connected", async || {
         root.clone().member_add([ports[2].url()], None).await.ok()
     })

@@ -23,6 +23,8 @@ pub(crate) struct Ports {
     pub(crate) peer_tls: Client,
     /// True if the common name in a client's certificate is its user.
     pub(crate) client_cert_auth: bool,
+    /// TLS for clients, if they need a certificate.
+    pub(crate) client_tls: Option<Server>,
     /// The servers whose certificates matter, by the kind of port.
     pub(crate) certificates: Vec<(&'static str, Server)>,
 }
@@ -76,9 +78,10 @@ impl Ports {
         };
         // Members do not verify each other's self-signed certificates.
         let at_peers = at_peers.filter(|_| !peer.self_signed);
+        let client_tls = at_clients.clone().or_else(|| at_http.clone()).filter(|_| client.asks_clients());
         let used = [("client", at_clients), ("client", at_http), ("client", at_metrics), ("peer", at_peers)];
         let certificates = used.into_iter().filter_map(|(kind, server)| Some((kind, server?))).collect();
-        Ok(Ports { listeners, peer_tls, client_cert_auth: client.client_cert_auth, certificates })
+        Ok(Ports { listeners, peer_tls, client_cert_auth: client.client_cert_auth, client_tls, certificates })
     }
 }
 

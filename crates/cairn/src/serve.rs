@@ -100,8 +100,8 @@ fn start(config: &Config) -> Result<Started, NotStarted> {
         member.duties.auto_promote |= !config.is_auto_promote_given;
         member.duties.auto_replace |= !config.is_auto_replace_given;
     }
-    let Ports { listeners, certificates, .. } = launcher.take_ports();
-    member.certificates = certificates;
+    let Ports { listeners, certificates, client_tls, .. } = launcher.take_ports();
+    (member.certificates, member.client_tls) = (certificates, client_tls);
     let settings = member.clone();
     let embedded = embed::Config { ports: config.ports.clone(), ..embed::Config::new(member, listeners) };
     let before_serving = || {
@@ -201,6 +201,7 @@ fn member_config(config: &Config, ports: &Ports) -> Result<server::Config, Strin
                 false => LONE_START_DELAY,
             },
             initial_cluster: named.iter().map(|(name, urls)| (name.clone(), url::strings(urls))).collect(),
+            has_client_certificates: ports.client_tls.is_some(),
             ..member.duties
         },
         auth_token: server::AuthToken::parse(&config.auth_token).map_err(|error| error.to_string())?,

@@ -1,5 +1,6 @@
 //! What the binary does: its output and exit codes, work on files of stopped members, and what earlier releases did.
 
+mod access;
 mod apply;
 mod backups;
 mod binary;

@@ -8,6 +8,7 @@
 //! | ------------------------------------- | --------------------------------- | -------------------------- |
 //! | messages, enums, services             | `proto/`, with Cairn's comments   | `tests/descriptors.rs`     |
 //! | permission and JSON path of each RPC  | the table of [`Method`]           | beside it                  |
+//! | who may call each HTTP route          | the table in [`access`]           | `cairn/tests/access.rs`    |
 //! | error codes and texts                 | the table in [`error`]            | `tests/errors.rs`          |
 //! | the meaning of `key` and `range_end`  | [`key_range`]                     | a simple model, beside it  |
 //! | limits of several crates              | the constants in [`limits`]       | tests at each value        |
@@ -31,6 +32,7 @@
 //! The annotations in etcd's files for its own tools, and the v2 API. The crates `raft`,
 //! `backend` and `bolt` do not use this crate: they have types of their own.
 
+pub mod access;
 pub mod codec;
 pub mod confirmation;
 pub mod diagnosis;

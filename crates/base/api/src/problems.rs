@@ -81,6 +81,8 @@ problems! {
     CertificateExpires: Error, "cairn check cluster", "Renew the certificates before they expire (`cairn init`, then `cairn apply`). Members reload the files without a restart.";
     CertificateReloadFails: Error, "journalctl -u cairn -u etcd -n 100", "Correct the file before the next restart.";
     SecretDiffers: Error, "cairn status", "Give all members the same cluster secret (`cairn apply`).";
+    SecretPublic: Critical, "cairn status", "Set a new cluster secret on all members and replicas: first `NEW,OLD`, and then `NEW`.";
+    PeerCredentialMissing: Warning, "cairn status", "Set the same `ETCD_CLUSTER_SECRET` on all members and replicas, and restart them one at a time.";
     PasswordIgnored: Error, "cairn auth status", "Run `cairn user add root` and `cairn auth enable`, or remove the variable.";
     RevocationsDiffer: Warning, "cairn status", "Give all members and replicas the same revocation lists (`cairn apply`).";
     AuthenticationOff: Warning, "cairn user list", "Run `cairn auth enable`, or delete the users.";

@@ -1,6 +1,7 @@
 //! The HTTP requests that the duties of different members exchange on the peer port.
 //!
-//! Each file has the paths of one subject, the functions that send its requests, and those that respond to them.
+//! Each file has the functions that send the requests of one subject, and those that respond to them. [`api::access`] has the
+//! paths, and says who may call each.
 
 pub mod applied_members;
 pub mod hashes;
@@ -16,26 +17,14 @@ pub mod versions;
 
 use std::time::Duration;
 
+use api::access::{self, Caller, Policy, Route, Verdict};
 use bytes::Bytes;
 use go::page::{error, not_allowed};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use peer::client::ClientError;
 
-use self::applied_members::APPLIED_MEMBERS;
-use self::hashes::HASH_KV;
-use self::join::JOIN;
-use self::keep_history::KEEP_HISTORY;
-use self::members::MEMBERS;
-use self::placement::{APPOINTMENT, LATENCIES};
-use self::repair::{CONDITION, REPAIR, SUSPECTED};
-use self::standbys::STANDBYS;
-use self::sums::SUMS;
-use self::versions::{DOWNGRADE_ENABLED, VERSION};
 use crate::joining::Probe;
-use crate::{CorruptionHost, IdentityHost, LocalMember};
-
-/// The paths that need no signature, even if the members share a secret.
-pub const OPEN_PATHS: &[&str] = &[MEMBERS, CONDITION, VERSION, DOWNGRADE_ENABLED];
+use crate::{CorruptionHost, IdentityHost, LocalMember, RepairHost};
 
 /// The header with the cluster ID.
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -70,44 +59,73 @@ pub enum Signing {
     Unsigned,
 }
 
-/// Responds to a request of another member. None if its path is not that of a duty.
-pub async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Option<Response<Bytes>> {
-    let (path, method) = (request.uri().path(), request.method());
-    Some(match path {
-        VERSION | MEMBERS | DOWNGRADE_ENABLED | HASH_KV | SUMS | CONDITION | KEEP_HISTORY | LATENCIES
-        | APPLIED_MEMBERS
+/// The settings of a member that decide access.
+pub fn policy(member: &impl LocalMember) -> Policy {
+    Policy {
+        has_users: member.engine().shared().auth.is_enabled(),
+        has_client_certificates: member.settings().has_client_certificates,
+        secret: member.settings().secret.secrecy(),
+        publishes_tenants: member.settings().metrics_tenant_names,
+    }
+}
+
+/// The response to a caller whom the table refuses. Every request passes this before [`respond`].
+pub fn refusal(member: &impl LocalMember, route: Route, caller: Caller) -> Option<Response<Bytes>> {
+    let Verdict::Refuse(reason) = access::decide(route, caller, policy(member)) else { return None };
+    Some(error(StatusCode::FORBIDDEN, &format!("permission denied: {reason}")))
+}
+
+/// True if members with the settings of this one would refuse its repair, and a new machine with its credentials.
+pub fn lacks_credential(host: &impl RepairHost) -> bool {
+    let policy = policy(host);
+    let own = Caller { signature: policy.secret, certificate: host.certificate(), is_root: false };
+    access::decide(Route::Repair, own, policy) != Verdict::Serve
+}
+
+/// Responds to a request of another member. None if its route is not that of a duty.
+pub async fn respond(
+    host: &impl IdentityHost,
+    route: Route,
+    request: &Request<Bytes>,
+) -> Option<Response<Bytes>> {
+    use Route::*;
+    let method = request.method();
+    Some(match route {
+        Version | Members | DowngradeEnabled | HashKv | Sums | Condition | KeepHistory | Latencies
+        | AppliedMembers
             if method != Method::GET =>
         {
             not_allowed(&Method::GET)
         }
-        JOIN | REPAIR | SUSPECTED | STANDBYS | APPOINTMENT if method != Method::POST => {
+        Join | Repair | Suspected | Standbys | Appointment | Promote if method != Method::POST => {
             not_allowed(&Method::POST)
         }
         // The data of such a member differs without being corrupt.
-        HASH_KV | SUMS if has_other_first_state(host, request) => {
+        HashKv | Sums if has_other_first_state(host, request) => {
             let mut refusal =
                 error(StatusCode::PRECONDITION_FAILED, "the members were restored from different states");
             refusal.headers_mut().extend(host.first_state().map(|state| (FIRST_STATE, state)));
             with_cluster_id(host, refusal)
         }
-        VERSION => versions::respond(host),
-        MEMBERS => crate::identity::describe(host).encode(),
-        APPLIED_MEMBERS => applied_members::respond(host),
-        STANDBYS => standbys::respond(host, request).await,
-        DOWNGRADE_ENABLED => with_cluster_id(host, versions::respond_downgrade_enabled(host).await),
-        HASH_KV => hashes::respond(host, request).await,
-        SUMS => sums::respond(host, request),
-        KEEP_HISTORY => keep_history::respond(host),
-        LATENCIES => placement::respond(host),
-        APPOINTMENT => placement::respond_appointment(host, request),
-        CONDITION => repair::respond_condition(host),
-        REPAIR => repair::respond_repair(host, request).await,
-        SUSPECTED => repair::respond_suspicion(host),
-        JOIN => with_cluster_id(host, join::respond(host, request).await),
-        path => match path.strip_prefix(promote::PROMOTE)? {
-            _ if method != Method::POST => not_allowed(&Method::POST),
-            id => with_cluster_id(host, promote::respond(host, id, request).await),
-        },
+        Version => versions::respond(host),
+        Members => crate::identity::describe(host).encode(),
+        AppliedMembers => applied_members::respond(host),
+        Standbys => standbys::respond(host, request).await,
+        DowngradeEnabled => with_cluster_id(host, versions::respond_downgrade_enabled(host).await),
+        HashKv => hashes::respond(host, request).await,
+        Sums => sums::respond(host, request),
+        KeepHistory => keep_history::respond(host),
+        Latencies => placement::respond(host),
+        Appointment => placement::respond_appointment(host, request),
+        Condition => repair::respond_condition(host),
+        Repair => repair::respond_repair(host, request).await,
+        Suspected => repair::respond_suspicion(host),
+        Join => with_cluster_id(host, join::respond(host, request).await),
+        Promote => {
+            let id = request.uri().path().strip_prefix(promote::PROMOTE)?;
+            with_cluster_id(host, promote::respond(host, id, request).await)
+        }
+        _ => return None,
     })
 }
 

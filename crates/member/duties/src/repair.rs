@@ -38,6 +38,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use api::access::{Certificate, Secrecy};
 use api::etcdserverpb::AlarmType;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use backend::Backend;
@@ -90,6 +91,12 @@ pub trait RepairHost: MembershipHost + CorruptionHost {
 
     /// What this member knows of damage.
     fn repairs(&self) -> &Repairs;
+
+    /// `--initial-cluster-token`.
+    fn cluster_token(&self) -> &str;
+
+    /// What this member's certificate would prove at its own peer port.
+    fn certificate(&self) -> Certificate;
 
     /// The files, for calls that may block the caller.
     fn files(&self) -> &Self::Files;
@@ -311,7 +318,8 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
         }
         record_members(host).await;
         let (text, now) = (damage.to_owned(), host.unix_time());
-        let (is_forced, has_secret) = (host.settings().has_force_flag(), host.settings().secret.is_set());
+        let (is_forced, has_secret) =
+            (host.settings().has_force_flag(), host.settings().secret.secrecy() == Secrecy::Private);
         let recorded = change_files(host, move |files, _| match is_forced {
             true => Err(Obstacle::ForcedNewCluster),
             false => record_damage(files, has_secret, now, &text).and_then(|()| files.check_replaceable()),
@@ -353,7 +361,7 @@ pub(crate) async fn record_members(host: &impl RepairHost) {
     let returning = cluster.unfinished_repair().filter(|(_, repair)| !repair.is_learner);
     let record = RepairRecord {
         voters: cluster.voters().len() + usize::from(returning.is_some()),
-        closed: host.engine().shared().auth.is_enabled() && !host.settings().secret.is_set(),
+        closed: crate::calls::lacks_credential(host),
         last: before.last.clone(),
         ..RepairRecord::of(host.engine().cluster_id(), own, cluster.members.values())
     };

@@ -72,6 +72,11 @@ pub struct DutySettings {
     /// The secret that the members share: `ETCD_CLUSTER_SECRET`, or what `--cluster-secret-file` holds.
     #[serde(skip)]
     pub secret: peer::Secret,
+    /// The client port requires certificates.
+    #[serde(skip)]
+    pub has_client_certificates: bool,
+    /// `--metrics-tenant-names`: the metrics name tenants also for a caller who could not list them.
+    pub metrics_tenant_names: bool,
     /// `--strict-reconfig-check`: refuse changes of members that would cost the quorum.
     #[default(true)]
     pub strict_reconfig_check: bool,

@@ -230,7 +230,7 @@ pub(crate) async fn locks(
     let found = apart(&flow(member, call), move || locks::of(&shared, &prefix, self::limit(limit))).await?;
     let mut found = found.map_err(status::store)?;
     locks::add_leaders_ttls(member, call, &mut found.locks).await;
-    locks::add_authors(member, &mut found.locks).await;
+    locks::add_authors(member, call.credentials.token.as_deref(), &mut found.locks).await;
     Ok(found)
 }
 

@@ -69,7 +69,7 @@
 //! | `serve`, `waiting` | the peer port, of members and of machines that are none yet |
 //! | `connect`, `connection` | connections, and the requests on them |
 //! | [`client`] | small requests to a peer |
-//! | `paths` | raft's paths, and which are open to everybody |
+//! | `paths` | raft's paths |
 //! | `secret`, `signature` | what members share, and how requests are signed with it |
 //! | `identity`, `verdict` | headers and answers |
 
@@ -108,6 +108,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use api::access::Caller;
 use bytes::Bytes;
 use http::{Request, Response};
 use parking_lot::Mutex;
@@ -126,19 +127,14 @@ pub use settings::Settings;
 pub use snapshot::{Arriving, Database, Delivery};
 pub use waiting::answer_all;
 
-/// The extension of a request whose signature is right. The simulator, which has no connections, sets it itself.
-#[derive(Clone, Copy)]
-pub struct KnowsSecret;
-
-/// True if a request came from somebody who knows the secret of this cluster's members.
-pub fn is_signed<B>(request: &Request<B>) -> bool {
-    request.extensions().get::<KnowsSecret>().is_some()
+/// What the sender of a request to the peer port has shown. The simulator, which has no connections, sets that extension itself.
+pub fn caller<B>(request: &Request<B>) -> Caller {
+    request.extensions().get().copied().unwrap_or_default()
 }
 
-/// True if a request was signed, or came from a client with a certificate that the peer port has verified.
-pub fn has_credentials<B>(request: &Request<B>) -> bool {
-    is_signed(request) || request.extensions().get::<serve::Certified>().is_some()
-}
+/// The extension of a request with the address of its sender.
+#[derive(Clone)]
+pub struct Remote(pub Arc<str>);
 
 /// A request to the peer port outside of `/raft`, and the channel for its answer.
 pub type Other = (Request<Bytes>, oneshot::Sender<Response<Bytes>>);

@@ -2,7 +2,7 @@
 //!
 //! Each request on the port for peers is signed with it: posts and databases with their bodies, leases, promotions, admissions
 //! and the openings of streams ([`crate::signature`]). The end that is dialled proves that it knows the secret too, or whoever has
-//! the address of a dead member could speak for it. Everybody may ask who the members are, and for versions ([`crate::paths`]).
+//! the address of a dead member could speak for it. Everybody may ask who the members are, and for versions ([`api::access`]).
 //!
 //! Signatures are sent at once, and demanded once every member has proved to this one that it knows the secret, or once another
 //! member demands them. It then notes that on its disk. An explicit setting would need a second round of restarts, which `helm upgrade` does not make, and one
@@ -27,6 +27,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use api::access::Secrecy;
 use ring::hmac;
 
 /// The shortest secret. Whoever has recorded a signature can try all shorter ones.
@@ -45,9 +46,10 @@ const PLACEHOLDER: &str = "put-the-generated-secret-here";
 /// either is taken.
 #[derive(Clone, Default)]
 pub struct Secret {
+    /// The private ones come first, so that they sign wherever the other end knows one.
     keys: Vec<hmac::Key>,
+    private: usize,
     takes_unsigned: bool,
-    is_public: bool,
     comments: usize,
     /// All clones share it.
     is_demanded: Arc<AtomicBool>,
@@ -68,10 +70,16 @@ impl Secret {
         let best = lines.clone().filter_map(Line::of).max();
         let (lines, comments): (Vec<&str>, Vec<&str>) =
             lines.partition(|line| Line::of(line).is_none_or(|kind| Some(kind) == best));
-        let is_public = best == Some(Line::Comment);
-        let mut secret = Secret { is_public, comments: comments.len(), ..Secret::default() };
-        for word in lines.iter().flat_map(|line| line.split(',')).flat_map(secrets_in) {
-            secret.is_public |= word == PLACEHOLDER;
+        let mut secret = Secret { comments: comments.len(), ..Secret::default() };
+        let words = lines.iter().flat_map(|line| {
+            // A comment reaches to the end of its line.
+            let mut is_comment = best == Some(Line::Comment);
+            line.split(',').flat_map(move |part| {
+                is_comment |= Line::of(part.trim()) == Some(Line::Comment);
+                secrets_in(part).into_iter().map(move |word| (word, is_comment || word == PLACEHOLDER))
+            })
+        });
+        for (word, is_public) in words {
             if word == UNSIGNED {
                 secret.takes_unsigned = true;
             } else if !word.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
@@ -81,7 +89,9 @@ impl Secret {
                 let what = if is_list { "it is read as a list of secrets, and one of them" } else { "it" };
                 return Err(format!("{what} has fewer than {SHORTEST} characters; {ADVICE}"));
             } else {
-                secret.keys.push(hmac::Key::new(hmac::HMAC_SHA256, word.as_bytes()));
+                let place = if is_public { secret.keys.len() } else { secret.private };
+                secret.keys.insert(place, hmac::Key::new(hmac::HMAC_SHA256, word.as_bytes()));
+                secret.private += usize::from(!is_public);
             }
         }
         if secret.keys.is_empty() {
@@ -99,9 +109,23 @@ impl Secret {
         !self.keys.is_empty()
     }
 
-    /// True if a comment or the manual's example serves as a secret. Clusters of 0.2.0 may depend on that.
+    /// True if a comment or the manual's example is among the secrets. It connects members, but admits no machine.
     pub fn is_public(&self) -> bool {
-        self.is_public
+        self.private < self.keys.len()
+    }
+
+    /// What the best of the secrets proves.
+    pub fn secrecy(&self) -> Secrecy {
+        self.secrecy_of(0)
+    }
+
+    /// What the key at this place proves.
+    pub(crate) fn secrecy_of(&self, place: usize) -> Secrecy {
+        match self.keys.get(place) {
+            None => Secrecy::None,
+            Some(_) if place < self.private => Secrecy::Private,
+            Some(_) => Secrecy::Public,
+        }
     }
 
     /// The number of secrets. Each of them admits a peer.
@@ -259,6 +283,16 @@ mod tests {
             assert_eq!(Secret::parse(text).unwrap().is_public(), is_public, "{text}");
         }
         assert_eq!(shown("0123456789abcdef,# Ansible managed"), "Secret(2)", "to rotate it away");
+    }
+
+    #[test]
+    fn a_private_secret_signs_while_a_public_one_is_rotated_away() {
+        for public in [PLACEHOLDER, "# Ansible managed", "# Managed by Puppet, do not edit it by hand"] {
+            assert_eq!(Secret::parse(public).unwrap().secrecy(), Secrecy::Public, "{public}");
+            let both = Secret::parse(&format!("{ONE},{public}")).unwrap();
+            assert!(both.is_public() && both.private == 1, "{public}");
+        }
+        assert_eq!(signature(&format!("{PLACEHOLDER},{ONE}")), signature(ONE));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api::access::{Caller, Certificate, Port, Route, Secrecy};
 use bytes::Bytes;
 use go::page;
 use http::header::{CONNECTION, CONTENT_TYPE};
@@ -32,7 +33,7 @@ use crate::identity::{
 use crate::link::count;
 use crate::signature::{Forged, Guest, Signed};
 use crate::writer::StreamBody;
-use crate::{Other, paths, probe, snapshot};
+use crate::{Other, Remote, paths, probe, snapshot};
 
 /// How long the head of a request may take.
 pub(crate) const HEAD: Duration = Duration::from_secs(10);
@@ -51,10 +52,6 @@ const LONGEST_OTHER: usize = 16 << 20;
 const UNSIGNED: &str = "this cluster requires peer requests to be signed with its cluster secret, which the \
     sending machine lacks; give it the same ETCD_CLUSTER_SECRET as the members";
 const FORGED: &str = "the request's signature is invalid";
-
-/// The extension of a request whose sender has presented a trusted certificate.
-#[derive(Clone, Copy)]
-pub(crate) struct Certified;
 
 /// The body of an answer.
 pub(crate) enum Reply {
@@ -110,17 +107,30 @@ fn accept_connection(hub: &Arc<Hub>, incoming: tls::Incoming, other: &mpsc::Send
     let from = socket.remote().map_or_else(|| "@".to_owned(), |remote| remote.to_string());
     if acceptor.is_plain_only() {
         let spawner = Arc::clone(&hub);
-        spawner.spawn(connection(hub, Stream::Plain(socket), from, other));
+        spawner.spawn(connection(hub, Stream::Plain(socket), Certificate::None, from, other));
         return;
     }
+    let tls = acceptor.tls.clone();
     acceptor.accept_apart(socket, "rejected connection on peer endpoint", move |stream| {
+        let certificate = match tls.and_then(|tls| tls.proves_peer(&stream, hub.settings.client_tls.as_ref()))
+        {
+            None => Certificate::None,
+            Some(false) => Certificate::Client,
+            Some(true) => Certificate::Peer,
+        };
         let spawner = Arc::clone(&hub);
-        spawner.spawn(connection(hub, stream, from, other));
+        spawner.spawn(connection(hub, stream, certificate, from, other));
     });
 }
 
-async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Sender<Other>) {
-    let is_certified = stream.common_name().is_some();
+async fn connection(
+    hub: Arc<Hub>,
+    stream: Stream,
+    certificate: Certificate,
+    from: String,
+    other: mpsc::Sender<Other>,
+) {
+    let remote = Remote(from.as_str().into());
     let (is_stream, write_timeout) = (Arc::new(AtomicBool::new(false)), hub.settings.write_timeout);
     let limit = {
         let is_stream = Arc::clone(&is_stream);
@@ -129,13 +139,11 @@ async fn connection(hub: Arc<Hub>, stream: Stream, from: String, other: mpsc::Se
     let stream = TokioIo::new(PeerStream::new(stream, limit));
     let guest = Arc::new(Guest::default());
     let service = service_fn(move |mut request: Request<Incoming>| {
-        if is_certified {
-            request.extensions_mut().insert(Certified);
-        }
+        request.extensions_mut().insert(remote.clone());
         is_stream.store(request.uri().path().starts_with(paths::STREAM), Ordering::Relaxed);
         let (hub, guest, other) = (Arc::clone(&hub), Arc::clone(&guest), other.clone());
         async move {
-            Ok::<PeerResponse, Infallible>(match admit(&hub, &guest, request) {
+            Ok::<PeerResponse, Infallible>(match admit(&hub, &guest, certificate, request) {
                 Ok(request) => {
                     let signed = request.extensions().get::<Signed>().cloned();
                     let mut answer = answer(&hub, &guest, request, other).await;
@@ -170,27 +178,31 @@ async fn sign(request: &Signed, answer: &mut PeerResponse) {
     request.sign_response(answer.status(), answer.headers_mut(), body.as_deref());
 }
 
-/// Checks the signature of a request, which then has [`Signed`] among its extensions. Once all members are known to sign, only
-/// what everybody may know is told without one.
+/// Checks the signature of a request, which then has its [`Caller`] and any [`Signed`] among its extensions. Once all members are
+/// known to sign, only what everybody may know is told without one.
 ///
 /// # Errors
 /// The reason for the sender.
 fn admit(
     hub: &Hub,
     guest: &Guest,
+    certificate: Certificate,
     mut request: Request<Incoming>,
 ) -> Result<Request<Incoming>, &'static str> {
     let signed = guest.check(&request);
-    let path = request.uri().path();
-    let is_open = paths::is_open(path) || hub.settings.open_paths.contains(&path);
-    let is_demanded = hub.settings.secret.is_demanded() && !is_open;
+    let route = Route::find(Port::Peer, request.uri().path());
+    let is_demanded = hub.settings.secret.is_demanded() && route.is_none_or(Route::needs_signature);
+    let caller = |signature| Caller { signature, certificate, is_root: false };
     let why = match signed {
         Ok(Some(signed)) => {
+            request.extensions_mut().insert(caller(hub.settings.secret.secrecy_of(signed.key)));
             request.extensions_mut().insert(signed);
-            request.extensions_mut().insert(crate::KnowsSecret);
             return Ok(request);
         }
-        Ok(None) if !is_demanded => return Ok(request),
+        Ok(None) if !is_demanded => {
+            request.extensions_mut().insert(caller(Secrecy::None));
+            return Ok(request);
+        }
         Ok(None) => UNSIGNED,
         Err(Forged) => FORGED,
     };
@@ -210,20 +222,17 @@ async fn answer(
     if has(http::header::ORIGIN) || path.starts_with(paths::STREAM) && has(http::header::ACCEPT_LANGUAGE) {
         return refuse(StatusCode::FORBIDDEN, "requests from web pages are not accepted");
     }
-    if let Some(of_stream) = path.strip_prefix(paths::STREAM) {
-        let of_stream = of_stream.to_owned();
-        return stream(hub, &request, &of_stream);
-    }
-    if let Some(asked) = path.strip_prefix(paths::SENDING) {
-        let mut answer = status(hub.sending.answer(asked));
-        answer.headers_mut().insert(FROM, hex_value(hub.settings.id));
-        return answer;
-    }
-    match path {
-        paths::MESSAGE => pipeline(hub, request).await,
-        paths::SNAPSHOT | paths::SNAPSHOT_PAIRS => snapshot(hub, request).await,
-        paths::PROBING => probing(hub, guest, request.headers()),
-        raft if raft.starts_with("/raft/") => page::not_found().map(whole),
+    match Route::find(Port::Peer, path) {
+        Some(Route::Stream) => stream(hub, &request, &path[paths::STREAM.len()..]),
+        Some(Route::Sending) => {
+            let mut answer = status(hub.sending.answer(&path[paths::SENDING.len()..]));
+            answer.headers_mut().insert(FROM, hex_value(hub.settings.id));
+            answer
+        }
+        Some(Route::Message) => pipeline(hub, request).await,
+        Some(Route::Snapshot | Route::SnapshotPairs) => snapshot(hub, request).await,
+        Some(Route::Probing) => probing(hub, guest, request.headers()),
+        None if path.starts_with("/raft/") => page::not_found().map(whole),
         _ => forward_request(hub, request, other).await,
     }
 }

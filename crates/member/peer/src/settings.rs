@@ -30,8 +30,8 @@ pub struct Settings {
     pub tls: tls::Client,
     /// The secret of the cluster's members.
     pub secret: Secret,
-    /// Paths outside of `/raft` that are answered to everybody, also if the members share a secret.
-    pub open_paths: &'static [&'static str],
+    /// The TLS of the client port, if it requires certificates. Those of its clients prove no peer.
+    pub client_tls: Option<tls::Server>,
     /// The scale of the probes' intervals and limits.
     pub election_timeout: Duration,
     /// The time limit of a connection attempt.
@@ -67,7 +67,7 @@ impl Settings {
             snapshot_dir,
             tls: tls::Client::default(),
             secret: Secret::default(),
-            open_paths: &[],
+            client_tls: None,
             election_timeout,
             dial_timeout: Duration::from_secs(1) + election_timeout,
             read_timeout: Duration::from_secs(5),

@@ -11,10 +11,7 @@ const THEIRS: &str = "the-secret-of-other-ones";
 
 fn start(id: u64, secret: &str) -> (Member, Secret) {
     let secret = if secret.is_empty() { Secret::default() } else { Secret::parse(secret).unwrap() };
-    let change = |settings: &mut peer::Settings| {
-        settings.secret = secret.clone();
-        settings.open_paths = &["/open"];
-    };
+    let change = |settings: &mut peer::Settings| settings.secret = secret.clone();
     (Member::start_with(id, change), secret)
 }
 
@@ -103,7 +100,7 @@ fn small_requests_are_signed_on_one_connection() {
     let mut other = std::mem::replace(&mut one.other, tokio::sync::mpsc::channel(1).1);
     std::thread::spawn(move || {
         while let Some((request, answer)) = other.blocking_recv() {
-            let text = format!("{} {:?}", peer::is_signed(&request), request.body());
+            let text = format!("{} {:?}", peer::caller(&request).is_peer(), request.body());
             answer.send(http::Response::new(text.into())).unwrap();
         }
     });
@@ -124,7 +121,7 @@ fn small_requests_are_signed_on_one_connection() {
         assert!(client::requires_signatures(ours, &one.url, TIMEOUT).await.unwrap());
         let unsigned = client::send(&tls, &one.url, question, TIMEOUT).await.unwrap();
         assert_eq!(unsigned.status(), 401);
-        let open = client::send(&tls, &one.url, client::get("/open"), TIMEOUT).await.unwrap();
+        let open = client::send(&tls, &one.url, client::get("/members"), TIMEOUT).await.unwrap();
         assert_eq!(open.body(), "false b\"\"");
     });
 }

@@ -116,6 +116,11 @@ impl Feed {
         positions.values().map(|(_, index)| *index).min()
     }
 
+    /// Whether the log is kept for this follower.
+    pub fn has_follower(&self, replica: u64) -> bool {
+        self.positions.lock().contains_key(&replica)
+    }
+
     /// Whether a follower has asked just now.
     pub fn has_followers(&self, now: Duration) -> bool {
         self.positions.lock().values().any(|(at, _)| *at + DRAIN > now)

@@ -13,7 +13,7 @@ use prost::{Enumeration, Message, Oneof};
 use raft::Entry;
 
 /// The path of all requests on the peer port.
-pub const PATH: &str = "/replicas/feed";
+pub const PATH: &str = api::access::Route::Feed.path();
 
 const PLAIN: u8 = 0;
 const DEFLATE: u8 = 1;

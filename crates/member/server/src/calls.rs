@@ -10,14 +10,15 @@ pub(crate) mod times;
 
 use std::sync::Arc;
 
+use api::access::{Caller, Port, Route, Rule};
 use bytes::Bytes;
 use go::page::{error, not_allowed, not_found};
+use http::header::AUTHORIZATION;
 use http::{Method, Request, Response, StatusCode};
 use peer::Other;
 use tls::Listener;
 use tokio::sync::mpsc;
 
-use self::leases::{LEASES, LEASES_BATCH, LEASES_INTERNAL};
 use crate::member::Member;
 
 /// The most requests that wait.
@@ -51,39 +52,53 @@ pub fn serve_peers(member: Arc<Member>, listeners: Vec<Listener>) {
     });
 }
 
-/// Answers a request by its path.
+/// Answers a request by its route, if the table allows it.
 async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes> {
-    let (path, method) = (request.uri().path(), request.method());
-    match path {
-        replica::wire::PATH => crate::replicas::source::answer(member, &request).await,
-        times::TIMES | log::LOG if method != Method::POST => not_allowed(&Method::POST),
-        log::LOG
-            if !peer::has_credentials(&request)
-                && (member.auth().is_enabled() || member.config().client_cert_auth) =>
-        {
-            error(StatusCode::FORBIDDEN, "the log needs the cluster secret or a peer certificate")
-        }
-        log::LOG => log::answer(member, request.body()).await,
-        times::TIMES => times::answer(member, request.body()).await,
+    let Some(route) = Route::find(Port::Peer, request.uri().path()) else {
+        return go::page::to_clean_path(&request).unwrap_or_else(not_found);
+    };
+    if let Some(refusal) = duties::calls::refusal(&**member, route, caller(member, route, &request).await) {
+        return refusal;
+    }
+    let method = request.method();
+    match route {
+        Route::Feed => crate::replicas::source::answer(member, &request).await,
+        Route::Times | Route::Log if method != Method::POST => not_allowed(&Method::POST),
+        Route::Log => log::answer(member, request.body()).await,
+        Route::Times => times::answer(member, request.body()).await,
         _ if member.replication.is_replica() => {
             let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);
             duties::calls::members::of_replica(
                 was_member.then(|| replica::ReplicaHost::member_urls(&**member)),
             )
         }
-        reports::REPORT => reports::answer(member, &request).await,
-        authors::AUTHORS if method != Method::POST => not_allowed(&Method::POST),
-        authors::AUTHORS => authors::answer(member, request.body()),
+        Route::Report => reports::answer(member, &request).await,
+        Route::Authors if method != Method::POST => not_allowed(&Method::POST),
+        Route::Authors => authors::answer(member, request.body()),
         // As in etcd, without the header `Allow`.
-        LEASES | LEASES_BATCH | LEASES_INTERNAL if method != Method::POST => {
+        Route::Leases | Route::LeasesBatch | Route::LeasesInternal if method != Method::POST => {
             error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed")
         }
-        LEASES | LEASES_BATCH | LEASES_INTERNAL => {
+        Route::Leases | Route::LeasesBatch | Route::LeasesInternal => {
             leases::answer(member, request.uri(), request.body()).await
         }
-        _ => match duties::calls::respond(&**member, &request).await {
-            Some(response) => response,
-            None => go::page::to_clean_path(&request).unwrap_or_else(not_found),
-        },
+        _ => duties::calls::respond(&**member, route, &request).await.unwrap_or_else(not_found),
     }
+}
+
+/// The sender of a request. Its token is checked only where it can matter, since that may need a read round.
+async fn caller(member: &Member, route: Route, request: &Request<Bytes>) -> Caller {
+    let caller = peer::caller(request);
+    let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());
+    let is_root = route.rule() == Rule::Report
+        && !caller.is_peer()
+        && member.auth().is_enabled()
+        && service::access::require_root(member, token).await.is_ok();
+    Caller { is_root, ..caller }
+}
+
+/// Adds the token of the client for whom a request is sent.
+fn with_token(mut request: Request<Bytes>, token: Option<&str>) -> Request<Bytes> {
+    request.headers_mut().extend(token.and_then(|token| Some((AUTHORIZATION, token.parse().ok()?))));
+    request
 }

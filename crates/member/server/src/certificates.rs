@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::access::Certificate;
 use api::cairnpb::{CertificateExpiry, Certificates};
 
 use crate::member::Member;
@@ -37,6 +38,19 @@ pub fn unsafe_keys(config: &Config) -> BTreeSet<String> {
     };
     let of_ports = config.certificates.iter().filter_map(|(_, server)| server.weakness());
     of_ports.chain(config.peer_tls.weakness()).chain(of_tokens).collect()
+}
+
+/// What the member's certificate would prove at its own peer port.
+pub(crate) fn own(member: &Member) -> Certificate {
+    let (config, cluster) = (member.config(), member.cluster());
+    let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
+    let is_presented = cluster.members.values().flat_map(|one| &one.peer_urls).all(is_secure);
+    let port = config.certificates.iter().find(|(port, _)| is_presented && *port == "peer");
+    match port.and_then(|(_, port)| port.would_prove_peer(&config.peer_tls, config.client_tls.as_ref())) {
+        None => Certificate::None,
+        Some(false) => Certificate::Client,
+        Some(true) => Certificate::Peer,
+    }
 }
 
 /// Reports the result of the last reload.

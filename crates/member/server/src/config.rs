@@ -170,6 +170,9 @@ pub struct Config {
     /// `--client-cert-auth`: clients need a certificate, whose common name is a user's.
     #[serde(skip)]
     pub client_cert_auth: bool,
+    /// The TLS of the client port, if it requires certificates.
+    #[serde(skip)]
+    pub client_tls: Option<tls::Server>,
     /// The certificates for connections to other members.
     #[serde(skip)]
     pub peer_tls: tls::Client,

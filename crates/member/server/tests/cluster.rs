@@ -218,7 +218,7 @@ fn no_forwarded_proposal_is_lost_during_a_transfer() {
 
 /// The number of observations of a histogram.
 fn samples(running: &RunningMember, name: &str) -> u64 {
-    let text = String::from_utf8(server::scrape(running.member(), &[])).unwrap();
+    let text = String::from_utf8(server::scrape(running.member(), &[], Default::default())).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(&format!("{name}_count ")));
     line.unwrap_or_else(|| panic!("no {name}")).parse().unwrap()
 }
@@ -414,7 +414,7 @@ fn a_removed_member_leaves_one_line_of_metrics() {
     });
     let (gone, own) = (members.pop().unwrap(), &members[0]);
     let lines = |id: u64, name: &str| {
-        let text = String::from_utf8(server::scrape(own.member(), &[])).unwrap();
+        let text = String::from_utf8(server::scrape(own.member(), &[], Default::default())).unwrap();
         text.lines().filter(|line| line.contains(&format!("\"{id:x}\"")) && line.contains(name)).count()
     };
     let (id, other) = (gone.id(), members[1].id());

@@ -21,7 +21,7 @@ use ring::digest::{SHA256, digest};
 use crate::endpoints::{accepts_gzip, error, gzip, not_allowed, reply};
 
 /// The path of the page. Its files are below it.
-const PATH: &str = "/console/";
+const PATH: &str = ::api::access::Route::Console.path();
 
 const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";

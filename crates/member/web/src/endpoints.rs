@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::sync::Arc;
 
+use api::access::{Caller, Certificate, Port, Route};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -27,15 +28,15 @@ pub(crate) async fn answer<B>(
 ) -> Response<Body> {
     let path = request.uri().path();
     let query = request.uri().query().unwrap_or_default();
-    let response = match (path, request.method()) {
-        ("/version", &Method::GET) => server::answer_version(&**member),
-        ("/version", _) => not_allowed(&Method::GET),
-        ("/debug/vars", &Method::GET) => {
+    let response = match (Route::find(Port::Client, path), request.method()) {
+        (Some(Route::ClientVersion), &Method::GET) => server::answer_version(&**member),
+        (Some(Route::ClientVersion), _) => not_allowed(&Method::GET),
+        (Some(Route::Variables), &Method::GET) => {
             let text = serde_json::to_vec_pretty(&Vars::of(member)).unwrap_or_default();
             reply(StatusCode::OK, "application/json; charset=utf-8", text)
         }
-        ("/debug/vars", _) => not_allowed(&Method::GET),
-        (path, method) if member.config().pprof && is_below(path, profile::PREFIX) => match *method {
+        (Some(Route::Variables), _) => not_allowed(&Method::GET),
+        (Some(Route::Profiles), method) if member.config().pprof => match *method {
             Method::GET => {
                 let seconds = values(query, "seconds");
                 let seconds = seconds.first().map(String::as_str);
@@ -56,21 +57,25 @@ pub(crate) async fn answer_monitoring<B>(
 ) -> Response<Body> {
     let path = request.uri().path();
     let query = request.uri().query().unwrap_or_default();
-    let response = match (path, request.method()) {
-        ("/health", &Method::GET) => health_answer(member, query).await,
-        ("/health", _) => not_allowed(&Method::GET),
-        ("/metrics", _) => {
+    let response = match (Route::find(Port::Metrics, path), request.method()) {
+        (Some(Route::Health), &Method::GET) => health_answer(member, query).await,
+        (Some(Route::Health), _) => not_allowed(&Method::GET),
+        (Some(Route::Metrics), _) => {
             let kind = "text/plain; version=0.0.4; charset=utf-8";
+            let is_certified = request.extensions().get::<grpc::ClientCertificate>().is_some();
+            let certificate = if is_certified { Certificate::Client } else { Certificate::None };
+            let scrape =
+                move |member: &Member| grpc::scrape(member, Caller { certificate, ..Caller::default() });
             if accepts_gzip(request.headers()) {
-                let text = server::report(member, |member| gzip(&grpc::scrape(member), Compression::fast()));
+                let text = server::report(member, move |member| gzip(&scrape(member), Compression::fast()));
                 let mut response = reply(StatusCode::OK, kind, text.await);
                 response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
                 response
             } else {
-                reply(StatusCode::OK, kind, server::report(member, grpc::scrape).await)
+                reply(StatusCode::OK, kind, server::report(member, scrape).await)
             }
         }
-        (path, method) => match probes::find(path) {
+        (Some(Route::Probes), method) => match probes::find(path) {
             Some(asked) if method == Method::GET => {
                 let found = probes::run(member, probed, asked, &values(query, "exclude")).await;
                 probe_answer(path, found, query)
@@ -78,6 +83,7 @@ pub(crate) async fn answer_monitoring<B>(
             Some(_) => not_allowed(&Method::GET),
             None => not_found(),
         },
+        _ => not_found(),
     };
     response.map(|body| Body::new(Full::new(body)))
 }
@@ -102,11 +108,6 @@ pub(crate) fn gzip(text: &[u8], level: Compression) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::with_capacity(text.len() / 4), level);
     let written = encoder.write_all(text).and_then(|()| encoder.finish());
     written.expect("a vector takes all that is written")
-}
-
-/// Whether a path is `prefix` or below it.
-fn is_below(path: &str, prefix: &str) -> bool {
-    path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// All values of a name in a query.

@@ -11,7 +11,7 @@ use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, SupportedProtocolVersion};
-use rustls_pki_types::ServerName;
+use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::TlsConnector;
 
 use crate::material;
@@ -127,6 +127,11 @@ impl Client {
         self.number
     }
 
+    /// The certificates that it presents.
+    pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
+        self.ready.now_or_before().map(|ready| ready.chain.clone()).unwrap_or_default()
+    }
+
     /// Performs the handshake with a host: a name, or an address without brackets. There is no time limit.
     ///
     /// # Errors
@@ -160,6 +165,7 @@ struct Ready {
     weakness: Option<String>,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
+    chain: Vec<CertificateDer<'static>>,
     /// None without a certificate.
     pair: Option<Arc<SingleCertAndKey>>,
     /// None if servers' certificates are not checked.
@@ -181,6 +187,7 @@ impl Ready {
             weakness: weakness.flatten(),
             provider: settings.provider(),
             versions: settings.versions.list(),
+            chain: pair.iter().flat_map(|pair| pair.cert.clone()).collect(),
             pair: pair.map(|pair| Arc::new(SingleCertAndKey::from(pair))),
             rules: rules.map(Arc::new),
         };

@@ -12,6 +12,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
 use rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
+use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
@@ -22,7 +23,7 @@ use crate::material::{self, Revoked};
 use crate::reload::Reloading;
 use crate::revocation::List;
 use crate::verify::{Clients, Rules, Why};
-use crate::{CertificateFiles, Error, Expiry, Settings, Socket, Stream, key_exchange};
+use crate::{CertificateFiles, Client, Error, Expiry, Settings, Socket, Stream, key_exchange};
 
 /// How long a handshake may take (etcd's figure).
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -156,6 +157,24 @@ impl Server {
         file.reload().await;
         let error = file.now_or_before().err()?;
         Some(file.failure().unwrap_or_else(|| error.to_string()))
+    }
+
+    /// Whether the certificate of a connection to this peer port proves a peer. None without a certificate.
+    ///
+    /// If the server `clients` trusts its CA too, it must be valid for servers and name a host, or be on this port's allow list.
+    pub fn proves_peer(&self, stream: &Stream, clients: Option<&Server>) -> Option<bool> {
+        let Stream::Tls(stream, _) = stream else { return None };
+        self.judge(stream.get_ref().1.peer_certificates()?, clients)
+    }
+
+    /// The same for the certificate that `client` would present.
+    pub fn would_prove_peer(&self, client: &Client, clients: Option<&Server>) -> Option<bool> {
+        self.judge(&client.chain(), clients)
+    }
+
+    fn judge(&self, chain: &[CertificateDer<'_>], clients: Option<&Server>) -> Option<bool> {
+        let rules = |server: &Server| server.0.ready.now_or_before().ok()?.rules.clone();
+        Some(rules(self)?.is_for_peers(chain, clients.and_then(rules).as_deref()))
     }
 
     /// Performs the handshake on a connection, and checks the client's certificate.

@@ -52,6 +52,22 @@ impl Rules {
         Ok(Rules { trust, names, common_names, hosts, revoked })
     }
 
+    /// Whether a chain that these rules accept is a peer's, and could not be that of a client under the rules `clients`.
+    pub(crate) fn is_for_peers(&self, chain: &[CertificateDer<'_>], clients: Option<&Rules>) -> bool {
+        let Some((shown, others)) = chain.split_first() else { return false };
+        let is_listed = !self.common_names.is_empty() || !self.hosts.is_empty();
+        let is_machines = |one: Certificate| {
+            one.is_for(Use::Server) && !(one.names.hosts.is_empty() && one.names.addresses.is_empty())
+        };
+        let is_clients = |clients: &Rules| {
+            // The sender can leave out an intermediate CA that only these rules know.
+            let known = self.trust.roots.iter().map(|root| root.der.clone());
+            let others: Vec<CertificateDer<'_>> = known.chain(others.iter().cloned()).collect();
+            clients.trust.check(shown, &others, Use::Client, UnixTime::now()).is_ok()
+        };
+        is_listed || Certificate::read(shown).is_ok_and(is_machines) || !clients.is_some_and(is_clients)
+    }
+
     fn check(
         &self,
         shown: &CertificateDer<'_>,

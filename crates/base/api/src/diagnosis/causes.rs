@@ -8,7 +8,7 @@ use crate::etcdserverpb::AlarmType;
 use crate::problems::{Kind, Severity};
 
 /// States of the whole cluster, of which each member reports its own view.
-const SHARED: [Kind; 8] = [
+const SHARED: [Kind; 10] = [
     Kind::NoLeader,
     Kind::MemberListsDiffer,
     Kind::Fenced,
@@ -17,6 +17,8 @@ const SHARED: [Kind; 8] = [
     Kind::NotCompacted,
     Kind::TenantShortOfSpace,
     Kind::AuthenticationOff,
+    Kind::SecretPublic,
+    Kind::PeerCredentialMissing,
 ];
 
 /// What members report about a peer.

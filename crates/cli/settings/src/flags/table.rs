@@ -224,6 +224,8 @@ pub const FLAGS: &[Flag] = &[
         "Run as a replica of the cluster at these peer URLs, in order of preference. Each URL belongs to a member or another replica. A replica keeps a copy of the data and serves clients, but does not vote. It needs the cluster secret or a peer certificate."),
     row(CAIRNS, "replica-max-lag", Duration, "5s", Active,
         "Maximum time that a replica may be disconnected or lag behind. After that, it fails /readyz and rejects writes, linearizable reads and watches that require a leader."),
+    row(CAIRNS, "metrics-tenant-names", Bool, "false", Active,
+        "Show the names of tenants in the metrics to every caller. Otherwise a caller who could not list the tenants gets their numbers."),
     row(CAIRNS, "learner-reads", Bool, "false", Active,
         "While this member is a learner, serve watches, linearizable ranges and logins, which etcd's learners refuse."),
     row(CAIRNS, "compression", Choice(&["none", "zstd"]), "none", Active,

@@ -16,7 +16,7 @@ use super::members::PROBE_TIMEOUT;
 use super::{JSON, Signing, Transport};
 use crate::LocalMember;
 
-pub(super) const APPLIED_MEMBERS: &str = "/applied-members";
+const APPLIED_MEMBERS: &str = api::access::Route::AppliedMembers.path();
 
 #[derive(Serialize, Deserialize)]
 struct AppliedMembers {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{CLUSTER_ID, FIRST_STATE, JSON, Signing, hex, with_cluster_id};
 use crate::corruption::{CorruptionHost, hash_at};
 
-pub(super) const HASH_KV: &str = "/members/hashkv";
+const HASH_KV: &str = api::access::Route::HashKv.path();
 
 /// Errors of etcd's members, in place of a hash.
 const COMPACTED: &str = "mvcc: required revision has been compacted";

@@ -13,7 +13,7 @@ use crate::RepairHost;
 use crate::joining::{AdmissionError, JoinRequest};
 use crate::membership::admission;
 
-pub(super) const JOIN: &str = "/members/join";
+const JOIN: &str = api::access::Route::Join.path();
 
 /// How long an admission may take: a member is removed, and one is added.
 pub(super) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);

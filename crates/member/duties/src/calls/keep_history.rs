@@ -13,7 +13,7 @@ use super::JSON;
 use crate::capabilities::{self, Obstacle};
 use crate::{LocalMember, MembershipHost};
 
-pub(super) const KEEP_HISTORY: &str = "/members/keep-history";
+const KEEP_HISTORY: &str = api::access::Route::KeepHistory.path();
 
 /// How long a member may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(2);

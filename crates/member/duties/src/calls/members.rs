@@ -26,7 +26,7 @@ const STANDING: HeaderName = HeaderName::from_static("x-cairn-standing");
 const MOVED_TO: HeaderName = HeaderName::from_static("x-cairn-moved-to");
 
 /// The path of the member list. A machine that is not a member yet responds there with its own state.
-pub const MEMBERS: &str = "/members";
+pub const MEMBERS: &str = api::access::Route::Members.path();
 
 /// The reason why a response is not a member list.
 #[derive(Debug, thiserror::Error)]

@@ -14,8 +14,8 @@ use crate::leadership::placement::report;
 use crate::leadership::ranking::{Patience, Report};
 use crate::{MembershipHost, RepairHost};
 
-pub(super) const LATENCIES: &str = "/members/latencies";
-pub(super) const APPOINTMENT: &str = "/members/appointment";
+const LATENCIES: &str = api::access::Route::Latencies.path();
+const APPOINTMENT: &str = api::access::Route::Appointment.path();
 
 /// How long a member may take to report. A longer wait would delay the next survey.
 const TIMEOUT: Duration = Duration::from_secs(4);

@@ -14,7 +14,7 @@ use super::{JSON, Signing, TEXT, addressed, members};
 use crate::membership::{self, ChangeError, Changed, MembershipHost};
 
 /// The path of a promotion. The learner's ID follows, as a decimal number.
-pub(super) const PROMOTE: &str = "/members/promote/";
+pub(super) const PROMOTE: &str = api::access::Route::Promote.path();
 
 /// Two refusals have the same status and differ in their texts.
 const NOT_LEARNER: &str = "membership: can only promote a learner member";
@@ -32,7 +32,7 @@ pub(super) async fn respond(
     };
     let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());
     let allowed = match token {
-        None if peer::has_credentials(request) => Ok(()),
+        None if peer::caller(request).is_peer() => Ok(()),
         _ => host.require_root(token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token))).await,
     };
     let refusal = match allowed {

@@ -12,13 +12,13 @@ use crate::joining::{Condition, Grant, RepairError, RepairRequest};
 use crate::repair::{self, RepairHost, leader};
 
 /// Where the leader reports to a member that its data differ.
-pub(super) const SUSPECTED: &str = "/members/suspected";
+const SUSPECTED: &str = api::access::Route::Suspected.path();
 
 /// Where a damaged member asks the leader for its repair.
-pub(super) const REPAIR: &str = "/members/repair";
+const REPAIR: &str = api::access::Route::Repair.path();
 
 /// Where a process reports its random number, and whether it is damaged.
-pub(super) const CONDITION: &str = "/members/condition";
+const CONDITION: &str = api::access::Route::Condition.path();
 
 /// How long a process may need to report its condition.
 const CONDITION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,7 +38,7 @@ pub(super) async fn respond_repair(host: &impl RepairHost, request: &Request<Byt
     let Some(asked) = apply::from_json(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
-    match leader::grant(host, asked, peer::is_signed(request)).await {
+    match leader::grant(host, asked).await {
         Ok(grant) => reply(StatusCode::OK, JSON, apply::to_json(&grant)),
         Err(RepairError::NotLeader) => {
             error(StatusCode::MISDIRECTED_REQUEST, "this member is not the leader")

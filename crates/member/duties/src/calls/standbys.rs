@@ -15,7 +15,7 @@ use super::{JSON, Signing, TEXT, Transport};
 use crate::identity::note_standby;
 use crate::{IdentityHost, LocalMember};
 
-pub(super) const STANDBYS: &str = "/replicas/standbys";
+const STANDBYS: &str = api::access::Route::Standbys.path();
 
 pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 
@@ -26,9 +26,6 @@ struct Report {
 }
 
 pub(super) async fn respond(host: &impl IdentityHost, request: &Request<Bytes>) -> Response<Bytes> {
-    if !peer::has_credentials(request) {
-        return error(StatusCode::FORBIDDEN, "a replica needs the cluster secret or a peer certificate");
-    }
     let Some(Report { incarnation, peer_urls }) = apply::from_json(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };

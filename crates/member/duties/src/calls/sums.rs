@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{FIRST_STATE, JSON, Signing};
 use crate::CorruptionHost;
 
-pub(super) const SUMS: &str = "/members/sums";
+const SUMS: &str = api::access::Route::Sums.path();
 
 /// The header with the [`tag`] of the expected response.
 const EXPECTED: &str = "x-cairn-expected";

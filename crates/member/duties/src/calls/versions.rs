@@ -15,9 +15,9 @@ use crate::LocalMember;
 use crate::membership::downgrade;
 
 /// The path of a member's versions.
-pub(super) const VERSION: &str = "/version";
+const VERSION: &str = api::access::Route::Version.path();
 /// The path that reports whether a downgrade is in progress.
-pub(super) const DOWNGRADE_ENABLED: &str = "/downgrade/enabled";
+pub(super) const DOWNGRADE_ENABLED: &str = api::access::Route::DowngradeEnabled.path();
 
 /// A member's response at `/version`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

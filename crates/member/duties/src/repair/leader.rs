@@ -9,7 +9,6 @@ use super::RepairHost;
 use crate::joining::{Grant, RepairError, RepairRequest};
 use crate::local::{alarmed_members, set_alarm};
 use crate::membership;
-use crate::membership::admission::missing_signature;
 
 /// How often the leader checks for a repair in the log, and how often while there is one.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -19,16 +18,10 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// The repair is not granted.
-pub(crate) async fn grant(
-    host: &impl RepairHost,
-    mut request: RepairRequest,
-    is_signed: bool,
-) -> Result<Grant, RepairError> {
+pub(crate) async fn grant(host: &impl RepairHost, mut request: RepairRequest) -> Result<Grant, RepairError> {
     let config = host.settings();
-    let refusal = match config.auto_repair || config.auto_replace {
-        true => missing_signature(host, is_signed),
-        false => Some("the leader was started without --auto-repair"),
-    };
+    let refusal = (!config.auto_repair && !config.auto_replace)
+        .then_some("the leader was started without --auto-repair");
     // The request then only raises the alarm, or leads to a place that the log already has.
     request.obstacle = request.obstacle.or(refusal.map(str::to_owned));
     crate::joining::grant_repair(host, &request).await

@@ -28,7 +28,7 @@ pub struct RepairRecord {
     pub voters: usize,
     /// Whether the member is a learner. Earlier releases do not write it.
     pub is_learner: bool,
-    /// True if users log in, and the members share no secret by which one knows the other.
+    /// True if a repair needs a peer's credential, and the member has none.
     pub closed: bool,
     /// The last repair.
     pub last: Option<LastRepair>,
@@ -81,9 +81,9 @@ pub enum Obstacle {
     /// The cluster has this number of voters.
     #[error("{}", crate::joining::too_few_voters(*.0))]
     TooFewVoters(usize),
-    /// The request would need a signature.
+    /// The leader would refuse the request.
     #[error(
-        "authentication is on, so a repair needs the cluster secret: give all members the same ETCD_CLUSTER_SECRET"
+        "a repair in this cluster needs a peer's credential: give all members the same random ETCD_CLUSTER_SECRET"
     )]
     NoSecret,
     /// The last repair, which began at this time for this damage, is too recent.

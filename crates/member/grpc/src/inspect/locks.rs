@@ -23,15 +23,15 @@ const VALUES: usize = 1 << 20;
 const AUTHORS: usize = 1_000;
 
 /// Fills in the clients that created the keys, or else those that renew their leases; those of the holders first.
-pub(super) async fn add_authors(member: &Member, locks: &mut [Lock]) {
+pub(super) async fn add_authors(member: &Member, token: Option<&str>, locks: &mut [Lock]) {
     let holders = locks.iter().filter_map(|lock| lock.waiters.first());
     let others = locks.iter().flat_map(|lock| lock.waiters.iter().skip(1));
     let asked = Vec::from_iter(holders.chain(others).take(AUTHORS));
     let revisions = Vec::from_iter(asked.iter().map(|one| one.create_revision));
-    let (authors, _) = server::find_authors(member, &revisions).await;
+    let (authors, _) = server::find_authors(member, &revisions, token).await;
     let unknown = asked.iter().filter(|one| !authors.contains_key(&one.create_revision));
     let leases = BTreeSet::from_iter(unknown.map(|one| one.lease));
-    let renewers = server::find_renewers(member, Vec::from_iter(leases)).await;
+    let renewers = server::find_renewers(member, Vec::from_iter(leases), token).await;
     for waiter in locks.iter_mut().flat_map(|lock| &mut lock.waiters) {
         waiter.author = authors.get(&waiter.create_revision).or(renewers.get(&waiter.lease)).cloned();
     }

@@ -64,7 +64,8 @@ pub(crate) async fn log(
     }
     let by_clients = response.entries.iter().filter(|entry| !entry.lease_expired);
     let revisions: Vec<i64> = by_clients.map(|entry| entry.revision).collect();
-    let (mut authors, unreachable) = server::find_authors(member, &revisions).await;
+    let (mut authors, unreachable) =
+        server::find_authors(member, &revisions, call.credentials.token.as_deref()).await;
     for entry in &mut response.entries {
         entry.author = authors.remove(&entry.revision);
     }

@@ -17,8 +17,8 @@ pub(super) fn of(member: &Member) -> OverviewResponse {
 }
 
 /// The metrics in Prometheus' format, with the problems of the overview. It takes neither Raft's lock nor that of the leases.
-pub fn scrape(member: &Member) -> Vec<u8> {
-    server::scrape(member, &judged(member, false).problems)
+pub fn scrape(member: &Member, caller: api::access::Caller) -> Vec<u8> {
+    server::scrape(member, &judged(member, false).problems, caller)
 }
 
 /// Renews the problems that this replica reports to its source.

@@ -44,7 +44,7 @@ impl Found {
 /// All that is wrong, or will be: the worst first.
 pub(super) fn of(member: &Member, overview: &OverviewResponse) -> Vec<Problem> {
     let mut found = Found::default();
-    for judge in [availability, standby, storage, authentication, process, history] {
+    for judge in [availability, standby, storage, authentication, credentials, process, history] {
         judge(member, overview, &mut found);
     }
     if let Some(older) = member.scheduled_backups.unrestored() {
@@ -153,6 +153,28 @@ fn authentication(member: &Member, _: &OverviewResponse, found: &mut Found) {
     } else if member.auth().read(|store| !store.is_enabled() && !store.users().is_empty()) {
         let fact = "Users exist, but authentication is off, so every client can read and change everything.";
         found.0.push(Kind::AuthenticationOff.advise(fact));
+    }
+}
+
+/// Whether the members can prove to each other that they are peers.
+fn credentials(member: &Member, _: &OverviewResponse, found: &mut Found) {
+    let settings = &member.config().duties;
+    let needs_peers = settings.auto_replace || member.cluster().members.len() > 1;
+    if settings.secret.is_public() {
+        let fact = "The cluster secret is a comment or the example from the manual, so anyone can act as a \
+                    member. It admits no new machine, repair or replica.";
+        found.0.push(Kind::SecretPublic.advise(fact));
+    } else if needs_peers && duties::calls::lacks_credential(member) {
+        let lack = match duties::RepairHost::certificate(member) {
+            api::access::Certificate::Client => {
+                "the members' certificates could be a client's: one CA signs both, and they are not valid for \
+                 servers or name no host"
+            }
+            _ => "the members have neither a cluster secret nor peer certificates",
+        };
+        found.0.push(Kind::PeerCredentialMissing.advise(format!(
+            "Clients need a credential, but {lack}. Automatic repairs, --join and replicas are refused."
+        )));
     }
 }
 

@@ -17,7 +17,7 @@ use service::ServiceHost as _;
 use super::JSON;
 use crate::member::Member;
 
-pub(super) const AUTHORS: &str = "/members/authors";
+const AUTHORS: &str = api::access::Route::Authors.path();
 
 /// The most revisions or leases in a request.
 const MAX_REVISIONS: usize = 10_000;
@@ -65,18 +65,30 @@ pub(super) fn answer(member: &Member, body: &[u8]) -> Response<Bytes> {
 }
 
 /// The authors of `revisions` as far as any member knows them, and the names of the members that could not be asked. Returns
-/// as soon as all authors are known, and then names no member.
-pub async fn find_authors(member: &Member, revisions: &[i64]) -> (BTreeMap<i64, Author>, Vec<String>) {
-    find(member, Query { cluster: member.cluster_id(), revisions: revisions.to_vec(), leases: Vec::new() })
-        .await
+/// as soon as all authors are known, and then names no member. `token` is that of the client.
+pub async fn find_authors(
+    member: &Member,
+    revisions: &[i64],
+    token: Option<&str>,
+) -> (BTreeMap<i64, Author>, Vec<String>) {
+    find(
+        member,
+        Query { cluster: member.cluster_id(), revisions: revisions.to_vec(), leases: Vec::new() },
+        token,
+    )
+    .await
 }
 
 /// The clients that renew `leases`, as far as any member knows them.
-pub async fn find_renewers(member: &Member, leases: Vec<i64>) -> BTreeMap<i64, Author> {
-    find(member, Query { cluster: member.cluster_id(), revisions: Vec::new(), leases }).await.0
+pub async fn find_renewers(member: &Member, leases: Vec<i64>, token: Option<&str>) -> BTreeMap<i64, Author> {
+    find(member, Query { cluster: member.cluster_id(), revisions: Vec::new(), leases }, token).await.0
 }
 
-async fn find(member: &Member, mut query: Query) -> (BTreeMap<i64, Author>, Vec<String>) {
+async fn find(
+    member: &Member,
+    mut query: Query,
+    token: Option<&str>,
+) -> (BTreeMap<i64, Author>, Vec<String>) {
     let (wanted, mut found) = (query.len(), query.known_to(member));
     for list in [&mut query.revisions, &mut query.leases] {
         list.retain(|one| !found.contains_key(one));
@@ -85,12 +97,11 @@ async fn find(member: &Member, mut query: Query) -> (BTreeMap<i64, Author>, Vec<
     let cluster = member.cluster();
     // Learners serve no writes.
     let peers = cluster.members.values().filter(|peer| peer.id != member.id() && !peer.is_learner);
-    let mut asked: FuturesUnordered<_> =
-        peers
-            .map(|peer| async move {
-                (peer.name.clone(), ask_authors(member, peer.id, &peer.peer_urls, body).await)
-            })
-            .collect();
+    let mut asked: FuturesUnordered<_> = peers
+        .map(|peer| async move {
+            (peer.name.clone(), ask_authors(member, peer.id, &peer.peer_urls, body, token).await)
+        })
+        .collect();
     let mut unreachable = Vec::new();
     while found.len() < wanted {
         match asked.next().await {
@@ -105,10 +116,16 @@ async fn find(member: &Member, mut query: Query) -> (BTreeMap<i64, Author>, Vec<
     (found, Vec::new())
 }
 
-async fn ask_authors(member: &Member, id: u64, urls: &[String], body: &Bytes) -> Option<Vec<Row>> {
+async fn ask_authors(
+    member: &Member,
+    id: u64,
+    urls: &[String],
+    body: &Bytes,
+    token: Option<&str>,
+) -> Option<Vec<Row>> {
     member.active_since(id)?;
     for url in urls {
-        let request = client::post(AUTHORS, JSON, body.clone());
+        let request = super::with_token(client::post(AUTHORS, JSON, body.clone()), token);
         if let Ok(response) = client::send(member.credentials(), url, request, LIMIT).await {
             return serde_json::from_slice(response.body()).ok();
         }

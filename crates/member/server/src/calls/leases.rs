@@ -22,11 +22,11 @@ use tokio::time::timeout;
 use super::PROTOBUF;
 use crate::member::Member;
 
-pub(super) const LEASES: &str = "/leases";
+const LEASES: &str = api::access::Route::Leases.path();
 /// Several at once. Only Cairn's members know this path.
-pub(super) const LEASES_BATCH: &str = "/leases/batch";
+const LEASES_BATCH: &str = api::access::Route::LeasesBatch.path();
 /// The remaining time.
-pub(super) const LEASES_INTERNAL: &str = "/leases/internal";
+const LEASES_INTERNAL: &str = api::access::Route::LeasesInternal.path();
 
 /// The query with the term that the sender confirms by itself. etcd and earlier releases ignore it.
 const CONFIRMS: &str = "confirms=";

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::access::Route;
 use bytes::Bytes;
 use duties::{Signing, Transport};
 use go::page::{error, reply};
@@ -15,8 +16,6 @@ use replica::wire;
 use super::PROTOBUF;
 use crate::member::Member;
 use crate::spawn;
-
-pub(crate) const LOG: &str = "/members/log";
 
 /// The bytes of entries in one response.
 const BYTES: usize = 4 << 20;
@@ -104,7 +103,7 @@ pub(crate) async fn request(
     after: Option<Index>,
     limit: Duration,
 ) -> Result<Log, String> {
-    let mut post = client::post(LOG, PROTOBUF, wire::encode(&Request { after: after.map(|index| index.0) }));
+    let mut post = client::post(Route::Log.path(), PROTOBUF, wire::encode(&Request { after: after.map(|index| index.0) }));
     post.extensions_mut().insert(client::LongestResponse(wire::LONGEST));
     let response =
         network.send(url, post, Signing::Signed, limit).await.map_err(|error| error.to_string())?;

@@ -1,8 +1,7 @@
 //! Reports that a member fetches from its peers, so that its console shows the whole cluster. Only Cairn knows this request;
 //! other members respond with 404.
 //!
-//! The bodies are opaque here: the gRPC layer registers the function that produces a report. Reports name keys and users, so
-//! while authentication is on, a request needs the cluster secret, a peer certificate, or a token of a user with the role root.
+//! The bodies are opaque here: the gRPC layer registers the function that produces a report.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -11,14 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use duties::calls::{CLUSTER_ID, hex};
 use go::page::{error, not_allowed, reply};
-use http::header::AUTHORIZATION;
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderName, Method, Request, Response, StatusCode};
 use peer::client::{self, ClientError};
 
 use super::PROTOBUF;
 use crate::member::Member;
 
-pub(super) const REPORT: &str = "/members/report";
+const REPORT: &str = api::access::Route::Report.path();
 
 /// The member that a request is meant for. Another one may have taken over its address.
 const MEMBER_ID: HeaderName = HeaderName::from_static("x-cairn-member-id");
@@ -55,8 +53,7 @@ impl fmt::Display for ReportError {
                 f.write_str("runs etcd or an older Cairn release, which cannot report these details")
             }
             Self::Forbidden => f.write_str(
-                "cannot verify the user: log in with a password, or give all members the same cluster secret \
-                 (ETCD_CLUSTER_SECRET)",
+                "cannot verify the user: give all members the same cluster secret (ETCD_CLUSTER_SECRET)",
             ),
             Self::WrongMember => f.write_str("a different member listens at its peer URL"),
             Self::Unexpected(what) => write!(f, "unexpected response: {what}"),
@@ -83,10 +80,8 @@ impl Reports {
         token: Option<&str>,
         limit: Duration,
     ) -> Result<Bytes, ReportError> {
-        let mut request = client::post(REPORT, PROTOBUF, body);
-        let headers = request.headers_mut();
-        headers.extend([(CLUSTER_ID, hex(member.cluster_id())), (MEMBER_ID, hex(id))]);
-        headers.extend(token.and_then(|token| Some((AUTHORIZATION, HeaderValue::from_str(token).ok()?))));
+        let mut request = super::with_token(client::post(REPORT, PROTOBUF, body), token);
+        request.headers_mut().extend([(CLUSTER_ID, hex(member.cluster_id())), (MEMBER_ID, hex(id))]);
         let urls = member.cluster().members.get(&id).map(|peer| peer.peer_urls.clone()).unwrap_or_default();
         let mut failure = ReportError::Unreachable("it has no peer URL".to_owned());
         for url in &urls {
@@ -117,12 +112,6 @@ pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Re
     if !names(CLUSTER_ID, member.cluster_id()) || !names(MEMBER_ID, member.id()) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID or member ID mismatch");
     }
-    if !peer::has_credentials(request) && !is_from_root(member, request).await {
-        return error(
-            StatusCode::FORBIDDEN,
-            "permission denied: a member's report needs the role root or the cluster secret",
-        );
-    }
     let Some(reporter) = member.reports.0.get().cloned() else {
         return error(StatusCode::SERVICE_UNAVAILABLE, "the member is starting");
     };
@@ -131,10 +120,4 @@ pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Re
         Some(report) => reply(StatusCode::OK, PROTOBUF, report),
         None => error(StatusCode::NOT_FOUND, "unknown kind of report"),
     }
-}
-
-/// True for any request while authentication is off.
-async fn is_from_root(member: &Member, request: &Request<Bytes>) -> bool {
-    let token = request.headers().get(AUTHORIZATION).and_then(|token| token.to_str().ok());
-    service::access::require_root(member, token).await.is_ok()
 }

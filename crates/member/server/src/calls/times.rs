@@ -16,7 +16,7 @@ use super::JSON;
 use crate::member::Member;
 use crate::{moments, spawn};
 
-pub(super) const TIMES: &str = "/members/times";
+const TIMES: &str = api::access::Route::Times.path();
 
 /// How often a process checks whether it has missed times, and how long it waits after a failed request.
 const INTERVAL: Duration = Duration::from_secs(1);

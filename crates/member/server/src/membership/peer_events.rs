@@ -199,7 +199,7 @@ pub(crate) fn start(
         queue_bytes: 2 * crate::memory::shares(config).log,
         tls: config.peer_tls.clone(),
         secret: config.duties.secret.clone(),
-        open_paths: duties::calls::OPEN_PATHS,
+        client_tls: config.client_tls.clone(),
         restored_state: member.identity.lock().origin_name().map(str::to_owned),
         ..Settings::new(
             member.id(),

@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use admission::{Resource, Usage};
 use api::ETCD_VERSION;
+use api::access::{self, Caller, Route, Verdict};
 use api::cairnpb::{Problem, Replica, Tenant};
 use api::etcdserverpb::AlarmType;
 use api::problems::Kind;
@@ -17,18 +18,37 @@ use crate::memory::Memory;
 use crate::metrics::peers;
 
 /// All metrics of the member, and the problems that were `found`, in Prometheus' text format.
-pub fn scrape(member: &Member, found: &[Problem]) -> Vec<u8> {
+///
+/// A caller who may not list the tenants gets each one's number in that list in place of its name.
+pub fn scrape(member: &Member, found: &[Problem], caller: Caller) -> Vec<u8> {
     let _scrape = member.metrics().scrapes().begin();
+    let has_names = access::decide(Route::Metrics, caller, duties::calls::policy(member)) == Verdict::Serve;
+    let tenants = Tenants { all: service::tenants::list(member), has_names };
     let mut families = member.metrics().registry().gather();
-    families.extend(current_values(member).gather());
+    families.extend(current_values(member, &tenants).gather());
     families.extend(memory(member.memory()).gather());
     families.extend(jobs(member.jobs()).gather());
-    families.extend(problems(found).gather());
+    families.extend(problems(found, &tenants).gather());
     families.sort_by(|a, b| a.name().cmp(b.name()));
     let mut text = Vec::new();
     // This fails only for a family without samples, which a registry never returns.
     let _ = TextEncoder::new().encode(&families, &mut text);
     text
+}
+
+/// The tenants, as the caller may see them.
+struct Tenants {
+    all: Vec<Tenant>,
+    has_names: bool,
+}
+
+impl Tenants {
+    fn label(&self, name: &str) -> String {
+        match self.has_names {
+            true => name.to_owned(),
+            false => format!("#{}", 1 + self.all.iter().filter(|other| other.name.as_str() < name).count()),
+        }
+    }
 }
 
 /// Metrics that exist for one scrape.
@@ -55,7 +75,7 @@ impl Readings {
 }
 
 /// The texts are left out, since the metrics need no login.
-fn problems(found: &[Problem]) -> Registry {
+fn problems(found: &[Problem], tenants: &Tenants) -> Registry {
     let options =
         Opts::new("cairn_problem", "1 while this member reports the problem; `cairn status` explains it.");
     let gauges = GaugeVec::new(options, &["name", "severity", "subject"]).expect("a valid metric name");
@@ -63,7 +83,9 @@ fn problems(found: &[Problem]) -> Registry {
         gauges.with_label_values(&[kind.name(), kind.severity().name(), ""]).set(0.0);
     }
     for Problem { name, severity, subject, .. } in found {
-        gauges.with_label_values(&[name, severity, subject]).set(1.0);
+        let is_tenant = name.starts_with("Tenant") && !subject.is_empty();
+        let subject = if is_tenant { tenants.label(subject) } else { subject.clone() };
+        gauges.with_label_values(&[name, severity, &subject]).set(1.0);
     }
     let registry = Registry::new();
     registry.register(Box::new(gauges)).expect("a metric name used once");
@@ -145,7 +167,7 @@ fn flag(is: bool) -> f64 {
 }
 
 /// The metrics that are read from the member's state at each scrape.
-fn current_values(member: &Member) -> Registry {
+fn current_values(member: &Member, tenants: &Tenants) -> Registry {
     let to = Readings(Registry::new());
     health(member, &to);
     machine(member, &to);
@@ -154,7 +176,7 @@ fn current_values(member: &Member) -> Registry {
     versions(member, &to);
     optional_features(member, &to);
     replicas(member, &to);
-    tenancy(member, &to);
+    tenancy(member, tenants, &to);
     process::register(&to.0);
     peers::read(member, &to.0);
     to.0
@@ -281,7 +303,7 @@ fn store(member: &Member, to: &Readings) {
 }
 
 /// The kept history and the tenants, if there are any.
-fn tenancy(member: &Member, to: &Readings) {
+fn tenancy(member: &Member, shown: &Tenants, to: &Readings) {
     let history = crate::kept_history(member);
     if let Some(history) = &history {
         to.gauge(
@@ -301,10 +323,12 @@ fn tenancy(member: &Member, to: &Readings) {
             is_short,
         );
     }
-    let tenants = service::tenants::list(member);
+    let tenants = &shown.all;
     let gauge = |name: &str, help: &str, value: &dyn Fn(&Tenant) -> f64| {
         let gauge = GaugeVec::new(Opts::new(name, help), &["tenant"]).expect("a valid metric name");
-        tenants.iter().for_each(|tenant| gauge.with_label_values(&[&tenant.name]).set(value(tenant)));
+        tenants
+            .iter()
+            .for_each(|tenant| gauge.with_label_values(&[&shown.label(&tenant.name)]).set(value(tenant)));
         to.0.register(Box::new(gauge)).expect("a metric name used once");
     };
     gauge("cairn_tenant_size_bytes", "The size of a tenant's existing keys.", &|tenant| tenant.bytes as f64);
@@ -326,7 +350,7 @@ fn tenancy(member: &Member, to: &Readings) {
         &|tenant| flag(history.as_ref().is_some_and(|history| history.shortened_by == tenant.name)),
     );
     if !tenants.is_empty() {
-        let total = api::tenants::total_quota(&tenants);
+        let total = api::tenants::total_quota(tenants);
         to.gauge(
             "cairn_tenants_quota_bytes",
             "The sum of the quotas of all tenants that are not nested in another tenant.",
@@ -335,8 +359,8 @@ fn tenancy(member: &Member, to: &Readings) {
     }
     let counter = |name: &str, help: &str, value: fn(&Tenant) -> i64| {
         let counter = IntCounterVec::new(Opts::new(name, help), &["tenant"]).expect("a valid metric name");
-        for tenant in &tenants {
-            counter.with_label_values(&[&tenant.name]).inc_by(value(tenant).unsigned_abs());
+        for tenant in tenants {
+            counter.with_label_values(&[&shown.label(&tenant.name)]).inc_by(value(tenant).unsigned_abs());
         }
         to.0.register(Box::new(counter)).expect("a metric name used once");
     };

@@ -347,9 +347,8 @@ pub(super) fn is_local(url: &str) -> bool {
 }
 
 fn joining(member: &Member) -> Finding {
-    let config = member.config();
-    if member.auth().is_enabled() && !config.duties.secret.is_set() {
-        let text = "new members cannot use --join after the promotion: authentication is on, and this \
+    if duties::calls::lacks_credential(member) {
+        let text = "new members cannot use --join after the promotion: clients need a credential, and this \
             replica has no cluster secret. Give all machines the same --cluster-secret-file, or run `cairn \
             member add` for each new member";
         return (Verdict::Warning, text.to_owned());

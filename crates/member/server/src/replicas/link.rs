@@ -119,6 +119,11 @@ impl Link for PeerClient<'_> {
         {
             return Err(Error::Unreachable(peer::STOPPING.to_owned()));
         }
+        if status == StatusCode::FORBIDDEN {
+            let reason = String::from_utf8_lossy(response.body());
+            let text = format!("does not accept this replica's credentials: {}", reason.trim());
+            return Err(Error::Refused(Refusal::new(Reason::Incompatible, text)));
+        }
         let decoded = Some(response.body()).filter(|_| status == StatusCode::OK).and_then(wire::decode);
         decoded.ok_or_else(|| {
             incompatibility(status).unwrap_or_else(|| Error::Failed(format!("unexpected response: {status}")))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::access::Secrecy;
 use api::etcdserverpb::AlarmType;
 use apply::Lineage;
 use bytes::Bytes;
@@ -34,12 +35,7 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     if request.method() != Method::POST {
         return not_allowed(&Method::POST);
     }
-    if !peer::has_credentials(request) {
-        return error(
-            StatusCode::FORBIDDEN,
-            "permission denied: a replica must authenticate with the cluster secret or a peer certificate",
-        );
-    }
+    let (caller, remote) = (peer::caller(request), request.extensions().get::<peer::Remote>());
     let Some(request) = wire::decode::<Request>(request.body()) else {
         return error(StatusCode::BAD_REQUEST, "the request is malformed");
     };
@@ -58,6 +54,7 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
     let encoding = &member.replication.encoding;
     let encoding = &encoding[request.replica as usize % encoding.len()];
     let is_held = matches!(request.call, Some(Call::Feed(_)));
+    let newcomer = newcomer(member, &request);
     let response = match refusal {
         Some(refusal) => refuse(refusal),
         None => tokio::select! {
@@ -65,6 +62,16 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
             () = member.replication.leaving.wait(), if is_held => refuse(unavailable("is stopping")),
         },
     };
+    if let Some((id, name)) = newcomer.filter(|(id, _)| member.replication.feed.has_follower(*id)) {
+        tracing::info!(
+            "replica-id" = format!("{id:x}"),
+            name,
+            "remote-addr" = remote.map(|remote| &*remote.0),
+            credential =
+                if caller.signature == Secrecy::Private { "cluster secret" } else { "peer certificate" },
+            "a new replica receives all data"
+        );
+    }
     let body = match response.encoded_len() {
         ..SHORT => Ok(wire::encode(&response)),
         _ => {
@@ -76,6 +83,17 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
         Ok(body) => reply(StatusCode::OK, CONTENT_TYPE, body),
         Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, "server stopped"),
     }
+}
+
+/// The ID and the name of a replica that asks for data, and is no follower yet.
+fn newcomer(member: &Member, request: &Request) -> Option<(u64, String)> {
+    let report = match &request.call {
+        Some(Call::Feed(reports)) => reports.replicas.first(),
+        Some(Call::Snapshot(_)) => request.report.as_ref(),
+        _ => return None,
+    };
+    let name = || report.map(|report| report.name.clone()).unwrap_or_default();
+    (!member.replication.feed.has_follower(request.replica)).then(|| (request.replica, name()))
 }
 
 pub(super) fn unavailable(text: impl Into<String>) -> Refusal {

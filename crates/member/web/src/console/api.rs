@@ -19,7 +19,7 @@ use crate::endpoints::{error, not_allowed, reply};
 use crate::json::{self, CertificateIsUser};
 
 /// The prefix of the paths.
-pub(crate) const PREFIX: &str = "/console/api/";
+pub(crate) const PREFIX: &str = api::access::Route::ConsoleApi.path();
 
 const MARKER: &str = "cairn-console";
 

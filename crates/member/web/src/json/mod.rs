@@ -53,7 +53,7 @@ use crate::json::routes::ROUTES;
 use crate::json::routes::Route;
 
 /// The prefix of the methods' paths.
-pub(crate) const PREFIX: &str = "/v3/";
+pub(crate) const PREFIX: &str = api::access::Route::Gateway.path();
 
 /// The path where a user gets a token.
 pub(crate) const AUTHENTICATE: &str = "/v3/auth/authenticate";

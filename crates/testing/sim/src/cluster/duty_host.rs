@@ -7,6 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use api::access;
 use api::raft_request::Command;
 use apply::Rejection;
 use auth::Caller;
@@ -121,6 +122,8 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
             true => peer::Secret::parse("the-secret-of-a-simulated-cluster").expect("a valid secret"),
             false => peer::Secret::default(),
         },
+        has_client_certificates: false,
+        metrics_tenant_names: false,
         heartbeat: Duration::from_micros(plan.tick),
         election_timeout: Duration::from_micros(plan.election_timeout()),
         pre_vote: true,
@@ -198,10 +201,16 @@ pub(crate) fn unavailable(body: Bytes) -> Response<Bytes> {
 /// Handles a request on the peer port.
 pub(crate) async fn respond(thread: &Thread<'_>, mut request: Request<Bytes>) -> Response<Bytes> {
     // All machines of a run have the same one.
-    if thread.member.duties.settings.secret.is_set() {
-        request.extensions_mut().insert(peer::KnowsSecret);
+    let caller =
+        access::Caller { signature: thread.member.duties.settings.secret.secrecy(), ..Default::default() };
+    request.extensions_mut().insert(caller);
+    let route = access::Route::find(access::Port::Peer, request.uri().path()).expect("a path of the table");
+    match duties::calls::refusal(thread, route, caller) {
+        Some(refusal) => refusal,
+        None => {
+            duties::calls::respond(thread, route, &request).await.expect("only duties send such requests")
+        }
     }
-    duties::calls::respond(thread, &request).await.expect("only duties send such requests")
 }
 
 impl Transport for Thread<'_> {
@@ -370,6 +379,14 @@ impl CorruptionHost for Thread<'_> {
 
 impl RepairHost for Thread<'_> {
     type Files = RecordFile;
+
+    fn cluster_token(&self) -> &str {
+        ""
+    }
+
+    fn certificate(&self) -> access::Certificate {
+        access::Certificate::None
+    }
 
     fn repairs(&self) -> &Repairs {
         &self.member.duties.repairs
