@@ -232,6 +232,8 @@ impl Cluster {
             cert_file: file("crt"),
             key_file: file("key"),
             trusted_ca_file,
+            // Each refusal costs a handshake, and the post-quantum one of TLS 1.3 is slow without optimization.
+            versions: tls::Versions { min: tls::Version::Tls12, max: tls::Version::Tls12 },
             ..Default::default()
         };
         let (tls, secret, url) =
