@@ -369,7 +369,9 @@ fn call(send: &impl Fn(&str, Option<Value>) -> (u16, String), path: &str) -> (Ou
 
 fn check_setups(client_certificates: bool, peer_ports: &[PeerPort]) {
     for &peer_port in peer_ports {
-        for secret in ["", PRIVATE, PUBLIC, BOTH] {
+        // These differ from `OneCa` only in which certificates count, so one secret is enough.
+        let is_variant = client_certificates && ![PeerPort::Plain, PeerPort::OneCa].contains(&peer_port);
+        for secret in ["", PRIVATE, PUBLIC, BOTH].into_iter().take(if is_variant { 1 } else { 4 }) {
             let mut cluster =
                 Cluster::start(Setup { client_certificates, peer_port, secret, users: false }, &[]);
             for users in [false, true] {
