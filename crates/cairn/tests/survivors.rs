@@ -170,7 +170,7 @@ fn a_promotion_takes_the_writes_of_another_replica() {
     member.put("new");
     assert_eq!(ahead.value(), "new");
     drop(running);
-    let _promoted = promoted(&behind, &line, "");
+    let _promoted = promoted(&behind, &line, " --failover");
     assert_eq!(behind.value(), "new");
 }
 
@@ -184,9 +184,13 @@ fn a_promotion_takes_the_writes_in_the_backups_unless_it_is_forced() {
     member.put("new");
     back_up(&[&member]);
     drop(running);
-    let running = promoted(&first, &first_line, "");
+    let running = promoted(&first, &first_line, " --failover");
     assert_eq!(first.value(), "new");
     drop(running);
     let _forced = promoted(&second, &second_line, " --force");
     assert_eq!(second.value(), "old");
+    assert!(
+        second.cairn("replica promote").contains("old members are not fenced"),
+        "--force alone stops no cluster"
+    );
 }

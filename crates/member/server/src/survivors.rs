@@ -104,7 +104,9 @@ impl<'a> Search<'a> {
             network.send(url, replica::wire::Request::default(), SILENCE),
         );
         let force = "start that member with --force-new-cluster instead".to_owned();
-        let promote = |url: &str| format!("run `cairn replica promote --failover --endpoints {}` instead", tty::shell::quoted(url));
+        let promote = |url: &str| {
+            format!("run `cairn replica promote --failover --endpoints {}` instead", tty::shell::quoted(url))
+        };
         match (log, member) {
             (Ok(log), _) => {
                 let (last, committed) = ((Term(log.last_term), Index(log.last_index)), Index(log.committed));

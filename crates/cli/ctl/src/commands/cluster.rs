@@ -59,9 +59,10 @@ continue, and the old members become replicas. If the command is interrupted, at
 accepts writes: run the command again, or use --revert.
 
 With --failover, the source cluster must be down or cut off, and is fenced as soon as it reaches the new cluster.
-With --copy, as for a drill, the source cluster is not affected. In both cases, writes that had not reached the
-replica are missing, the revision is raised, earlier revisions are marked as compacted, and clients lose their locks.
-Without any of the three flags, the command asks on a terminal."#;
+The replica first takes any newer writes from its --backup-url, and from the members and replicas that run.
+With --copy, as for a drill, the source cluster is not affected. In both cases, the last writes may be missing, the
+revision is raised, earlier revisions are marked as compacted, and clients lose their locks.
+Without any of the three flags, the command asks on a terminal, or makes a copy with --force."#;
 
 const PROMOTE_EXAMPLE: &str = r#"  cairn replica promote --planned --dry-run --endpoints http://standby:2379
   cairn replica promote --planned --endpoints http://standby:2379
@@ -175,7 +176,7 @@ pub(crate) static COMMANDS: &[Command] = &[
                 switch("dry-run", "only print the checks and the last revision that the replica has"),
                 switch(
                     "force",
-                    "without --planned: promote even though the source or another cluster accepts writes",
+                    "without --planned: use the replica's own data, even if another cluster accepts writes or has newer ones",
                 ),
             ],
             run: Some(Run::Client(|call| Box::pin(promote::promote(call)))),

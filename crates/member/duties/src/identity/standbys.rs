@@ -157,8 +157,9 @@ async fn give_way(
     let replaced = format!("the standby at {url} has replaced this cluster in a failover");
     let advice = format!(
         "To make this machine a replica of the new cluster, move {} away (it may have writes that the \
-         standby lacks), and start it with --replica-of {url}",
-        host.shared_identity().dir.root().display()
+         standby lacks), and start it with --replica-of {}",
+        host.shared_identity().dir.root().display(),
+        tty::shell::quoted(url)
     );
     let is_current = host.raft().leader() != 0 && host.linearize().await.is_ok();
     // Read before the verdict, so that a revert after it voids the command.

@@ -103,7 +103,11 @@ pub(crate) async fn request(
     after: Option<Index>,
     limit: Duration,
 ) -> Result<Log, String> {
-    let mut post = client::post(Route::Log.path(), PROTOBUF, wire::encode(&Request { after: after.map(|index| index.0) }));
+    let mut post = client::post(
+        Route::Log.path(),
+        PROTOBUF,
+        wire::encode(&Request { after: after.map(|index| index.0) }),
+    );
     post.extensions_mut().insert(client::LongestResponse(wire::LONGEST));
     let response =
         network.send(url, post, Signing::Signed, limit).await.map_err(|error| error.to_string())?;

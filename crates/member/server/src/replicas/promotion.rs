@@ -153,12 +153,18 @@ async fn take_step(
             true => (checks::run(member, follower, Plan::Forced).await.0, None),
             false => check_unplanned(member, follower).await,
         })?;
-        let is_failover = is_failover(member, follower, intent, force).await?;
+        // The checks have found no quorum at the source, so only the operator can tell a disaster from a drill.
+        if intent == Intent::Unstated && !force {
+            return Err(PromotionError::IntentNeeded);
+        }
+        let is_failover = intent == Intent::Failover;
         let (incarnation, promoted) =
             (member.cluster().lineage.incarnation, Some(member.config().duties.name.clone()));
         let notice = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
         // A copy must not keep other replicas from a failover.
-        if is_failover && let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force) {
+        if intent != Intent::Copy
+            && let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force)
+        {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
         }
         let successor = random_id();
@@ -188,23 +194,6 @@ async fn take_step(
             .map_err(FenceError::Disk)?;
     }
     Ok((!was_fenced || action == Action::Planned, checks))
-}
-
-/// Whether an unplanned promotion replaces the source. Without a quorum there, only the operator can tell a disaster from a drill.
-async fn is_failover(
-    member: &Member,
-    follower: &Follower,
-    intent: Intent,
-    force: bool,
-) -> Result<bool, PromotionError> {
-    let limit = 2 * member.config().duties.peer_timeout();
-    let has_quorum = async || matches!(timeout(limit, follower.upstream.read_index()).await, Ok(Some(_)));
-    match intent {
-        Intent::Failover => Ok(true),
-        Intent::Copy => Ok(false),
-        Intent::Unstated if force && has_quorum().await => Ok(false),
-        Intent::Unstated => Err(PromotionError::IntentNeeded),
-    }
 }
 
 /// Returns whether the fence was raised already, and the checks that have run. `lineage` is from before any wait, so that every

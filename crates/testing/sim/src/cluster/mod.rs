@@ -230,8 +230,7 @@ pub fn storm(seed: u64) -> Result<Report, String> {
 /// # Errors
 /// A description of what was wrong.
 pub fn run_scenario(name: &str, seed: u64) -> Result<(), String> {
-    let (_, run) =
-        SCENARIOS.iter().find(|(known, _)| *known == name).ok_or("there is no such scenario")?;
+    let (_, run) = SCENARIOS.iter().find(|(known, _)| *known == name).ok_or("there is no such scenario")?;
     describe_failure(|| run(seed)).map_err(|error| format!("{name}: {error}"))
 }
 
