@@ -1070,7 +1070,7 @@ pub mod promote_replica_request {
     )]
     #[repr(i32)]
     pub enum Intent {
-        /// A copy if the source has a quorum. Otherwise the request is refused.
+        /// With `force`, the source is not affected. Otherwise the request is refused.
         Unstated = 0,
         /// The new cluster replaces the source, which fences itself as soon as it reaches the new one.
         Failover = 1,
