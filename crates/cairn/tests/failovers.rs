@@ -42,7 +42,9 @@ fn a_failover_fences_the_old_cluster_until_it_is_reverted() {
     let running = member.start(LINE);
     let (standby, _promoted) = standby_of(&member);
     drop(running);
-    assert_says(&standby, "replica promote", "Add --failover");
+    for command in ["replica promote", "replica promote --force"] {
+        assert_says(&standby, command, "Add --failover");
+    }
     assert_says(&standby, "replica promote --failover --copy", "cannot be combined");
     assert_says(&standby, "replica promote --failover", "The old members stop serving");
     standby.put("new");

@@ -175,7 +175,7 @@ fn a_promotion_takes_the_writes_of_another_replica() {
 }
 
 #[test]
-fn a_promotion_takes_the_writes_in_the_backups_unless_it_is_forced() {
+fn a_promotion_takes_the_writes_in_the_backups_unless_told_otherwise() {
     let folder = tempfile::tempdir().unwrap();
     let ([member], running) = founded(&format!("{SECRET} $0 $@ {}", backup_flag(&folder)));
     back_up(&[&member]);
@@ -184,13 +184,9 @@ fn a_promotion_takes_the_writes_in_the_backups_unless_it_is_forced() {
     member.put("new");
     back_up(&[&member]);
     drop(running);
-    let running = promoted(&first, &first_line, " --failover");
+    let running = promoted(&first, &first_line, " --failover --force");
     assert_eq!(first.value(), "new");
     drop(running);
-    let _forced = promoted(&second, &second_line, " --force");
+    let _older = promoted(&second, &second_line, " --failover --drop-writes");
     assert_eq!(second.value(), "old");
-    assert!(
-        second.cairn("replica promote").contains("old members are not fenced"),
-        "--force alone stops no cluster"
-    );
 }

@@ -97,7 +97,7 @@ pub(crate) async fn back_up(member: &Member, _: &Call, _: BackUpRequest) -> Resu
 pub(crate) async fn promote_replica(
     member: &Arc<Member>,
     call: &Call,
-    PromoteReplicaRequest { action, force, user, password, dry_run, intent }: PromoteReplicaRequest,
+    PromoteReplicaRequest { action, force, user, password, dry_run, intent, drop_writes }: PromoteReplicaRequest,
 ) -> Result<PromoteReplicaResponse, Status> {
     let action = Action::try_from(action).map_err(|_| Status::invalid_argument("unknown action"))?;
     let intent = intent.try_into().map_err(|_| Status::invalid_argument("unknown intent"))?;
@@ -106,8 +106,13 @@ pub(crate) async fn promote_replica(
         details.request = format!("promote_replica:<action:{} force:{force}>", action.as_str_name());
     });
     service::access::require_root_locally(&**member, call, &user, password).await.map_err(status::of)?;
-    let response =
-        server::promote(member, action, force, Action::try_from(dry_run).unwrap_or_default(), intent).await;
+    let response = server::promote(
+        member,
+        action,
+        Action::try_from(dry_run).unwrap_or_default(),
+        server::PromotionChoices { force, drop_writes, intent },
+    )
+    .await;
     response.map_err(|error| Status::failed_precondition(error.to_string()))
 }
 

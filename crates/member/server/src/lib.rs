@@ -120,7 +120,7 @@ pub use peer::Secret;
 pub use recent::Recent;
 pub use repair::{begin_repair_of, rejoin, repair_advice};
 pub use replicas::checks::standby_advice;
-pub use replicas::promotion::{PromotionError, promote};
+pub use replicas::promotion::{PromotionChoices, PromotionError, promote};
 pub use replicas::standby;
 pub use replicas::{
     Replication, is_superseded, ports_closing, replica_obstacle, replicas, requests_abandoned,

@@ -23,6 +23,9 @@ const SILENCE: Duration = Duration::from_secs(5);
 /// The limit for each further request to what has responded.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// What it means that the backups do not respond, or refuse.
+pub(crate) const UNREAD: &str = "cannot read --backup-url, so any newer writes in the backups are left out";
+
 /// A timeline of the backups, a member or a replica that has responded.
 pub(crate) struct Found<'a> {
     reach: Reach,
@@ -50,37 +53,31 @@ pub(crate) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Asks the backups and the processes at these peer URLs, all at once.
+    /// Asks the backups and the processes at these peer URLs, all at once. Also returns why the backups cannot be read.
     pub(crate) async fn run(
         self,
         tail: &Tail,
         backups: Option<&Backups>,
         urls: &BTreeSet<String>,
-    ) -> Vec<Found<'a>> {
+    ) -> (Vec<Found<'a>>, Option<String>) {
         let mut questions = Vec::new();
         for url in urls.iter().filter(|url| !self.config.duties.peer_urls.contains(url)) {
             questions.push(self.ask(tail, url));
         }
-        let (mut found, processes) = tokio::join!(self.timelines(backups), join_all(questions));
-        found.extend(processes.into_iter().flatten());
-        found
+        let (timelines, processes) = tokio::join!(self.timelines(backups), join_all(questions));
+        let unread = timelines.as_ref().err().cloned();
+        if let Some(error) = &unread {
+            tracing::warn!(error, "{UNREAD}");
+        }
+        (timelines.into_iter().flatten().chain(processes.into_iter().flatten()).collect(), unread)
     }
 
-    async fn timelines(self, backups: Option<&Backups>) -> Vec<Found<'a>> {
-        let Some(backups) = backups else { return Vec::new() };
+    async fn timelines(self, backups: Option<&Backups>) -> Result<Vec<Found<'a>>, String> {
+        let Some(backups) = backups else { return Ok(Vec::new()) };
         let archive = Archive::of(&backups.to, self.cluster_id, backups.keys.clone());
-        let logs = async {
-            timeout(SILENCE, SavedLog::await_response(&archive)).await.map_err(|_| "it does not respond")?;
-            let logs = timeout(PATIENCE, SavedLog::all(&archive)).await.map_err(|_| "it is too slow")?;
-            logs.map_err(|error| error.to_string())
-        };
-        let logs = logs.await.unwrap_or_else(|error: String| {
-            tracing::warn!(
-                error,
-                "cannot read --backup-url, so any newer writes in the backups are left out"
-            );
-            Vec::new()
-        });
+        timeout(SILENCE, SavedLog::await_response(&archive)).await.map_err(|_| "it does not respond")?;
+        let logs = timeout(PATIENCE, SavedLog::all(&archive)).await.map_err(|_| "it is too slow")?;
+        let logs = logs.map_err(|error| error.to_string())?;
         let found = logs.into_iter().map(|log| Found {
             reach: Reach {
                 last: (Term(log.term), Index(log.end.index)),
@@ -92,7 +89,7 @@ impl<'a> Search<'a> {
             advice: format!("restore the cluster with `cairn restore --timeline {}`", log.timeline),
             log: Log::Saved(Box::new(log)),
         });
-        found.collect()
+        Ok(found.collect())
     }
 
     /// A process that does not send its log, as without a common credential, still shows its revision or its index.

@@ -1004,6 +1004,9 @@ pub struct PromoteReplicaRequest {
     /// With UNPLANNED: what the promotion means for the source.
     #[prost(enumeration = "promote_replica_request::Intent", tag = "6")]
     pub intent: i32,
+    /// With UNPLANNED: take no newer writes from backups, members or replicas.
+    #[prost(bool, tag = "7")]
+    pub drop_writes: bool,
 }
 /// Nested message and enum types in `PromoteReplicaRequest`.
 pub mod promote_replica_request {
@@ -1070,7 +1073,7 @@ pub mod promote_replica_request {
     )]
     #[repr(i32)]
     pub enum Intent {
-        /// With `force`, the source is not affected. Otherwise the request is refused.
+        /// A copy if the source has a quorum. Otherwise the request is refused.
         Unstated = 0,
         /// The new cluster replaces the source, which fences itself as soon as it reaches the new one.
         Failover = 1,

@@ -62,7 +62,7 @@ With --failover, the source cluster must be down or cut off, and is fenced as so
 The replica first takes any newer writes from its --backup-url, and from the members and replicas that run.
 With --copy, as for a drill, the source cluster is not affected. In both cases, the last writes may be missing, the
 revision is raised, earlier revisions are marked as compacted, and clients lose their locks.
-Without any of the three flags, the command asks on a terminal, or makes a copy with --force."#;
+Without any of the three flags, the command asks on a terminal."#;
 
 const PROMOTE_EXAMPLE: &str = r#"  cairn replica promote --planned --dry-run --endpoints http://standby:2379
   cairn replica promote --planned --endpoints http://standby:2379
@@ -167,6 +167,10 @@ pub(crate) static COMMANDS: &[Command] = &[
                     "with --planned: only fence the source cluster; --revert can still lift the fence",
                 ),
                 switch("failover", "replace a source cluster that is lost or cut off"),
+                switch(
+                    "drop-writes",
+                    "with --failover: take no newer writes, and continue from the replica's own data",
+                ),
                 switch("copy", "create an independent cluster, and leave the source cluster as it is"),
                 switch(
                     "revert",
@@ -176,7 +180,7 @@ pub(crate) static COMMANDS: &[Command] = &[
                 switch("dry-run", "only print the checks and the last revision that the replica has"),
                 switch(
                     "force",
-                    "without --planned: use the replica's own data, even if another cluster accepts writes or has newer ones",
+                    "without --planned: promote even though another cluster accepts writes, or newer writes cannot be taken",
                 ),
             ],
             run: Some(Run::Client(|call| Box::pin(promote::promote(call)))),

@@ -52,7 +52,7 @@ async fn force(config: &Config, backend: &Backend, stored: &mut StoredMember) ->
     };
     let found = match is_look_at_copy(config, &members) {
         true => Vec::new(),
-        false => search.run(&tail, config.backup.as_ref(), &urls).await,
+        false => search.run(&tail, config.backup.as_ref(), &urls).await.0,
     };
     let incarnation = crate::replicas::random_id();
     let forced = forced::force((&config.duties, &dir), (backend, stored), &mut tail, &found, incarnation);

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use wal::LogReader;
 
 use super::follower;
+use super::promotion::PromotionChoices;
 use crate::bootstrap::{StartError, startup_error};
 use crate::config::Config;
 use crate::member::Member;
@@ -45,19 +46,23 @@ pub(crate) struct CatchUp {
 }
 
 /// Compares a running replica with the backups, its sources and the other replicas.
-pub(super) async fn check(member: &Member) -> (PromotionCheck, CatchUp) {
+pub(super) async fn check(member: &Member, choices: PromotionChoices) -> (PromotionCheck, CatchUp) {
     let this = member.this();
     let compared = spawn::blocking(move || {
         let member = this?;
         let wal = member.replication.log()?;
-        survivors::wait(|| async { Ok(compare_running(&member, &wal).await) }).ok()
+        survivors::wait(|| async { Ok(compare_running(&member, &wal, choices).await) }).ok()
     });
     let stopping = || (Verdict::Failed, "this replica is stopping".to_owned(), CatchUp::default());
     let (verdict, text, catch_up) = compared.await.ok().flatten().unwrap_or_else(stopping);
     (PromotionCheck { name: "writes".to_owned(), verdict: verdict.into(), text }, catch_up)
 }
 
-async fn compare_running(member: &Member, wal: &LogReader) -> (Verdict, String, CatchUp) {
+async fn compare_running(
+    member: &Member,
+    wal: &LogReader,
+    choices: PromotionChoices,
+) -> (Verdict, String, CatchUp) {
     let follower = follower::of(member);
     let (applied, last) = (member.moments().newest(0), follower.upstream.position());
     let (id, last) = (member.id(), (Term(last.term), Index(last.index)));
@@ -66,8 +71,9 @@ async fn compare_running(member: &Member, wal: &LogReader) -> (Verdict, String, 
     urls.extend(follower.upstream.urls().iter().map(ToString::to_string).chain(member.member_urls()));
     let (config, incarnation) = (member.config(), member.cluster().lineage.incarnation);
     let search = Search { config, id, cluster_id: member.cluster_id(), incarnation };
-    let found = search.run(&tail, follower.backups.as_ref(), &urls).await;
-    let Ok(compared) = compare(&mut tail, &found, FACTS, |_| Ok::<_, Infallible>(())).await;
+    let (found, unread) = search.run(&tail, follower.backups.as_ref(), &urls).await;
+    let facts = Facts { is_explicit: choices.drop_writes, ..FACTS };
+    let Ok(compared) = compare(&mut tail, &found, facts, |_| Ok::<_, Infallible>(())).await;
 
     let sources = || compared.taken_from.iter().map(|at| &found[*at]);
     let catch_up = CatchUp {
@@ -76,12 +82,16 @@ async fn compare_running(member: &Member, wal: &LogReader) -> (Verdict, String, 
         parent: compared.parent,
     };
     let names = Vec::from_iter(sources().map(survivors::Found::name)).join(" and ");
-    let (verdict, text) = match survivors::loss(&found, &compared, "--force") {
-        Some(loss) => (Verdict::Failed, loss),
-        None if names.is_empty() => {
+    let (verdict, text) = match (survivors::loss(&found, &compared, "--force"), unread) {
+        (Some(loss), _) if !choices.force && !choices.drop_writes => (Verdict::Failed, loss),
+        (Some(_), _) => {
+            (Verdict::Warning, "newer writes have survived elsewhere, and are left out".to_owned())
+        }
+        (None, Some(error)) => (Verdict::Warning, format!("{}: {error}", survivors::UNREAD)),
+        _ if names.is_empty() => {
             (Verdict::Ok, "no backup, member or replica that responds has newer writes".to_owned())
         }
-        None => (Verdict::Ok, format!("the promotion takes the newer writes of {names}")),
+        _ => (Verdict::Ok, format!("the promotion takes the newer writes of {names}")),
     };
     (verdict, text, catch_up)
 }
@@ -99,7 +109,7 @@ pub(super) fn take(
         let incarnation = stored.shared.cluster.get().lineage.incarnation;
         let search = Search { config, id: stored.id, cluster_id: stored.cluster_id, incarnation };
         let backups = config.backup.as_ref().filter(|_| catch_up.reads_backups);
-        let found = search.run(&tail, backups, &catch_up.urls).await;
+        let (found, _) = search.run(&tail, backups, &catch_up.urls).await;
         let keep = |batch: Batch<'_>| duties::recovery::keep(backend, stored, batch.entries, batch.committed);
         let compared = compare(&mut tail, &found, FACTS, keep).await.map_err(failed)?;
         survivors::report(&found, &compared, stored.shared.store.current_revision());

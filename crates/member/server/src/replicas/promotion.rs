@@ -51,6 +51,17 @@ pub enum PromotionError {
     Fence(#[from] FenceError),
 }
 
+/// What the operator has said about an unplanned promotion.
+#[derive(Clone, Copy)]
+pub struct PromotionChoices {
+    /// No other side and no newer write refuses it.
+    pub force: bool,
+    /// It takes no newer writes.
+    pub drop_writes: bool,
+    /// What it means for the source.
+    pub intent: Intent,
+}
+
 /// Takes a step of a promotion. It runs to its end even if the caller goes away. [`Action::Get`] runs the checks of `dry_run`.
 ///
 /// # Errors
@@ -58,11 +69,10 @@ pub enum PromotionError {
 pub async fn promote(
     member: &Arc<Member>,
     action: Action,
-    force: bool,
     dry_run: Action,
-    intent: Intent,
+    choices: PromotionChoices,
 ) -> Result<PromoteReplicaResponse, PromotionError> {
-    let step = spawn_step(Arc::clone(member), action, force, dry_run, intent);
+    let step = spawn_step(Arc::clone(member), action, dry_run, choices);
     let (has_changed, checks) = step.await.map_err(|error| FenceError::Unknown(error.to_string()))??;
     let promotion = member.replication.promotion.clone().filter(|_| member.phases.published.is_set());
     let (header, name) = (Some(member.header(0)), member.config().duties.name.clone());
@@ -73,14 +83,13 @@ pub async fn promote(
 fn spawn_step(
     member: Arc<Member>,
     action: Action,
-    force: bool,
     dry_run: Action,
-    intent: Intent,
+    choices: PromotionChoices,
 ) -> tokio::task::JoinHandle<Result<(bool, Vec<PromotionCheck>), PromotionError>> {
     tokio::spawn(async move {
         match action {
-            Action::Get => report(&member, dry_run, intent).await.map(|checks| (false, checks)),
-            _ => take_step(&member, action, force, intent).await,
+            Action::Get => report(&member, dry_run, choices).await.map(|checks| (false, checks)),
+            _ => take_step(&member, action, choices).await,
         }
     })
 }
@@ -88,7 +97,7 @@ fn spawn_step(
 async fn report(
     member: &Member,
     dry_run: Action,
-    intent: Intent,
+    choices: PromotionChoices,
 ) -> Result<Vec<PromotionCheck>, PromotionError> {
     let Some(follower) = &member.replication.follower else {
         return if dry_run == Action::Planned { Err(PromotionError::NotReplica) } else { Ok(Vec::new()) };
@@ -102,16 +111,23 @@ async fn report(
             fence::own_fence(member, None)?;
             checks::run(member, follower, Plan::Planned).await.0
         }
-        Action::Unplanned if intent == Intent::Copy => checks::run(member, follower, Plan::Forced).await.0,
-        Action::Unplanned => check_unplanned(member, follower).await.0,
+        Action::Unplanned => check_unplanned(member, follower, choices).await.0,
         _ => Vec::new(),
     })
 }
 
 /// The checks of an unplanned promotion, and where it finds newer writes.
-async fn check_unplanned(member: &Member, follower: &Follower) -> (Vec<PromotionCheck>, Option<CatchUp>) {
+async fn check_unplanned(
+    member: &Member,
+    follower: &Follower,
+    choices: PromotionChoices,
+) -> (Vec<PromotionCheck>, Option<CatchUp>) {
+    if choices.intent == Intent::Copy {
+        return (checks::run(member, follower, Plan::Forced).await.0, None);
+    }
+    let plan = if choices.force { Plan::Forced } else { Plan::Unplanned };
     let ((mut checks, _), (writes, catch_up)) =
-        tokio::join!(checks::run(member, follower, Plan::Unplanned), catch_up::check(member));
+        tokio::join!(checks::run(member, follower, plan), catch_up::check(member, choices));
     checks.push(writes);
     (checks, Some(catch_up))
 }
@@ -120,8 +136,7 @@ async fn check_unplanned(member: &Member, follower: &Follower) -> (Vec<Promotion
 async fn take_step(
     member: &Member,
     action: Action,
-    force: bool,
-    intent: Intent,
+    mut choices: PromotionChoices,
 ) -> Result<(bool, Vec<PromotionCheck>), PromotionError> {
     let (replication, lineage) = (&member.replication, member.applied_lineage());
     let follower = match (action, &replication.follower, &replication.promotion) {
@@ -149,21 +164,25 @@ async fn take_step(
     }
     change_record(member, |_| {}).await.map_err(unwritable)?;
     if action == Action::Unplanned {
-        let (checks, catch_up) = passed(match force || intent == Intent::Copy {
-            true => (checks::run(member, follower, Plan::Forced).await.0, None),
-            false => check_unplanned(member, follower).await,
-        })?;
-        // The checks have found no quorum at the source, so only the operator can tell a disaster from a drill.
-        if intent == Intent::Unstated && !force {
+        let limit = 2 * member.config().duties.peer_timeout();
+        if choices.intent == Intent::Unstated
+            && choices.force
+            && matches!(timeout(limit, follower.upstream.read_index()).await, Ok(Some(_)))
+        {
+            choices.intent = Intent::Copy;
+        }
+        let (checks, catch_up) = passed(check_unplanned(member, follower, choices).await)?;
+        // Without a quorum at the source, only the operator can tell a disaster from a drill.
+        if choices.intent == Intent::Unstated {
             return Err(PromotionError::IntentNeeded);
         }
-        let is_failover = intent == Intent::Failover;
+        let is_failover = choices.intent == Intent::Failover;
         let (incarnation, promoted) =
             (member.cluster().lineage.incarnation, Some(member.config().duties.name.clone()));
         let notice = Request { incarnation, replica: member.id(), promoted, ..Request::default() };
         // A copy must not keep other replicas from a failover.
-        if intent != Intent::Copy
-            && let Some(objection) = announce(member, follower, &notice).await.filter(|_| !force)
+        if is_failover
+            && let Some(objection) = announce(member, follower, &notice).await.filter(|_| !choices.force)
         {
             return Err(PromotionError::Refused(checks::two_sides(&objection)));
         }

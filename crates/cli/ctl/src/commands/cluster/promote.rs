@@ -24,7 +24,7 @@ const POLL: Duration = Duration::from_millis(50);
 
 pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
-    let intent = intent(&call)?;
+    let (intent, drop_writes) = (intent(&call)?, call.flags.is_set("drop-writes"));
     let (settings, output) = call.settings().await?;
     let is_json = sheet::is_json(&output, "replica promote")?;
     let mut surveyor = Surveyor::new(&call, settings.clone());
@@ -54,6 +54,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         password: password.clone(),
         dry_run: Action::Get.into(),
         intent: intent.into(),
+        drop_writes,
     };
     // An earlier release ignores this field, and only reports.
     let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
@@ -74,7 +75,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         ));
     }
     let mut result = client.ask(step.clone(), Some(Instant::now() + patience)).await;
-    let can_ask = !is_json && io::stdin().is_terminal() && io::stdout().is_terminal();
+    let can_ask = !is_json && io::stdin().is_terminal() && tty::stdout().is_terminal();
     if can_ask && matches!(&result, Err(Error::Refused(status)) if status.message() == INTENT_NEEDED) {
         let step = PromoteReplicaRequest { intent: ask_intent()?.into(), ..step };
         result = client.ask(step, Some(Instant::now() + patience)).await;
