@@ -4,7 +4,7 @@
 use std::net::TcpListener;
 use std::process::Command;
 
-use testkit::{Member, Process, output, wait_until};
+use testkit::{Member, Process, etcd_binaries, output, wait_until};
 
 use crate::starts::{CAIRN, Machine};
 
@@ -101,6 +101,23 @@ fn a_forced_start_stops_beside_a_member_that_cannot_send_its_newer_writes() {
     wait_until("it has the writes", || {
         a.cairn("ctl get key --print-value-only --user=root:secret") == "new\n"
     });
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_forced_start_stops_beside_a_member_of_etcd_that_has_newer_writes() {
+    let mut machines = ["a", "b", "c"].map(Machine::new);
+    Member::found(machines.iter_mut().map(|machine| &mut machine.member));
+    let [a, b, c] = &machines;
+    let etcd = b.spawn(etcd_binaries().join("etcd"), "$0 $@");
+    let [own, other] = [a, c].map(|machine| machine.spawn(CAIRN, "$0 $@"));
+    a.put("old");
+    drop(own);
+    b.put("new");
+    drop(other);
+    let (_, log) = a.spawn(CAIRN, &format!("$0 $@ {FORCED}")).refusal().unwrap();
+    assert!(log.contains(&format!("the member at {} has newer writes", b.member.advertised())), "{log}");
+    drop(etcd);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use backup::{Archive, Origin, Parent, SavedLog};
 use duties::Signing;
-use duties::calls::members;
+use duties::calls::{hashes, members};
 use duties::recovery::survivors::{Compared, Reach, Survivor, Tail};
 use futures_util::future::join_all;
 use raft::{Entry, Index, Term};
@@ -119,10 +119,16 @@ impl<'a> Search<'a> {
                 })
             }
             (Err(why), Some(member)) => {
-                let (standing, origin) = (member.standing?, Origin::read(&self.config.dir()).ok()?);
-                let is_peer = self.is_peer(standing.id, member.known.cluster_id, 0);
-                (is_peer && member.origin.state == origin.state).then(|| Found {
-                    reach: tail.reach_of_revision(standing.revision),
+                let (origin, cluster_id) = (Origin::read(&self.config.dir()).ok()?, member.known.cluster_id);
+                let revision = match member.standing {
+                    Some(standing) if member.origin.state != origin.state || standing.id == self.id => {
+                        return None;
+                    }
+                    Some(standing) => standing.revision,
+                    None => hashes::revision_of_etcd(&network, url, self.cluster_id, PATIENCE).await?,
+                };
+                (cluster_id == self.cluster_id).then(|| Found {
+                    reach: tail.reach_of_revision(revision),
                     name: format!("the member at {url}"),
                     advice: force,
                     log: Log::Withheld(why),

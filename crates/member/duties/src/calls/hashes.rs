@@ -9,7 +9,7 @@ use mvcc::ReadError;
 use peer::client;
 use serde::{Deserialize, Serialize};
 
-use super::{CLUSTER_ID, FIRST_STATE, JSON, Signing, hex, with_cluster_id};
+use super::{CLUSTER_ID, FIRST_STATE, JSON, Signing, Transport, hex, with_cluster_id};
 use crate::corruption::{CorruptionHost, hash_at};
 
 const HASH_KV: &str = api::access::Route::HashKv.path();
@@ -138,15 +138,31 @@ pub async fn request_within(
     revision: i64,
     limit: Duration,
 ) -> Result<RemoteHash, HashError> {
-    let body = serde_json::to_vec(&HashRequestJson { revision }).expect("numbers make JSON");
-    let mut request = client::post(HASH_KV, JSON, body);
-    *request.method_mut() = Method::GET;
-    request.headers_mut().insert(CLUSTER_ID, hex(host.engine().cluster_id()));
+    let mut request = hash_request(host.engine().cluster_id(), revision);
     request.headers_mut().extend(first_state.map(|state| (FIRST_STATE, state)));
     request.extensions_mut().insert(client::To(id));
     let response = host.send(url, request, Signing::Signed, limit).await;
     let response = response.map_err(|error| HashError::Failed(error.to_string()))?;
     decode(response.status(), response.body())
+}
+
+/// The revision of the member of etcd at `url`, which shows it nowhere else on its peer port.
+pub async fn revision_of_etcd(
+    network: &impl Transport,
+    url: &str,
+    cluster_id: u64,
+    limit: Duration,
+) -> Option<i64> {
+    let response = network.send(url, hash_request(cluster_id, 0), Signing::Unsigned, limit).await.ok()?;
+    Some(decode(response.status(), response.body()).ok()?.current_revision)
+}
+
+fn hash_request(cluster_id: u64, revision: i64) -> Request<Bytes> {
+    let body = serde_json::to_vec(&HashRequestJson { revision }).expect("numbers make JSON");
+    let mut request = client::post(HASH_KV, JSON, body);
+    *request.method_mut() = Method::GET;
+    request.headers_mut().insert(CLUSTER_ID, hex(cluster_id));
+    request
 }
 
 fn decode(status: StatusCode, body: &[u8]) -> Result<RemoteHash, HashError> {
