@@ -70,6 +70,21 @@ fn a_forced_member_takes_the_writes_in_the_backups_and_leaves_one_history() {
 }
 
 #[test]
+fn a_forced_cluster_whose_first_backup_comes_after_a_restart_is_the_one_to_restore() {
+    let folder = tempfile::tempdir().unwrap();
+    let line = format!("$0 $@ {}", backup_flag(&folder));
+    let ([a, b, c], running) = founded(&line);
+    back_up(&[&a, &b, &c]);
+    drop(running);
+    drop(a.start(&format!("$0 $@ {FORCED}")));
+    let _running = a.start(&line);
+    a.put("recovered");
+    back_up(&[&a]);
+    let said = a.cairn(&format!("restore file://{} --data-dir=restored", folder.path().display()));
+    assert!(said.contains(&format!("revision {}", revision(&a))) && a.path("restored").exists(), "{said}");
+}
+
+#[test]
 fn a_forced_member_takes_the_writes_of_one_that_runs_unless_told_otherwise() {
     let ([a, b, _c], mut running) = founded("$0 $@");
     running.remove(0);

@@ -152,7 +152,9 @@ impl Session {
         if own.is_some() || may_be_own.is_none() {
             session.parent = ancestry::parent(source, &timelines).await?.or(session.parent);
         }
-        if source.beginning().is_unchosen {
+        // A log that began empty has no more revisions than entries. A forced start has raised the others.
+        let own_state = source.moments().newest(0);
+        if source.beginning().is_unchosen && own_state.revision.unsigned_abs() <= own_state.index {
             session.unrestored.extend(ancestry::unrestored(source, catalog, &timelines).await?);
         } else if source.beginning().is_restored {
             session.unrestored.clear();
