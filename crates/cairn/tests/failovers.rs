@@ -63,6 +63,19 @@ fn a_failover_fences_the_old_cluster_until_it_is_reverted() {
 }
 
 #[test]
+fn a_forced_start_does_not_escape_a_failover() {
+    let member = Machine::new("a");
+    let running = member.start(LINE);
+    let (standby, _promoted) = standby_of(&member);
+    drop(running);
+    assert_says(&standby, "replica promote --failover", "Promoted");
+    let _forced = member.start(&format!("{LINE} --force-new-cluster"));
+    assert_says(&member, STALE_READ, "has replaced this cluster");
+    assert_says(&member, "replica promote --revert", "The fence is lifted");
+    assert_says(&member, "ctl put key chosen", "OK");
+}
+
+#[test]
 fn a_copy_stops_no_cluster_even_if_that_was_down() {
     let member = Machine::new("a");
     let running = member.start(LINE);

@@ -29,6 +29,9 @@ use crate::member::{Member, to_json};
 /// The key of the row in the table of the cluster.
 pub(crate) const ROW: &[u8] = b"cairnLineage";
 
+/// The most forced starts that are remembered.
+const MAX_FORCED: usize = 64;
+
 /// The incarnation of a cluster, its origin and its fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
@@ -49,6 +52,9 @@ pub struct Lineage {
     /// The incarnations for whose failover a fence was raised. Release 0.7.0 stores none, so no command's effect may depend on them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failovers: Vec<u64>,
+    /// The incarnations that forced starts have replaced by this one. Their failovers count against it. Release 0.7.0 stores none either.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub forced_from: Vec<u64>,
 }
 
 /// The difference between the last state of an incarnation that has handed over, and the first state of its successor.
@@ -108,8 +114,12 @@ impl Lineage {
     pub(crate) fn set_incarnation(&mut self, incarnation: u64, replaces: u64) -> bool {
         let is_meant = self.incarnation == replaces;
         if is_meant {
-            let (fence_number, fence) = (self.fence_number, self.fence.take());
-            *self = Lineage { incarnation, fence_number, fence, ..Lineage::default() };
+            let Lineage { fence_number, fence, failovers, mut forced_from, .. } = std::mem::take(self);
+            forced_from.extend((replaces != 0).then_some(replaces));
+            // A flag that stays set forces at every start.
+            forced_from.drain(..forced_from.len().saturating_sub(MAX_FORCED));
+            *self =
+                Lineage { incarnation, fence_number, fence, failovers, forced_from, ..Lineage::default() };
         }
         is_meant
     }

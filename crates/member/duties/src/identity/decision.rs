@@ -228,7 +228,9 @@ impl Judge<'_> {
         let is_forgotten = lineage.fence.is_none() && planted::is("fenced-after-revert");
         let is_new = |successor| !lineage.failovers.contains(&successor) || is_forgotten;
         // After a kill, a member may have yet to apply the entry that has begun its incarnation.
-        let is_ours = lineage.incarnation == failover.predecessor || lineage.incarnation == 0 && !is_current;
+        let is_ours = lineage.incarnation == failover.predecessor
+            || lineage.forced_from.contains(&failover.predecessor)
+            || lineage.incarnation == 0 && !is_current;
         is_ours
             && lineage.successor().is_none()
             && failover.successor.map_or(planted::is("drill-stops-the-cluster"), is_new)
