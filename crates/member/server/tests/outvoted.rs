@@ -40,7 +40,7 @@ fn is_marked(setup: &MemberSetup) -> bool {
 }
 
 #[test]
-fn a_start_finds_an_old_difference_and_the_verdict_lasts_until_the_member_is_forced() {
+fn a_start_finds_an_old_difference_and_the_verdict_lasts_until_its_file_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let setups = stopped_cluster(directory.path());
     // Without a majority, the wrong member may lead.
@@ -60,9 +60,14 @@ fn a_start_finds_an_old_difference_and_the_verdict_lasts_until_the_member_is_for
     let alone = restart(&setups[2]);
     assert!(!serves_keys(&alone));
     alone.stop();
-    let forced = with_duties(setups[2].config(&[]), |duties| duties.force_new_cluster = true);
-    let forced = RunningMember::start(&setups[2], setups[2].listen(), forced).unwrap();
-    assert!(serves_keys(&forced) && !is_marked(&setups[2]));
+    let force = || {
+        let forced = with_duties(setups[2].config(&[]), |duties| duties.force_new_cluster = true);
+        RunningMember::start(&setups[2], setups[2].listen(), forced)
+    };
+    assert!(force().err().unwrap().to_string().contains("To keep this data instead, delete"));
+    std::fs::remove_file(setups[2].data_dir.join("member/outvoted")).unwrap();
+    let forced = force().unwrap();
+    assert!(serves_keys(&forced));
     forced.stop();
 }
 

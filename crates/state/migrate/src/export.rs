@@ -29,13 +29,19 @@ const HANDED_OVER: &str = "this member cannot be exported: a promoted replica ha
     changed";
 
 /// The files that keep a member from voting or from starting, which etcd would ignore, and why each prevents an export.
-const MARKS: [(StateFile, &str); 3] = [
+const MARKS: [(StateFile, &str); 4] = [
     (StateFile::HandedOver, HANDED_OVER),
     (
         StateFile::LostEntries,
         "this member cannot be exported: it has lost Raft log entries, and under etcd its vote could lose \
          acknowledged writes. Run Cairn on the member until it has caught up and removed this file, or \
          replace the member. Nothing has been changed",
+    ),
+    (
+        StateFile::Outvoted,
+        "this member cannot be exported: its data differs from that of a majority of the members, and etcd \
+         would serve it. Replace the member. To keep this data instead, delete this file. Nothing has been \
+         changed",
     ),
     (
         StateFile::Outdated,

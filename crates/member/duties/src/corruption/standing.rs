@@ -6,7 +6,7 @@
 //!
 //! | standing | begins when | ends when | consequences |
 //! |---|---|---|---|
-//! | outvoted | a majority of the voters agree, and differ from it | its data equal those of a majority, or it is forced | it serves no keys or replicas, writes no backups, sends no snapshots, and declines the leadership |
+//! | outvoted | a majority of the voters agree, and differ from it | its data equal those of a majority, or the operator deletes the file | it serves no keys or replicas, writes no backups, sends no snapshots, and declines the leadership |
 //! | in doubt | a member differs, and no majority agrees with this one | one does, or the other member is equal or removed | it sends no snapshots |
 //!
 //! The file `member/outvoted` keeps the first across restarts. A repair, a replacement or a restore takes it away with the data.
@@ -114,18 +114,15 @@ pub(super) async fn notify(host: &impl RepairHost, named: &Ids) {
     .await;
 }
 
-/// Takes over the verdict of an earlier process, before clients are served. `--force-new-cluster` accepts the data instead.
+/// Takes over the verdict of an earlier process, before clients are served. A forced start gets here only to look at a copy.
 pub(crate) fn resume(host: &impl RepairHost) {
     let dir = host.data_dir();
     // Planted: verdict-forgotten-at-restart.
-    if !dir.has(StateFile::Outvoted).unwrap_or(false) || planted::is("verdict-forgotten-at-restart") {
-        return;
+    let is_marked =
+        dir.has(StateFile::Outvoted).unwrap_or(false) && !planted::is("verdict-forgotten-at-restart");
+    if is_marked && !host.settings().force_new_cluster {
+        adopt(host, Standing { is_outvoted: true, ..Standing::default() });
     }
-    if host.settings().force_new_cluster {
-        tracing::warn!("forcing a new cluster from a member whose data differed from that of a majority");
-        return log_failure(dir.remove(StateFile::Outvoted));
-    }
-    adopt(host, Standing { is_outvoted: true, ..Standing::default() });
 }
 
 /// Compares this member with the others, now and whenever that is due. Never returns.

@@ -42,6 +42,14 @@ async fn force(config: &Config, backend: &Backend, stored: &mut StoredMember) ->
     let mut tail = Tail::of(backend, stored).map_err(failed)?;
     let (cluster, members) = (stored.shared.cluster.get(), Members::of(stored));
     check_forced_start(config, cluster.members.is_empty()).map_err(StartError::Cluster)?;
+    let is_look = is_look_at_copy(config, &members);
+    if !is_look && dir.has(StateFile::Outvoted)? {
+        return Err(StartError::Cluster(format!(
+            "refusing --force-new-cluster: this member's data differs from that of a majority of the members. \
+             Force the cluster on another member, or restore a backup. To keep this data instead, delete {}",
+            dir.path(StateFile::Outvoted).display()
+        )));
+    }
     let mut urls = BTreeSet::from_iter(members.others.values().flatten().cloned());
     urls.extend(duties::identity::standby_urls(&dir));
     let search = Search {
@@ -50,7 +58,7 @@ async fn force(config: &Config, backend: &Backend, stored: &mut StoredMember) ->
         cluster_id: stored.cluster_id,
         incarnation: cluster.lineage.incarnation,
     };
-    let found = match is_look_at_copy(config, &members) {
+    let found = match is_look {
         true => Vec::new(),
         false => search.run(&tail, config.backup.as_ref(), &urls).await.0,
     };
