@@ -419,16 +419,11 @@ fn a_machine_without_a_credential_joins_only_after_member_add() {
 }
 
 #[test]
-fn a_machine_with_a_peer_certificate_joins_only_with_the_token() {
+fn a_machine_with_a_peer_certificate_joins_whatever_its_token() {
     let mut cluster = with_certificates(PeerPort::OneCa, &["--initial-cluster-token=production"]);
     cluster.enable_authentication();
-    for (token, words) in
-        [("staging", "another --initial-cluster-token"), ("production", "joining an existing")]
-    {
-        let flags =
-            [format!("--join={}", cluster.url(Kind::Peer)), format!("--initial-cluster-token={token}")];
-        logs(&cluster.machine(token, "machine", &flags).0, words);
-    }
+    let flags = [format!("--join={}", cluster.url(Kind::Peer))];
+    logs(&cluster.machine("m2", "machine", &flags).0, "joining an existing");
 }
 
 #[test]

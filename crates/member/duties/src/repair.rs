@@ -92,9 +92,6 @@ pub trait RepairHost: MembershipHost + CorruptionHost {
     /// What this member knows of damage.
     fn repairs(&self) -> &Repairs;
 
-    /// `--initial-cluster-token`.
-    fn cluster_token(&self) -> &str;
-
     /// What this member's certificate would prove at its own peer port.
     fn certificate(&self) -> Certificate;
 

@@ -240,10 +240,6 @@ impl CorruptionHost for Member {
 impl RepairHost for Member {
     type Files = Config;
 
-    fn cluster_token(&self) -> &str {
-        &self.config().cluster_token
-    }
-
     fn certificate(&self) -> api::access::Certificate {
         crate::certificates::own(self)
     }

@@ -39,8 +39,6 @@ pub struct JoinRequest {
     /// The random number of the process; 0 from versions that send none.
     #[serde(default)]
     pub process: u64,
-    /// `--initial-cluster-token`. Release 0.7.0 sends none.
-    pub token: Option<String>,
 }
 
 /// Why a machine is not admitted, for now at least.
@@ -373,12 +371,7 @@ mod tests {
     }
 
     fn request(name: &str, host: &str) -> JoinRequest {
-        JoinRequest {
-            name: name.to_owned(),
-            peer_urls: vec![format!("http://{host}:2380")],
-            process: 7,
-            token: None,
-        }
+        JoinRequest { name: name.to_owned(), peer_urls: vec![format!("http://{host}:2380")], process: 7 }
     }
 
     fn judged(cluster: &Cluster, name: &str, host: &str, connected: &[u64]) -> Verdict {

@@ -138,7 +138,6 @@ async fn join(
         name: applicant.name.clone(),
         peer_urls: peer_urls.to_vec(),
         process: applicant.process,
-        token: Some(applicant.token.clone()),
     };
     let mut urls: Vec<&String> = Vec::new();
     for (address, Known { members, .. }) in

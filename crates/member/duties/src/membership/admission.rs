@@ -22,12 +22,6 @@ pub(crate) async fn admit(
     if !host.raft().is_leader() && host.raft().leader() != 0 {
         return Err(AdmissionError::NotLeader);
     }
-    if request.token.as_ref().is_some_and(|token| token != host.cluster_token()) {
-        return Err(refused(
-            "this machine has another --initial-cluster-token than the leader. If it is meant for this \
-             cluster, give it the token in the members' settings; otherwise correct its --join",
-        ));
-    }
     let refusal = match verdict {
         _ if !host.settings().auto_replace => Some(
             "this cluster does not add machines automatically, because its members were started without \

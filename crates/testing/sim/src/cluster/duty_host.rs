@@ -380,10 +380,6 @@ impl CorruptionHost for Thread<'_> {
 impl RepairHost for Thread<'_> {
     type Files = RecordFile;
 
-    fn cluster_token(&self) -> &str {
-        ""
-    }
-
     fn certificate(&self) -> access::Certificate {
         access::Certificate::None
     }
