@@ -94,11 +94,11 @@ impl Origins {
     }
 
     /// Whether a browser has reached a port of this member under a name that a stranger may own. Nobody owns an address, or a name
-    /// without a dot. A name with another port is that of a proxy.
+    /// without a dot. A forwarded port such as 12379 counts as the member's, and any other as a proxy's.
     fn may_be_rebound(&self, host: &str) -> bool {
         let name = host_name(host).to_ascii_lowercase();
         let port = host.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(80);
-        self.ports.contains(&port)
+        (self.ports.contains(&port) || self.ports.contains(&(port % 10_000)))
             && name.contains('.')
             && name.parse::<IpAddr>().is_err()
             && !name.ends_with(".localhost")

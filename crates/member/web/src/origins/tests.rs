@@ -58,6 +58,7 @@ const TABLE: &str = "
     browser  loopback v3      proxy.example          https://proxy.example        -            ok     ok     ok
 
     browser  loopback v3      rebound.example:2379   http://rebound.example:2379  -            name   ok     name
+    browser  loopback v3      rebound.example:12379  http://rebound.example:12379 -            name   ok     name
     browser  remote   v3      rebound.example:2379   http://rebound.example:2379  -            name   ok     name
     browser  loopback console rebound.example:2379   http://rebound.example:2379  -            name   ok     name
 ";
