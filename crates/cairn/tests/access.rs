@@ -361,7 +361,9 @@ fn call(send: &impl Fn(&str, Option<Value>) -> (u16, String), path: &str) -> (Ou
         (_, 0 | 401 | 403) | ("/members/promote/", 500) => Outcome::Refused,
         (_, 201..) if is_rpc => Outcome::Refused,
         ("/members/join", _) if body.contains("cairn member add") => Outcome::Limited,
-        ("/metrics", _) if !body.contains("shop") && body.contains("tenant=\"#1\"") => Outcome::Limited,
+        ("/metrics", _) if !body.contains("shop") && body.contains("tenant=\"#8d9001d3\"") => {
+            Outcome::Limited
+        }
         _ => Outcome::Served,
     };
     (outcome, format!("{status} {body:.300}"))

@@ -19,7 +19,7 @@ use crate::metrics::peers;
 
 /// All metrics of the member, and the problems that were `found`, in Prometheus' text format.
 ///
-/// A caller who may not list the tenants gets each one's number in that list in place of its name.
+/// A caller who may not list the tenants gets a checksum in place of each name.
 pub fn scrape(member: &Member, found: &[Problem], caller: Caller) -> Vec<u8> {
     let _scrape = member.metrics().scrapes().begin();
     let has_names = access::decide(Route::Metrics, caller, duties::calls::policy(member)) == Verdict::Serve;
@@ -46,7 +46,12 @@ impl Tenants {
     fn label(&self, name: &str) -> String {
         match self.has_names {
             true => name.to_owned(),
-            false => format!("#{}", 1 + self.all.iter().filter(|other| other.name.as_str() < name).count()),
+            false => {
+                let mut digest = bolt::digest::Digest::default();
+                digest.update(name.as_bytes());
+                let [a, b, c, d, ..] = digest.finish();
+                format!("#{:08x}", u32::from_be_bytes([a, b, c, d]))
+            }
         }
     }
 }
