@@ -33,7 +33,7 @@ auth:
     create: ""
     # The password of root, either here or in an existing Secret. If you change it in the cluster, change it here too.
     rootPassword: null
-    existingSecret: ""
+    existingSecret: null
     existingSecretPasswordKey: etcd-root-password
   # The cluster secret, which members need to join and to sign peer requests. It is generated unless existingSecret is set.
   members:
