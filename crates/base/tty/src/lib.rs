@@ -6,7 +6,7 @@
 //! **Idea.** Everything is printed through a [`Stream`], which passes it to [`printable`] if it leads to a terminal. So a command need
 //! not know which parts of a message are foreign. Every variable word of a printed command comes from [`shell::word`].
 //!
-//! Cairn's own colours and cursor movements are made here, around escaped text. `crates/cairn/tests/terminal.rs` checks that no other
+//! Cairn's own colours and cursor movements are made here, around escaped text. `crates/cairn/tests/printing.rs` checks that no other
 //! crate prints directly, or has escape sequences or shell quoting of its own.
 #![forbid(unsafe_code)]
 
