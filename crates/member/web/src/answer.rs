@@ -140,7 +140,7 @@ impl MemberAnswer {
         if !is_api || request.method() == Method::OPTIONS {
             return None;
         }
-        let refusal = self.0.origins.admit(request, client).err()?;
+        let refusal = self.0.origins.admit(request, client, self.0.member.auth().is_enabled()).err()?;
         Some(page::error(StatusCode::FORBIDDEN, refusal.message()))
     }
 

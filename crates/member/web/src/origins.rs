@@ -59,8 +59,13 @@ impl Origins {
         Self { admitted: access.origins.clone(), hosts: access.hosts.clone(), advertised, ports }
     }
 
-    /// Decides whether a request may use the JSON API, directly or as the console.
-    pub(crate) fn admit(&self, request: &Request<()>, client: &Client) -> Result<(), Refusal> {
+    /// Decides whether a request may use the JSON API, directly or as the console. `has_login`: a rebound page gains nothing.
+    pub(crate) fn admit(
+        &self,
+        request: &Request<()>,
+        client: &Client,
+        has_login: bool,
+    ) -> Result<(), Refusal> {
         let headers = request.headers();
         let verdict = |is_own: bool| if is_own { Ok(()) } else { Err(Refusal::OtherOrigin) };
         // Only browsers send this header, and only to HTTPS and loopback addresses.
@@ -79,11 +84,14 @@ impl Origins {
             // WebSocket clients make up an origin: the host with any scheme or without its port, localhost, or a URL with a path.
             let is_portless =
                 page == "localhost" || !page.is_empty() && page.eq_ignore_ascii_case(without_port(host));
-            return verdict(is_console || is_same || is_portless || page.len() > 1 && page.ends_with('/'));
+            // A proxy drops the port from the host, or replaces the host and says so.
+            let is_proxied =
+                without_port(page).eq_ignore_ascii_case(host) || access::has_proxy_header(request);
+            return verdict(
+                is_console || is_same || is_portless || is_proxied || page.len() > 1 && page.ends_with('/'),
+            );
         }
-        // From other machines, operators open the console under names that the member cannot know.
-        let is_loopback = client.remote.is_some_and(|remote| remote.ip().to_canonical().is_loopback());
-        if is_same && scheme == "http" && self.may_be_rebound(host) && (is_loopback || !is_console) {
+        if is_same && scheme == "http" && !has_login && self.may_be_rebound(host) {
             return Err(Refusal::UnknownName);
         }
         verdict(match site {

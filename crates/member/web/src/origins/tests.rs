@@ -6,7 +6,8 @@ use super::*;
 const NAMED: &str = "https://app.example:443";
 
 /// The sender, the connection, the API, `Host`, `Origin` and `Sec-Fetch-Site`; then the result by default, with `--cors='*'`, and
-/// with [`NAMED`]. `-` is a missing header. `remote` is a connection without TLS from another machine.
+/// with [`NAMED`]. `-` is a missing header. `remote` is a connection without TLS from another machine, and
+/// `login` the same to a cluster with authentication.
 const TABLE: &str = "
     program  loopback v3      any.example:2379       -                            -            ok     ok     ok
     program  cert     v3      any.example:2379       -                            -            ok     ok     ok
@@ -18,6 +19,8 @@ const TABLE: &str = "
     program  loopback v3      [::1]:2379             http://[::1]                 -            ok     ok     ok
     program  remote   v3      10.0.0.1:2379          http://localhost/            -            ok     ok     ok
     program  remote   v3      10.0.0.1:2379          http://localhost             -            ok     ok     ok
+    program  loopback v3      proxy.example          http://proxy.example:8081    -            ok     ok     ok
+    program  proxy    v3      127.0.0.1:2379         http://proxy.example:8081    -            ok     ok     ok
     program  loopback v3      localhost:2379         http://localhost:3000        -            origin ok     origin
     program  loopback v3      localhost:2379         null                         -            origin ok     origin
     program  loopback v3      localhost:2379         file://                      -            origin ok     origin
@@ -43,7 +46,7 @@ const TABLE: &str = "
 
     browser  loopback console 127.0.0.1:2379         http://127.0.0.1:2379        same-origin  ok     ok     ok
     browser  cert     console any.example:2379       https://any.example:2379     same-origin  ok     ok     ok
-    browser  remote   console any.example:2379       http://any.example:2379      -            ok     ok     ok
+    browser  login    console any.example:2379       http://any.example:2379      -            ok     ok     ok
     browser  loopback console m1.example:2379        http://m1.example:2379       -            ok     ok     ok
     browser  loopback console alias.example:2379     http://alias.example:2379    -            ok     ok     ok
     browser  loopback console laptop:2379            http://laptop:2379           -            ok     ok     ok
@@ -60,6 +63,7 @@ const TABLE: &str = "
     browser  loopback v3      rebound.example:2379   http://rebound.example:2379  -            name   ok     name
     browser  loopback v3      rebound.example:12379  http://rebound.example:12379 -            name   ok     name
     browser  remote   v3      rebound.example:2379   http://rebound.example:2379  -            name   ok     name
+    browser  remote   console rebound.example:2379   http://rebound.example:2379  -            name   ok     name
     browser  loopback console rebound.example:2379   http://rebound.example:2379  -            name   ok     name
 ";
 
@@ -97,7 +101,7 @@ fn only_programs_own_pages_and_admitted_pages_use_the_api() {
                     }
                 }
                 let request = request.body(()).unwrap();
-                let result = match origins.admit(&request, &client) {
+                let result = match origins.admit(&request, &client, connection == "login") {
                     Ok(()) => "ok",
                     Err(Refusal::OtherOrigin) => "origin",
                     Err(Refusal::UnknownName) => "name",
