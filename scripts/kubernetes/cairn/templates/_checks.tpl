@@ -53,6 +53,8 @@ The paths below `value` that `known` lacks, one per line. An empty value asks fo
   {{- $path := printf "%s.%s" $.path $key -}}
   {{- if kindIs "map" $value -}}
     {{- include "cairn.unknownValues" (dict "path" $path "value" $value "known" (get $.known $key | default dict)) -}}
+  {{- else if and (has $key (list "useAutoTLS" "enabled")) (eq (toString $value) "false") -}}
+    {{- /* Bitnami's values switch off what this chart lacks. */ -}}
   {{- else if and (include "cairn.given" $value) (not (hasKey $.known $key)) -}}
     {{- printf "%s\n" $path -}}
   {{- end -}}
