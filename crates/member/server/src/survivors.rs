@@ -204,7 +204,8 @@ pub(crate) fn loss(found: &[Found<'_>], compared: &Compared, flag: &str) -> Opti
 pub(crate) fn report(found: &[Found<'_>], compared: &Compared, revision: i64) {
     if !compared.taken_from.is_empty() {
         let from = Vec::from_iter(compared.taken_from.iter().map(|at| found[*at].name())).join(", ");
-        tracing::info!(from, revision, "took the newer log entries that have survived elsewhere");
+        let hint = "to go back to an older state, use a copy of it with --force-new-cluster-drop-writes";
+        tracing::warn!(from, revision, hint, "took the newer log entries that have survived elsewhere");
     }
 }
 

@@ -16,13 +16,15 @@ use crate::config::Config;
 use crate::repair::check_forced_start;
 use crate::survivors::{self, Search};
 
-/// Whether this process only looks at a copy of the data: it advertises no peer URL, and listens at none of the member's ports. The
-/// copy must show what it has, with its history. If it ever runs as the member, its revision is raised then.
+/// Whether this process only looks at a copy of the data: it advertises no peer URL, and was told to listen at none of the member's
+/// ports. The copy must show what it has, with its history. If it ever runs as the member, its revision is raised then.
 fn is_look_at_copy(config: &Config, members: &Members) -> bool {
-    let is_members = |port: &u16| members.own.iter().any(|url| url.ends_with(&format!(":{port}")));
-    config.duties.peer_urls == DutySettings::default().peer_urls
+    let default = DutySettings::default().peer_urls;
+    let is_usual =
+        |port: &u16| members.own.iter().chain(&default).any(|url| url.ends_with(&format!(":{port}")));
+    config.duties.peer_urls == default
         && !config.peer_ports.is_empty()
-        && !config.peer_ports.iter().any(is_members)
+        && !config.peer_ports.iter().any(is_usual)
 }
 
 /// Forces a new cluster if the flag is set, and raises the revision if that is due. Returns true if the data must be opened again.
@@ -59,7 +61,13 @@ async fn force(config: &Config, backend: &Backend, stored: &mut StoredMember) ->
         incarnation: cluster.lineage.incarnation,
     };
     let found = match is_look {
-        true => Vec::new(),
+        true => {
+            tracing::warn!(
+                "this process advertises no peer URL and listens at another peer port than the member, so it \
+                 serves a copy as it is, without the newer writes of backups, members or replicas"
+            );
+            Vec::new()
+        }
         false => search.run(&tail, config.backup.as_ref(), &urls).await.0,
     };
     let incarnation = crate::replicas::random_id();
@@ -71,5 +79,20 @@ async fn force(config: &Config, backend: &Backend, stored: &mut StoredMember) ->
             Err(StartError::Cluster(format!("refusing --force-new-cluster: {loss}")))
         }
         _ => Ok(!compared.taken_from.is_empty()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_by_hand_with_the_default_port_is_no_look_at_a_copy() {
+        let own = vec!["http://10.0.0.1:2381".to_owned()];
+        let members = Members { own, others: Default::default(), is_in_every_quorum: false };
+        let is_look = |port| {
+            is_look_at_copy(&Config { peer_ports: vec![port], ..Config::new("data".into()) }, &members)
+        };
+        assert_eq!([2380, 2381, 12380].map(is_look), [false, false, true]);
     }
 }
