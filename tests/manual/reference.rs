@@ -205,8 +205,10 @@ fn exported() -> BTreeMap<String, Metric> {
     let access_log = format!("--access-log={}", directory.path().join("access.log").display());
     let flags = ["--metrics=extensive", "--auto-repair", &backups, &access_log];
     let server = Server::start(&directory.path().join("data"), &flags).unwrap();
-    // The health check metrics exist after the first probe, and the cluster version after the first election.
-    get(server.client_port(), "/readyz").unwrap();
+    // The health check metrics exist after the first probe of a running member, and the cluster version after the first election.
+    testkit::wait_until("the member is ready", || {
+        get(server.client_port(), "/readyz").unwrap().status == 200
+    });
     let mut text = String::new();
     testkit::wait_until("the member has a cluster version", || {
         text = get(server.client_port(), "/metrics").unwrap().body;
