@@ -23,9 +23,10 @@
     {{- fail (printf "auth.rbac.allowNoneAuthentication=false %s with auth.rbac.create=true, or add --set auth.rbac.allowNoneAuthentication=" $advice) -}}
   {{- end -}}
   {{- /* `create: true` beside `rootPassword: ""` is the default of earlier charts, and survives in reused and copied values. */ -}}
-  {{- /* Those values also have `existingSecret: ""`. An empty password alone is that of an unset variable. */ -}}
-  {{- if and (ne (toString $rbac.create) "false") (kindIs "string" $rbac.rootPassword) (kindIs "invalid" $rbac.existingSecret) -}}
-    {{- fail "auth.rbac.rootPassword is empty. Set a password, or add --set auth.rbac.create=false" -}}
+  {{- /* Those values also have `existingSecret: ""`. Either alone is empty because of an unset variable. */ -}}
+  {{- $isOff := or (eq (toString $rbac.create) "false") (eq (toString ($.Values.allowRemoval | default dict).rootPassword) "true") -}}
+  {{- if and (not $isOff) (ne (kindIs "string" $rbac.rootPassword) (kindIs "string" $rbac.existingSecret)) -}}
+    {{- fail "auth.rbac.rootPassword or auth.rbac.existingSecret is empty. Set it, or add --set auth.rbac.create=false" -}}
   {{- end -}}
   {{- if and (eq (toString $rbac.create) "true") (kindIs "invalid" $rbac.rootPassword) -}}
     {{- fail (printf "auth.rbac.create=true %s, or add --set auth.rbac.create=" $advice) -}}
