@@ -45,7 +45,9 @@ fn a_failover_fences_the_old_cluster_until_it_is_reverted() {
     for command in ["replica promote", "replica promote --force"] {
         assert_says(&standby, command, "Add --failover");
     }
-    assert_says(&standby, "replica promote --failover --copy", "cannot be combined");
+    for flags in ["--failover --copy", "--planned --drop-writes"] {
+        assert_says(&standby, &format!("replica promote {flags}"), "cannot be combined");
+    }
     assert_says(&standby, "replica promote --failover", "The old members stop serving");
     standby.put("new");
 

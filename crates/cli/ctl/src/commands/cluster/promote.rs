@@ -199,6 +199,9 @@ fn action(call: &Call) -> Result<Action, Failure> {
 fn intent(call: &Call) -> Result<Intent, Failure> {
     let has_other = ["planned", "revert"].into_iter().any(|flag| call.flags.is_set(flag));
     match (call.flags.is_set("failover"), call.flags.is_set("copy"), has_other) {
+        (.., true) if call.flags.is_set("drop-writes") => {
+            Err(Failure::args("--drop-writes cannot be combined with --planned or --revert"))
+        }
         (false, false, _) => Ok(Intent::Unstated),
         (true, false, false) => Ok(Intent::Failover),
         (false, true, false) => Ok(Intent::Copy),
