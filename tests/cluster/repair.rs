@@ -271,6 +271,7 @@ async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() ->
     let data = cluster.data_directory(2).to_owned();
     fs::remove_dir_all(data.join("member"))?;
     fs::rename(data.join(evidence(&data)?.concat()), data.join("member"))?;
+    fs::remove_file(data.join("member/outvoted"))?;
     cluster.flags_mut().push("--force-new-cluster".to_owned());
     for _ in 0..2 {
         cluster.start_member(2)?;

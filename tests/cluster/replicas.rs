@@ -390,8 +390,14 @@ async fn another_incarnation_another_history_and_a_circle_are_refused() -> Resul
         wait_for(words, async || cluster.log(replica)[logged..].contains(words).then_some(())).await?;
     }
     until_unready(&cluster, replica, "no longer shares").await?;
-    let (is_ok, text) = cairn(&cluster, replica, "ctl get key --consistency=s --command-timeout=1s")?;
-    assert!(!is_ok && text.contains("abandoned"), "{text}");
+    // Its probes respond before it accepts clients.
+    let refusal = async || {
+        let (is_ok, text) =
+            cairn(&cluster, replica, "ctl get key --consistency=s --command-timeout=1s").ok()?;
+        assert!(!is_ok, "{text}");
+        text.contains("abandoned").then_some(())
+    };
+    wait_for("a read is refused with the reason", refusal).await?;
 
     cluster.kill(replica)?;
     let upper = cluster.add_replica(&[0]).await?;

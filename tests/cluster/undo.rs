@@ -362,7 +362,8 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
     run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
     let elsewhere = tempfile::tempdir()?;
-    let link = elsewhere.path().join("ann:hidden@proxy");
+    // A path has no password, so the beginning of a key stands for one.
+    let link = elsewhere.path().join("-----BEGIN-hidden");
     std::os::unix::fs::symlink(url.trim_start_matches("file://"), &link)?;
     let with_password = |line: &str| run(&format!("ETCD_BACKUP_URL=file://{} {line}", link.display()));
     let shown = with_password(&undo.replace(&url, "--dry-run"))?;
