@@ -6,13 +6,12 @@ use crate::init::Operator;
 
 /// Derives all files, and stops before it contacts anything, since there is no `ssh`.
 const APPLY: &str = "PATH=/nonexistent; ! cairn apply --yes 2>&1";
-/// A file that is replaced gets another inode.
-const FILES: &str =
-    "find cairn-cluster -type f -exec ls -i {} + -exec cksum {} + | grep -v 'prometheus\\|client.env' | sort";
+/// A file that is replaced gets another inode. Each has its own `ls`, which would otherwise pad the numbers to the longest.
+const FILES: &str = "find cairn-cluster -type f -exec ls -i {} ';' -exec cksum {} + | grep -v 'prometheus\\|client.env' | sort";
 
 #[test]
 fn a_run_without_changes_rewrites_no_file() {
-    let all = "find cairn-cluster -type f -exec ls -i {} + -exec cksum {} + | sort";
+    let all = "find cairn-cluster -type f -exec ls -i {} ';' -exec cksum {} + | sort";
     let operator = Operator::after("mkdir first; cd first; cairn init a; cairn cert revoke root");
     operator.run("cp -R first/cairn-cluster .").unwrap();
     let before = operator.run(all).unwrap();

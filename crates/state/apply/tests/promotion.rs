@@ -40,7 +40,10 @@ fn neither_another_replica_nor_a_new_incarnation_changes_the_fence() {
     assert!(before.fence.is_some());
     commit(&mut member, &fence(FenceAction::HandOver, 1, REPLICA + 1));
     commit(&mut member, &StateChange::new_incarnation(5, 4));
-    assert_eq!(member.shared.cluster.get().lineage, Lineage { incarnation: 5, ..before });
+    assert_eq!(
+        member.shared.cluster.get().lineage,
+        Lineage { incarnation: 5, forced_from: vec![4], ..before }
+    );
 }
 
 #[test]
