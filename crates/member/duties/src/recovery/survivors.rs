@@ -93,6 +93,13 @@ fn is_request(entry: &Entry) -> bool {
     entry.kind == EntryKind::Normal && !entry.data.is_empty()
 }
 
+fn may_write(entry: &Entry) -> bool {
+    let request = api::raft_request::decode(&*entry.data).ok().filter(|_| is_request(entry));
+    request.is_some_and(|it| {
+        it.put.is_some() || it.delete_range.is_some() || it.txn.is_some() || it.lease_revoke.is_some()
+    })
+}
+
 impl Tail {
     /// The log of the process `id`, which is committed up to `last`.
     pub fn read(id: u64, wal: &LogReader, last: (Term, Index), applied: (Index, i64)) -> Tail {
@@ -124,9 +131,15 @@ impl Tail {
         self.entries.last().map_or(self.before, |entry| (entry.term, entry.index))
     }
 
-    /// The least that a member at `revision` has of this history, since no entry raises the revision by more than one.
+    /// The least that a member at `revision` has of this history. Only a write raises the revision, and only by one.
     pub fn reach_of_revision(&self, revision: i64) -> Reach {
-        let index = Index(self.applied.0.0.saturating_add_signed(revision.saturating_sub(self.applied.1)));
+        let (mut index, mut more) = (self.applied.0, revision.saturating_sub(self.applied.1));
+        while more > 0
+            && let Some(entry) = self.get(index.next())
+        {
+            (index, more) = (entry.index, more - i64::from(may_write(entry)));
+        }
+        let index = Index(index.0.saturating_add_signed(more));
         Reach { revision, ..self.reach_of_index(index) }
     }
 
@@ -263,4 +276,33 @@ pub async fn compare<E>(
         facts.surviving = Surviving::State;
     }
     Ok(Compared { verdict: decide(facts), parent, taken_from, ahead })
+}
+
+#[cfg(test)]
+mod tests {
+    use api::etcdserverpb::{LeaseGrantRequest, PutRequest};
+    use api::raft_request::encode;
+
+    use super::*;
+
+    #[test]
+    fn uncommitted_entries_that_write_no_key_hide_no_newer_revision() {
+        let data = [Vec::new(), encode(1, &PutRequest::default()), encode(2, &LeaseGrantRequest::default())];
+        let entry = |(index, data): (u64, Vec<u8>)| Entry {
+            term: Term(2),
+            index: Index(index),
+            kind: EntryKind::Normal,
+            data: data.into(),
+        };
+        let entries = (11..).zip(data).map(entry).collect();
+        let tail = Tail {
+            id: 1,
+            before: (Term(2), Index(10)),
+            entries,
+            committed: Index(10),
+            applied: (Index(10), 5),
+        };
+        let is_behind = |revision| tail.is_behind(tail.reach_of_revision(revision));
+        assert_eq!([4, 5, 6, 7].map(is_behind), [false, false, false, true]);
+    }
 }
