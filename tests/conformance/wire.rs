@@ -127,7 +127,8 @@ fn cases() -> Vec<Case> {
 
 /// Returns the number of cases that differ, and of listed differences that no longer occur.
 pub(crate) fn run() -> Result<usize> {
-    let pair = Pair::start(&[])?;
+    // That is etcd's default, and not Cairn's.
+    let pair = Pair::start(&["--cors=*"])?;
     let listed = LISTED.iter().flat_map(|(name, starts)| starts.iter().map(|start| (*name, *start)));
     let listed = Vec::from_iter(listed);
     let (mut failed, mut unused) = (0, listed.clone());
