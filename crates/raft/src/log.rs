@@ -408,9 +408,15 @@ impl Log {
         self.conf_changes.front().is_some_and(|index| *index <= self.commit)
     }
 
+    /// True if a configuration change of `term` follows another change that is not applied.
+    pub(crate) fn has_overlapping_conf_changes(&self, term: Term) -> bool {
+        self.conf_changes.len() > 1 && self.conf_changes.back().is_some_and(|last| self.matches(*last, term))
+    }
+
     /// The next write: what is new since the last one. `must`: write the commit index even if nothing else is new.
     pub(crate) fn write(&mut self, hard_state: HardState, must: bool) -> Option<Persist> {
         let issued = self.writes.pending.back().map_or(self.writes.durable, |write| write.hard_state);
+        assert!(hard_state.may_follow(&issued), "{hard_state:?} is written after {issued:?}");
         let promise = (issued.term, issued.vote) != (hard_state.term, hard_state.vote);
         let entries = match self.writes.issued < self.last() {
             true => self.bounded(self.writes.issued.next(), self.last(), usize::MAX),

@@ -471,6 +471,10 @@ impl Raft {
         );
         if let Role::Leader(leader) = &self.role {
             assert_eq!(self.state.vote, Some(self.state.config.id), "a leader has voted for itself");
+            assert!(
+                !self.state.log.has_overlapping_conf_changes(self.state.term),
+                "a configuration change was appended before the previous one was applied"
+            );
             for (id, progress) in &leader.progress {
                 progress.check(*id, self.state.log.last());
             }

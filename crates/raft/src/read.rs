@@ -85,6 +85,7 @@ impl ReadQueue {
         none_was_ahead: impl Fn(u64) -> bool,
         mut answer: impl FnMut(Asker, Index),
     ) {
+        assert!(number <= self.newest, "round {number} is confirmed, but {} is the newest", self.newest);
         let is_covered = |round: &Round| round.index <= commit || none_was_ahead(round.number);
         while self.rounds.front().is_some_and(|round| round.number <= number && is_covered(round)) {
             let Some(round) = self.rounds.pop_front() else { break };

@@ -128,7 +128,16 @@ impl State {
         for message in promises {
             match self.log.writes.last_synced().filter(|_| !leaves_early(&message)) {
                 Some(write) => self.held.push_back((write, message)),
-                None => self.out.messages.push(message),
+                None => {
+                    let (stable, last) = (self.log.stable(), self.log.last());
+                    assert!(
+                        stable == last && !self.is_writing_vote(),
+                        "{} leaves before its write is durable: {stable} of {last} entries are, and {:?}",
+                        message.body.name(),
+                        self.log.writes.durable()
+                    );
+                    self.out.messages.push(message);
+                }
             }
         }
     }

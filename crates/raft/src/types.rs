@@ -134,6 +134,14 @@ pub struct HardState {
     pub commit: Index,
 }
 
+impl HardState {
+    /// True if a member may store this after `before`: its term never falls, and it never changes its vote within a term.
+    pub fn may_follow(&self, before: &HardState) -> bool {
+        self.term > before.term
+            || self.term == before.term && (before.vote.is_none() || before.vote == self.vote)
+    }
+}
+
 /// The cluster's configuration, `raftpb.ConfState`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfState {

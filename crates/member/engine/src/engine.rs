@@ -252,6 +252,8 @@ impl Engine {
 
     /// Ends the read rounds whose read index is applied.
     pub(crate) fn release_reads(&self, applied: Index) {
+        let published = self.status.applied();
+        assert!(applied.0 <= published, "reads are released at entry {applied}, and {published} is applied");
         let mut waiting = self.waiting_reads.lock();
         waiting.retain(|(index, id)| {
             let wait = *index > applied;

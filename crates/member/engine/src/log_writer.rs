@@ -98,6 +98,11 @@ impl LogWriter {
             failpoints::hit("raftBeforeApplySnap");
         }
         if let Some(id) = last {
+            let unsynced = self.wal.buffered_bytes();
+            assert!(
+                !must_sync || unsynced == 0,
+                "write {id:?} is reported while {unsynced} bytes are not synced"
+            );
             failpoints::hit("raftAfterSave");
             host.engine().inbox.persisted(id);
             drive(host);
@@ -128,6 +133,12 @@ impl LogWriter {
         let wal = &mut self.wal;
         match job {
             LogJob::Persist(persist) => {
+                let is_hint = persist.entries.is_empty() && persist.snapshot.is_none();
+                assert!(
+                    persist.must_sync || is_hint,
+                    "write {:?} has entries or a snapshot, and no sync",
+                    persist.id
+                );
                 batch.must_sync |= persist.must_sync;
                 failpoints::hit("raftBeforeSave");
                 if let Some(snapshot) = &persist.snapshot {
@@ -142,6 +153,11 @@ impl LogWriter {
             // The state that was flushed is about to be replaced by a snapshot.
             LogJob::Flushed { meta, .. } if meta.index < self.installed => {}
             LogJob::Flushed { meta, release_to, needed_after } => {
+                assert!(
+                    release_to <= meta.index,
+                    "the WAL drops entry {release_to}, and the database has {}",
+                    meta.index
+                );
                 let began = host.now();
                 wal.append_snapshot(&meta)?;
                 *batch.encoding_record.get_or_insert(Duration::ZERO) += host.now() - began;

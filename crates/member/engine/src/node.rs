@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft::{Body, Config, Entry, Error, Index, Message, NodeId, PersistId, Proposal, Raft, Ready, Restored};
+use raft::{
+    Body, Config, Entry, Error, HardState, Index, Message, NodeId, PersistId, Proposal, Raft, Ready, Restored,
+};
 
 use crate::inbox::Inputs;
 use crate::stall::{Stall, Waits};
@@ -19,8 +21,10 @@ pub struct Node {
     pub(crate) election_ticks: u64,
     /// Ticks since the start.
     now: u64,
-    /// Writes that must be synced and are not durable, oldest first, each with the tick at which it was issued.
-    unsynced: VecDeque<(PersistId, u64)>,
+    /// Oldest first.
+    unsynced: VecDeque<UnsyncedWrite>,
+    /// The last hard state that was given to the disk, by this process or an earlier one.
+    written: HardState,
     /// The last committed change of the configuration whose commit index is not yet given to the disk.
     configured: Option<Index>,
     applied: Index,
@@ -44,6 +48,15 @@ pub struct Node {
     held_bytes: usize,
     request_timeout: Duration,
     unconfirmed: Option<Unconfirmed>,
+}
+
+/// A write that must be synced and is not durable yet.
+#[derive(Debug)]
+struct UnsyncedWrite {
+    id: PersistId,
+    /// The tick at which it was issued.
+    since: u64,
+    first_entry: Option<Index>,
 }
 
 /// A change of the members that is committed, with all committed entries after it. See [`Node::confirm`].
@@ -73,6 +86,7 @@ impl Node {
         let starts_at = restored.entries.iter().rfind(is_known).map_or(applied, |entry| entry.index);
         Ok(Node {
             id,
+            written: restored.hard_state,
             raft: Raft::new(config, restored)?,
             election_ticks,
             now: 0,
@@ -134,7 +148,7 @@ impl Node {
     }
 
     fn stall(&self) -> Stall {
-        let wal = self.unsynced.front().map_or(0, |(_, since)| self.now - since);
+        let wal = self.unsynced.front().map_or(0, |write| self.now - write.since);
         let waits = Waits { wal, apply: self.apply_stall, ..self.waits };
         waits.judge(self.election_ticks, self.raft.leader() == Some(self.id), self.votes_alone())
     }
@@ -166,7 +180,7 @@ impl Node {
         self.is_leaving |= inputs.is_leaving;
         self.raft.decline_leadership(self.is_leaving || self.stall().declines);
         if let Some(id) = inputs.persisted {
-            let durable = self.unsynced.partition_point(|(write, _)| *write <= id);
+            let durable = self.unsynced.partition_point(|write| write.id <= id);
             self.unsynced.drain(..durable);
             self.raft.persisted(id);
         }
@@ -279,10 +293,22 @@ impl Node {
             let commit = persist.hard_state.map_or(Index(0), |hard_state| hard_state.commit);
             persist.must_sync |= self.configured.take_if(|index| *index <= commit).is_some();
             if persist.must_sync {
-                self.unsynced.push_back((persist.id, self.now));
+                let first_entry = persist.entries.first().map(|entry| entry.index);
+                self.unsynced.push_back(UnsyncedWrite { id: persist.id, since: self.now, first_entry });
+            }
+            if let Some(next) = persist.hard_state {
+                assert!(next.may_follow(&self.written), "{next:?} is written after {:?}", self.written);
+                self.written = next;
             }
         }
         if let Some(last) = ready.committed.last() {
+            if let Some(first) = self.unsynced.iter().find_map(|write| write.first_entry) {
+                assert!(
+                    last.index < first,
+                    "entry {} is applied while entry {first} is not synced",
+                    last.index
+                );
+            }
             let bytes = ready.committed.iter().map(Entry::size).sum();
             self.backlog.push_back((last.index, bytes));
             self.backlog_bytes += bytes;

@@ -97,6 +97,7 @@ impl<R: Waiter<Result<(), Error>>> Reads<R> {
     /// Takes the result of a round.
     pub(crate) fn finish(&mut self, id: ReadId, result: Result<(), Error>) {
         let round = id.0 >> 8;
+        assert!(round <= self.last, "round {round} has ended, but {} is the last one that began", self.last);
         // Planted: late-round-ignored.
         if result.is_ok() && (round == self.last || !planted::is("late-round-ignored")) {
             let confirmed = self.covered_by(round);

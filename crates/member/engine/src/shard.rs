@@ -447,6 +447,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
         self.postponed_bytes = 0;
         for id in self.postponed.drain(..) {
             if let Some(waiter) = self.waiters.get_mut(&id).filter(|waiter| !waiter.answer.is_abandoned()) {
+                assert!(waiter.sent.is_none(), "{id:?} is proposed again, although it may be in a log");
                 waiter.sent = Some(now);
                 self.outbox.push(waiter.proposal.clone());
             } else if let Some(waiter) = self.waiters.remove(&id) {

@@ -352,6 +352,10 @@ impl Leader {
         let (reads, messages) = (&mut state.out.reads, &mut state.out.messages);
         let term = state.term;
         let commit = state.log.commit();
+        assert!(
+            state.log.matches(commit, term),
+            "reads are confirmed at entry {commit}, from before term {term}"
+        );
         let none_was_ahead = |round| progress.values().all(|one| one.announced.before(round) <= commit);
         self.reads.confirm(confirmed, commit, none_was_ahead, |asker, index| match asker {
             Asker::Own(id) => reads.push(ReadOutcome::Ready { id, index }),

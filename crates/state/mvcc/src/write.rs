@@ -212,6 +212,7 @@ impl WriteTxn<'_> {
         let (revision, count) = (self.writer.current + 1, events.len());
         let _long = (count > CHANGES_PER_STEP).then(|| shared.long_commit.lock());
         let mut state = shared.state.write();
+        assert_eq!(state.current + 1, revision, "revisions are published one by one");
         state.is_committing = true;
         for at in 0..count {
             if at > 0 && at % CHANGES_PER_STEP == 0 {

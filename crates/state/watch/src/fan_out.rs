@@ -123,6 +123,10 @@ impl Subscriptions {
             position.revision = delivery.first;
             stream.last_published = stream.last_published.max(delivery.last);
         }
+        if let Some(queued) = watcher.queue.back() {
+            let (before, first) = (queued.delivery.last, delivery.first);
+            assert!(before < first, "a watcher gets revision {first} after revision {before}");
+        }
         match watcher.queue.back() {
             None => stream.turns.add(position, key),
             // Planted: new events are sent with events that were queued before a progress response.
