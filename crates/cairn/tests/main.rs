@@ -2,6 +2,7 @@
 
 mod access;
 mod apply;
+mod architecture;
 mod backups;
 mod binary;
 mod dev;

@@ -7,11 +7,11 @@ use std::process::Command;
 
 use serde_json::Value;
 
-fn top() -> PathBuf {
+pub(crate) fn top() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
 }
 
-fn packages() -> Vec<Value> {
+pub(crate) fn packages() -> Vec<Value> {
     let arguments = ["metadata", "--no-deps", "--offline", "--format-version=1", "--manifest-path"];
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo).args(arguments).arg(top().join("Cargo.toml")).output().unwrap();
@@ -19,12 +19,13 @@ fn packages() -> Vec<Value> {
     metadata["packages"].as_array().unwrap().clone()
 }
 
-/// The first table of ARCHITECTURE.md lists the layers, from the highest to the lowest.
+/// The first table under "Crates" in ARCHITECTURE.md lists the layers, from the highest to the lowest.
 #[test]
 fn no_crate_depends_on_a_higher_layer() {
     let page = std::fs::read_to_string(top().join("ARCHITECTURE.md")).unwrap();
+    let (_, section) = page.split_once("\n## Crates\n").unwrap();
     let rows =
-        page.lines().skip_while(|line| !line.starts_with("| `")).map_while(|line| line.split('`').nth(1));
+        section.lines().skip_while(|line| !line.starts_with("| `")).map_while(|line| line.split('`').nth(1));
     let crates = top().join("crates");
     let layers: Vec<PathBuf> = rows.map(|folder| crates.join(folder)).collect();
     let depth = |path: &Path| {

@@ -1,4 +1,18 @@
 //! The member as the host of its [`duties`]: their clock, sockets, files and metrics.
+//!
+//! | Duty | Runs on |
+//! |---|---|
+//! | Startup | The thread that starts the member |
+//! | Recovery | A thread of its own, before the member runs |
+//! | Membership | The shard that has the request; periodic work on the first shard |
+//! | Ticks and leadership transfer | The clock thread |
+//! | Leader placement | The first shard |
+//! | Compaction and the quota | The first shard; rows are removed on the compactor thread |
+//! | Snapshots for other members | A thread for each transfer |
+//! | Corruption checks | The first shard; hashes are computed in the background |
+//! | Repair | The first shard, and the main thread while no member runs |
+//! | Scrub | The scrub thread |
+//! | Backups | The backup thread; its read rounds on the first shard |
 
 use std::io;
 use std::pin::Pin;
