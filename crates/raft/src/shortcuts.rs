@@ -86,7 +86,10 @@ impl Leader {
     pub(crate) fn read_index(&self, state: &State) -> Index {
         // Planted: read-below-announced.
         let followers = self.progress.values().filter(|_| !planted::is("read-below-announced"));
-        followers.map(|progress| progress.announced.index).fold(state.log.commit(), Index::max)
+        let announced = followers.map(|progress| progress.announced.index).max().unwrap_or_default();
+        let stable = state.log.stable();
+        assert!(announced <= stable, "entry {announced} is announced, and the log is synced up to {stable}");
+        announced.max(state.log.commit())
     }
 
     /// True if the read itself completes a quorum for this term, so that it needs no heartbeats.

@@ -354,9 +354,8 @@ impl Wal {
             return Ok(Vec::new());
         }
         assert!(
-            keep < self.segments.len(),
-            "{keep} of {} segments removed, with the last",
-            self.segments.len()
+            self.segments[keep..].iter().any(|name| name.first <= index.0),
+            "the segments after the first {keep} lack entries after {index}"
         );
         let mut removed = Vec::with_capacity(keep);
         Frontier::lock(&self.frontier).segments.drain(..keep);

@@ -407,6 +407,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
     /// Keeps a request to propose it again later. Only for requests that are certainly in no log.
     fn postpone(&mut self, id: RequestId) {
         let Some(waiter) = self.waiters.get_mut(&id) else { return };
+        assert!(waiter.sent.is_some(), "{id:?} is postponed twice, and would be proposed twice");
         waiter.sent = None;
         if self.postponed_bytes > MAX_POSTPONED_BYTES {
             if let Some(waiter) = self.waiters.remove(&id) {
