@@ -10,8 +10,8 @@ use crate::upstream::LONGEST_LIMIT;
 use crate::window::Backlog;
 use crate::wire::{Call, NextPiece, Piece, Reason, Refusal, Request, Response};
 
-/// Fetches a snapshot from `url` for the replica of `request`, which has `revision`, and gives its bytes to `store`. They
-/// are a backup, or have Cairn's own format. At most `window_bytes` of them are requested ahead.
+/// Fetches a snapshot from `url` for the replica of `request`, which has `revision`, and gives its bytes to `store`. At most
+/// `window_bytes` of them are requested ahead.
 ///
 /// # Errors
 /// The source has failed, its snapshot would take the replica back, or `store` has failed.
@@ -38,6 +38,7 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
             continue;
         };
         let Response { source, refusal, piece, .. } = response?;
+        source.check_release().map_err(Error::Refused)?;
         series.address(Some(&source));
         refusal.map_or(Ok(()), |refusal| Err(Error::Refused(refusal)))?;
         let piece = piece.ok_or_else(malformed)?;

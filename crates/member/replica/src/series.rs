@@ -52,9 +52,9 @@ impl<'a, L: Link, T, F: Future<Output = Result<Response, Error>>> Series<'a, L, 
         }
     }
 
-    /// Addresses later requests to `source`, and lets them overlap if it keeps their order.
+    /// Addresses later requests to `source`, and lets them overlap if there is one.
     pub(crate) fn address(&mut self, source: Option<&Source>) {
-        self.turn.source = source.filter(|source| source.keeps_turns).map_or(0, |source| source.id);
+        self.turn.source = source.map_or(0, |source| source.id);
         self.window.allow_overlap(self.turn.source != 0);
     }
 

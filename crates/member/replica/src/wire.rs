@@ -79,7 +79,7 @@ pub struct Request {
     /// With a request for a snapshot: the report of the replica.
     #[prost(message, optional, tag = "7")]
     pub report: Option<Replica>,
-    /// Its place among the requests in flight. Sources up to 0.3.0 ignore it.
+    /// Its place among the requests in flight.
     #[prost(message, optional, tag = "8")]
     pub turn: Option<Turn>,
     /// None only asks for [`Response::source`] and [`Response::followers`].
@@ -159,10 +159,10 @@ pub enum Call {
     /// The IDs of the members, if all of them would honour a fence.
     #[prost(message, tag = "16")]
     CheckMembers(()),
-    /// The hash of a majority of the voters, taken at most so many milliseconds ago. Release 5b93d97e responds without one.
+    /// The hash of a majority of the voters, taken at most so many milliseconds ago.
     #[prost(uint64, tag = "17")]
     Hash(u64),
-    /// What a member knows about a move to the replica at this peer URL. Release 5b93d97e responds without a survey.
+    /// What a member knows about a move to the replica at this peer URL.
     #[prost(string, tag = "18")]
     Survey(String),
 }
@@ -204,7 +204,7 @@ pub struct Reports {
     /// The sender comes first.
     #[prost(message, repeated, tag = "1")]
     pub replicas: Vec<Replica>,
-    /// The peer URLs of the sender. Release 5b93d97e names none.
+    /// The peer URLs of the sender.
     #[prost(string, repeated, tag = "2")]
     pub peer_urls: Vec<String>,
 }
@@ -221,7 +221,7 @@ pub struct NextPiece {
     /// The bytes that the replica wants at a time; 0 leaves that to the source.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// Whether the replica also reads Cairn's own format. Sources up to 0.2.0 ignore this.
+    /// Always true, since a source of 0.7.0 otherwise sends etcd's format. A replica that leaves it out is refused.
     #[prost(bool, tag = "4")]
     pub accepts_pairs: bool,
 }
@@ -313,7 +313,7 @@ pub struct Source {
     /// Its applied index.
     #[prost(uint64, tag = "9")]
     pub applied: u64,
-    /// Whether it honours [`Request::turn`].
+    /// Always true, since a replica of 0.7.0 otherwise overlaps no requests. See [`Source::check_release`].
     #[prost(bool, tag = "10")]
     pub keeps_turns: bool,
     /// Whether it is a replica whose history its own source has abandoned.
@@ -326,9 +326,15 @@ impl Source {
     pub fn continues(&self, incarnation: u64) -> bool {
         self.is_continuous && self.predecessor == incarnation
     }
+
+    /// Refuses a source that ignores [`Request::turn`]. It may still be greeted, so that no running cluster is taken for absent.
+    pub(crate) fn check_release(&self) -> Result<(), Refusal> {
+        let text = "cannot be a source: it runs a release of Cairn before 0.7.0. Upgrade the source first";
+        self.keeps_turns.then_some(()).ok_or_else(|| Refusal::new(Reason::Incompatible, text))
+    }
 }
 
-/// A piece of a snapshot: etcd's database file and its SHA-256.
+/// A piece of a snapshot, in Cairn's own format.
 #[derive(Clone, PartialEq, Message)]
 pub struct Piece {
     /// The transfer.
@@ -346,7 +352,7 @@ pub struct Piece {
     /// The bytes at the requested offset.
     #[prost(bytes = "bytes", tag = "5")]
     pub bytes: Bytes,
-    /// The least that the state occupies without compression; 0 from a source up to 0.5.0.
+    /// The least that the state occupies without compression.
     #[prost(uint64, tag = "6")]
     pub live_bytes: u64,
 }
@@ -405,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_of_the_first_release_is_read() {
+    fn a_request_keeps_its_encoding() {
         let bytes = b"\0\x09\x01\0\0\0\0\0\0\0\x11\x02\0\0\0\0\0\0\0\x22\x04\x08\x05\x10\x03\x62\0";
         let position = Position { index: 5, term: 3, checksum: None };
         let request = Request {

@@ -244,9 +244,6 @@ fn compared(comparison: Comparison) -> Finding {
              the command again when it has caught up"
                 .to_owned(),
         ),
-        Comparison::Unsupported => {
-            (Verdict::Warning, "not compared, because a source runs an earlier release of Cairn".to_owned())
-        }
         Comparison::Unknown(why) => (
             Verdict::Failed,
             format!("cannot compare this replica's data with the cluster's: {why}. Run the command again"),

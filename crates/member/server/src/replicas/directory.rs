@@ -332,7 +332,6 @@ async fn create_from(
     let _lock = has_data.then(|| dir.lock()).transpose()?;
     let staged = dir.stage(if has_data { repair() } else { Replacement::Create })?;
 
-    let file = staged.dir().member().join("fetched");
     let report = Replica {
         id: record.id,
         name: config.duties.name.clone(),
@@ -341,7 +340,7 @@ async fn create_from(
     };
     let request = Request { replica: record.id, report: Some(report), ..Request::default() };
     let backend = open_store(config, staged.dir())?;
-    let (meta, incoming) = match fetch(config, url, (request, 0), &backend, file).await {
+    let (meta, incoming) = match fetch(config, url, (request, 0), &backend).await {
         Ok(fetched) => fetched,
         Err(error @ Error::Disk(_)) => return Err(StartError::Cluster(format!("{url} {error}"))),
         Err(error) => return Ok(Err(error)),

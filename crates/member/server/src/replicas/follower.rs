@@ -273,9 +273,8 @@ impl ReplicaHost for Member {
 
     async fn install(&self, url: &str, request: Request) -> Result<Position, Error> {
         tracing::info!(source = url, "applied-index" = request.position.index, "fetching a snapshot");
-        let path = self.config().snapshot_dir().join("tmp.fetched");
         let replica = (request, self.store().current_revision());
-        let (meta, incoming) = fetch(self.config(), url, replica, self.backend(), path).await?;
+        let (meta, incoming) = fetch(self.config(), url, replica, self.backend()).await?;
         let fetched = meta.clone();
         let prepared = spawn::blocking(move || apply::snapshot::load(incoming, fetched)?.keep()).await;
         let prepared = prepared.map_err(|error| Error::Disk(error.to_string()))?;

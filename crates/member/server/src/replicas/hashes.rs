@@ -162,8 +162,6 @@ pub(super) enum Comparison {
     Equal(i64),
     /// The replica has stopped serving, and fetches the data again.
     Differs,
-    /// The source runs an earlier release.
-    Unsupported,
     /// For this reason.
     Unknown(String),
 }
@@ -214,7 +212,7 @@ async fn compare_once(member: &Member, upstream: &Upstream, age: Duration) -> Co
         let age = u64::try_from(age.saturating_add(member.now() - began).as_millis()).unwrap_or(u64::MAX);
         match replica::call(member, upstream, Call::Hash(age)).await.map(|response| response.hash) {
             Ok(Some(hash)) => break hash,
-            Ok(None) => return Comparison::Unsupported,
+            Ok(None) => return Comparison::Unknown("the source sent no hash".to_owned()),
             Err(error) if error.reason() == Some(Reason::Busy) => sleep(PAUSE).await,
             Err(error) => return Comparison::Unknown(format!("the source {error}")),
         }

@@ -67,9 +67,9 @@ impl Transfers {
             let member = member.this().filter(|member| !member.phases.stopping.is_set());
             let (member, (begin, begun)) =
                 (member.ok_or_else(|| unavailable("is stopping"))?, oneshot::channel());
-            let format = if next.accepts_pairs { Format::Pairs } else { Format::Bolt };
-            let backup = begin_backup(&member, Permit::default(), format, |begun| drop(begin.send(begun)))
-                .map_err(failed)?;
+            let backup =
+                begin_backup(&member, Permit::default(), Format::Pairs, |begun| drop(begin.send(begun)))
+                    .map_err(failed)?;
             next.transfer = super::random_id();
             let outline = Piece { transfer: next.transfer, ..Piece::default() };
             let transfer = Transfer { outline, begun, backup, offset: 0 };

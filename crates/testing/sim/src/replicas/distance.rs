@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clock::Clock as _;
+use replica::Upstream;
 
 use super::{IMPOSTOR, RECOVERY, World, read, write};
 
@@ -24,8 +25,17 @@ pub struct Distance {
     pub entry_bytes: usize,
     /// Whether they come as a snapshot.
     pub is_snapshot: bool,
-    /// Whether one side runs release 0.3.0, which knows no turns.
-    pub is_mixed: bool,
+    /// The field that the link removes from all messages.
+    pub lacks: Option<Field>,
+}
+
+/// A field that every supported release sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Field {
+    /// That of a replica's request for a snapshot.
+    AcceptsPairs,
+    /// That of a source's description.
+    KeepsTurns,
 }
 
 /// What a run has measured.
@@ -87,7 +97,10 @@ pub fn run(seed: u64, distance: Distance) -> Result<Measures, String> {
     let replica = world.process(IMPOSTOR + 1).ok_or("the replica does not run")?;
     while replica.applied.get() < backlog && world.failure.borrow().is_none() {
         world.executor.run_until(world.executor.now() + Duration::from_millis(10));
-        world.require(world.executor.now() < RECOVERY, || "the replica does not catch up".to_owned());
+        world.require(world.executor.now() < RECOVERY, || {
+            let problems = replica.upstream.as_ref().map(Upstream::problems).unwrap_or_default();
+            format!("the replica stays at entry {}: {problems:?}", replica.applied.get())
+        });
     }
     let (catch_up, sent) = (world.executor.now(), link.sent.get());
 

@@ -14,7 +14,7 @@ use replica::wire::{Call, NextPiece, Piece, Position, Reason, Refusal, Request, 
 use replica::{Error, Feed, Host, Link, ReplicaHost, Upstream};
 use tokio::sync::oneshot;
 
-use super::distance::Distance;
+use super::distance::{Distance, Field};
 use super::{IMPOSTOR, MEMBERS, World};
 
 /// The entries that a log keeps.
@@ -108,7 +108,9 @@ impl Link for Process {
     }
 
     async fn send(&self, url: &str, mut request: Request, limit: Duration) -> Result<Response, Error> {
-        request.turn.take_if(|_| self.distance().is_mixed);
+        if let Some(Call::Snapshot(next)) = &mut request.call {
+            next.accepts_pairs &= self.distance().lacks != Some(Field::AcceptsPairs);
+        }
         let (world, from, to) = (&self.world, self.number, url.parse().expect("a URL is a number"));
         let exchange = async {
             world.travel(from, to).await;
@@ -126,7 +128,7 @@ impl Link for Process {
         let mut response = clock::timeout(self, limit, exchange).await.unwrap_or(Err(Error::TimedOut))?;
         if let Some(link) = &world.far_link {
             link.carry(world, response.encoded_len()).await;
-            response.source.keeps_turns &= !link.distance.is_mixed;
+            response.source.keeps_turns &= link.distance.lacks != Some(Field::KeepsTurns);
         }
         Ok(response)
     }

@@ -56,7 +56,6 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         intent: intent.into(),
         drop_writes,
     };
-    // An earlier release ignores this field, and only reports.
     let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
     let step = PromoteReplicaRequest { dry_run: dry_run.into(), ..request(action) };
     let patience = if call.flags.is_given("command-timeout") { call.timeout() } else { PATIENCE };
@@ -265,9 +264,7 @@ fn describe(action: Action, response: &PromoteReplicaResponse) -> String {
         true => format!(
             "The last revision of the source is {last_revision}, {age}. Nothing was lost, and revisions \
              continue.\n\
-             The old members automatically become replicas of the new cluster. If either cluster runs an \
-             earlier release of Cairn, restart the old members with --replica-of {}",
-            tty::shell::quoted(&urls)
+             The old members automatically become replicas of the new cluster."
         ),
         false => format!(
             "The last revision from the source is {last_revision}, {age}. Later writes of the source are \
