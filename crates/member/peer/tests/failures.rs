@@ -299,19 +299,6 @@ fn a_database_that_cannot_be_sent_is_reported() {
     assert_eq!(two.files(), [""; 0]);
 }
 
-#[test]
-fn a_database_announces_its_size_for_earlier_releases() {
-    let (one, listener) = (Member::start(1), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    one.peers.add(2, &[format!("http://{}", listener.local_addr().unwrap())]);
-    one.peers.send_snapshot(snapshot(1, 2, 4), database(b"12345"));
-    let mut heads = listener.incoming().map(|socket| {
-        let lines = std::io::BufRead::lines(std::io::BufReader::new(socket.unwrap()));
-        lines.map_while(Result::ok).take_while(|line| !line.is_empty()).collect::<String>()
-    });
-    let head = heads.find(|head| head.starts_with("POST /raft/snapshot")).unwrap();
-    assert!(head.to_lowercase().contains("x-cairn-database-size: 5"), "{head}");
-}
-
 /// The state may become unreadable while it is sent, or its thread may end.
 #[test]
 fn an_incomplete_database_is_not_taken() {

@@ -210,18 +210,12 @@ fn a_second_database_does_not_replace_the_first() {
     assert_eq!(one.files(), ["0000000000000007.snap.db"]);
 }
 
-/// The sender's checksum covers the whole database.
 #[test]
-fn a_database_is_checked_before_it_is_accepted() {
+fn a_snapshot_request_is_checked_before_it_is_accepted() {
     let one = one();
     one.record.seen().removed.push(3);
     let post =
         |headers: &[(&str, String)], body: &[u8]| ask(&one, "POST", "/raft/snapshot", headers, body).status;
-    let mut known = headers(2, 1);
-    known.push(("X-Cairn-Database-Crc32c", format!("{:x}", crc32c::crc32c(b"database"))));
-    assert_eq!(post(&known, &snapshot(7, b"databuse")), 500);
-    known.last_mut().unwrap().1 = "nonsense".into();
-    assert_eq!(post(&known, &snapshot(7, b"database")), 400);
     let heartbeat = [&8u64.to_be_bytes()[..], &heartbeat(1, 2)].concat();
     assert_eq!(post(&headers(2, 1), &heartbeat), 400, "no snapshot");
     assert_eq!(post(&headers(2, 1), &u64::MAX.to_be_bytes()), 400, "no length");
@@ -229,14 +223,13 @@ fn a_database_is_checked_before_it_is_accepted() {
     assert_eq!(post(&with("X-Etcd-Cluster-ID", "7"), &snapshot(7, b"database")), 412);
     assert_eq!(ask(&one, "GET", "/raft/snapshot", &headers(2, 1), b"").status, 405);
     assert_eq!(one.files(), [""; 0]);
-    known.last_mut().unwrap().1 = format!("{:x}", crc32c::crc32c(b"database"));
-    assert_eq!(post(&known, &snapshot(7, b"database")), 204);
+    assert_eq!(post(&headers(2, 1), &snapshot(7, b"database")), 204);
     assert_eq!(one.record.seen().snapshots.len(), 1);
 }
 
-/// The checksum follows a database that was made while it was sent.
+/// The checksum follows the database, which is made while it is sent.
 #[test]
-fn the_checksum_may_follow_the_database() {
+fn the_checksum_covers_the_whole_database() {
     let one = one();
     let body = snapshot(7, b"database");
     let mut known = headers(2, 1);

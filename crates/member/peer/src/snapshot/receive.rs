@@ -64,8 +64,6 @@ pub(crate) fn remove_partial(directory: &Path) -> io::Result<()> {
 /// Receives a database, and returns the answer once the member has checked it.
 pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Result<(), Refusal> {
     let bad = |why: &str| (StatusCode::BAD_REQUEST, why.to_owned());
-    // Earlier releases send it before the database.
-    let checksum = checksum_in(request.headers()).map_err(|error| bad(&error.to_string()))?;
     let is_pairs = request.uri().path() == paths::SNAPSHOT_PAIRS;
     let live_bytes = identity::text(request.headers(), &identity::DATABASE_LIVE).parse().unwrap_or(0);
     let seal = request.extensions().get::<Signed>().and_then(Signed::seal);
@@ -79,7 +77,7 @@ pub(crate) async fn receive(hub: &Arc<Hub>, request: Request<Incoming>) -> Resul
         hub.refused(from, &why);
         bad(&why)
     })?;
-    let result = store(hub, message, index, is_pairs, checksum, live_bytes, &mut source).await;
+    let result = store(hub, message, index, is_pairs, live_bytes, &mut source).await;
     hub.events.transfer_ended(hub.settings.id, result.clone().map_err(|(_, why)| why));
     if result.is_err() {
         tokio::spawn(async move {
@@ -96,7 +94,6 @@ async fn store(
     message: Message,
     index: u64,
     is_pairs: bool,
-    checksum: Option<u32>,
     live_bytes: u64,
     source: &mut Source<Incoming>,
 ) -> Result<(), Refusal> {
@@ -123,8 +120,7 @@ async fn store(
         delivery.finish().await;
         delivered
     } else {
-        let saved =
-            save(&hub.settings.snapshot_dir, index, checksum, live_bytes, source).await.map_err(failed)?;
+        let saved = save(&hub.settings.snapshot_dir, index, live_bytes, source).await.map_err(failed)?;
         hub.events.receive_snapshot(message, saved.file, receipt);
         (saved.bytes, saved.syncing)
     };
@@ -183,9 +179,9 @@ pub(crate) fn check_parties(hub: &Hub, message: &Message) -> Result<(), Refusal>
     Ok(())
 }
 
-/// The checksum of the database, if these headers have one.
-fn checksum_in(headers: &HeaderMap) -> io::Result<Option<u32>> {
-    match identity::text(headers, &DATABASE_CRC) {
+/// The checksum of the database, if these trailers have one. etcd sends none.
+fn checksum_in(trailers: &HeaderMap) -> io::Result<Option<u32>> {
+    match identity::text(trailers, &DATABASE_CRC) {
         "" => Ok(None),
         text => u32::from_str_radix(text, 16).map(Some).map_err(|_| io::Error::other("malformed checksum")),
     }
@@ -250,7 +246,6 @@ struct Saved {
 async fn save(
     directory: &Path,
     index: u64,
-    checksum: Option<u32>,
     live_bytes: u64,
     source: &mut Source<Incoming>,
 ) -> io::Result<Saved> {
@@ -264,7 +259,7 @@ async fn save(
     })?;
     let mut seen = 0;
     let delivered = deliver(&delivery, source, |piece| seen = crc32c::crc32c_append(seen, piece)).await;
-    let verified = delivered.and_then(|_| match checksum.or(checksum_in(&source.trailers)?) {
+    let verified = delivered.and_then(|_| match checksum_in(&source.trailers)? {
         Some(checksum) if checksum != seen => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the checksum of the received snapshot does not match",

@@ -110,8 +110,6 @@ async fn post(
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(TRAILER, HeaderValue::from_name(DATABASE_CRC));
     headers.insert(identity::DATABASE_LIVE, HeaderValue::from(live_bytes));
-    // Without it, a member of 0.4.0 fills its disk with a database that does not fit.
-    headers.insert("x-cairn-database-size", HeaderValue::from(length));
     let limits = (settings.dial_timeout, settings.write_timeout + super::patience(length));
     let connected = Requests::connect(address, settings.credentials(), limits).await;
     let (mut requests, driver) = connected.map_err(|error| error.to_string())?;
