@@ -587,7 +587,7 @@ async fn a_member_that_returns_to_etcd_too_early_is_reported_and_its_rules_can_b
             .await
     };
     switch(&mut cluster, System::LaterEtcd).await?;
-    status_says(&cluster, "m2: This member runs etcd or Cairn 0.1, so it ignores tenants").await?;
+    status_says(&cluster, "m2: This member runs etcd, so it ignores tenants").await?;
     assert!(change(&cluster, 0, tenant("b", 10_000)).await.is_err());
     change(&cluster, 0, tenant("a", 20_000)).await?;
     cluster.client(&[2]).await?.get("k", None).await?;

@@ -1,10 +1,10 @@
 //! Turns the reports of all members into the list that `cairn status` and the console display.
 //!
 //! [`all`] has every [problem](crate::problems): those that members and replicas report, and those that only a comparison of their
-//! reports shows. [`causes`] groups them for display. Both decide by a problem's name and subject. Only `earlier` reads sentences.
+//! reports shows. [`causes`] groups them for display. Both decide by a problem's name and subject. Only `etcd` reads sentences.
 
 mod causes;
-mod earlier;
+mod etcd;
 pub mod replicas;
 #[cfg(test)]
 mod tests;
@@ -61,14 +61,13 @@ pub fn all<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
     };
     let mut found = Vec::from_iter(reports.iter().flat_map(own));
     found.extend(replicas::problems(&Vec::from_iter(overviews(reports))));
-    earlier::name_by_text(&mut found);
     found
 }
 
 /// The problems of one of `reports`.
 pub fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
     let Ok(own) = report.said else { return Vec::new() };
-    let mut found = if own.lists_problems { own.problems.clone() } else { earlier::problems(own) };
+    let mut found = if own.lists_problems { own.problems.clone() } else { etcd::problems(own) };
     let leader = leader(reports);
     for one in &mut found {
         // A member cannot tell a peer that is down from a link that is cut.
@@ -130,15 +129,15 @@ pub fn lacks_revocations(count: Option<u64>, most: u64) -> Option<Problem> {
     )))
 }
 
-/// Describes a member that does not enforce the tenants' rules of the others, after a rollback with them switched on.
+/// Describes a member that does not enforce the tenants' rules of the others, after a rollback to etcd with them switched on.
 fn disagreement<'a>(
     own: &OverviewResponse,
     mut all: impl Iterator<Item = &'a OverviewResponse>,
 ) -> Option<String> {
-    if own.cairn_version.is_empty() || own.cairn_version.starts_with("0.1.") {
+    if own.cairn_version.is_empty() {
         return all.any(OverviewResponse::has_tenancy).then(|| {
-            "This member runs etcd or Cairn 0.1, so it ignores tenants and --keep-history, which the \
-             cluster uses. Upgrade the member, or stop using these features."
+            "This member runs etcd, so it ignores tenants and --keep-history, which the \
+             cluster uses. Switch the member to Cairn, or stop using these features."
                 .to_owned()
         });
     }

@@ -46,8 +46,7 @@ function whole(reports, self, grouped, points) {
   // A member whose link to the leader is cut knows of none.
   const leaderId = own.leader ?? members.find(({ overview }) => overview?.leader)?.overview?.leader;
   const leader = members.find((member) => member.id === leaderId);
-  // Behind a load balancer, a member of release 0.5.0 may respond, which groups nothing.
-  const causes = grouped ?? own.problems?.map((problem) => ({ problem, reporters: [own.name ?? ''] })) ?? [];
+  const causes = grouped ?? [];
   const down = members.filter((member) => !isUp(member, members)).length;
   const state = own.leader ? 'is current' : 'is disconnected from its cluster, or lags behind';
   const words = own.is_replica
@@ -349,16 +348,12 @@ function backups(leader) {
     return [line('No backups are written.'), h('p', { class: 'faint' }, ...why)];
   }
   if (!backup.time) return [line('This leader has written no backup yet.')];
-  // A leader of an earlier release reports neither the oldest moment nor its drills.
-  const details = backup.oldest_time
-    ? [
-        `Revisions ${count(backup.oldest_revision)} to ${count(backup.revision)}. `,
-        ...(backup.drill_time ? ['Last good restore drill: ', ago(backup.drill_time), '.'] : ['No restore drill yet.']),
-      ]
-    : [`Revision ${count(backup.revision)}.`];
-  const from = backup.oldest_time ? `from ${dateTime(backup.oldest_time)} ` : '';
+  const details = [
+    `Revisions ${count(backup.oldest_revision)} to ${count(backup.revision)}. `,
+    ...(backup.drill_time ? ['Last good restore drill: ', ago(backup.drill_time), '.'] : ['No restore drill yet.']),
+  ];
   return [
-    line(`Restorable ${from}up to `, ago(backup.time), '.'),
+    line(`Restorable from ${dateTime(backup.oldest_time ?? 0)} up to `, ago(backup.time), '.'),
     h('p', { class: 'faint' }, ...details, ` Full backup: ${size(backup.size)}.`),
   ];
 }

@@ -1,6 +1,6 @@
 // The changes below a prefix, newest first: what each revision did, who wrote it, and the command that undoes it.
 
-import { call, Refusal } from './api.js';
+import { call } from './api.js';
 import { commandLine } from './command.js';
 import { empty, h, searchForm } from './dom.js';
 import { address, count, counted, dateTime, encode, id, name, prefixEnd, visible } from './text.js';
@@ -134,9 +134,6 @@ async function read(prefix, filter, newest, folds, signal) {
     const request = { ...range, filter, to_revision: page.next, limit: sent ? FURTHER : ENTRIES };
     /** @type {import('./messages').Log} */
     const response = await call('inspect/log', request, signal);
-    // Behind a load balancer, another member may respond.
-    if (filter && !response.is_filtered)
-      throw new Refusal({ message: 'this member runs an earlier release of Cairn, which cannot filter changes' });
     const rest = response.entries ?? [];
     while (rest.length && page.entries.length < ENTRIES) add(/** @type {LogEntry} */ (rest.shift()));
     page.next = Number(rest[0]?.revision ?? response.next_revision ?? 0);

@@ -79,7 +79,7 @@ impl<'a> Entry<'a> {
 
     fn finish(self) -> Cause {
         let Entry { mut problem, reporters, details, .. } = self;
-        // Releases up to 0.5.0 report no command, and those up to 0.4.0 no severity.
+        // etcd's problems have no command, and its unknown errors no severity.
         problem.severity = problem.rank().name().to_owned();
         if problem.command.is_empty() {
             let kind = Kind::ALL.iter().find(|kind| problem.is(**kind));

@@ -1,5 +1,5 @@
 use super::*;
-use crate::cairnpb::{Backup, Replica};
+use crate::cairnpb::Replica;
 use crate::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
 
 fn member(member_id: u64, leader: u64, problems: Vec<Problem>) -> OverviewResponse {
@@ -45,16 +45,15 @@ fn a_full_quota_is_one_entry_with_the_newest_advice() {
         let near = Kind::QuotaNearlyReached.with(format!("9{id}%"));
         OverviewResponse { alarms: alarms.clone(), ..member(id, 1, vec![near, first, second]) }
     };
-    let released = Problem { command: String::new(), ..Kind::QuotaReached.with("older advice") };
-    let earlier = OverviewResponse {
+    let etcd = |id| OverviewResponse {
         lists_problems: false,
-        advice: vec!["Member m1 has reached its quota, and writes are refused.".to_owned()],
-        ..of(2)
+        advice: vec!["memberID:1 alarm:NOSPACE".to_owned()],
+        ..member(id, 1, Vec::new())
     };
     let roomy = member(1, 1, vec![Kind::QuotaReached.with("there is room").run("cairn alarm disarm")]);
     assert!(shown(&[roomy, of(2), of(3)])[0].contains("m1 is full"));
     assert_eq!(
-        shown(&[member(1, 1, vec![released]), earlier, of(3)]),
+        shown(&[etcd(1), etcd(2), of(3)]),
         ["QuotaReached m1,m2,m3: m1 is full | The alarm is raised for m1, m3."]
     );
     let of =
@@ -120,27 +119,14 @@ fn problems_of_one_name_stay_apart_unless_they_have_one_subject() {
 }
 
 #[test]
-fn an_earlier_release_is_judged_by_its_figures_and_keeps_its_sentences() {
-    let own = OverviewResponse {
-        db_size_in_use: 95,
-        quota: 100,
-        backup: Some(Backup { error: "refused".to_owned(), ..Default::default() }),
-        advice: [
-            "The store takes 95 B of its quota of 100 B.",
-            "The backups have a problem: refused",
-            "Something else.",
-        ]
-        .map(str::to_owned)
-        .to_vec(),
-        ..OverviewResponse::default()
-    };
-    let names = Vec::from_iter(earlier::problems(&own).into_iter().map(|one| one.name));
-    assert_eq!(names, ["QuotaNearlyReached", "BackupFails", ""]);
-    // etcd without a quota.
-    assert_eq!(
-        earlier::problems(&OverviewResponse { db_size_in_use: 95, quota: -1, ..Default::default() }),
-        []
-    );
+fn etcd_is_judged_by_its_quota_and_its_errors() {
+    let errors = ["memberID:1 alarm:NOSPACE", "memberID:1 alarm:CORRUPT", "etcdserver: no leader", "other"];
+    let advice = errors.map(str::to_owned).to_vec();
+    let own = OverviewResponse { db_size_in_use: 95, quota: 100, advice, ..OverviewResponse::default() };
+    let names = Vec::from_iter(etcd::problems(&own).into_iter().map(|one| one.name));
+    assert_eq!(names, ["QuotaReached", "DataDiffers", "NoLeader", "", "QuotaNearlyReached"]);
+    // Without a quota.
+    assert_eq!(etcd::problems(&OverviewResponse { db_size_in_use: 95, quota: -1, ..Default::default() }), []);
 }
 
 #[test]

@@ -15,9 +15,6 @@ use super::link::{Doubt, Link};
 /// How long a comparison may take besides its round trips. By default, a member waits a second for the reports of its peers.
 const COMPARISON_TIME: Duration = Duration::from_secs(2);
 
-/// By how many seconds two reports of the start of one process can differ.
-const START_TOLERANCE: u64 = 1;
-
 /// What the peers of a member report to it. Empty if it lacks the RPC.
 pub(crate) async fn reports(link: &Link) -> Vec<MemberReport> {
     link.ask(MembersRequest {}).await.map(|response| response.members).unwrap_or_default()
@@ -83,12 +80,9 @@ fn id(overview: &OverviewResponse) -> u64 {
     overview.header.unwrap_or_default().member_id
 }
 
-/// Earlier releases report no process number, but only their start.
+/// Members of etcd have no process number, so they cannot be told apart here.
 pub(crate) fn is_same_process(one: &OverviewResponse, other: &OverviewResponse) -> bool {
-    match (one.process, other.process) {
-        (0, _) | (_, 0) => one.started.abs_diff(other.started) <= START_TOLERANCE,
-        (one, other) => one == other,
-    }
+    one.process == other.process
 }
 
 fn report_of<'a>(peers: &'a [MemberReport], member: &OverviewResponse) -> Option<&'a OverviewResponse> {

@@ -113,7 +113,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     follow(&mut printer, request).await.and(result)
 }
 
-/// None if every revision of the range is wanted, which members of earlier releases can list too.
+/// None if every revision of the range is wanted.
 fn filter(Scope { selection, .. }: Scope, deletions_only: bool) -> Option<LogFilter> {
     (deletions_only || !selection.is_all()).then(|| LogFilter {
         deletions_only,
@@ -245,20 +245,10 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     async fn ask(&mut self, request: LogRequest) -> Result<LogResponse, Failure> {
-        let has_filter = request.filter.is_some();
         let page = match self.cluster.ask(request).await {
             Ok(page) => page,
             Err(error) => return Err(moment::out_of_range(self.cluster, error).await),
         };
-        if has_filter && !page.is_filtered {
-            let lacks = "an earlier release of Cairn, on which `cairn log` does not support --namespace, \
-                         --kind, --exclude or --deletions";
-            let endpoint = self.cluster.link().endpoint;
-            return Err(Failure::new(
-                ERROR,
-                format!("{endpoint} runs {lacks}; leave out these flags, or upgrade the member"),
-            ));
-        }
         for Container { root, .. } in page.entries.iter().filter_map(deleted_container) {
             let root = Bytes::from(root);
             if !self.roots.contains(&root) && roots::is_root(self.cluster, &root).await? {

@@ -68,7 +68,7 @@ pub(super) fn most_revoked(rows: &[Row]) -> u64 {
     diagnosis::most_revoked(&reports(rows))
 }
 
-/// Whether the leader encrypts its backups. None if it writes none, or runs a release up to 0.5.0.
+/// Whether the leader encrypts its backups. None if it writes none.
 pub(super) fn encryption(rows: &[Row]) -> Option<String> {
     let encrypts = |one: &OverviewResponse| one.backup.as_ref()?.is_encrypted;
     let lacking = rows.iter().filter(|row| row.said.as_ref().is_ok_and(|own| encrypts(own) == Some(false)));

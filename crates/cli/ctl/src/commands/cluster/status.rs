@@ -92,7 +92,6 @@ fn members_behind(members: &[Row]) -> String {
         format!("{} at {}{note}", row.name, sheet::name(&row.listed.client_ur_ls.join(",")))
     };
     let named: Vec<String> = members.iter().map(describe).collect();
-    // A replica of an earlier release lists none.
     if named.is_empty() {
         String::new()
     } else {
@@ -303,15 +302,9 @@ fn backups(asked: &[Row]) -> String {
     state + &encryption(asked).map(|words| format!("  {words}\n")).unwrap_or_default()
 }
 
-/// What can be restored, and whether a drill has proved it. A leader of an earlier release reports only the end of the range.
+/// What can be restored, and whether a drill has proved it.
 fn restorable(backup: &Backup) -> String {
     let (to, size) = (Time::local(backup.time), sheet::size(backup.size));
-    if backup.oldest_time == 0 {
-        return format!(
-            "\nBackups: up to {to}, revision {}; the last full backup is {size}\n",
-            backup.revision
-        );
-    }
     let drill = match backup.drill_time {
         0 => "no restore drill yet".to_owned(),
         time => format!("restore drill passed {} ago", up(time)),
@@ -494,7 +487,7 @@ mod tests {
             said: Ok(OverviewResponse {
                 header: Some(api::etcdserverpb::ResponseHeader { member_id: id, ..Default::default() }),
                 leader: 1,
-                cairn_version: "0.1.0".to_owned(),
+                cairn_version: "0.7.0".to_owned(),
                 etcd_version: "3.7.5".to_owned(),
                 started: time,
                 db_size: size,
@@ -542,7 +535,13 @@ mod tests {
             name: format!("m{percent}"),
             endpoint: String::new(),
             said: Ok(OverviewResponse {
-                advice: ["a", "b"].map(|name| format!("Tenant {name} has used {percent}%.")).to_vec(),
+                problems: ["a", "b"]
+                    .map(|name| {
+                        let text = format!("Tenant {name} has used {percent}%.");
+                        api::problems::Kind::TenantNearlyFull.with(text).about(name)
+                    })
+                    .to_vec(),
+                lists_problems: true,
                 ..OverviewResponse::default()
             }),
             absence: None,

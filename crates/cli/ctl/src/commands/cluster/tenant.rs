@@ -154,11 +154,6 @@ async fn set(mut call: Call) -> Result<(), Failure> {
         eprintln!("{warning}");
     }
     user::report(&cluster, &planned, changes_access).await.map_err(failure)?;
-    if write_rate.is_some_and(|rate| rate > 0) && tenant.write_rate == 0 {
-        let why = "the tenant was saved without its write rate, because the member runs an earlier release \
-                   of Cairn; upgrade the members, and run the command again";
-        return Err(Failure::new(ERROR, why));
-    }
     Ok(())
 }
 
@@ -290,10 +285,9 @@ async fn change(cluster: &Cluster, request: ChangeTenantRequest) -> Result<Chang
 /// As [`failure`], for an RPC about tenants.
 fn refusal(error: Error) -> Failure {
     match &error {
-        _ if is_unknown_call(&error) => Failure::new(
-            ERROR,
-            "this member does not support tenants: it runs etcd, or a version of Cairn before 0.2.0",
-        ),
+        _ if is_unknown_call(&error) => {
+            Failure::new(ERROR, "this member does not support tenants: it runs etcd")
+        }
         Error::Refused(status) if !client::is_known(status.message()) => {
             Failure::new(ERROR, status.message())
         }
