@@ -278,7 +278,7 @@ async fn machines_that_all_lost_their_disks_go_on_from_a_backup_restored_on_one(
         client.put("large", vec![7; 1 << 20], None).await?;
     }
     let cairn = |arguments: &[&str]| Command::new(tests::binary()).args(arguments).output();
-    let saved = ["backup", "get", "k", "--url", &url, "--print-value-only"];
+    let saved = ["backup", "get", "k", "--backup-url", &url, "--print-value-only"];
     wait_for("a backup", async || cairn(&saved).ok().filter(|done| done.stdout == b"v\n")).await?;
 
     drop(machines);
@@ -314,7 +314,7 @@ async fn a_restored_machine_and_one_with_old_data_never_serve_together() -> Resu
     let to = path.join("a");
     std::fs::remove_dir_all(&to)?;
     let data_dir = format!("--data-dir={}", to.display());
-    succeeds(&["restore", &url, "--revision=2", &data_dir]).context("a restore")?;
+    succeeds(&["restore", &url, "--at=2", &data_dir]).context("a restore")?;
     Waiting::start(&to, "a", &ports[0], &join, "")?.says("this member was restored, but")?;
     drop((b, c));
     let a = one("a", 0).await?;

@@ -62,7 +62,7 @@ async fn a_standby_becomes_a_cluster_when_its_source_is_lost() -> Result<()> {
     .await?;
     promote(&cluster, standby, "", (false, "two clusters would accept writes"))?;
     promote(&cluster, 0, "", (false, "this is a member"))?;
-    promote(&cluster, standby, "--force --cluster-id=1", (false, "this command is for cluster 1"))?;
+    promote(&cluster, standby, "--force --cluster=1", (false, "this command is for cluster 1"))?;
 
     cluster.kill(0)?;
     promote(&cluster, standby, "--planned", (false, "nothing was changed"))?;
@@ -593,7 +593,7 @@ async fn backups_continue_in_a_new_timeline_that_has_no_rival() -> Result<()> {
     wait_for("the old member serves as a replica", has_restarted).await?;
     cluster.terminate(0).await?;
 
-    let listed = Command::new(tests::binary()).args(["backup", "list", "--url", &url]).output()?;
+    let listed = Command::new(tests::binary()).args(["backup", "list", "--backup-url", &url]).output()?;
     let listed = String::from_utf8(listed.stdout)?;
     assert!(listed.contains("(earlier)") && listed.contains("(latest)"), "{listed}");
     let restored = cluster.directory().join("restored");

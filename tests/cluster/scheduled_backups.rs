@@ -23,7 +23,7 @@ fn json(arguments: &[&str]) -> Result<Value> {
 
 /// The newest revision that can be restored.
 fn newest(url: &str) -> Result<i64> {
-    let list = json(&["backup", "list", "--url", url, "-w", "json"])?;
+    let list = json(&["backup", "list", "--backup-url", url, "-w", "json"])?;
     let backups = list[0]["backups"].as_array().cloned().unwrap_or_default();
     let revisions = backups.iter().flat_map(|backup| {
         let log = backup["log"].as_array().cloned().unwrap_or_default();
@@ -60,20 +60,20 @@ async fn what_was_deleted_comes_back_although_the_leader_died_meanwhile() -> Res
         .await?;
 
     let at = revision.to_string();
-    let got = cairn(&["backup", "get", "greeting", "--url", &url, "--revision", &at, "--print-value-only"])?;
+    let got = cairn(&["backup", "get", "greeting", "--backup-url", &url, "--at", &at, "--print-value-only"])?;
     assert_eq!(got, "from the next leader\n");
     let file = store.path().join("saved.db");
     let file = file.to_str().context("a printable path")?;
-    cairn(&["backup", "save", file, "--url", &url, "--revision", &at])?;
+    cairn(&["backup", "save", file, "--backup-url", &url, "--at", &at])?;
     let hash = json(&["hashkv", file, "-w", "json"])?;
     assert_eq!(
         (hash["hash"].as_u64(), hash["hashRevision"].as_i64()),
         (Some(wanted.hash().into()), Some(revision))
     );
-    cairn(&["backup", "verify", "--url", &url])?;
+    cairn(&["backup", "verify", "--backup-url", &url])?;
 
     let mut restored = Cluster::prepare(Plan { systems: vec![System::Cairn], ..Plan::of(0) })?;
-    restored.restore_by(0, Command::new(tests::binary()).args(["restore", &url, "--revision", &at]))?;
+    restored.restore_by(0, Command::new(tests::binary()).args(["restore", &url, "--at", &at]))?;
     restored.start_member(0)?;
     restored.ready().await?;
     let client = &mut restored.client(&[0]).await?;
@@ -114,7 +114,8 @@ async fn backup_now_reaches_the_leader_through_any_member() -> Result<()> {
     .await?;
     // It needs no scratch space, and prints bytes.
     let mut get = Command::new(tests::binary());
-    get.args(["backup", "get", "secret", "--url", &url, "--print-value-only"]).env("TMPDIR", "/nonexistent");
+    get.args(["backup", "get", "secret", "--backup-url", &url, "--print-value-only"])
+        .env("TMPDIR", "/nonexistent");
     assert_eq!(get.output()?.stdout, [&value[..], b"\n"].concat());
     Ok(())
 }
@@ -135,9 +136,9 @@ async fn the_last_write_before_sigterm_is_restored_and_a_second_restore_repeats_
             0,
             Command::new(tests::binary()).args([
                 "restore",
-                "--url",
+                "--backup-url",
                 &url,
-                "--revision",
+                "--at",
                 &revision.to_string(),
             ]),
         )?;
@@ -150,7 +151,7 @@ async fn the_last_write_before_sigterm_is_restored_and_a_second_restore_repeats_
         cairn(&["backup", "now", "--endpoints", &cluster.endpoint(0)])?;
         cluster.terminate(0).await?;
     }
-    let lives = &json(&["backup", "list", "--url", &url, "-w", "json"])?[0]["lives"];
+    let lives = &json(&["backup", "list", "--backup-url", &url, "-w", "json"])?[0]["lives"];
     assert_eq!((&lives[2]["parent"]["life"], &lives[2]["latest"]), (&lives[0]["id"], &Value::Bool(true)));
     Ok(())
 }
@@ -167,10 +168,7 @@ async fn a_member_restored_from_another_state_is_refused() -> Result<()> {
     cairn(&["backup", "now", "--endpoints", &old.endpoint(0)])?;
     let mut new = Cluster::prepare(Plan { systems: vec![System::Cairn; 3], ..Plan::of(0) })?;
     for (member, revision) in [(0, "3"), (1, "3"), (2, "2")] {
-        new.restore_by(
-            member,
-            Command::new(tests::binary()).args(["restore", &url, "--revision", revision]),
-        )?;
+        new.restore_by(member, Command::new(tests::binary()).args(["restore", &url, "--at", revision]))?;
         new.start_member(member)?;
     }
     new.leader_of(&[0, 1]).await?;
@@ -205,7 +203,7 @@ async fn a_stop_without_a_quorum_saves_the_last_write_and_an_unrestored_member_i
     }
     cluster.terminate(leader).await?;
     ensure!(!cluster.log(leader).contains("cannot back up the last writes"), "a false warning");
-    assert_eq!(cairn(&["backup", "get", "state", "--url", &url, "--print-value-only"])?, "last\n");
+    assert_eq!(cairn(&["backup", "get", "state", "--backup-url", &url, "--print-value-only"])?, "last\n");
 
     for member in [0, 1] {
         std::fs::remove_dir_all(cluster.data_directory(member))?;
@@ -241,7 +239,7 @@ async fn an_unrestored_member_without_a_known_first_state_is_refused() -> Result
     std::fs::remove_file(cluster.data_directory(2).join("member/began-empty"))?;
     for member in [0, 1] {
         std::fs::remove_dir_all(cluster.data_directory(member))?;
-        cluster.restore_by(member, Command::new(tests::binary()).args(["restore", &url, "--revision=2"]))?;
+        cluster.restore_by(member, Command::new(tests::binary()).args(["restore", &url, "--at=2"]))?;
     }
     // Its log is the longest, so it would win an election with one restored member.
     for member in [2, 0] {

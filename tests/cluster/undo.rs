@@ -86,7 +86,7 @@ async fn a_prefix_is_put_back_and_later_writes_stay() -> Result<()> {
     assert_eq!(shop(client, 0).await?, beside);
 
     // What was written since is undone once it is named, and all of it by a new look.
-    let named = run(&format!("{line} --overwrite /shop/1,/shop/3"))?.out;
+    let named = run(&format!("{line} --overwrite /shop/1 --overwrite /shop/3"))?.out;
     ensure!(named.contains("1 put back, 1 changed, 0 deleted"), "the others are done already: {named}");
     for key in [b"/shop/1", b"/shop/3"] {
         beside.insert(key.to_vec(), wanted[&key[..]].clone());
@@ -128,7 +128,7 @@ async fn locks_keep_their_holders_and_named_keys_stay_inside_the_prefix() -> Res
     let step = run(&format!("{undo} -w json --dry-run"))?.ok()?;
     let step: Value = serde_json::from_str(step.lines().next().context("a step")?)?;
     assert_eq!((&step["seen"], &step["reason"]), (&seen.into(), &"written later".into()));
-    run(&format!("{undo} --yes --overwrite /shop/x,b"))?
+    run(&format!("{undo} --yes --overwrite /shop/x --overwrite b"))?
         .fails_with("b is outside of the keys to undo (/shop/)")?;
     run(&format!("{undo} --yes --overwrite /shop/a,b"))?.fails_with("1 key with a live lease is left")?;
     assert_eq!(keys(client).await?, ["/shop/a,b", &held, "/shop/leader"]);
@@ -180,7 +180,7 @@ async fn a_command_from_the_log_spares_live_leases_and_later_deletions() -> Resu
     client.delete("/jobs/2", None).await?;
     run(&line)?.fails_with("2 keys were written after revision")?;
     assert_eq!(count(client, "/jobs/").await?, 0);
-    run(&format!("{line} --overwrite /jobs/1,/jobs/2"))?.ok()?;
+    run(&format!("{line} --overwrite /jobs/1 --overwrite /jobs/2"))?.ok()?;
     assert_eq!(count(client, "/jobs/").await?, 2);
     Ok(())
 }
@@ -328,7 +328,7 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let url = format!("file://{}/backups", backups.path().display());
     let server = Server::start(directory.path(), &["--backup-url", &url])?;
     let client = &mut server.client().await?;
-    let list = format!("cairn backup list --url {url}");
+    let list = format!("cairn backup list --backup-url {url}");
     wait_for("the first full backup", async || run(&list).ok().filter(|list| list.out.contains("revision")))
         .await?;
     // More keys than one page of the comparison has.
@@ -357,7 +357,7 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
 
     let undo = format!("cairn undo /shop/ --to {good} --endpoints {}", server.endpoint());
     run(&undo)?.fails_with("--backup-url")?;
-    let undo = format!("{undo} --from-backup {url}");
+    let undo = format!("{undo} --backup-url {url}");
     let plan = wait_for("the increment", async || run(&format!("{undo} --dry-run")).ok()?.ok().ok()).await?;
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
     run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
@@ -397,7 +397,7 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     assert_eq!(shop(client, 0).await?, wanted);
     assert_eq!(client.get("/shopping", None).await?.kvs()[0].value(), b"new");
 
-    let get = format!("cairn backup get secret --print-value-only --revision {good} --url {url}");
+    let get = format!("cairn backup get secret --print-value-only --at {good} --backup-url {url}");
     assert_eq!(run(&get)?.ok()?.trim_end(), secret);
     let masked = on_terminal(&get, "")?.ok()?;
     ensure!(masked.contains("kind: Secret") && !masked.contains("b2xk"), "{masked}");
@@ -586,7 +586,7 @@ async fn a_backup_of_another_history_is_only_used_on_request() -> Result<()> {
     refused.fails_with("another history")?;
     assert_eq!(Vec::from_iter(shop(client, 0).await?.into_keys()), [b"/shop/b"]);
     let advice = printed_after(&refused.err, "add --timeline ")?;
-    run(&format!("{undo} --life {}", advice.split(' ').next().context("a life")?))?.ok()?;
+    run(&format!("{undo} --timeline {}", advice.split(' ').next().context("a life")?))?.ok()?;
     assert_eq!(Vec::from_iter(shop(client, 0).await?.into_keys()), [b"/shop/a"]);
     Ok(())
 }

@@ -87,7 +87,7 @@ fn an_empty_time_or_timeline_does_not_select_the_newest_state() {
     for command in
         [&["restore", "--dry-run"][..], &["backup", "get", "greeting"], &["backup", "save", "file"]]
     {
-        for flag in ["--at", "--time", "--timeline", "--life"] {
+        for flag in ["--at", "--timeline"] {
             let error = backups.refusal(&[command, &[flag, ""]].concat());
             assert!(error.contains(&format!("{flag} is empty")), "{error}");
         }
@@ -95,24 +95,17 @@ fn an_empty_time_or_timeline_does_not_select_the_newest_state() {
 }
 
 #[test]
-fn released_spellings_work_and_are_not_shown() {
+fn the_url_is_an_argument_or_a_flag() {
     let backups = Backups::new();
     let url = format!("file://{}/backups", backups.0.path().display());
     let get = |flags: &[&str]| backups.printed(&[&["backup", "get", "--raw", "greeting"], flags].concat());
     let expected = get(&["--at=3", "--timeline=72769b07b64b61e4", "--backup-url", &url]);
-    assert_eq!(get(&["--revision=3", "--life=72769b07b64b61e4", "--url", &url]), expected);
     assert_eq!(get(&["--at=3", &url]), expected);
     assert_eq!(
         backups.printed(&["backup", "list", &url]),
         backups.printed(&["--backup-url", &url, "backup", "list"])
     );
     assert!(backups.refusal(&["backup", "list", "file:///nosuch"]).contains("/nosuch"));
-    assert!(backups.refusal(&["backup", "get", "k", "--at=3", "--time=10m"]).contains("cannot be combined"));
-    let help = String::from_utf8(backups.printed(&["restore", "--help"])).unwrap();
-    assert!(
-        ["--url ", "--life ", "--time ", "--revision "].iter().all(|flag| !help.contains(flag)),
-        "{help}"
-    );
 }
 
 #[test]

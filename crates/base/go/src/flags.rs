@@ -17,7 +17,7 @@ pub struct Flag {
     pub default: &'static str,
     /// Its description.
     pub help: &'static str,
-    /// True for an earlier spelling, which works but is neither listed nor suggested.
+    /// True for a flag that works but is neither listed nor suggested.
     pub is_hidden: bool,
 }
 
@@ -45,7 +45,7 @@ impl Flag {
         Flag { short: Some(letter), ..self }
     }
 
-    /// The flag as an earlier spelling.
+    /// The same flag, but neither listed nor suggested.
     pub const fn hidden(self) -> Flag {
         Flag { is_hidden: true, ..self }
     }

@@ -28,7 +28,7 @@ use super::restore;
 use crate::offline::{self, RestoreScratch, temporary};
 
 /// Where the backups are.
-pub(super) static STORE: [Flag; 6] = [URL, KEY_FILE, CLUSTER, TIMELINE, RELEASED_URL, RELEASED_TIMELINE];
+pub(super) static STORE: [Flag; 4] = [URL, KEY_FILE, CLUSTER, TIMELINE];
 
 const URL: Flag =
     text("backup-url", "URL of the backups, unless it is an argument (default: $ETCD_BACKUP_URL)");
@@ -50,11 +50,6 @@ const INDEX: Flag = flag(
      (default: the last one)",
 );
 
-const RELEASED_URL: Flag = text("url", "same as --backup-url").hidden();
-const RELEASED_TIMELINE: Flag = text("life", "same as --timeline").hidden();
-const TIME: Flag = text("time", "same as --at with a time").hidden();
-const REVISION: Flag = flag("revision", Kind::Int, "0", "same as --at with a revision").hidden();
-
 /// The subcommands of `backup`.
 pub(super) static COMMANDS: [Command; 8] = [
     ctl::BACKUP_NOW,
@@ -73,7 +68,7 @@ pub(super) static COMMANDS: [Command; 8] = [
     Command {
         usage: "save <file> [<url>]",
         short: "Saves the state at a point in time as an etcd snapshot file",
-        flags: &[AT, TIME, REVISION, INDEX],
+        flags: &[AT, INDEX],
         run: Some(Run::Files(save)),
         ..Command::NONE
     },
@@ -82,8 +77,6 @@ pub(super) static COMMANDS: [Command; 8] = [
         short: "Prints a key at a point in time, without restoring",
         flags: &[
             AT,
-            TIME,
-            REVISION,
             switch("prefix", "get all keys with this prefix"),
             switch("keys-only", "print only the keys"),
             switch("print-value-only", "print only the values"),
@@ -127,7 +120,7 @@ pub(super) static COMMANDS: [Command; 8] = [
 ];
 
 /// The flags of `restore`.
-pub(super) static RESTORE: [Flag; 19] = [
+pub(super) static RESTORE: [Flag; 15] = [
     NEW_MEMBER[0],
     NEW_MEMBER[1],
     NEW_MEMBER[2],
@@ -139,11 +132,7 @@ pub(super) static RESTORE: [Flag; 19] = [
     KEY_FILE,
     CLUSTER,
     TIMELINE,
-    RELEASED_URL,
-    RELEASED_TIMELINE,
     AT,
-    TIME,
-    REVISION,
     INDEX,
     flag(
         "bump-revision",
@@ -375,7 +364,7 @@ fn each(what: &str, names: &[String]) -> String {
 }
 
 fn store(call: &Call) -> Result<Store, Failure> {
-    let url = match (arguments(call)?.1, call.flags.text(spelling(call, &["backup-url", "url"])?)) {
+    let url = match (arguments(call)?.1, call.flags.text("backup-url")) {
         (Some(url), "") | (None, url) => or_variable(url, "ETCD_BACKUP_URL"),
         _ => return Err(Failure::args(format!("{} accepts one URL", call.full_name()))),
     };
@@ -422,18 +411,6 @@ pub(super) fn or_variable(value: &str, variable: &str) -> String {
     }
 }
 
-/// Which of the spellings of one flag was given; the first if none was.
-fn spelling(call: &Call, names: &[&'static str]) -> Result<&'static str, Failure> {
-    // `--revision 0` is that flag's default.
-    let is_given =
-        |name: &&str| call.flags.is_given(name) && (*name != "revision" || call.flags.int(name) != 0);
-    match names.iter().copied().filter(is_given).collect::<Vec<_>>()[..] {
-        [] => Ok(names[0]),
-        [name] => Ok(name),
-        [one, other, ..] => Err(Failure::args(format!("--{one} and --{other} cannot be combined"))),
-    }
-}
-
 /// The value of a flag that selects a state. An empty one usually comes from an unset variable, and must not select the newest.
 fn selector<'a>(call: &'a Call, name: &str) -> Result<&'a str, Failure> {
     match call.flags.text(name) {
@@ -443,20 +420,17 @@ fn selector<'a>(call: &'a Call, name: &str) -> Result<&'a str, Failure> {
 }
 
 fn timeline(call: &Call) -> Result<Option<Id>, Failure> {
-    let timeline =
-        Some(selector(call, spelling(call, &["timeline", "life"])?)?).filter(|timeline| !timeline.is_empty());
+    let timeline = Some(selector(call, "timeline")?).filter(|timeline| !timeline.is_empty());
     timeline.map(str::parse).transpose().map_err(Failure::args)
 }
 
 /// The state that the flags name.
 fn wanted(call: &Call) -> Result<Wanted, Failure> {
-    let name = spelling(call, &["at", "time", "revision"])?;
-    let at = selector(call, name)?;
-    let until = match (name, at.parse()) {
+    let at = selector(call, "at")?;
+    let until = match at.parse() {
         _ if at.is_empty() => Until::Newest,
-        ("revision", _) => Until::Revision(call.flags.int(name)),
-        ("at", Ok(revision)) => Until::Revision(revision),
-        _ => Until::Time(
+        Ok(revision) => Until::Revision(revision),
+        Err(_) => Until::Time(
             when::parse(at, unix_time()).map_err(|error| Failure::args(error.to_string()))?.seconds,
         ),
     };

@@ -106,8 +106,8 @@ pub(super) fn token(call: &Call, options: &Restore, source: u64) -> String {
 }
 
 /// The flags of `cairn restore` that are the same for all members. The others name one member, or select the state.
-const SHARED_FLAGS: [&str; 7] =
-    ["url", "backup-url", "key-file", "cluster", "initial-cluster", "initial-cluster-token", "compression"];
+const SHARED_FLAGS: [&str; 6] =
+    ["backup-url", "key-file", "cluster", "initial-cluster", "initial-cluster-token", "compression"];
 
 /// What to do on the other machines after the restore `call`. `state` has the flags that select exactly the restored state.
 pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String {
@@ -128,8 +128,7 @@ pub(super) fn next_steps(call: &Call, options: &Restore, state: &str) -> String 
     }
     let mut steps = "restore the other members with these commands, and then start all members:\n".to_owned();
     let url = call.args.iter().map(String::as_str);
-    let mut urls =
-        url.chain(["url", "backup-url"].into_iter().filter(is_given).map(|flag| call.flags.text(flag)));
+    let mut urls = url.chain(["backup-url"].into_iter().filter(is_given).map(|flag| call.flags.text(flag)));
     if urls.any(|url| is_secret("", url)) {
         steps += "\n  # on each, first set ETCD_BACKUP_URL to the URL of the backups, which has a secret\n";
     }
@@ -172,7 +171,7 @@ mod tests {
             let call = ctl::parse(&CAIRN, &line).unwrap();
             next_steps(&call, &new_member(&call).unwrap(), "STATE")
         };
-        let first = "restore s3://b?x=1&y=2 --time 10m --name a --initial-cluster a=http://h:1,b=http://h:2 \
+        let first = "restore s3://b?x=1&y=2 --at 10m --name a --initial-cluster a=http://h:1,b=http://h:2 \
                      --initial-advertise-peer-urls http://h:1 --data-dir /a/a.etcd --wal-dir /log/all";
         let printed = steps(first);
         let commands: Vec<&str> = printed.lines().filter_map(|line| line.strip_prefix("  cairn ")).collect();

@@ -8,7 +8,7 @@ use go::flags::Flags;
 
 use crate::base::command::{Call, Command, Run, group, inherited, is_borrowed, is_client, names};
 use crate::base::failure::{self, ERROR, Failure};
-use crate::base::flags::{GLOBAL, with_backup_url};
+use crate::base::flags::GLOBAL;
 use crate::base::output;
 use crate::commands::cluster::{self, linearizability};
 use crate::commands::etcdctl::{ETCDCTL, completion};
@@ -70,7 +70,7 @@ pub fn perform(root: &'static Command, line: &[String]) -> Result<String, Failur
 /// # Errors
 /// A command or a flag is unknown, or a value is invalid.
 pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
-    let (path, mut rest) = find(root, line);
+    let (path, rest) = find(root, line);
     let path = inherited(&path);
     let command = path[path.len() - 1];
     let is_etcdctl = root.name() == "etcdctl";
@@ -82,9 +82,6 @@ pub fn parse(root: &'static Command, line: &[String]) -> Result<Call, Failure> {
         if let Some(meant) = elsewhere(&path, word) {
             return Err(unknown_command(&path, word, Some(&meant)));
         }
-    }
-    if command.flags.iter().any(|flag| flag.name == "from-backup") {
-        rest = with_backup_url(rest);
     }
     let mut flags = Flags::new(known(&path));
     let args = flags.parse(&rest).map_err(|message| invalid_flag(&path, message))?;

@@ -130,8 +130,7 @@ impl Options {
             .map_err(|error| anyhow!("cannot get random numbers from the operating system: {error}"))?;
         let seed = if flags.is_given("seed") { flags.uint("seed") } else { u64::from(id % 1_000_000) };
         let directory = [flags.text("history"), flags.text("out")].concat();
-        let id_flag = ["cluster", "cluster-id"].into_iter().find(|name| flags.is_given(name));
-        let cluster_id = id_flag.map(|name| u64::from_str_radix(flags.text(name), 16));
+        let cluster_id = flags.is_given("cluster").then(|| u64::from_str_radix(flags.text("cluster"), 16));
         Ok(Self {
             is_recorded: flags.is_given("history"),
             is_external,

@@ -159,8 +159,6 @@ fn check_command(path: &[&'static Command], programs: &[&str], random: &mut Rand
     let name = random.pick(&all[..all.len() - 1]).name;
     let flag = all.iter().find(|flag| flag.name == name).unwrap();
     let value = random.pick(&words(match flag.kind {
-        // Its value is optional, and is recognized as a URL.
-        _ if name == "from-backup" => "file:///srv/etcd",
         CommandKind::Bool => "true false",
         CommandKind::Text | CommandKind::Words => TEXTS,
         CommandKind::Duration => "7s",
@@ -181,8 +179,7 @@ fn check_command(path: &[&'static Command], programs: &[&str], random: &mut Rand
             };
             let call = ctl::parse(root, &words).unwrap_or_else(|failure| panic!("{line:?}: {failure:?}"));
             assert_eq!((call.full_name(), &call.args), (names.join(" "), &args), "{line:?}");
-            let stored = if name == "from-backup" { "url" } else { name };
-            assert_eq!(call.flags.each(stored), [&value], "{line:?}");
+            assert_eq!(call.flags.each(name), [&value], "{line:?}");
         }
     }
 }

@@ -83,19 +83,8 @@ pub(crate) fn is_inherited(flag: &Flag) -> bool {
 }
 
 /// The flags of all commands of `cairn` that connect to a cluster.
-pub static CONNECTION: [Flag; GLOBAL.len() + 2] = prepended(
-    text("cluster", "fail unless the cluster has this ID (hexadecimal)"),
-    &prepended::<{ GLOBAL.len() + 1 }>(text("cluster-id", "").hidden(), &GLOBAL),
-);
-
-/// Flags with their earlier spellings, which still work.
-const RENAMED: [(&str, &str); 3] = [("cluster", "cluster-id"), ("backup-url", "url"), ("timeline", "life")];
-
-/// The spelling in which a flag was given, or else its present one.
-pub(crate) fn spelled(flags: &Flags, name: &'static str) -> &'static str {
-    let earlier = RENAMED.into_iter().find(|(now, earlier)| *now == name && flags.is_given(earlier));
-    earlier.filter(|_| !flags.is_given(name)).map_or(name, |(_, earlier)| earlier)
-}
+pub static CONNECTION: [Flag; GLOBAL.len() + 1] =
+    prepended(text("cluster", "fail unless the cluster has this ID (hexadecimal)"), &GLOBAL);
 
 pub(crate) const AT: &str = "a revision, or a time such as 10m, 14:05 or \"2026-12-20 14:05 UTC\"";
 
@@ -112,23 +101,6 @@ pub(crate) fn ttl(flags: &Flags) -> Result<Option<i64>, Failure> {
         Some(seconds @ 1..) => Ok(Some(seconds)),
         _ => Err(Failure::args(format!("--ttl needs whole seconds, such as 30s, 1h30m or 7d, not {text:?}"))),
     }
-}
-
-/// Rewrites `--from-backup URL` and `--from-backup=URL` as `--from-backup --url URL`. A flag cannot have an optional value.
-pub(crate) fn with_backup_url(line: Vec<String>) -> Vec<String> {
-    const FLAG: &str = "--from-backup";
-    let mut rewritten: Vec<String> = Vec::new();
-    for word in line {
-        match word.strip_prefix(FLAG).and_then(|rest| rest.strip_prefix('=')) {
-            _ if !word.contains("://") => rewritten.push(word),
-            Some(url) => rewritten.extend([FLAG.to_owned(), format!("--url={url}")]),
-            None if !word.starts_with('-') && rewritten.last().is_some_and(|last| last == FLAG) => {
-                rewritten.push(format!("--url={word}"));
-            }
-            None => rewritten.push(word),
-        }
-    }
-    rewritten
 }
 
 /// `first`, then `rest`, which must be one shorter than the result.

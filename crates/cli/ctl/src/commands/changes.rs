@@ -183,14 +183,12 @@ pub(crate) static COMMANDS: &[Command] = &[
             ),
             text("backup-url", "read the keys from the scheduled backups at this URL"),
             switch("from-backup", "read the keys from the scheduled backups at $ETCD_BACKUP_URL"),
-            text("url", "").hidden(),
             text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),
             text("backup-cluster", "use the backups of the cluster with this ID instead of this cluster's"),
             text(
                 "timeline",
                 "ID of the timeline in the backups, if several timelines contain the time or revision",
             ),
-            text("life", "").hidden(),
             flag(
                 "max-txn-ops",
                 Kind::Uint32,

@@ -27,7 +27,6 @@ use super::twins;
 use crate::base::client::{Error, Settings};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::flags::spelled;
 use crate::base::output::Output;
 use crate::base::shell;
 
@@ -324,10 +323,10 @@ impl Cluster {
 /// The cluster that `--cluster` names. Fails if a flag that limits the command is empty.
 pub(crate) fn wanted_cluster(call: &Call) -> Result<Option<u64>, Failure> {
     let is_empty = |flag: &&str| call.flags.is_given(flag) && call.flags.text(flag).is_empty();
-    if let Some(flag) = GUARDS.into_iter().map(|flag| spelled(&call.flags, flag)).find(is_empty) {
+    if let Some(flag) = GUARDS.into_iter().find(is_empty) {
         return Err(Failure::args(format!("--{flag} is empty: give it a value, or leave it out")));
     }
-    Ok(match call.flags.text(spelled(&call.flags, "cluster")) {
+    Ok(match call.flags.text("cluster") {
         "" => None,
         text => Some(u64::from_str_radix(text, 16).map_err(|_| {
             Failure::args(format!(

@@ -166,8 +166,8 @@ fn variable(name: &str) -> String {
 fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Failure> {
     let known: Vec<_> =
         flags.known().iter().copied().filter(|flag| crate::base::flags::is_inherited(flag)).collect();
-    let is_bound = flags.known().iter().any(|flag| flag.name == "cluster-id")
-        && (flags.is_given("cluster") || flags.is_given("cluster-id"))
+    let is_bound = flags.known().iter().any(|flag| flag.name == "cluster" && !flag.is_switch())
+        && flags.is_given("cluster")
         && flags.is_given("endpoints");
     let replaces_login = flags.is_given("user")
         && std::env::var_os("ETCDCTL_USER")

@@ -28,7 +28,6 @@ use kubernetes::Container;
 use self::backup::Backup;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::flags::spelled;
 use crate::base::{output, sheet, shell};
 use crate::connection::cluster::Cluster;
 use crate::connection::landmark::{self, Landmark};
@@ -51,7 +50,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     let Some(mut scope) = Scope::of(&call)? else {
         let has_path = call.args.len() > 1 && call.flags.is_set("from-backup");
         let hint = if has_path {
-            "the location after --from-backup must be a URL, such as file:///path"
+            "--from-backup takes no value: pass the location in --backup-url"
         } else {
             "the prefix \"\" means all keys"
         };
@@ -66,7 +65,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     }
     consent::check_flags(&call)?;
     let for_backups =
-        ["key-file", "backup-cluster", "timeline", "life"].into_iter().find(|flag| call.flags.is_given(flag));
+        ["key-file", "backup-cluster", "timeline"].into_iter().find(|flag| call.flags.is_given(flag));
     if let Some(flag) = for_backups.filter(|_| !from_backup) {
         return Err(Failure::args(format!("--{flag} needs --backup-url or --from-backup")));
     }
@@ -93,7 +92,7 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
 }
 
 fn reads_backup(call: &Call) -> bool {
-    call.flags.is_set("from-backup") || call.flags.is_given(spelled(&call.flags, "backup-url"))
+    call.flags.is_set("from-backup") || call.flags.is_given("backup-url")
 }
 
 /// A planned undo.
@@ -391,24 +390,15 @@ impl<'a> Undo<'a> {
         let DiffRequest { key, range_end, .. } = self.request(0, 0);
         let range = KeyRange::from_request(&key, &range_end);
         for value in self.call.flags.each("overwrite").into_iter().filter(|value| !value.is_empty()) {
-            // Earlier releases split every value at commas. That still holds unless the whole value is a key.
-            let keys = match go::csv::fields(value) {
-                Ok(keys) if keys.len() > 1 && !self.is_key(text::bytes(value)).await? => {
-                    keys.iter().map(|key| text::bytes(key.trim())).collect()
-                }
-                Ok(keys) if value.starts_with('"') && !range.contains(b"\"") => {
-                    keys.iter().map(|key| text::bytes(key)).collect()
-                }
-                _ => vec![text::bytes(value)],
-            };
-            if let Some(outside) = keys.iter().find(|key| !range.contains(key) || !self.scope.contains(key)) {
+            let key = text::bytes(value);
+            if !range.contains(&key) || !self.scope.contains(&key) {
                 let scope = [vec![sheet::key(&self.scope.prefix)], self.scope.flags()].concat().join(" ");
                 return Err(Failure::args(format!(
                     "--overwrite: the key {} is outside of the keys to undo ({scope})",
-                    sheet::key(outside)
+                    sheet::key(&key)
                 )));
             }
-            self.overwritten.extend(keys);
+            self.overwritten.insert(key);
         }
         self.rules.named.extend(self.overwritten.iter().cloned());
         self.steps.retain(|step| !self.overwritten.contains(&step.key));
@@ -434,11 +424,6 @@ impl<'a> Undo<'a> {
             Some(backup) => Ok(backup.pairs.get(key).cloned()),
             None => self.read(key, self.to).await,
         }
-    }
-
-    async fn is_key(&self, key: Bytes) -> Result<bool, Failure> {
-        let is_planned = self.steps.iter().any(|step| step.key == key);
-        Ok(is_planned || self.read(&key, 0).await?.is_some() || self.wanted(&key).await?.is_some())
     }
 
     fn say(&self, text: &str) -> Result<(), Failure> {

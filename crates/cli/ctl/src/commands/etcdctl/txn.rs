@@ -64,14 +64,12 @@ impl Lines {
 }
 
 /// Parses a comparison such as `value("key") = "x"`, as Go scans `%q) %s %q`. Unlike in a request, all white space of Unicode separates.
-/// Go needs a space after `)`, but scripts for earlier releases may lack it.
 fn compare(line: &str) -> Result<Compare, String> {
     let malformed = || format!("malformed comparison: {line}");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
     let got = |key: &[u8], sign: &str| format!("{}; got {target}({}) {sign} \"\"", malformed(), quote(key));
     let (key, rest) = scan_quoted(rest.trim_start()).ok_or_else(|| got(b"", ""))?;
-    let may_follow = |next: char| next.is_whitespace() || "=!<>".contains(next);
-    let rest = rest.strip_prefix(')').filter(|rest| rest.starts_with(may_follow));
+    let rest = rest.strip_prefix(')').filter(|rest| rest.starts_with(char::is_whitespace));
     let rest = rest.ok_or_else(|| got(&key, ""))?.trim_start();
     let (sign, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let (value, _) = scan_quoted(rest.trim_start()).ok_or_else(|| got(&key, sign))?;
@@ -135,9 +133,9 @@ mod tests {
         let read = compare(r#"val("\x00")  != "\"""#).unwrap();
         assert_eq!((&read.key[..], read.target_union), (&b"\0"[..], Some(TargetUnion::Value("\"".into()))));
         assert_eq!(compare("mod(`a b`)\t>\u{3000}`5`"), compare(r#"mod("a b") > "5""#));
-        assert_eq!(compare(r#"mod("a b")> "5""#), compare(r#"mod("a b") > "5""#));
         for (line, message) in [
             ("foo", "malformed comparison: foo"),
+            (r#"mod("a")> "5""#, r#"malformed comparison: mod("a")> "5"; got mod("a")  """#),
             ("colour(\"a\") = \"1\"", "malformed comparison: colour(\"a\") = \"1\" (unknown target colour)"),
             ("version(\"a\") = \"x\"", "invalid txn compare request: version(\"a\") = \"x\""),
         ] {

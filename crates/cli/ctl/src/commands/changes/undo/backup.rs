@@ -12,7 +12,6 @@ use go::text;
 
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::flags::spelled;
 use crate::base::shell;
 use crate::connection::cluster::Cluster;
 use crate::connection::landmark::{self, Landmark};
@@ -36,7 +35,7 @@ impl Backup {
         keys: RangeRequest,
     ) -> Result<Backup, Failure> {
         let range = KeyRange::from_request(&keys.key, &keys.range_end);
-        let setting = |flag: &'static str, variable: &str| match call.flags.text(spelled(&call.flags, flag)) {
+        let setting = |flag: &'static str, variable: &str| match call.flags.text(flag) {
             "" => std::env::var(variable).unwrap_or_default(),
             given => given.to_owned(),
         };
@@ -54,8 +53,7 @@ impl Backup {
             named => u64::from_str_radix(named, 16)
                 .map_err(|_| Failure::args(format!("--backup-cluster: {named:?} is not a cluster ID")))?,
         };
-        let timeline =
-            Some(call.flags.text(spelled(&call.flags, "timeline"))).filter(|timeline| !timeline.is_empty());
+        let timeline = Some(call.flags.text("timeline")).filter(|timeline| !timeline.is_empty());
         let timeline: Option<Id> = timeline.map(str::parse).transpose().map_err(Failure::args)?;
         let moment = to.parse(cluster).await?;
         let until = match moment {
@@ -107,7 +105,7 @@ impl Backup {
                 "revision {revision} in the backups belongs to another history: this cluster never had that \
                  state, which can happen after a restore"
             );
-            if !call.flags.is_given(spelled(&call.flags, "timeline")) {
+            if !call.flags.is_given("timeline") {
                 let advice = format!(
                     "To use the cluster's own history, leave out --backup-url and --from-backup. To use the \
                      backups anyway, add --timeline {timeline}"
