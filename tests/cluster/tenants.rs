@@ -526,12 +526,12 @@ async fn the_log_crosses_the_revisions_that_restores_have_skipped() -> Result<()
 /// Member 2 runs another program while the others ask for history.
 async fn is_refused_beside(mut cluster: Cluster) -> Result<()> {
     let is_refused = |overview: &OverviewResponse| {
-        let reason = "member m2 runs etcd or an earlier release";
+        let reason = "member m2 runs etcd";
         !keeps(overview) && overview.advice.iter().any(|line| line.contains(reason))
     };
     until(&cluster, 0, "the flag is refused", is_refused).await?;
     let refusal = change(&cluster, 0, tenant("a", 10_000)).await.unwrap_err().to_string();
-    assert!(refusal.contains("member m2 runs etcd or an earlier release"), "{refusal}");
+    assert!(refusal.contains("member m2 runs etcd"), "{refusal}");
     let mut client = cluster.client(&[0]).await?;
     write_history(&mut client).await?;
     client.compact(5, None).await?;

@@ -78,7 +78,7 @@ pub fn members(host: &impl MembershipHost) -> Vec<backup::Member> {
 pub async fn should_register(host: &impl MembershipHost, id: u64) -> bool {
     let cluster = host.cluster();
     let Some(voter) = cluster.members.get(&id).filter(|other| !other.is_learner) else { return false };
-    keep_history::request(host, voter).await.is_ok_and(|response| response.log_level >= 2)
+    keep_history::request(host, voter).await.is_ok()
 }
 
 /// See [`backup::Source::other_voters`].

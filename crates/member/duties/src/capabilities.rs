@@ -16,8 +16,7 @@ use replica::wire;
 use crate::calls::{addressed, keep_history};
 use crate::{MembershipHost, Signing, membership};
 
-/// Members report this number, which rises with each new [`Capability`]. Release 0.2.0 has 0, and 0.3.0 has 1.
-/// From 2 on, a member registers in its backup folder.
+/// Members report this number. Below it, 0.7.0 refuses write rates, and does not check that a member shares the backup folder.
 pub(crate) const LOG_LEVEL: u32 = 2;
 
 /// A group of entries that a member understands or does not.
@@ -29,8 +28,6 @@ pub enum Capability {
     Fence,
     /// Tenants, floors and kept history.
     Tenancy,
-    /// The write rate of a tenant.
-    WriteRate,
 }
 
 impl Capability {
@@ -41,7 +38,7 @@ impl Capability {
             Capability::Incarnation => true,
             Capability::Fence => false,
             // The member has shown before that it knows tenants. `cairn status` reports a rule that it lacks.
-            Capability::Tenancy | Capability::WriteRate => cluster.tenancy.is_on(),
+            Capability::Tenancy => cluster.tenancy.is_on(),
         }
     }
 }
@@ -50,15 +47,15 @@ impl Capability {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     /// It would skip the entry, or stop at it.
-    #[error("member {0} runs etcd or an earlier release of Cairn; upgrade it first")]
+    #[error("member {0} runs etcd; switch it to Cairn first")]
     TooOld(String),
     /// It might.
     #[error("member {0} does not respond; start it, or remove it from the cluster")]
     Silent(String),
     /// It or this member has skipped an incarnation.
     #[error(
-        "member {0} has missed entries that the promotion of a replica needs, while it ran etcd or an \
-         earlier release of Cairn; replace it first"
+        "member {0} has missed entries that the promotion of a replica needs, while it ran etcd; \
+         replace it first"
     )]
     OtherIncarnation(String),
 }
@@ -85,14 +82,10 @@ async fn require(host: &impl MembershipHost, other: &Member, capability: Capabil
     match capability {
         Capability::Incarnation | Capability::Fence => greet(host, other).await,
         Capability::Tenancy => keep_history::request(host, other).await.map(drop),
-        Capability::WriteRate => match keep_history::request(host, other).await?.log_level {
-            0 => Err(Obstacle::TooOld(name(other))),
-            1.. => Ok(()),
-        },
     }
 }
 
-/// Greets a member as a replica does. Every release that knows fences responds with its incarnation.
+/// Greets a member as a replica does. Cairn responds with its incarnation.
 async fn greet(host: &impl MembershipHost, other: &Member) -> Result<(), Obstacle> {
     let greeting = wire::encode(&wire::Request::default());
     let request = client::post(wire::PATH, "application/octet-stream", greeting);
@@ -105,7 +98,7 @@ async fn greet(host: &impl MembershipHost, other: &Member) -> Result<(), Obstacl
     }
 }
 
-/// Sends a request that etcd and early releases do not know, and returns the body of the response.
+/// Sends a request that etcd does not know, and returns the body of the response.
 pub(crate) async fn probe(
     host: &impl MembershipHost,
     other: &Member,

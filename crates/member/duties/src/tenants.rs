@@ -12,9 +12,9 @@ pub enum TenantError {
     /// The request is wrong, as the text explains.
     #[error("{0}")]
     Invalid(String),
-    /// A member would not enforce the named feature.
-    #[error("all members must support {0}, but {1}")]
-    Unsupported(&'static str, Obstacle),
+    /// A member would not enforce the tenant's rules.
+    #[error("all members must support tenants, but {0}")]
+    Unsupported(Obstacle),
     /// The proposal has failed.
     #[error("{0}")]
     Proposal(#[from] ProposalError),
@@ -26,18 +26,14 @@ pub async fn change(host: &impl MembershipHost, request: ChangeTenantRequest) ->
     let cluster = host.cluster();
     let tenants = cluster.tenancy.tenants();
     let changed = tenants.check_proposal(&request).map_err(TenantError::Invalid)?;
-    if request.write_rate.is_some_and(|rate| rate > 0) {
-        let checked = require_all(host, Capability::WriteRate).await;
-        checked.map_err(|obstacle| TenantError::Unsupported("write rates", obstacle))?;
-    } else if tenants.named(&request.name).is_none() {
-        let checked = require_all(host, Capability::Tenancy).await;
-        checked.map_err(|obstacle| TenantError::Unsupported("tenants", obstacle))?;
+    if request.write_rate.is_some_and(|rate| rate > 0) || tenants.named(&request.name).is_none() {
+        require_all(host, Capability::Tenancy).await.map_err(TenantError::Unsupported)?;
     }
     let change = TenancyChange::Tenant(changed.map_or(request, with_all_fields));
     Ok(host.commit(StateChange::from(change), None).await?)
 }
 
-/// Such a request also repairs a member that missed a change while it ran an earlier release.
+/// Such a request also repairs a member that missed a change while it ran etcd.
 fn with_all_fields(tenant: Tenant) -> ChangeTenantRequest {
     ChangeTenantRequest {
         name: tenant.name,

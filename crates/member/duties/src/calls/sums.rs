@@ -36,9 +36,7 @@ impl SumsReport {
     }
 }
 
-/// Earlier releases send and read only the first four fields.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Serialize, Deserialize)]
 struct SumsJson {
     cluster: u64,
     member: u64,
@@ -111,11 +109,20 @@ mod tests {
     fn sums_of_other_releases_are_compared_as_far_as_they_are_comparable() {
         let report = |marks, states| Some(SumsReport { marks, states, is_damaged: false });
         let marks = || vec![Mark { index: 4, sum: 7 }];
-        let earlier = br#"{"cluster":1,"member":2,"format":1,"marks":[[4,7]]}"#;
-        assert_eq!(decode(earlier, (1, 2)), report(marks(), Vec::new()));
-        assert_eq!(decode(earlier, (1, 3)), None);
-        let later =
-            br#"{"cluster":1,"member":2,"format":9,"marks":[[4,8]],"state_format":1,"states":[[4,7]]}"#;
-        assert_eq!(decode(later, (1, 2)), report(Vec::new(), marks()));
+        let of = |format: u32, state_format: u32| {
+            let (marks, states) = (vec![(4, 7)], vec![(4, 7)]);
+            apply::to_json(&SumsJson {
+                cluster: 1,
+                member: 2,
+                format,
+                marks,
+                state_format,
+                states,
+                damaged: false,
+            })
+        };
+        assert_eq!(decode(&of(1, 9), (1, 2)), report(marks(), Vec::new()));
+        assert_eq!(decode(&of(1, 9), (1, 3)), None);
+        assert_eq!(decode(&of(9, 1), (1, 2)), report(Vec::new(), marks()));
     }
 }

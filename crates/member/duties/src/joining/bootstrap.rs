@@ -84,7 +84,6 @@ pub struct Applicant {
     /// `--initial-cluster-token`.
     pub token: String,
     /// `--restore-if-empty`.
-    #[serde(default)]
     pub restore_if_empty: bool,
     /// With that flag, why this machine cannot confirm that there are no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -390,9 +389,10 @@ mod tests {
     }
 
     #[test]
-    fn founders_agree_on_restoring_and_an_earlier_release_never_restores() {
-        let earlier = br#"{"process":1,"name":"a","addresses":["a","b"],"founders":2,"token":"t"}"#;
-        let first: Applicant = apply::from_json(earlier).expect("the response of release 0.4.0");
+    fn founders_agree_on_restoring() {
+        let response =
+            br#"{"process":1,"name":"a","addresses":["a","b"],"founders":2,"token":"t","restore_if_empty":false}"#;
+        let first: Applicant = apply::from_json(response).expect("the response of an applicant");
         let decide_with = |restore_if_empty| {
             let own = Applicant { process: 2, name: "b".to_owned(), restore_if_empty, ..first.clone() };
             decide(&own, CLUSTER, &[first.clone(), own.clone()].map(Probe::Applicant))

@@ -32,8 +32,6 @@ pub(crate) struct Report {
     pub(crate) applied: u64,
     pub(crate) sync: u64,
     pub(crate) round_trips: BTreeMap<u64, u64>,
-    /// Empty in earlier releases.
-    #[serde(default)]
     pub(crate) links: BTreeMap<u64, Quality>,
     /// Its flags for backups, if it reports them.
     #[serde(default)]

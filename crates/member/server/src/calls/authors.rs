@@ -30,8 +30,6 @@ const LIMIT: Duration = Duration::from_secs(1);
 struct Query {
     cluster: u64,
     revisions: Vec<i64>,
-    /// Releases up to 0.5.0 ignore them.
-    #[serde(default)]
     leases: Vec<i64>,
 }
 
