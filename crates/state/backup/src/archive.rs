@@ -251,7 +251,7 @@ impl Archive {
         self.read((&full.name, full.stored.as_ref()), (full.size, &full.sha256), sink).await
     }
 
-    /// Reads a full backup, and checks its checksum. One that the first release has encrypted is checked only if its key is given.
+    /// Reads a full backup, and checks its checksum. An encrypted one without a stored checksum is checked only if its key is given.
     pub(crate) async fn check_full(&self, full: &Full) -> Result<(), Error> {
         let Some(expected) = full.stored.as_ref().and_then(|stored| stored.sha256.as_ref()) else {
             return match self.read_full(full, |_: Bytes| Ok(())).await {

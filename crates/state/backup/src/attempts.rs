@@ -7,7 +7,7 @@
 //! So a record of another process means that the job is still running there, or that the process
 //! has died. The job then waits, and each further record makes the wait four times as long. The wait
 //! counts from when this process first saw the record, so it needs no correct clock. A success
-//! removes all records of the job. Earlier releases ignore the folder.
+//! removes all records of the job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

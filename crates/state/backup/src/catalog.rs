@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use crate::archive::Archive;
 use crate::error::Error;
+use crate::legacy;
 use crate::manifest::{FULLS, Id, LOGS, Listed, MANIFESTS, Manifest, Name, PUBLISHED, position_of_increment};
 use crate::objects::Object;
 use crate::planted::{Fault, is_planted};
@@ -95,8 +96,7 @@ impl Entry {
             return self.name.rank() > other.rank();
         }
         if self.name.is_legacy {
-            // A leader of the first release in a cluster that is being upgraded.
-            return self.name.timeline == other.timeline && self.name.last > other.last;
+            return legacy::follows(&self.name, other);
         }
         self.manifest.after.get(&other.writer).is_some_and(|upto| *upto >= other.sequence)
     }
@@ -116,7 +116,7 @@ pub struct Catalog {
     absorbed: BTreeMap<(Id, u64), (Id, u64)>,
     /// Manifests that are damaged or missing and that no later one of their group replaces, with the cause.
     pub(crate) broken: Vec<(Name, String)>,
-    /// Manifests that were deleted on purpose, but have a marker: it arrived late, or a leader of the first release left it.
+    /// Manifests that were deleted on purpose, but have a marker: it arrived late, or see [`legacy::may_have_pruned`].
     pub(crate) pruned: Vec<Name>,
     /// The tails that have entries after the manifests of their timeline.
     pub(crate) tails: Vec<Tail>,
@@ -199,15 +199,7 @@ impl Catalog {
         let written = list_files(archive, MANIFESTS).await?;
         let files: BTreeSet<&String> = markers.keys().chain(written.keys()).collect();
         let mut names: Vec<Name> = files.into_iter().filter_map(|file| Name::parse(file)).collect();
-        // A leader of the first release keeps the history of the manifest that it continues.
-        let named = names.iter().filter(|name| !name.is_legacy);
-        let timelines: BTreeSet<(u32, Id)> = named.map(|name| (name.history, name.timeline)).collect();
-        for name in names.iter_mut().filter(|name| name.is_legacy) {
-            let mut timelines = timelines.iter().filter(|(history, _)| *history == name.history);
-            if let (Some((_, timeline)), None) = (timelines.next(), timelines.next()) {
-                name.timeline = *timeline;
-            }
-        }
+        legacy::assign_timelines(&mut names);
         names.sort_by_key(|name| (name.writer, name.rank()));
         let (pruned, names) = names.into_iter().partition(|name| {
             !written.contains_key(&name.file) && markers.contains_key(&format!("{}{DELETED}", name.file))
@@ -259,10 +251,8 @@ impl Catalog {
         }
         // A later writer's copy replaces a broken manifest.
         self.broken.retain(|(name, _)| !self.entries.iter().any(|entry| entry.includes(name)));
-        let is_pruned = |name: &Name| {
-            let is_later = |own: &Name| own.is_legacy && (own.history, own.full) > (name.history, name.full);
-            gone.contains(&name.file) && self.entries.iter().any(|entry| is_later(&entry.name))
-        };
+        let is_pruned =
+            |name: &Name| gone.contains(&name.file) && legacy::may_have_pruned(&self.entries, name);
         let (pruned, broken): (Vec<_>, _) =
             std::mem::take(&mut self.broken).into_iter().partition(|(name, _)| is_pruned(name));
         let is_in_group = |name: &&Name| {
@@ -347,16 +337,7 @@ impl Catalog {
 
     /// Whether the manifest `other` comes after the timeline that ends with `end`.
     fn replaces(&self, other: &Entry, end: &Entry) -> bool {
-        // The first release numbered its histories, and does not say which manifests precede them. Two of them could be
-        // written at the same time.
-        let begin = |history: u32| {
-            let own = self.entries.iter().filter(|entry| entry.name.history == history);
-            own.map(|entry| entry.manifest.full.time).min()
-        };
-        other.follows(&end.name)
-            || (end.name.is_legacy || other.name.timeline.is_legacy())
-                && other.name.history > end.name.history
-                && begin(other.name.history) >= Some(end.manifest.end().time)
+        other.follows(&end.name) || legacy::replaces(&self.entries, other, end)
     }
 
     /// The revision at which a later timeline has begun that has no backup yet, if `timeline` was not written since.

@@ -128,7 +128,7 @@ pub(crate) trait Sink: FnMut(Bytes) -> Result<(), Error> {}
 impl<F: FnMut(Bytes) -> Result<(), Error>> Sink for F {}
 
 impl Decoder {
-    /// `stored` is absent for objects of the first release.
+    /// `stored` is absent for older objects: see `legacy`.
     pub(crate) fn new(name: &str, stored: Option<&Stored>, keys: &Keys) -> Result<Decoder, Error> {
         let opener = keys.opener(name, stored.and_then(|stored| stored.key.as_deref()))?;
         let waiting = stored.is_some_and(|stored| stored.zstd).then(BytesMut::new);

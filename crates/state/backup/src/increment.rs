@@ -26,7 +26,7 @@ struct Encoded {
     /// In order.
     #[prost(message, repeated, tag = "5")]
     moments: Vec<Moment>,
-    /// Absent in increments of the first release.
+    /// Absent in older increments: see `legacy`.
     #[prost(message, repeated, tag = "6")]
     spans: Vec<Span>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Increment {
     pub term_before: Term,
     /// At least one, without gaps.
     pub entries: Vec<Entry>,
-    /// When states within these entries were first seen. Only the first release takes its times from here.
+    /// When states within these entries were first seen.
     pub moments: Vec<Moment>,
     /// When the states after these entries, and the state before them, were current.
     pub spans: Vec<Span>,

@@ -52,6 +52,7 @@
 //! | `prune`, `retention`, `pruning`, `schedule` | what is deleted, when a leader deletes, and when backups are due |
 //! | `origin` | what a restored member knows about its state |
 //! | `archive`, `manifest`, `segments`, `increment`, `codec`, `seal`, `checksum` | the objects and their formats |
+//! | `legacy` | how the folders of releases before 0.7.0 are read |
 //! | `original` | whether the cluster from before a restore runs again |
 //! | `ancestry`, `predecessor` | what a new timeline finds of earlier ones, and what its leader reports |
 //! | `standing` | which timelines no start and no restore drops unasked |
@@ -74,6 +75,7 @@ mod failing_store;
 mod folder;
 mod http;
 mod increment;
+mod legacy;
 mod liveness;
 mod manifest;
 mod members;

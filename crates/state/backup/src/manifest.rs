@@ -13,8 +13,7 @@
 //! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest. A note
 //! `published/recheck-CAUSE` makes a running leader read the folder and respond: see `liveness`. `tail` has objects of its own.
 //!
-//! The first release wrote no timeline, writer and sequence number. It numbered *histories* instead, and it still reads manifests
-//! with these additions, so that a cluster can be upgraded member by member. Only compression needs format 2.
+//! Only compression needs format 2. `legacy` reads the names and manifests of older folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,6 +24,7 @@ use moments::{Moment, Period, Span};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::legacy;
 use crate::retention::Retention;
 
 /// The folders below a cluster's.
@@ -37,17 +37,12 @@ pub(crate) const MEMBERS: &str = "member";
 /// The random identity of a timeline or of a writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Id(u64);
+pub struct Id(pub(crate) u64);
 
 impl Id {
-    /// An id that differs from those of the first release's histories, which are small numbers.
+    /// An id that differs from those of [`legacy::identity`], which are small numbers.
     pub(crate) fn of(random: u64) -> Id {
         Id(random | 1 << 60)
-    }
-
-    /// Whether this is a history of the first release.
-    pub(crate) fn is_legacy(self) -> bool {
-        self.0 <= u32::MAX.into()
     }
 }
 
@@ -148,7 +143,7 @@ pub struct Full {
     /// The fingerprint of the log up to the last entry; empty if the log did not have it.
     #[serde(default)]
     pub entry: String,
-    /// Absent in manifests of the first release.
+    /// Absent in older manifests: see `legacy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,
 }
@@ -182,7 +177,7 @@ pub struct Part {
     /// The fingerprint of the log up to the last entry.
     #[serde(default)]
     pub entry: String,
-    /// Absent in manifests of the first release.
+    /// Absent in older manifests: see `legacy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,
     /// The first and the last second of its spans, if it has any.
@@ -205,7 +200,7 @@ pub struct Manifest {
     pub(crate) format: u32,
     /// The cluster's id, in hexadecimal digits.
     pub cluster: String,
-    /// Orders timelines for the first release.
+    /// Orders timelines in listings, and beside older manifests: see `legacy`.
     #[serde(default)]
     pub history: u32,
     /// The id of the member that wrote it.
@@ -240,10 +235,10 @@ pub struct Manifest {
     /// If its writer has taken over from one that may still run: from when on that one is expected to write again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) displaced_at: Option<i64>,
-    /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent up to release 0.4.
+    /// The seconds for which leaders have run in this timeline, by their monotonic clocks. Absent in older manifests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) uptime: Option<i64>,
-    /// The members when it was written. Absent up to release 0.5.
+    /// The members when it was written. Absent in older manifests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) members: Vec<Member>,
     /// The retention of its writer. Absent up to release 0.7.
@@ -359,7 +354,7 @@ pub(crate) struct Name {
     pub(crate) writer: Id,
     /// Orders the manifests of one writer.
     pub(crate) sequence: u64,
-    /// True for the first release. Its history serves as timeline and writer, and its last index as sequence number.
+    /// Whether the file name has no timeline, writer and sequence number: see [`legacy`].
     pub(crate) is_legacy: bool,
 }
 
@@ -369,7 +364,7 @@ impl Name {
         let [history, full, last, _term, identity @ .., _digest] = &parts[..] else { return None };
         let (history, full, last) = (history.parse::<u32>().ok()?, full.parse().ok()?, last.parse().ok()?);
         let (timeline, writer, sequence) = match identity {
-            [] => (Id(history.into()), Id(history.into()), last),
+            [] => legacy::identity(history, last),
             [timeline, writer, sequence] => {
                 (timeline.parse().ok()?, writer.parse().ok()?, sequence.parse().ok()?)
             }

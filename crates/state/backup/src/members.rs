@@ -50,7 +50,7 @@ pub(crate) async fn register(source: &impl Source, archive: &Archive) {
         if archive.objects.get(&name).await.is_err() {
             // The leader reports a failure.
             let _ = archive.objects.put(&name, Vec::new()).await;
-            // A leader of release 0.4 or earlier deletes the object every 30 seconds, and expects it back.
+            // The write may have failed, so the next check comes soon.
             pauses.last = Duration::ZERO;
         }
         pauses.wait(source, 1).await;

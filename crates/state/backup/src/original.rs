@@ -31,7 +31,7 @@ pub struct Original {
     pub cluster: u64,
     /// The timeline that it writes.
     pub timeline: Id,
-    /// Its members; none up to release 0.5.
+    /// Its members, if its manifests name them.
     pub members: Vec<Member>,
 }
 

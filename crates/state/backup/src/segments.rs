@@ -12,8 +12,7 @@
 //! A leader publishes a whole manifest again after a survey, before the next full backup, and when it stops. That one replaces the
 //! segments, so only the running backup has any.
 //!
-//! Release 0.4 takes segments for ordinary manifests: it restores through all of them, and keeps their objects. As a leader it
-//! deletes those whose name has the index of the full backup. That is why a sealed manifest never has this name.
+//! A sealed manifest never has the index of the full backup in its name: see `legacy`.
 
 use std::sync::Arc;
 

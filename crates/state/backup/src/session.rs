@@ -58,7 +58,7 @@ pub(crate) struct Session {
     pub(crate) manifest: Option<Manifest>,
     /// How many of its increments the next publication omits: see `segments`.
     pub(crate) omitted: usize,
-    /// The keys of the objects that it had when this writer took it over; none for one of the first release.
+    /// The keys of the objects that it had when this writer took it over; none for an object without `stored`.
     pub(crate) earlier_keys: BTreeSet<Option<Option<String>>>,
     /// An uploaded full backup that has no manifest yet.
     pub(crate) uploaded: Option<Full>,

@@ -11,8 +11,6 @@
 //! CLUSTER/log/FIRST-LAST-TERM-UNIQUE-TIMELINE.tail
 //! CLUSTER/published/tail-TIMELINE-LAST-DIGEST
 //! ```
-//!
-//! Releases up to 0.6 ignore both, and prune the increments like any others without a manifest.
 
 use std::cmp::Reverse;
 use std::pin::pin;

@@ -9,7 +9,7 @@ use moments::{ClockHistory, Moment, Period, RESOLUTION, Span, time_text, unix_ti
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::increment::Increment;
+use crate::legacy::{self, Observed};
 use crate::manifest::{Manifest, Part};
 use crate::planted::{Fault, is_planted};
 use crate::timeline::{Defects, Target, Timeline};
@@ -39,13 +39,7 @@ pub(crate) async fn state_at(
                 spans.extend(archive.read_increment(part).await?.spans)
             }
             Some(_) => {}
-            None => {
-                if let Some(before) =
-                    state_before(timeline, &parts, part).filter(|at| is_near((at.time, part.time)))
-                {
-                    spans.extend(legacy_spans(before, &archive.read_increment(part).await?, part));
-                }
-            }
+            None => spans.extend(legacy::spans(archive, timeline, &parts, part, is_near).await?),
         }
     }
     let found = choose(&spans, &parts, &history, time);
@@ -72,7 +66,7 @@ pub(crate) async fn state_at(
 }
 
 /// The periods in the manifests of a timeline.
-fn periods(timeline: &Timeline) -> Vec<Period> {
+pub(crate) fn periods(timeline: &Timeline) -> Vec<Period> {
     let manifests = || timeline.entries.iter().map(|entry| &entry.manifest);
     let of_parts = manifests().flat_map(|manifest| &manifest.log).chain(timeline.tail_parts());
     let of_parts = of_parts.flat_map(|part| &part.periods).copied();
@@ -83,10 +77,7 @@ impl Timeline {
     /// The first and the last second of each period within a [range](Timeline::ranges) in which a time selects no state, although
     /// revisions do.
     pub fn unknown_times(&self, (from, to): (Moment, Moment)) -> Vec<(i64, i64)> {
-        // Earlier releases did not summarize their increments.
-        let parts = self.manifests().flat_map(|manifest| &manifest.log);
-        let summarized = parts.filter(|part| part.stored.is_none()).map(|part| part.time).max();
-        let begin = summarized.map_or(from.time, |time| time.max(from.time));
+        let begin = legacy::last_time(self).map_or(from.time, |time| time.max(from.time));
         ClockHistory::new(periods(self), unix_time()).unknown(begin, to.time)
     }
 }
@@ -123,40 +114,6 @@ impl Uptime<'_> {
     }
 }
 
-/// The periods that the kept increments show, for the manifests of releases that did not count.
-struct Observed(Vec<(u64, i64, i64)>);
-
-impl Observed {
-    /// Increments that are at most so many seconds apart show that the cluster ran in between, even if no member noted that.
-    const STEP: i64 = 60;
-
-    fn of(timeline: &Timeline) -> Observed {
-        let mut known: Vec<_> = periods(timeline).into_iter().filter_map(Period::observed).collect();
-        for manifest in timeline.manifests() {
-            let mut before = manifest.full.moment();
-            for part in &manifest.log {
-                // The first release stored no periods.
-                if part.time - before.time <= Self::STEP || part.stored.is_none() {
-                    known.push((part.first, before.time, part.time));
-                }
-                before = part.end();
-            }
-        }
-        known.sort_unstable_by_key(|(_, from, _)| *from);
-        Observed(known)
-    }
-
-    /// The seconds since the first entry after `index`.
-    fn after(&self, index: u64) -> i64 {
-        let (mut seconds, mut reached) = (0, i64::MIN);
-        for &(_, from, until) in self.0.iter().filter(|(first, ..)| *first > index) {
-            seconds += (until - from.max(reached)).max(0);
-            reached = reached.max(until);
-        }
-        seconds
-    }
-}
-
 /// The span that has `time`.
 fn choose(
     spans: &[Span],
@@ -187,18 +144,10 @@ fn choose(
             next.from > time && next.from - before.until <= RESOLUTION && next.index >= before.index
         })
     };
-    let is_usable = |span: &&Span| span.contains(time) && history.admits(**span) && is_plausible(span, parts);
+    let is_usable =
+        |span: &&Span| span.contains(time) && history.admits(**span) && legacy::is_plausible(span, parts);
     let inferred = || spans.iter().find(is_usable);
     Ok(before.filter(is_seam).or_else(inferred).map(Span::moment))
-}
-
-/// As [`ClockHistory::admits`], for increments of earlier releases, which have no periods.
-fn is_plausible(span: &Span, parts: &[&Part]) -> bool {
-    parts.iter().filter(|part| part.periods.is_empty()).all(|part| {
-        let is_earlier = part.revision < span.revision;
-        let is_later = part.last > span.index && part.revision > span.revision;
-        !(is_earlier && part.time > span.from + RESOLUTION || is_later && part.time < span.until - RESOLUTION)
-    })
 }
 
 fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
@@ -229,19 +178,4 @@ fn unknown(timeline: &Timeline, spans: &[Span], time: i64) -> String {
         "the revision at that time is not known, because of a gap in the backups, a restart or a wrong \
          clock{nearest}"
     )
-}
-
-/// The state at which an increment of the first release begins.
-fn state_before(timeline: &Timeline, parts: &[&Part], part: &Part) -> Option<Moment> {
-    let ends = parts.iter().map(|part| part.end());
-    let mut states = ends.chain(timeline.manifests().map(|manifest| manifest.full.moment()));
-    states.find(|state| (part.first - 1..part.last).contains(&state.index))
-}
-
-/// The first release stored only when each state was first seen.
-fn legacy_spans(before: Moment, increment: &Increment, part: &Part) -> Vec<Span> {
-    let noted = increment.moments.iter().copied().filter(|moment| moment.index > before.index);
-    let states: Vec<Moment> = [before].into_iter().chain(noted).chain([part.end()]).collect();
-    let spans = states.windows(2).map(|pair| Span::observed(pair[0], pair[1].time - 1));
-    spans.chain([Span::observed(part.end(), part.time)]).filter(|span| span.from <= span.until).collect()
 }

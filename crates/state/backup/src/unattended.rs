@@ -299,7 +299,7 @@ fn refuse(
     machine: &impl EmptyMachine,
 ) -> Result<(), Error> {
     let id = archive.cluster;
-    // Manifests of release 0.5 and earlier name no members.
+    // Older manifests name no members: see `legacy`.
     if !members.is_empty()
         && !members.iter().any(|member| machine.replaces(member))
         && !is_planted(Fault::ForgetsRunningCluster)

@@ -172,7 +172,7 @@ impl Bucket {
 }
 
 /// Applies the options for connections, which the library would accept and ignore. Each takes effect here or gets a
-/// warning. None is an error, since members of earlier releases have started with all of them.
+/// warning. None is an error, since members of 0.7.0 have started with all of them.
 fn connector(
     service: Service,
     options: &mut Options,

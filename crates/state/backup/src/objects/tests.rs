@@ -371,7 +371,7 @@ async fn line_breaks_in_a_value_are_ignored() {
     }
 }
 
-/// Members of earlier releases have started with each of these.
+/// Members of 0.7.0 have started with each of these.
 #[tokio::test]
 async fn a_setting_without_effect_gets_a_warning_and_the_bucket_works() {
     let (server, dir) = (Server::plain().await, tempfile::tempdir().unwrap());
