@@ -309,7 +309,7 @@ groups:
       or count by (job, tenant) (cairn_tenant_quota_bytes) < on (job) group_left count by (job) (etcd_server_has_leader)
     for: 15m
     labels: { severity: error }
-    annotations: { summary: "Members have different settings for a tenant.", description: "Upgrade any member that runs an earlier release. Then run `cairn tenant set NAME` again with all of the tenant's flags." }
+    annotations: { summary: "Members have different settings for a tenant.", description: "Switch any member that runs etcd to Cairn. Then run `cairn tenant set NAME` again with all of the tenant's flags." }
   - alert: CairnTenantsOverlap
     expr: max by (job) (cairn_problem{name="TenantsOverlap"}) == 1
     for: 15m

@@ -265,7 +265,7 @@ async fn roots_certificate_does_what_its_token_does_for_every_method_at_every_me
     Ok(())
 }
 
-/// Like etcd, a leader of 0.5.0 accepts only a token from a follower.
+/// A leader that runs etcd accepts only a token from a follower.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd"]
 async fn roots_certificate_promotes_at_a_follower_of_etcd() -> Result<()> {

@@ -76,7 +76,7 @@ async fn members_and_replicas_store_a_snapshot_as_their_own_flag_says() -> Resul
     cluster.restart(0).await?;
     let mut status = Command::new(System::Cairn.binary()?);
     status.args(["status", "--command-timeout=1m", "--endpoints", &cluster.endpoint(0)]);
-    let advice = "still compressed, which Cairn 0.2.0 cannot read. To decompress it, run `cairn ctl defrag --command-timeout 1h`";
+    let advice = "still compressed. To decompress it, run `cairn ctl defrag --command-timeout 1h`";
     let mut advises = || anyhow::Ok(String::from_utf8(status.output()?.stdout)?.contains(advice));
     assert!(advises()?);
     tests::wait_for_problem(&cluster.endpoint(0), "StillCompressed", true).await?;

@@ -1,5 +1,5 @@
 //! How the secret that members share comes into a running cluster, is changed, and leaves it again. A member that does not
-//! have it yet speaks as earlier releases do.
+//! have it yet speaks as etcd does.
 
 use anyhow::{Context as _, Result, ensure};
 use tests::support::request;

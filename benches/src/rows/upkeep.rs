@@ -104,11 +104,10 @@ pub(super) fn pruning(subject: &mut Subject<'_>, settings: &Settings) -> Result<
     let folder = Folder::with_backup(subject, settings)?;
     let baseline = Baseline::measure(subject, settings, updates)?;
     let address = subject.address();
-    // Release 0.2.0 has no such counter.
     let runs = || exported(address, r#"cairn_background_runs_total{kind="pruning"}"#);
     let before = runs()?;
     back_up_now(subject)?;
-    let is_done = || Ok(folder.full_backups()? == 1 && (before.is_none() || runs()? > before));
+    let is_done = || Ok(folder.full_backups()? == 1 && runs()? > before);
     baseline.against(subject, || wait_for("pruning", settings.job_limit(), is_done))
 }
 

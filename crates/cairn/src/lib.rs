@@ -82,7 +82,7 @@ fn is_etcds(line: &Line, action: &Action) -> bool {
 fn start(line: &Line) -> ExitCode {
     let env = Vec::from_iter(std::env::vars_os().map(|(name, value)| {
         let name = name.to_string_lossy().into_owned();
-        // Secrets keep the form that they have in earlier releases.
+        // Secrets keep the form that they have in 0.7.0.
         let value = if name.ends_with("_DIR") {
             go::text::of(value.as_bytes())
         } else {

@@ -1,7 +1,7 @@
 //! Metadata of `Maintenance/Status`, with which a command checks an endpoint in one call.
 //!
 //! If a request has [`HEADER`], the member first runs a read round. Its response has that header only if a quorum has confirmed
-//! that the member is up to date, and the member has found no damage in its data. etcd and releases before 0.7.0 ignore it.
+//! that the member is up to date, and the member has found no damage in its data. etcd ignores it.
 
 use std::fmt;
 

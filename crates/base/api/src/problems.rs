@@ -114,7 +114,7 @@ problems! {
     StandbyUnreachable: Warning, "journalctl -u cairn -u etcd -n 100", "Set the replica's `--listen-peer-urls` to an address that the members can reach.";
     StandbyUnusable: Warning, "cairn status", "Give the standby a name and URLs of its own (`cairn init --standby HOST`), and make it reachable at those URLs.";
 
-    TenantRulesDiffer: Error, "cairn tenant list", "Upgrade any member that runs an earlier release. Then run `cairn tenant set NAME` again with all of the tenant's flags.";
+    TenantRulesDiffer: Error, "cairn tenant list", "Switch any member that runs etcd to Cairn. Then run `cairn tenant set NAME` again with all of the tenant's flags.";
     TenantsOverlap: Error, "cairn tenant list", "Add a slash to the shorter prefix with `cairn tenant set NAME --prefix PREFIX/`.";
     TenantNearlyFull: Warning, "cairn tenant list", "Delete some of the tenant's keys, or raise its quota with `cairn tenant set NAME --quota SIZE`.";
     TenantShortOfSpace: Warning, "cairn top --once", "Find the client that keeps rewriting keys with `cairn top`, stop that client, and compact.";

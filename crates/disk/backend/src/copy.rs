@@ -191,7 +191,7 @@ impl StoreFile<'_> {
         self.footprint().copy_bytes(self.0.shared.options.compresses)
     }
 
-    /// Whether the store has the format for compressed values, which earlier releases refuse.
+    /// Whether the store has the format for compressed values.
     ///
     /// # Errors
     /// If the disk fails.

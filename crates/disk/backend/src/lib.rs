@@ -56,7 +56,7 @@
 //!
 //! With [`Options::compresses`], long values are compressed on their way into redb (`compressor.rs`). A row keeps
 //! the length and the checksum of its uncompressed value, so hashes, live bytes and exports do not change. Such a
-//! store has a format that earlier releases refuse. A copy that is made without the option has theirs again.
+//! store has a format of its own. A copy that is made without the option has the plain format again.
 //!
 //! # Damage
 //!

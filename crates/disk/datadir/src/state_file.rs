@@ -62,7 +62,7 @@ pub enum StateFile {
     AllowTakeover,
 }
 
-/// The last field of a JSON object whose file cannot have a second line, because earlier releases would reject that.
+/// The last field of a JSON object whose file has no second line, as in the encoding that 0.7.0 reads.
 const CHECKSUM_FIELD: &str = ",\"checksum\":";
 
 impl StateFile {

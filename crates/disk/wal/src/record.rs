@@ -56,7 +56,7 @@ impl Encoder {
     }
 
     /// A checksum record, which continues the chain as the first record of a segment. It states that the file has at least
-    /// `length` bytes for as long as it is the last segment. etcd and earlier releases ignore the data of such a record.
+    /// `length` bytes for as long as it is the last segment. etcd ignores the data of such a record.
     pub(crate) fn reservation(&mut self, length: u64) {
         let length = u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes();
         self.record(Kind::Crc, Some([&length, &reservation_check(length)]));

@@ -9,7 +9,7 @@
 //! | the [`DirectoryIds`] | a data directory, from its creation on | an emptied disk, the disk of an earlier cluster |
 //! | a random number | the process | a clone |
 //!
-//! etcd and earlier releases present no origin. A restored member admits such a peer only if it was added after the restore, or
+//! etcd presents no origin. A restored member admits such a peer only if it was added after the restore, or
 //! once a probe has shown that it was restored too. A disk that was only rolled back is admitted, and Raft recovers its entries
 //! ([`crate::leadership::lost_entries`]).
 //!

@@ -109,7 +109,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// The status and the text of the response, which etcd and earlier releases interpret.
+    /// The status and the text of the response, which etcd interprets.
     pub(crate) fn response(self) -> (StatusCode, &'static str) {
         match self {
             Refusal::OtherOrigin => (StatusCode::PRECONDITION_FAILED, OTHER_STATE),
@@ -211,7 +211,7 @@ pub(crate) fn restored_state(headers: &HeaderMap) -> Option<&str> {
     Some(text(headers, &RESTORED_STATE)).filter(|state| !state.is_empty())
 }
 
-/// The sender's process; `None` for etcd and for earlier releases.
+/// The sender's process; `None` for etcd.
 pub(crate) fn process(headers: &HeaderMap) -> Option<u64> {
     parse_id(text(headers, &PROCESS))
 }

@@ -91,7 +91,7 @@ struct Line {
 struct Answer {
     took: Duration,
     clock: DateTime<Utc>,
-    /// See [`RECEIVED`]. etcd and earlier releases do not send it.
+    /// See [`RECEIVED`]. etcd does not send it.
     received: Option<u64>,
 }
 

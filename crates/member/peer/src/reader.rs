@@ -206,7 +206,7 @@ async fn dial(hub: &Hub, link: &Link, kind: Kind, address: &Address) -> Result<S
         check_secret(hub, link, &mut requests).await?;
         let response = requests.send(Method::GET, &path, headers, Content::Whole(Bytes::new())).await?;
         match response.status() {
-            // etcd and earlier releases serve a stream to a restored member too.
+            // etcd serves a stream to a restored member too.
             StatusCode::OK | StatusCode::GONE
                 if !hub.events.accepts(link.id, identity::restored_state(response.headers())) =>
             {

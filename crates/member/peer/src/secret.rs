@@ -39,7 +39,7 @@ const UNSIGNED: &str = "unsigned";
 /// The beginnings of comments, and of the lines around a PEM block.
 const COMMENT_MARKS: [&str; 10] = ["#", ";", "//", "--", "/*", "* ", "% ", "<!--", "{#", "=="];
 
-/// The example in the manual of 0.2.0.
+/// An example that the manual has published. 0.7.0 keeps running with it.
 const PLACEHOLDER: &str = "put-the-generated-secret-here";
 
 /// The secret that the members of a cluster share, if there is one. While it is changed there are two: what is signed with
@@ -265,7 +265,7 @@ mod tests {
         }
     }
 
-    /// 0.2.0 has these keys for the same texts, and one shared key connects two members.
+    /// 0.7.0 has these keys for the same texts, and one shared key connects two members.
     #[test]
     fn an_upgraded_member_shares_a_key_with_the_others() {
         for (text, key, is_public) in [

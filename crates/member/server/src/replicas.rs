@@ -223,8 +223,8 @@ pub(crate) fn follow_lineage(member: &Member) {
         );
         if member.cluster().lineage.fence.as_ref().is_some_and(|fence| fence.peer_urls.is_empty()) {
             tracing::warn!(
-                "this member cannot find the promoted replica automatically, because that replica runs an \
-                 earlier release; restart this member with --replica-of set to the promoted replica's peer \
+                "this member cannot find the promoted replica automatically, because the promotion has \
+                 recorded no URL; restart this member with --replica-of set to the promoted replica's peer \
                  URL"
             );
         }

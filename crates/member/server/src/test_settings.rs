@@ -1,6 +1,6 @@
 //! Environment variables that shorten tests of real processes. They are not documented, and may change in any release.
 //!
-//! They are not flags, since a test gives the same flags to members that run etcd or an earlier release.
+//! They are not flags, since a test gives the same flags to members that run etcd or the last release.
 
 use std::num::NonZeroU64;
 

@@ -1,7 +1,7 @@
 //! Repairs: members that the cluster has removed in order to add them again without their damaged data.
 //!
 //! A repair begins with an ordinary removal whose context is a [`Repair`]. The context is kept as the value of the removed
-//! member's row. etcd and earlier releases ignore both the context and that value, so they apply the same change and write
+//! member's row. etcd ignores both the context and that value, so it applies the same change and writes
 //! a row with the same key. For that reason a repair never decides how an entry is applied; only the leader reads it, to
 //! decide what it proposes next. Everything else about a repair follows from the member list:
 //!

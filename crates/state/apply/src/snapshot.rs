@@ -62,7 +62,7 @@ impl<'a> From<&'a Snapshot> for Received<'a> {
 pub enum Format {
     /// etcd's backend file.
     Bolt,
-    /// Its pairs in order, for [`receive_pairs`]. etcd and Cairn up to 0.2.0 cannot read it.
+    /// Its pairs in order, for [`receive_pairs`]. etcd cannot read it.
     Pairs,
 }
 

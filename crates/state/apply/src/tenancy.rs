@@ -13,8 +13,8 @@
 //! Invariants:
 //! - A floor never falls, whatever happens to its tenant.
 //! - Nothing here changes what another entry does. Floors and quotas are enforced before the log (`service/floors.rs`, `service/tenants.rs`), and
-//!   [`StateChange`] is an empty checkpoint of leases to etcd and earlier releases. So they can read every log, snapshot and
-//!   backup, and their keys cannot diverge.
+//!   [`StateChange`] is an empty checkpoint of leases to etcd. So etcd can read every log, snapshot and
+//!   backup, and its keys cannot diverge.
 
 mod overlaps;
 mod tenants;
@@ -276,7 +276,7 @@ fn row(kind: &[u8], name: &str, value: Option<Vec<u8>>) -> TableOp {
     }
 }
 
-/// Whether `op` writes the tenancy. Members that run etcd or an earlier release do not, so it is not compared.
+/// Whether `op` writes the tenancy. Members that run etcd do not, so it is not compared.
 pub(crate) fn is_row(op: &TableOp) -> bool {
     op.table == Table::Cluster && op.key.starts_with(ROWS)
 }

@@ -5,7 +5,7 @@
 //! is left out too: a directory may have been put back to an earlier state, or a disk may have lost what was not synced. At each
 //! start the file is written anew, with what is left.
 //!
-//! A merged note is followed by a second note of the same moment. To releases up to 0.4.0, that one means nothing new.
+//! A merged note is followed by a second note of the same moment. That one marks it as merged.
 
 use std::time::Duration;
 

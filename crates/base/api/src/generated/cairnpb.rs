@@ -56,12 +56,11 @@ pub struct OverviewResponse {
     /// This machine's clock, in milliseconds since 1970.
     #[prost(int64, tag = "23")]
     pub clock: i64,
-    /// The 99th percentile of the recent WAL syncs, in seconds; 0 if there was none. Earlier releases count all since the start.
+    /// The 99th percentile of the recent WAL syncs, in seconds; 0 if there was none.
     #[prost(double, tag = "24")]
     pub log_sync_p99: f64,
     #[prost(message, optional, tag = "25")]
     pub budget: ::core::option::Option<MemoryBudget>,
-    /// Missing in earlier releases.
     #[prost(message, optional, tag = "30")]
     pub certificates: ::core::option::Option<Certificates>,
     /// Whether this member has found damage in its own data.
@@ -82,7 +81,7 @@ pub struct OverviewResponse {
     /// In the order of their prefixes.
     #[prost(message, repeated, tag = "51")]
     pub tenants: ::prost::alloc::vec::Vec<Tenant>,
-    /// A random number that tells this process from another with the same IDs. 0 in earlier releases.
+    /// A random number that tells this process from another with the same IDs.
     #[prost(uint64, tag = "70")]
     pub process: u64,
     /// The part of `advice` about tasks that keep failing or wait for an operator.
@@ -91,10 +90,10 @@ pub struct OverviewResponse {
     /// An entry for each sentence of `advice`, the worst first.
     #[prost(message, repeated, tag = "80")]
     pub problems: ::prost::alloc::vec::Vec<Problem>,
-    /// False in earlier releases, which have only `advice`.
+    /// True from every Cairn member. A command that describes an etcd member fills only `advice`.
     #[prost(bool, tag = "81")]
     pub lists_problems: bool,
-    /// As `AuthStatus` returns it, but without an entry in the log. 0 up to 0.6.0.
+    /// As `AuthStatus` returns it, but without an entry in the log.
     #[prost(uint64, tag = "90")]
     pub auth_revision: u64,
 }
@@ -115,7 +114,7 @@ pub struct Problem {
     /// The same for every occurrence. `text` may have a more exact one.
     #[prost(string, tag = "5")]
     pub next_step: ::prost::alloc::string::String,
-    /// A line for a shell that takes that step, or shows what it needs. Empty up to 0.5.0.
+    /// A line for a shell that takes that step, or shows what it needs.
     #[prost(string, tag = "6")]
     pub command: ::prost::alloc::string::String,
 }
@@ -192,7 +191,7 @@ pub struct ChangeTenantRequest {
     /// Removes the tenant, and leaves its keys.
     #[prost(bool, tag = "5")]
     pub remove: bool,
-    /// In bytes per second; 0 for no limit. Release 0.2.0 ignores it.
+    /// In bytes per second; 0 for no limit.
     #[prost(int64, optional, tag = "6")]
     pub write_rate: ::core::option::Option<i64>,
 }
@@ -214,7 +213,7 @@ pub struct Certificates {
     /// Why TLS files cannot be loaded as they are now.
     #[prost(string, repeated, tag = "2")]
     pub failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The entries of --client-crl-file that are in use. Absent without TLS for clients, and up to release 0.5.
+    /// The entries of --client-crl-file that are in use. Absent without TLS for clients.
     #[prost(uint64, optional, tag = "3")]
     pub revoked: ::core::option::Option<u64>,
 }
@@ -280,7 +279,7 @@ pub struct Peer {
     /// Whether it has responded without proof of this member's cluster secret. Not set for etcd, or while the secret has `unsigned`.
     #[prost(bool, tag = "4")]
     pub lacks_secret: bool,
-    /// The shortest of the last three probes. 0 before the first one, and in earlier releases.
+    /// The shortest of the last three probes. 0 before the first one.
     #[prost(int64, tag = "5")]
     pub round_trip_microseconds: i64,
     /// Whether it is connected, but its probes are lost or slow.
@@ -289,10 +288,10 @@ pub struct Peer {
     /// When its connection ended, in seconds since 1970. 0 if it is connected, or has not been since this member started.
     #[prost(int64, tag = "7")]
     pub disconnected_since: i64,
-    /// The peer URL at which it cannot be reached, and the error. Empty up to 0.5.0.
+    /// The peer URL at which it cannot be reached, and the error.
     #[prost(string, tag = "8")]
     pub dial_failure: ::prost::alloc::string::String,
-    /// Whether it is the learner of a repair that is in progress. False up to 0.6.0.
+    /// Whether it is the learner of a repair that is in progress.
     #[prost(bool, tag = "9")]
     pub is_repair_successor: bool,
 }
@@ -308,7 +307,7 @@ pub struct Backup {
     /// Why the last attempt failed; empty if it did not.
     #[prost(string, tag = "4")]
     pub error: ::prost::alloc::string::String,
-    /// Every moment from this one to the last good one can be restored. 0 in earlier releases.
+    /// Every moment from this one to the last good one can be restored.
     #[prost(int64, tag = "10")]
     pub oldest_time: i64,
     #[prost(int64, tag = "11")]
@@ -316,7 +315,7 @@ pub struct Backup {
     /// When a restore drill last succeeded; 0 if none has.
     #[prost(int64, tag = "12")]
     pub drill_time: i64,
-    /// Whether this process has --backup-key-file. Absent up to release 0.5.
+    /// Whether this process has --backup-key-file.
     #[prost(bool, optional, tag = "13")]
     pub is_encrypted: ::core::option::Option<bool>,
 }
@@ -482,7 +481,7 @@ pub struct MembersResponse {
     /// All members, in the order of their IDs.
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<MemberReport>,
-    /// The problems of the members and their replicas, grouped for display, the worst first. Empty up to 0.5.0.
+    /// The problems of the members and their replicas, grouped for display, the worst first.
     #[prost(message, repeated, tag = "3")]
     pub causes: ::prost::alloc::vec::Vec<Cause>,
 }
@@ -741,7 +740,7 @@ pub struct LogResponse {
     /// Members that could not be asked for authors. Empty if every entry has its author.
     #[prost(string, repeated, tag = "5")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether `filter` was applied. Earlier releases ignore it.
+    /// Whether `filter` was applied. The commands of 0.7.0 require it.
     #[prost(bool, tag = "6")]
     pub is_filtered: bool,
 }
@@ -961,8 +960,7 @@ pub struct Replica {
     /// The age of this report, in seconds.
     #[prost(double, tag = "9")]
     pub silence: f64,
-    /// What is wrong with its own machine, files and settings. This field and the next two are absent if the report is overdue, or
-    /// has passed through a release up to 0.5.
+    /// What is wrong with its own machine, files and settings. This field and the next two are absent if the report is overdue.
     #[prost(message, repeated, tag = "10")]
     pub problems: ::prost::alloc::vec::Vec<Problem>,
     /// As in `Certificates`.

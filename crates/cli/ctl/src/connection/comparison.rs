@@ -32,7 +32,7 @@ const NAMED: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Members,
-    /// Read through the log from etcd and from releases up to 0.6.0, as all further ones but the revision and the leases are. etcd 3.4
+    /// Read through the log from etcd, as all further ones but the revision and the leases are. etcd 3.4
     /// panics at that entry.
     AuthRevision,
     Revision,

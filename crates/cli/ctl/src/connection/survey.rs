@@ -225,7 +225,7 @@ impl Surveyor {
         }))
     }
 
-    /// Why the process at an address does not serve yet. etcd and earlier releases do not respond.
+    /// Why the process at an address does not serve yet. etcd does not respond.
     pub(crate) async fn inquire(&self, address: &str) -> Option<String> {
         let page = web::get(&self.settings, &self.inquiry, address, tls::INQUIRY, GRACE).await.ok()?;
         let reason = page.strip_prefix(tls::INQUIRY)?.trim();

@@ -121,7 +121,7 @@ pub async fn request(
     request_within(host, (url, id), first_state, revision, time_limit(host)).await
 }
 
-/// How long another member may take for a hash. etcd and earlier releases read all values for it. A member
+/// How long another member may take for a hash. etcd reads all values for it. A member
 /// that starts does not wait for that, since a frozen peer would keep it from serving.
 pub fn time_limit(host: &impl CorruptionHost) -> Duration {
     const BYTES_PER_SECOND: u64 = 50_000_000;

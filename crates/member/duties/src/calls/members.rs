@@ -60,7 +60,7 @@ pub fn decode(response: &Response<Bytes>) -> Result<Known, MemberListError> {
     Ok(Known { cluster_id, members })
 }
 
-/// A member, as it describes itself. etcd and earlier releases leave out what is optional.
+/// A member, as it describes itself. etcd leaves out what is optional.
 #[derive(Clone, Debug)]
 pub struct Description {
     /// Its cluster.

@@ -117,7 +117,7 @@ mod tests {
         );
     }
 
-    /// Earlier releases and etcd name followers that differ from the leader.
+    /// etcd names followers that differ from the leader.
     #[test]
     fn alarms_of_healthy_members_end() {
         let ended = round(&mut Causes::default(), &[1, 2, 3], &with_hashes(&[8, 7, 7]), &cluster(3, &[]));

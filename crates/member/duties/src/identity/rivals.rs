@@ -13,7 +13,7 @@ use crate::calls::members::Description;
 /// A cluster that has served for less than this may only have booted before the other one.
 const SETTLED: Duration = Duration::from_secs(60);
 
-/// How far a process has come. Release 0.2.0 and etcd report none.
+/// How far a process has come. etcd reports none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Standing {

@@ -48,7 +48,7 @@ fn a_restored_member_accepts_only_peers_with_its_log() {
         (9, None, false, "added before the restore"),
         (4, None, true, "added after the restore"),
         (2, Some("a"), true, "restored"),
-        (2, None, true, "restored, and then rolled back to an earlier release"),
+        (2, None, true, "restored, and then rolled back to etcd"),
         (3, None, false, "still unconfirmed"),
     ] {
         assert_eq!(own.accepts(view(&cluster), id, theirs), expected, "{case}");
@@ -81,7 +81,7 @@ fn only_a_directory_that_was_created_with_another_id_is_refused() {
         (4, 1, 41, 13, changed, "the receiver was emptied"),
         (4, 5, 41, 13, Err(Refusal::Misaddressed), "the receiver succeeds a repaired member at its URL"),
         (4, 1, 41, 0, Ok(()), "they have not met"),
-        (2, 1, 0, 0, Ok(()), "the sender runs etcd or an earlier release"),
+        (2, 1, 0, 0, Ok(()), "the sender runs etcd"),
         (2, 1, 22, 0, Ok(()), "the sender has run etcd meanwhile"),
         (3, 1, 32, 0, Ok(()), "an image from before the sender's upgrade"),
     ] {

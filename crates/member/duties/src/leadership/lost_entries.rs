@@ -33,7 +33,7 @@ pub enum RecoveryFailure {
     Diverged,
     /// The leader does not resend them.
     #[error(
-        "{LOST}. The leader is an etcd member or an earlier release, and does not resend them. Move the leadership to another \
+        "{LOST}. The leader is an etcd member, and does not resend them. Move the leadership to another \
          member and start this one again, or remove it and add it with an empty data directory"
     )]
     NotResent,

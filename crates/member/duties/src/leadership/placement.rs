@@ -171,7 +171,7 @@ impl Tenure {
             if self.surveys_without_key > 1 && self.surveys_without_key.is_power_of_two() {
                 move_to_key_holder(host, &survey).await;
             } else if !faster.is_empty() && !is_mixed && self.may_move(host) {
-                // A member of etcd or of an earlier release would not have said that the operator chose this leader.
+                // A member of etcd would not have said that the operator chose this leader.
                 self.move_to_faster(host, &survey, faster).await;
             }
         }

@@ -129,7 +129,7 @@ fn storage(member: &Member, overview: &OverviewResponse, found: &mut Found) {
     found.0.extend(member.recent.slow_disk(member.now()));
     found.0.extend(quota::nearly_reached(member));
     if crate::maintenance::is_still_compressed(member) {
-        let what = "Compression is off, but the database is still compressed, which Cairn 0.2.0 cannot read.";
+        let what = "Compression is off, but the database is still compressed.";
         let remedy = "To decompress it, run `cairn ctl defrag --command-timeout 1h`. To keep it \
                       compressed, set --compression zstd again.";
         found.add(Kind::StillCompressed, [format!("{what} {remedy}")]);

@@ -12,7 +12,7 @@ const AHEAD: usize = 8;
 /// verified, and an error otherwise.
 #[derive(Debug)]
 pub struct Arriving {
-    /// [`Database::live_bytes`](crate::Database::live_bytes), or 0: etcd and earlier releases do not announce them.
+    /// [`Database::live_bytes`](crate::Database::live_bytes), or 0: etcd does not announce them.
     pub live_bytes: u64,
     pieces: mpsc::Receiver<Option<Bytes>>,
     /// The rest of the current piece; `None` at the end.

@@ -28,7 +28,7 @@ const LEASES_BATCH: &str = api::access::Route::LeasesBatch.path();
 /// The remaining time.
 const LEASES_INTERNAL: &str = api::access::Route::LeasesInternal.path();
 
-/// The query with the term that the sender confirms by itself. etcd and earlier releases ignore it.
+/// The query with the term that the sender confirms by itself. etcd ignores it.
 const CONFIRMS: &str = "confirms=";
 
 /// The longest request, in bytes (etcd's number).

@@ -34,7 +34,7 @@ pub enum ReportError {
     TimedOut,
     /// The connection failed.
     Unreachable(String),
-    /// The peer is etcd or an older Cairn.
+    /// The peer is etcd.
     Unsupported,
     /// The peer could not verify that the user has the role root.
     Forbidden,
@@ -49,9 +49,7 @@ impl fmt::Display for ReportError {
         match self {
             Self::TimedOut => f.write_str("no response in time"),
             Self::Unreachable(reason) => write!(f, "cannot connect: {reason}"),
-            Self::Unsupported => {
-                f.write_str("runs etcd or an older Cairn release, which cannot report these details")
-            }
+            Self::Unsupported => f.write_str("runs etcd, which cannot report these details"),
             Self::Forbidden => f.write_str(
                 "cannot verify the user: give all members the same cluster secret (ETCD_CLUSTER_SECRET)",
             ),

@@ -1,5 +1,5 @@
 //! The times of revisions ([`crate::moments`]). A process asks the other members, or its sources, for those that it has missed.
-//! etcd and release 0.2.0 do not have this call.
+//! etcd does not have this call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -21,8 +21,7 @@ const FROM: http::HeaderName = http::HeaderName::from_static("x-server-from");
 /// How often a request is repeated on another connection, if a load balancer has led it to another source than its turn names.
 const REDIALS: usize = 32;
 
-const NO_FEED: &str =
-    "cannot be a source: it runs etcd or an earlier release of Cairn, or the URL is not a peer URL";
+const NO_FEED: &str = "cannot be a source: it runs etcd, or the URL is not a peer URL";
 const NO_CREDENTIALS: &str = "does not accept this replica's credentials: both need the same cluster secret \
     (ETCD_CLUSTER_SECRET or --cluster-secret-file), or peer certificates with --peer-client-cert-auth";
 

@@ -236,17 +236,15 @@ fn no_leader(error: Error) -> Refusal {
 }
 
 fn too_old(name: &str, consequence: &str) -> Refusal {
-    let text = format!(
-        "has a member {name} that runs etcd or an earlier release of Cairn, and {consequence}. Upgrade that \
-         member first"
-    );
+    let text =
+        format!("has a member {name} that runs etcd, and {consequence}. Switch that member to Cairn first");
     Refusal::new(Reason::Incompatible, text)
 }
 
 fn lost_track(name: &str) -> Refusal {
     let text = format!(
         "has a member {name} that might not stop accepting writes for a planned promotion, because it lost \
-         the state for that while it ran etcd or an earlier release of Cairn. Replace that member first"
+         the state for that while it ran etcd. Replace that member first"
     );
     Refusal::new(Reason::Incompatible, text)
 }

@@ -168,7 +168,7 @@ pub struct Plan {
     pub corrupt_check: Duration,
     /// `--scrub-interval`.
     pub scrub_interval: Time,
-    /// The format of snapshots. etcd's is still sent to earlier releases.
+    /// The format of snapshots. etcd's is sent to members that run etcd.
     pub snapshot_format: Format,
     /// Random bits, of which each process takes one as its `--compression`.
     pub compression: u64,

@@ -142,7 +142,7 @@ impl Member {
         let backlog = [1, config.limits.applying_bytes][(self.limits_seed >> 56) as usize % 2];
         let mut node = Node::new(config, restored).expect("a disk of this member");
         node.limit_backlog(backlog);
-        // Without them it behaves like a member of etcd or of an earlier release.
+        // Without them it behaves like a member of etcd.
         node.use_quorum_shortcuts(!seed.is_multiple_of(5));
         self.node = Some(node);
     }

@@ -1,6 +1,6 @@
 //! Finds members that disagree on who is a member or who may write, for `status` and `check cluster`.
 //!
-//! It asks the members directly, so it works for etcd and for earlier releases, which do not compare these themselves.
+//! It asks the members directly, so it works for etcd, which does not compare these itself.
 
 use std::time::Duration;
 

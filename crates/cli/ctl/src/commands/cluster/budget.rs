@@ -11,7 +11,7 @@ use crate::base::sheet::{self, Sheet};
 /// The most clients that are listed.
 const CLIENTS: usize = 10;
 
-/// The budgets by the name of their member. Members that run etcd or an earlier release have none.
+/// The budgets by the name of their member. Members that run etcd have none.
 #[derive(Default)]
 pub(super) struct Budgets(pub(super) Vec<(String, MemoryBudget)>);
 
