@@ -13,16 +13,10 @@ const OUTSIDE_DOCS: [&str; 7] = [
     "tests/known-etcd-bugs.md",
 ];
 
-/// The pages and headings that released versions name, each below the text that names it.
-const RELEASED: [(&str, &str); 13] = [
-    // The advice of `cairn check cluster` for members with different data.
-    ("docs/operations.md", "corruption"),
-    // The introduction of the list of flags.
-    ("docs/operations.md", "configuration"),
+/// The pages and headings that the releases since 0.7.0 name, each below the text that names it.
+const RELEASED: [(&str, &str); 10] = [
     // The reason for accepting the advisory about RSA keys.
     ("docs/security.md", "tls"),
-    // The security policy.
-    ("docs/access.md", "access-model"),
     // The systemd unit.
     ("README.md", "install"),
     // The steps that `cairn init` prints.
@@ -39,9 +33,6 @@ const RELEASED: [(&str, &str); 13] = [
     // The security policy.
     ("docs/reference/access.md", "what-each-port-exposes"),
 ];
-
-/// Pages that only lead on, because released versions name them.
-const POINTERS: [&str; 2] = ["docs/operations.md", "docs/access.md"];
 
 pub(crate) fn top() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
@@ -104,9 +95,8 @@ fn the_index_lists_every_page() {
     let index = top().join("docs/README.md");
     let listed: Vec<PathBuf> = links(&index).iter().map(|link| index.with_file_name(link)).collect();
     let is_readme = |page: &Path| page.file_name().unwrap().to_str().unwrap().starts_with("README.");
-    let is_pointer = |page: &Path| POINTERS.iter().any(|pointer| page.ends_with(pointer));
     let mut missing = pages_in_docs();
-    missing.retain(|page| !is_readme(page) && !is_pointer(page) && !listed.contains(page));
+    missing.retain(|page| !is_readme(page) && !listed.contains(page));
     assert!(missing.is_empty(), "docs/README.md does not list {missing:?}");
 }
 
