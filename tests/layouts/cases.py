@@ -64,6 +64,10 @@ class Case(NamedTuple):
     def places_with_data(self) -> int:
         return sum(holding not in NO_DATA for holding in (self.subject, self.rival))
 
+    @property
+    def may_be_misread(self) -> bool:
+        return "dropped argument" in self.others() or self.wal == "dropped flag" or ".." in self.spelling
+
     def others(self) -> dict[str, Path]:
         today, literal = SPELLINGS[self.spelling]
         found = {"literal text": self.cwd / literal} if literal else {}

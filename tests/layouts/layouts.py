@@ -40,7 +40,7 @@ from holdings import (
     source,
     unpack_fixtures,
 )
-from sandbox import ETCD, NEW, READY, RELEASED, WORK, Server, copy, enter, keys, put, run, started
+from sandbox import ETCD, NEW, READY, RELEASED, WORK, Server, copy, enter, keys, put, run, started, variables
 from suite import finish, skip
 
 Result = TypeVar("Result")
@@ -49,6 +49,7 @@ HERE = Path(__file__).resolve().parent
 WRITTEN = "written"
 # A process that logs one of these needs another machine.
 WAITS = ["waiting for a source of --replica-of", "waiting for the cluster"]
+MISREAD = re.compile(r"these settings do not open the member .* pass `(.*?)`")
 # Cases that have found a fault, which a sample may miss.
 FIXED = [
     Case(image="Cairn's volume", from_snapshot="yes", subject="failed start"),
@@ -121,7 +122,7 @@ def observe(
 
 def starts(program: Path, count: int, case: Case) -> list[Outcome]:
     case.build()
-    arguments, environment, _ = case.line()
+    arguments, environment, file = case.line()
     outcomes: list[Outcome] = []
     with contextlib.ExitStack() as stack:
 
@@ -139,7 +140,14 @@ def starts(program: Path, count: int, case: Case) -> list[Outcome]:
             if outcomes and outcomes[-1].verb == "fails":
                 return outcomes * count
             has_served = bool(outcomes and outcomes[-1].database)
-            outcomes.append(observe([program, *arguments], case.cwd, environment, has_served, start_peers))
+            outcome = observe([program, *arguments], case.cwd, environment, has_served, start_peers)
+            # The flags in the refusal of a misread line must open the member that the last release serves with that line.
+            if case.may_be_misread and (advice := MISREAD.match(outcome.reason)):
+                arguments = advice[1].split()
+                environment = {name: value for name, value in environment.items() if not name.endswith("_DIR")}
+                environment |= variables({key: value for key, value in file.items() if not key.endswith("-dir")})
+                outcome = observe([program, *arguments], case.cwd, environment, has_served, start_peers)
+            outcomes.append(outcome)
     return outcomes
 
 
@@ -204,7 +212,7 @@ def a_trial_does_not_replace_the_named_directory(holding: str, member: str, is_r
     require(observe([NEW]), tried, "the start without flags")
 
 
-def a_restore_in_a_misread_place_is_still_found() -> None:
+def a_rehearsal_does_not_replace_the_named_directory() -> None:
     with started([NEW]) as server:
         server.expect()
         put(f"{NAME}saved")
@@ -213,7 +221,8 @@ def a_restore_in_a_misread_place_is_still_found() -> None:
     run(NEW, "snapshot", "restore", "/saved.db", "--data-dir=/default.etcd")
     for is_second in (False, True):
         outcome = observe([NEW, "--data-dir=/var/lib/etcd"], must_have_written=is_second)
-        require(outcome, served("saved", "/default.etcd"), "the start with the line that was misread")
+        require(outcome, served("", "/var/lib/etcd"), "the start with --data-dir")
+    require(observe([NEW]), served("saved", "/default.etcd"), "the start without flags")
 
 
 def etcd_serves_an_export(flag: str, root: str) -> None:
@@ -232,7 +241,7 @@ MARKED: dict[str, Callable[[], None]] = {
         for holding, member in [("absent", ""), ("released", "released-subject"), ("etcd", "etcd-subject")]
         for is_rolled_back in (False, True)
     },
-    "a restore in a misread place is still found": a_restore_in_a_misread_place_is_still_found,
+    "a rehearsed restore does not replace a named directory": a_rehearsal_does_not_replace_the_named_directory,
     "etcd serves a marked member's export in place": functools.partial(
         etcd_serves_an_export, "--in-place", "/default.etcd"
     ),

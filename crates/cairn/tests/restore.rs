@@ -501,7 +501,10 @@ fn an_empty_directory_may_be_restored_to_and_the_log_may_be_in_another() {
         names
     };
     assert_eq!(names(&backup.path("a")), ["lost+found", "member"]);
-    assert_eq!(names(&backup.path("a").join("member")), ["cairn.redb", "log-id", "origin"]);
+    assert_eq!(
+        names(&backup.path("a").join("member")),
+        ["cairn.redb", "log-id", "named-by-restore", "origin"]
+    );
     assert_eq!(names(&backup.path("logs")), ["wal"]);
     assert!(Wal::exists(&RealDisk, &wal_dir).unwrap());
     open(&backup.path("a"));

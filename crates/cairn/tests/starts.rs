@@ -79,6 +79,26 @@ impl Machine {
         let _running = self.start(line);
         (self.value(), self.cairn("status -w json").contains("DataElsewhere"))
     }
+
+    /// The flags that the refusal of a start prints.
+    fn advised_flags(&self, line: &str) -> String {
+        let (status, log) = self.spawn(CAIRN, line).refusal().unwrap();
+        assert_eq!(status.code(), Some(1), "{log}");
+        flags_in(&log).to_owned()
+    }
+
+    /// Restores `saved.db`.
+    fn restore(&self, flags: &str) {
+        let peer = self.member.advertised();
+        let printed = self.cairn(&format!(
+            "snapshot restore saved.db {flags} --initial-cluster=a={peer} --initial-advertise-peer-urls={peer}"
+        ));
+        assert!(!printed.contains("Error"), "{printed}");
+    }
+}
+
+fn flags_in(refusal: &str) -> &str {
+    refusal.split_once("pass `").and_then(|(_, rest)| rest.split('`').next()).expect(refusal)
 }
 
 fn ready(process: Process) -> Process {
@@ -87,17 +107,44 @@ fn ready(process: Process) -> Process {
 }
 
 #[test]
-fn a_member_of_a_misread_line_keeps_its_files_until_they_are_moved() {
-    for (line, from, to) in [
-        ("$0 --data-dir=./etcd $@", "a.etcd", "etcd"),
-        ("$0 --wal-dir=$PWD/cairn/ $@", "a.etcd/member/wal", "cairn"),
+fn a_misread_line_is_refused_with_the_flags_that_open_its_member() {
+    for (first, rest, from, to) in [
+        ("--data-dir=./etcd", "", "a.etcd", "etcd"),
+        ("--data-dir=./etcd", "--wal-dir='my log'", "a.etcd", "etcd"),
+        ("--wal-dir=$PWD/cairn/", "", "a.etcd/member/wal", "cairn"),
     ] {
-        let machine = Machine::new("a");
-        machine.create_unmarked("kept");
-        assert_eq!(machine.serves(line), ("kept".into(), true), "{line}");
+        let (machine, line) = (Machine::new("a"), format!("$0 {first} {rest} $@"));
+        machine.create(&format!("$0 {rest} $@"), "kept");
+        fs::remove_file(machine.path(MARK)).unwrap();
+        let flags = machine.advised_flags(&line);
+        assert!(!machine.path(to).exists(), "{line}");
+        assert_eq!(machine.serves(&format!("$0 {flags} $@")), ("kept".into(), false), "{line}");
         fs::rename(machine.path(from), machine.path(to)).unwrap();
-        assert_eq!(machine.serves(line), ("kept".into(), false), "{line}");
+        assert_eq!(machine.serves(&line), ("kept".into(), false), "{line}");
     }
+}
+
+#[test]
+fn so_is_a_misread_path_also_by_commands() {
+    let machine = Machine::new("a");
+    fs::create_dir_all(machine.path("releases/1")).unwrap();
+    symlink("releases/1", machine.path("current")).unwrap();
+    machine.create_unmarked("kept");
+    for (line, from, to) in [
+        ("$0 $@ --data-dir=current/../data", "a.etcd", "releases/data"),
+        (r"$0 $@ --data-dir=$(printf 'x\377')", "a.etcd", "x\u{fffd}"),
+        ("$0 $@ --wal-dir=current/../log", "a.etcd/member/wal", "releases/log"),
+        ("$0 --data-dir=./etcd $@ --wal-dir=current/../log", "a.etcd/member/wal", "releases/log"),
+        ("$0 --wal-dir=./etcd $@ --data-dir=current/../data", "a.etcd", "releases/data"),
+    ] {
+        fs::rename(machine.path(from), machine.path(to)).unwrap();
+        let flags = machine.advised_flags(line);
+        assert_eq!(machine.serves(&format!("$0 {flags} $@")), ("kept".into(), false), "{line}");
+        fs::rename(machine.path(to), machine.path(from)).unwrap();
+    }
+    fs::rename(machine.path("a.etcd"), machine.path("releases/data")).unwrap();
+    let refusal = machine.cairn("defrag --data-dir=current/../data");
+    assert!(machine.cairn(&format!("defrag {}", flags_in(&refusal))).starts_with("defragmented"));
 }
 
 #[test]
@@ -119,25 +166,24 @@ fn a_member_that_its_settings_have_named_is_taken_for_no_other() {
 }
 
 #[test]
-fn only_a_first_start_in_the_named_directory_marks_it() {
+fn only_a_first_start_in_the_named_directory_or_a_restore_marks_it() {
     let (machine, misread) = (Machine::new("a"), "$0 --data-dir=./etcd $@");
-    let is_found = || machine.serves(misread) == ("kept".into(), true) && !machine.path(MARK).exists();
     machine.create_unmarked("kept");
     let running = machine.start("$0 $@");
     machine.cairn("snapshot save saved.db");
     drop(running);
-    assert!(is_found(), "after a start with other flags");
-    let restore = || {
-        fs::remove_dir_all(machine.path("a.etcd")).unwrap();
-        let peer = machine.member.advertised();
-        machine.cairn(&format!(
-            "snapshot restore saved.db --name=a --initial-cluster=a={peer} --initial-advertise-peer-urls={peer}"
-        ));
-    };
-    restore();
-    assert!(is_found() && is_found(), "after a restore");
-    restore();
-    drop(machine.start("$0 $@"));
+    assert!(machine.advised_flags(misread).ends_with("/a.etcd"), "after a start with other flags");
+    fs::remove_dir_all(machine.path("a.etcd")).unwrap();
+    machine.restore("--name=a");
+    assert_eq!(machine.serves(misread), (String::new(), false), "beside a rehearsal");
+    // etcd would use this directory for a name in quotes.
+    machine.restore("--name=a --data-dir='a'.etcd");
+    fs::rename(machine.path("a.etcd"), machine.path("rehearsal")).unwrap();
+    for _ in 0..2 {
+        assert_eq!(machine.serves(r"$0 $@ --name=\'a\'"), ("kept".into(), true));
+    }
+    fs::rename(machine.path("rehearsal"), machine.path("a.etcd")).unwrap();
+    assert_eq!(machine.serves("$0 $@"), ("kept".into(), false));
     assert!(machine.path(MARK).exists(), "after a restore and a start with its own flags");
     machine.cairn("migrate export --in-place --data-dir a.etcd");
     assert!(machine.path("a.etcd/member/snap/db").exists() && !machine.path(MARK).exists());
@@ -146,19 +192,18 @@ fn only_a_first_start_in_the_named_directory_marks_it() {
 }
 
 #[test]
-fn only_such_a_member_keeps_a_line_that_is_invalid_or_an_ignored_password() {
+fn the_refusal_of_an_invalid_line_also_has_the_flags_of_its_member() {
     let machine = Machine::new("a");
     fs::create_dir(machine.path("etcd")).unwrap();
     let invalid = ["$0 ./etcd $@", "ETCD_DATA_DIR=a.etcd $0 --data-dir=./etcd $@"];
     for line in invalid {
-        machine.spawn(CAIRN, line).refusal().unwrap();
+        let (_, log) = machine.spawn(CAIRN, line).refusal().unwrap();
+        assert!(!log.contains("first argument"), "{log}");
     }
     machine.create_unmarked("kept");
-    assert!(machine.start(invalid[1]).log().concat().contains("Remove that argument"));
-    for line in
-        invalid.into_iter().chain(["CAIRN_IMAGE=1 ETCD_ROOT_PASSWORD=word $0 --data-dir=$PWD/etcd $@"])
-    {
-        assert_eq!(machine.serves(line), ("kept".into(), true), "{line}");
+    for line in invalid {
+        let flags = machine.advised_flags(line);
+        assert_eq!(machine.serves(&format!("$0 {flags} $@")), ("kept".into(), false), "{line}");
     }
 }
 
@@ -174,6 +219,7 @@ fn two_members_are_refused_but_not_a_link_or_the_remains_of_a_failed_start() {
         log.contains("/etcd/member or /") && log.contains("/a.etcd/member, and both have member data"),
         "{log}"
     );
+    assert_eq!(machine.serves(&format!("$0 {} $@", flags_in(&log))), ("other".into(), false));
     assert_eq!(machine.serves("$0 --data-dir ./etcd $@"), ("named".into(), false));
 
     let warns =
@@ -203,10 +249,8 @@ fn a_member_is_found_under_each_meaning_of_its_path() {
         ("--data-dir=~/data", "home/data", false),
         ("--data-dir=~/data", "~/data", true),
         ("--data-dir=current/../data", "data", false),
-        ("--data-dir=current/../data", "releases/data", true),
         (r"--name=\'a\'", "'a'.etcd", true),
         (r"--data-dir=\'empty\'", "empty", true),
-        (r"--data-dir=$(printf 'x\377')", "x\u{fffd}", true),
     ] {
         fs::rename(machine.path("a.etcd"), machine.path(place)).unwrap();
         assert_eq!(machine.serves(&format!("$0 $@ {flag}")), ("kept".into(), is_reported), "{flag}");

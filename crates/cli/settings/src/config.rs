@@ -15,6 +15,7 @@ mod idle;
 pub mod image;
 mod join;
 pub mod load;
+mod misread;
 mod paths;
 mod reading;
 mod replica;

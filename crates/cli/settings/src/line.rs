@@ -39,7 +39,7 @@ pub struct Line {
     /// Its name or path, and then its arguments.
     pub words: Vec<String>,
     /// Releases up to 0.5.0 took the first argument for this program, as in `cairn --data-dir=/var/lib/etcd`, and dropped it.
-    pub(crate) misread_as: Option<Program>,
+    misread_as: Option<Program>,
 }
 
 impl Line {
@@ -66,7 +66,7 @@ impl Line {
         self.words.get(1..).unwrap_or_default()
     }
 
-    /// The line as those releases read it, if that differs.
+    /// The line as those releases read it, if that differs. It serves only to find a member that they have left elsewhere.
     pub(crate) fn misread(&self) -> Option<Line> {
         Some(Line { program: self.misread_as?, words: self.arguments().to_vec(), misread_as: None })
     }

@@ -56,6 +56,8 @@ pub struct Contents {
     pub is_restoring: bool,
     /// It has [`StateFile::NamedBySettings`].
     pub is_marked: bool,
+    /// It has [`StateFile::NamedByRestore`].
+    pub is_named_by_restore: bool,
     /// A restore has written the member, which has not started yet.
     pub is_restored: bool,
 }
@@ -103,6 +105,7 @@ impl Listing {
                 || self.root.iter().any(|name| Replacement::is_aside(name)),
             is_restoring: self.has_restore,
             is_marked: self.has(StateFile::NamedBySettings),
+            is_named_by_restore: self.has(StateFile::NamedByRestore),
             is_restored: data == Data::Complete && is_restored,
         }
     }

@@ -105,6 +105,7 @@ impl Restoring {
     /// Makes it the member, durably. If this fails, [`DataDir::recover`] leaves the whole member or none.
     pub fn commit(&self) -> Result<(), Error> {
         let place = &self.workspaces[0].place;
+        self.new.mark(StateFile::NamedByRestore)?;
         if place.exists(&place.root)? {
             place.own_as(&place.root, &self.new.root)?;
         }

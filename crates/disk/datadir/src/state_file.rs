@@ -54,6 +54,9 @@ pub enum StateFile {
     RestoreHeld,
     /// A marker: at the member's first start, its settings named this directory. So no release has chosen it by misreading them.
     NamedBySettings,
+    /// A marker: a restore has created this member, so no release has chosen the directory by misreading settings. Unlike
+    /// [`Self::NamedBySettings`], it does not hide the member from settings that etcd would take for this directory.
+    NamedByRestore,
     /// The `--rejoin-token` with which the cluster last had this member.
     RejoinToken,
     /// With that flag, the ID of this member once it has learned of its removal.
@@ -90,6 +93,7 @@ impl StateFile {
             Self::RaiseRevision => "raise-revision",
             Self::RestoreHeld => "restore-held",
             Self::NamedBySettings => "named-by-settings",
+            Self::NamedByRestore => "named-by-restore",
             Self::RejoinToken => "rejoin-token",
             Self::Removed => "removed",
             Self::AllowTakeover => "allow-takeover",

@@ -252,6 +252,7 @@ impl Restore {
             return false;
         }
         assert!(found.is_restored && !found.is_restoring && !found.is_being_replaced, "{self:?}: {found:?}");
+        assert!(found.is_named_by_restore, "{self:?}");
         assert_eq!(tree.read(&dir.database()).unwrap(), b"new", "{self:?}");
         assert_eq!(dir.log_id().unwrap(), Some(Self::ID), "{self:?}");
         assert_eq!(tree.list(dir.wal()).unwrap(), [Self::SEGMENT], "{self:?}");

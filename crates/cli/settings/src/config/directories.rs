@@ -1,6 +1,6 @@
 //! The data directory and the WAL directory that settings name, for the server and for the commands that work on its files.
 //!
-//! etcd, earlier releases and this one can take the same text for different places. The files decide: the place that has a member
+//! etcd takes quotes and `~` literally, so the same text can mean several places. The files decide: the place that has a member
 //! is used, and two such places are an error. Only if there is none does a start find an empty directory. A marked member was
 //! created where its settings said, so it is found only by this release's reading.
 
@@ -13,6 +13,7 @@ use datadir::{DataDir, Presence};
 
 use super::image::places::{self, Mounts};
 use super::load::System;
+use super::misread::{self, Misreading};
 use super::paths;
 use crate::flags::Given;
 
@@ -44,11 +45,13 @@ impl Directories {
     /// Those that a server with these values of `--data-dir`, `--wal-dir` and `--name` would use on this machine.
     ///
     /// # Errors
-    /// Two places have a member, or `~` has no meaning.
+    /// Two places have a member, a misread place has it, or `~` has no meaning.
     pub fn of_command(data: &str, wal: &str, name: &str) -> Result<Self, String> {
         let (home, image) =
             (std::env::var("HOME").ok(), places::has_default_home().then_some(data.is_empty()));
-        Ok(resolve(&[Self::written(data, wal, name)], None, home.as_deref(), image, &System::FILES)?.0)
+        let found = resolve(&[Self::written(data, wal, name)], None, home.as_deref(), image, &System::FILES)?;
+        misread::check(Some(&found.chosen), found.misread, &System::FILES)?;
+        Ok(found.chosen)
     }
 
     /// The files in them.
@@ -56,12 +59,13 @@ impl Directories {
         DataDir::new(&self.data, self.wal.as_deref())
     }
 
-    /// The advice for a member that is here for the reason `why`, although its settings name another place.
-    pub(super) fn advice(&self, why: &str) -> String {
+    /// The advice for a member that is here, although its settings name another place.
+    fn advice(&self) -> String {
         format!(
-            "This member has its data in {} and its WAL in {}, because {why}. Stop the member, and either \
-             move the files to the configured directories, or set --data-dir and --wal-dir to these paths. \
-             Any other change of these two settings can make the member start empty.",
+            "This member has its data in {} and its WAL in {}, because etcd or an earlier start interpreted \
+             the configured paths differently. Stop the member, and either move the files to the configured \
+             directories, or set --data-dir and --wal-dir to these paths. Any other change of these two \
+             settings can make the member start empty.",
             shown(&self.data),
             shown(self.files().wal())
         )
@@ -87,7 +91,16 @@ impl Directories {
     }
 }
 
-/// Chooses among all meanings of the settings. Also returns advice if the choice is not the first one.
+/// The places that the settings lead to.
+pub(super) struct Places {
+    pub chosen: Directories,
+    /// What to do if that is not the one that the settings name.
+    pub advice: Option<String>,
+    /// Those that must not have the member, for [`misread::check`].
+    pub misread: Vec<(Directories, Misreading)>,
+}
+
+/// Chooses among all meanings of the settings.
 ///
 /// `written` has the values as this release can read them, and `uncleaned` as etcd does. `image` is set in a container, and true if
 /// Bitnami's image would ignore the data directory.
@@ -97,23 +110,25 @@ pub(super) fn resolve(
     home: Option<&str>,
     image: Option<bool>,
     system: &System,
-) -> Result<(Directories, Option<String>), String> {
+) -> Result<Places, String> {
     let mounts = image.map(|with_bitnami| (Mounts::read(system.read), with_bitnami));
-    let (mut spellings, mut meanings) = (Vec::new(), Vec::new());
+    let locate = |dirs: Directories| match &mounts {
+        Some((mounts, with_bitnami)) => places::choose(&dirs, *with_bitnami, mounts, system),
+        None => Ok(dirs),
+    };
+    let (mut meanings, mut misread) = (Vec::new(), Vec::new());
     for (at, literal) in written.iter().chain(&uncleaned).enumerate() {
         let expanded = literal.map(|path| paths::expand(path, home).unwrap_or_else(|_| path.to_owned()));
+        let spellings = [expanded.map(without_parents), literal.map(without_parents)];
         let lossy = expanded.map(|path| path.to_string_lossy().into_owned().into());
-        spellings.push((expanded.map(without_parents), at < written.len()));
-        spellings.extend([lossy, literal.map(without_parents), literal.clone()].map(|dirs| (dirs, false)));
-    }
-    spellings.dedup_by(|(later, is_own), (earlier, _)| later == earlier && !*is_own);
-    for (dirs, is_own) in spellings {
-        let dirs = match &mounts {
-            Some((mounts, with_bitnami)) => places::choose(&dirs, *with_bitnami, mounts, system)?,
-            None => dirs,
-        };
-        if is_own || !system.contents(&dirs).is_marked {
-            meanings.push(dirs);
+        for dirs in [lossy, literal.clone()].into_iter().filter(|dirs| !spellings.contains(dirs)) {
+            misread.push((locate(dirs)?, Misreading::Path));
+        }
+        for (dirs, is_own) in spellings.into_iter().zip([at < written.len(), false]) {
+            let dirs = locate(dirs)?;
+            if !meanings.contains(&dirs) && (is_own || !system.contents(&dirs).is_marked) {
+                meanings.push(dirs);
+            }
         }
     }
     let found = find_member(&meanings, system)?;
@@ -123,10 +138,7 @@ pub(super) fn resolve(
         }
     }
     let chosen = meanings.swap_remove(found.unwrap_or(0));
-    let advice = (found > Some(0)).then(|| {
-        chosen.advice("etcd or an earlier Cairn release interpreted the configured paths differently")
-    });
-    Ok((chosen, advice))
+    Ok(Places { advice: (found > Some(0)).then(|| chosen.advice()), chosen, misread })
 }
 
 /// The position of the first place that has the member, preferably with its WAL.

@@ -33,8 +33,6 @@ pub(super) struct Container<'a> {
     env: &'a [(String, String)],
     /// Its command is `etcd`, which bypasses Bitnami's script.
     runs_etcd: bool,
-    /// Earlier releases took its command for `etcd`, and ignored the password.
-    ran_etcd: bool,
     system: &'a System<'a>,
 }
 
@@ -42,9 +40,7 @@ impl<'a> Container<'a> {
     /// None outside of the image.
     pub(super) fn of(line: &Line, env: &'a [(String, String)], system: &'a System<'a>) -> Option<Self> {
         let runs_etcd = line.program == Program::Etcd;
-        let ran_etcd = line.misread_as == Some(Program::Etcd) && !line.words[1].contains("-dir=");
-        Some(Self { env, runs_etcd, ran_etcd, system })
-            .filter(|container| container.variable(MARKER).is_some())
+        Some(Self { env, runs_etcd, system }).filter(|container| container.variable(MARKER).is_some())
     }
 
     /// True for the variables of the password, which belong to no flag.
@@ -98,7 +94,6 @@ impl<'a> Container<'a> {
             may_be_etcds_image: ![places::CAIRN, places::BITNAMI_DATA]
                 .iter()
                 .any(|dir| data_dir.starts_with(dir)),
-            was_ignored: self.ran_etcd && found.has_started() && !found.is_marked,
         };
         let password = if self.runs_etcd { None } else { self.password(setup)? };
         if self.ignores_password() {
@@ -321,6 +316,17 @@ mod tests {
     }
 
     #[test]
+    fn the_refusal_of_a_misread_line_warns_of_a_password_that_was_ignored() {
+        let line = "CAIRN_IMAGE=1 cairn --data-dir=/d/etcd +/var/lib/etcd/default.etcd/member";
+        for (words, warns) in [(line.to_owned(), false), (format!("ETCD_ROOT_PASSWORD=hunter2 {line}"), true)]
+        {
+            let (config, log) = start(&words);
+            assert!(config.is_none() && log.contains("`--data-dir /var/lib/etcd/default.etcd`"), "{log}");
+            assert_eq!(log.contains("ETCD_ROOT_PASSWORD can then take effect"), warns, "{log}");
+        }
+    }
+
+    #[test]
     fn bitnamis_variables_set_the_password_and_open_the_port() {
         for (words, password, host) in [
             ("cairn", "", "localhost"),
@@ -338,12 +344,6 @@ mod tests {
             ("ETCD_ROOT_PASSWORD=hunter2 cairn --log-outputs=/log/etcd", "hunter2", "0.0.0.0"),
             (
                 "ETCD_ROOT_PASSWORD=hunter2 cairn --log-outputs=/log/etcd +default.etcd/member",
-                "hunter2",
-                "localhost",
-            ),
-            (
-                "ETCD_ROOT_PASSWORD=hunter2 cairn --log-outputs=/log/etcd +default.etcd/member \
-                 +default.etcd/member/named-by-settings",
                 "hunter2",
                 "0.0.0.0",
             ),

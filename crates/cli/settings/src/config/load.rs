@@ -106,7 +106,7 @@ pub fn load(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
 
 fn read(line: &Line, env: &[(String, String)], system: &System) -> Loaded {
     let (args, mut notes) = (&cleaned::arguments(&line.words, system, &mut Vec::new()), Vec::new());
-    let configured = Reading::choose(line, env, system, &mut notes).and_then(|mut reading| {
+    let configured = Reading::checked(line, env, system, &mut notes).and_then(|mut reading| {
         configure(&mut reading, env, system, &mut notes).map_err(|Invalid { flags, mut message }| {
             if let Some(line) = flags.iter().find_map(|flag| reading.given.line(flag)) {
                 message = format!("{}, line {line}: {message}", reading.file);

@@ -7,9 +7,10 @@ use std::path::Path;
 
 use datadir::Data;
 
-use super::directories::{self, Directories};
+use super::directories::{self, Directories, Places};
 use super::image::Container;
 use super::load::{System, Verdict};
+use super::misread::{self, Misreading};
 use super::{Source, cleaned, secret, strays, yaml};
 use crate::flags::{self, Given, Value, parse};
 use crate::invalid::Invalid;
@@ -21,9 +22,6 @@ const WRONG_FLAG: u8 = 2;
 
 /// Cairn's flags that count beside a configuration file. To ignore one would upload clear text, open the peer port, or convert etcd's data.
 const PROTECTIONS: [&str; 3] = ["backup-key-file", secret::FILE, "no-takeover"];
-
-const UNRELATED: &str = "If that data belongs to an unrelated member, write the first argument with a space \
-    instead of `=`; see the changelog of 0.6.0.";
 
 /// The settings of a start, before they are checked.
 pub(super) struct Reading<'a> {
@@ -37,6 +35,8 @@ pub(super) struct Reading<'a> {
     pub directories: Directories,
     /// What to do if these are not the directories that the settings name.
     pub advice: Option<String>,
+    /// Where earlier releases would have put the member instead.
+    misread: Vec<(Directories, Misreading)>,
 }
 
 /// Why no member starts.
@@ -59,51 +59,35 @@ impl From<String> for Refusal {
 }
 
 impl<'a> Reading<'a> {
-    /// Reads a line. If an earlier release has misread it, and has created a member elsewhere, that reading stays in force.
-    pub(super) fn choose(
+    /// Reads a line, and refuses it if an earlier release has misread it and left a member elsewhere.
+    pub(super) fn checked(
         line: &Line,
         env: &'a [(String, String)],
         system: &'a System<'a>,
         notes: &mut Vec<Note>,
     ) -> Result<Self, Refusal> {
-        let today = Self::of(line, env, system, notes);
-        let mut earlier_notes = Vec::new();
-        let earlier = line.misread().and_then(|line| Self::of(&line, env, system, &mut earlier_notes).ok());
-        // Cairn would have converted a directory of etcd, so it has not run there.
-        let may_be_misread = |earlier: &Reading| {
-            let found = system.contents(&earlier.directories);
-            found.data != Data::Etcd && !found.is_marked
+        let reading = Self::of(line, env, system, notes);
+        let (named, mut places) = match &reading {
+            Ok(reading) => (Some(&reading.directories), reading.misread.clone()),
+            // The first argument can cause these errors, and the wrong remedy would start an empty member.
+            Err(Refusal::Stray(_) | Refusal::Shadowed(_)) => (None, Vec::new()),
+            Err(Refusal::Stop(_) | Refusal::Flags(_)) => return reading,
         };
-        let Some(earlier) = earlier.filter(may_be_misread) else {
-            return today;
-        };
-        let mut places = match &today {
-            Ok(today) => vec![today.directories.clone()],
-            Err(Refusal::Stray(_) | Refusal::Shadowed(_)) => Vec::new(),
-            Err(Refusal::Stop(_) | Refusal::Flags(_)) => return today,
-        };
-        places.push(earlier.directories.clone());
-        let first = line.words[1].split('=').next().unwrap_or_default();
-        let why = format!("Cairn 0.5.0 and earlier ignored the first argument, {first}");
-        let used = directories::shown(&earlier.directories.data);
-        let found = directories::find_member(&places, system)
-            .map_err(|both| format!("{both}. {why}, and may have written to {used}. {UNRELATED}"))?;
-        if found != Some(places.len() - 1) {
-            return today;
+        if let Some(Ok(earlier)) = line.misread().map(|line| Self::of(&line, env, system, &mut Vec::new())) {
+            let how = Misreading::FirstArgument {
+                name: line.words[1].split('=').next().unwrap_or_default().to_owned(),
+                has_hidden_password: earlier.container.as_ref().is_some_and(Container::ignores_password),
+            };
+            let all = earlier.misread.into_iter().map(|(place, _)| place);
+            // Cairn would have converted a directory of etcd, so it has not run there.
+            let all = [earlier.directories]
+                .into_iter()
+                .chain(all)
+                .filter(|place| system.contents(place).data != Data::Etcd);
+            places.extend(all.map(|place| (place, how.clone())));
         }
-        *notes = earlier_notes;
-        let mut advice = match today {
-            Ok(_) => format!("{} {UNRELATED}", earlier.directories.advice(&why)),
-            Err(_) => format!(
-                "This member's command line is invalid. The member starts anyway, because {why}. Remove \
-                 that argument; the data stays in {used}."
-            ),
-        };
-        if earlier.container.as_ref().is_some_and(Container::ignores_password) {
-            advice += " ETCD_ROOT_PASSWORD has no effect until you make that change. Before you do, give \
-                clients the password, or remove the variable.";
-        }
-        Ok(Reading { advice: Some(advice), ..earlier })
+        misread::check(named, places, system)?;
+        reading
     }
 
     fn of(
@@ -129,7 +113,8 @@ impl<'a> Reading<'a> {
         all.extend(read(clean(&System::EMPTY, &mut Vec::new())));
         let uncleaned = read((line.words.clone(), env));
         let image = container.as_ref().map(|container| container.may_use_bitnamis_directory(&given, source));
-        let (directories, advice) = directories::resolve(&all, uncleaned, home(&today.1), image, system)?;
+        let Places { chosen: directories, advice, misread } =
+            directories::resolve(&all, uncleaned, home(&today.1), image, system)?;
         notes.extend(
             directories.overlooked(&given.text("name"), system).map(|text| Note::new(Level::Warn, &text)),
         );
@@ -138,7 +123,7 @@ impl<'a> Reading<'a> {
             given.put("data-dir", text(&directories.data));
             given.put("wal-dir", text(directories.wal.as_deref().unwrap_or(Path::new(""))));
         }
-        Ok(Reading { given, source, file, env: today.1, container, directories, advice })
+        Ok(Reading { given, source, file, env: today.1, container, directories, advice, misread })
     }
 }
 

@@ -29,8 +29,6 @@ pub struct PasswordSetup {
     pub allows_no_password: bool,
     /// The data directory is neither Bitnami's nor Cairn's, and etcd's image ignores the password.
     pub may_be_etcds_image: bool,
-    /// An earlier release may have run this member, and has ignored the password with this command line.
-    pub was_ignored: bool,
 }
 
 /// What a password does to a cluster without authentication.
@@ -47,7 +45,7 @@ enum Effect {
 impl PasswordSetup {
     /// True if nothing but the password opens the client port to other machines.
     pub fn opens_port(self) -> bool {
-        !(self.has_port || self.has_join || self.allows_no_password || self.was_ignored)
+        !(self.has_port || self.has_join || self.allows_no_password)
     }
 
     /// `is_in_use` is true if the cluster has been written to, so that it may have clients without a password.
@@ -55,7 +53,6 @@ impl PasswordSetup {
     fn effect(self, is_in_use: bool, was_added: bool) -> Effect {
         match self {
             _ if self.is_required || !is_in_use                   => Effect::Lock,
-            Self { was_ignored: true, .. }                        => Effect::Ignore,
             Self { may_be_etcds_image: true, has_port: true, .. } => Effect::Ignore,
             _ if !was_added                                       => Effect::Lock,
             _ if self.opens_port()                                => Effect::LocalOnly,
@@ -183,16 +180,9 @@ mod tests {
 
     /// Every combination of the settings, of the use of the cluster, and of what the IDs and the files say about the founders.
     fn combinations() -> impl Iterator<Item = (PasswordSetup, [bool; 3])> {
-        (0..1 << 9).map(|bits: u32| {
-            let [
-                has_port,
-                has_join,
-                joins_otherwise,
-                allows_no_password,
-                may_be_etcds_image,
-                was_ignored,
-                rest @ ..,
-            ] = std::array::from_fn::<bool, 9, _>(|at| bits >> at & 1 == 1);
+        (0..1 << 8).map(|bits: u32| {
+            let [has_port, has_join, joins_otherwise, allows_no_password, may_be_etcds_image, rest @ ..] =
+                std::array::from_fn::<bool, 8, _>(|at| bits >> at & 1 == 1);
             (
                 PasswordSetup {
                     is_required: false,
@@ -201,7 +191,6 @@ mod tests {
                     joins_otherwise,
                     allows_no_password,
                     may_be_etcds_image,
-                    was_ignored,
                 },
                 rest,
             )
@@ -224,29 +213,14 @@ mod tests {
         }
     }
 
-    /// The conditions of 0.6.0. Also returns whether the password opened the port.
-    fn released(setup: PasswordSetup, is_in_use: bool, is_founder: bool) -> (Effect, bool) {
-        let supplies_port = !setup.has_port && !setup.was_ignored;
-        let is_for_new_cluster = (setup.may_be_etcds_image || setup.was_ignored) && !supplies_port;
-        let opens_port = supplies_port && !setup.has_join && !setup.allows_no_password;
-        let spares = is_for_new_cluster || (setup.has_join || setup.joins_otherwise) && !is_founder;
-        let ignored = if opens_port { Effect::LocalOnly } else { Effect::Ignore };
-        (if spares && is_in_use { ignored } else { Effect::Lock }, opens_port)
-    }
-
     #[test]
-    fn only_an_added_member_without_flags_for_joining_differs_from_release_0_6() {
-        let mut differences = 0;
-        for (setup, facts @ [is_in_use, has_founders_ids, has_founded]) in combinations() {
-            let (before, opened_port) = released(setup, is_in_use, has_founders_ids);
-            assert_eq!(setup.opens_port(), opened_port, "{setup:?}");
-            if effect(setup, facts) != before {
-                let reasons = [has_founders_ids, has_founded, setup.has_join, setup.joins_otherwise];
-                assert_eq!((before, reasons), (Effect::Lock, [false; 4]), "{setup:?} {facts:?}");
-                differences += 1;
+    fn a_founder_locks_a_cluster_in_use_unless_it_may_have_run_in_etcds_image() {
+        for (setup, facts @ [is_in_use, has_founders_ids, _]) in combinations() {
+            if is_in_use && has_founders_ids {
+                let is_spared = setup.may_be_etcds_image && setup.has_port;
+                assert_eq!(effect(setup, facts) == Effect::Lock, !is_spared, "{setup:?} {facts:?}");
             }
         }
-        assert_eq!(differences, 6);
     }
 
     #[test]

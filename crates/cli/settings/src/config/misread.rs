@@ -1,0 +1,95 @@
+//! Refuses a start whose member is where Cairn 0.5.0 and earlier have put it by misreading the settings.
+//!
+//! No member runs under such a reading. Without the refusal, the same settings would start an empty member, or etcd's stale one.
+
+use std::cmp::Reverse;
+use std::path::{Path, PathBuf, absolute};
+
+use super::directories::{Directories, find_member, shown};
+use super::load::System;
+
+/// How those releases arrived at other directories.
+#[derive(Clone, Debug)]
+pub(super) enum Misreading {
+    /// They followed a link before `..`, and replaced bytes that are not UTF-8.
+    Path,
+    /// They took a first argument that ends in `/etcd` or `/cairn` for the name of the program.
+    FirstArgument {
+        /// The argument without its value.
+        name: String,
+        /// In a container, the command `etcd` has kept root's password from taking effect.
+        has_hidden_password: bool,
+    },
+}
+
+/// `named` has the directories of the settings, unless those are invalid.
+///
+/// # Errors
+/// One of the `misread` places has the member, or a second one. The message has the flags that open it.
+pub(super) fn check(
+    named: Option<&Directories>,
+    mut misread: Vec<(Directories, Misreading)>,
+    system: &System,
+) -> Result<(), String> {
+    misread.retain(|(place, _)| {
+        let found = system.contents(place);
+        Some(place) != named && !found.is_marked && !found.is_named_by_restore
+    });
+    misread.sort_by_key(|(place, _)| Reverse((system.contents(place).presence(), place.files().has_wal())));
+    for (place, how) in &misread {
+        let places = Vec::from_iter(named.into_iter().chain([place]).cloned());
+        let fact = match find_member(&places, system) {
+            Err(both) => both,
+            Ok(Some(at)) if at == places.len() - 1 => format!(
+                "these settings do not open the member that has its data in {} and its WAL in {}",
+                shown(&place.data),
+                shown(place.files().wal())
+            ),
+            Ok(_) => continue,
+        };
+        return Err(format!("{fact}. {}", how.advice(place)));
+    }
+    Ok(())
+}
+
+impl Misreading {
+    fn advice(&self, place: &Directories) -> String {
+        let (data, flags) = (shown(&place.data), flags(place));
+        match self {
+            Misreading::Path => format!(
+                "Cairn 0.5.0 and earlier took the configured path for {data}. To open the member there, \
+                 remove the settings of its directories, and pass `{flags}`."
+            ),
+            Misreading::FirstArgument { name, has_hidden_password } => {
+                let password = if *has_hidden_password {
+                    " ETCD_ROOT_PASSWORD can then take effect, so first give clients the password, or remove \
+                     the variable."
+                } else {
+                    ""
+                };
+                format!(
+                    "Cairn 0.5.0 and earlier ignored the first argument, {name}, and so used {data}. To open \
+                     the member there, remove that argument and any other setting of its directories, and \
+                     pass `{flags}`.{password} If that member is unrelated, write the first argument with a \
+                     space instead of `=`."
+                )
+            }
+        }
+    }
+}
+
+/// The flags for a place, in a form that every release reads alike: with spaces, and with real paths.
+fn flags(place: &Directories) -> String {
+    let Directories { data, wal } = place.map(real_path);
+    let wal = wal.map(|wal| format!(" --wal-dir {}", tty::shell::path(&wal)));
+    format!("--data-dir {}{}", tty::shell::path(&data), wal.unwrap_or_default())
+}
+
+/// Resolves the links and `..` in the part of a path that exists.
+fn real_path(path: &Path) -> PathBuf {
+    let path = absolute(path).unwrap_or_else(|_| path.to_owned());
+    let resolve = |above: &Path| {
+        Some(above.canonicalize().ok()?.iter().chain(path.strip_prefix(above).ok()?).collect::<PathBuf>())
+    };
+    path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone())
+}
