@@ -52,6 +52,11 @@ groups:
     for: 15m
     labels: { severity: warning }
     annotations: { summary: "A member is more than 5,000 Raft log entries behind the others.", description: "Check its disk and its network." }
+  - alert: CairnReleaseUnsupported
+    expr: cairn_server_version{server_version=~"0[.][0-6][.].*"} == 1
+    for: 5m
+    labels: { severity: error }
+    annotations: { summary: "A member or replica runs a release before 0.7.0, which later releases do not support beside them.", description: "Upgrade all members to 0.7.0 first, or stop all members and upgrade them together." }
 - name: cairn-storage
   rules:
   - alert: CairnQuotaReached

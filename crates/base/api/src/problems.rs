@@ -61,6 +61,7 @@ problems! {
     ElectionsRepeat: Warning, "cairn check cluster", "Check the members' disk latency, CPU load and network latency.";
     BadLink: Warning, "cairn check cluster", "Check the network, its MTU, and the load of both machines.";
     MemberBehind: Warning, "cairn check cluster", "Check its disk and its network.";
+    ReleaseUnsupported: Error, "cairn status", "Upgrade all members to 0.7.0 first, or stop all members and upgrade them together.";
 
     QuotaReached: Critical, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
     DataDiffers: Critical, "cairn status", "Replace the member that `cairn status` names, or restart all members with `--auto-repair`.";
@@ -124,11 +125,12 @@ problems! {
 }
 
 impl Kind {
-    /// Those that `cairn_problem` lacks, since their rules compare several processes.
+    /// Those that `cairn_problem` lacks, since their rules compare several processes or read other metrics.
     pub const OUTSIDE: &[Kind] = &[
         Kind::ClusterDown,
         Kind::MemberDown,
         Kind::MemberBehind,
+        Kind::ReleaseUnsupported,
         Kind::RevocationsDiffer,
         Kind::ClocksDiffer,
         Kind::BackupMissing,

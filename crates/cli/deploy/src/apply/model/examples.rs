@@ -42,6 +42,10 @@ impl Case {
         self
     }
 
+    fn new_package(&mut self) {
+        self.goal.packages.iter_mut().for_each(|package| package.binary = "newer".to_owned());
+    }
+
     fn overwrite(&mut self) {
         self.goal.overwrite.insert("m1".to_owned());
     }
@@ -142,6 +146,10 @@ fn a_running_cluster() {
         ("m1 needs Cairn's Debian package for arm", |c| c.machine("m1").architecture = "arm".into()),
         ("m1 has no valid certificates", |c| c.wanted().tls[0].has_expired = true),
         ("m0 and m1 serve as two", |c| c.facts.servers.get_mut("m1").unwrap().as_mut().unwrap().cluster = 2),
+        ("a release before 0.7.0 runs on m0, m1, m2, m3,", |c| c.servers(|s| s.version = "0.6.0".into()).new_package()),
+        ("a release before 0.7.0 runs on m3,", |c| c.servers(|s| s.version = if s.is_replica { "0.5.0" } else { "0.7.0" }.into()).set("CORS", "x")),
+        ("cluster: save a snapshot", |c| c.servers(|s| s.version = "0.7.0".into()).new_package()),
+        ("m0, m1, m2: install the files, and start", |c| c.servers(|s| s.version = "0.6.0".into()).stop("m0 m1 m2 m3").new_package()),
         ("a promotion has fenced", |c| _ = c.servers(|s| s.is_fenced = true)),
         ("m2 is a member that this cluster folder does not list", |c| _ = c.goal.configs.remove("m2")),
         ("m1 is a member without data", |c| c.stop("m1").machine("m1").data = Data::None),
