@@ -19,6 +19,8 @@
 //! `a` begins and `b` ends with [`VERSION`], and `b` also says whether the member requires signatures. Both numbers are part of
 //! every signature, so the marks cannot be changed on the way. A greeting without its mark gets no proof.
 
+use base16ct::lower::encode_string as hex;
+use base16ct::mixed::decode_vec as unhex;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -59,7 +61,7 @@ fn sign(key: &hmac::Key, parts: &[&[u8]]) -> String {
 
 /// True if one of the keys has signed the parts. Takes the same time wherever the signature is wrong.
 fn is_signed(keys: &[hmac::Key], parts: &[&[u8]], signature: &str) -> bool {
-    let Some(signature) = unhex(signature) else { return false };
+    let Ok(signature) = unhex(signature) else { return false };
     let signed = joined(parts);
     keys.iter().any(|key| hmac::verify(key, &signed, &signature).is_ok())
 }
@@ -71,18 +73,6 @@ fn joined(parts: &[&[u8]]) -> Vec<u8> {
         all.extend(*part);
     }
     all
-}
-
-fn hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(DIGITS[usize::from(digit)])).collect()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
-    let digits = digits.filter(|digits| digits.len() % 2 == 0)?;
-    digits.chunks(2).map(|pair| u8::try_from(pair[0] << 4 | pair[1]).ok()).collect()
 }
 
 fn digest_of(body: &[u8]) -> String {
@@ -199,7 +189,7 @@ impl Signer {
     pub(crate) fn check<B>(&self, response: &mut Response<B>) -> Result<(), Forged> {
         let Signer(session) = self;
         let headers = response.headers();
-        let signature = unhex(identity::text(headers, &SIGNATURE)).ok_or(Forged)?;
+        let signature = unhex(identity::text(headers, &SIGNATURE)).map_err(|_| Forged)?;
         hmac::verify(&session.keys[0], &session.response(response.status(), headers), &signature)
             .map_err(|_| Forged)?;
         let digest = SignedBody(identity::text(headers, &DIGEST).to_owned());
@@ -282,7 +272,7 @@ impl Guest {
         let Some(session) = session.as_mut().filter(|_| !signature.is_empty()) else { return Ok(None) };
         session.requests += 1;
         let head = session.head(request.method(), target(request), request.headers());
-        let signature = unhex(signature).ok_or(Forged)?;
+        let signature = unhex(signature).map_err(|_| Forged)?;
         let key =
             session.keys.iter().position(|key| hmac::verify(key, &head, &signature).is_ok()).ok_or(Forged)?;
         let digest = identity::text(request.headers(), &DIGEST).to_owned();
@@ -487,12 +477,5 @@ mod tests {
             came.bytes().for_each(|byte| check.update(&[byte]));
             assert_eq!(check.matches(&HeaderMap::from_iter([seal.trailer()])), sent == came);
         }
-    }
-
-    #[test]
-    fn hexadecimal_digits_are_read_back() {
-        assert_eq!(hex(&[0, 0x1f, 0xff]), "001fff");
-        assert_eq!(unhex("001fff"), Some(vec![0, 0x1f, 0xff]));
-        assert_eq!((unhex("0"), unhex("0g"), unhex("é")), (None, None, None));
     }
 }

@@ -13,8 +13,7 @@ pub struct Serial(pub(crate) Vec<u8>);
 impl Serial {
     /// Parses the text of one.
     pub fn parse(text: &str) -> Option<Serial> {
-        let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-        (0..text.len()).step_by(2).map(byte).collect::<Option<_>>().map(Serial)
+        base16ct::mixed::decode_vec(text).ok().map(Serial)
     }
 
     /// The entries of a revocation list.
@@ -28,7 +27,7 @@ impl Serial {
 
 impl fmt::Display for Serial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, "{:x}", base16ct::HexDisplay(&self.0))
     }
 }
 

@@ -70,6 +70,5 @@ pub(crate) fn load_leases(tables: &impl Tables) -> Result<Vec<Stored>, Failure> 
 
 /// The error for a row that cannot be read.
 pub(crate) fn damage(table: Table, key: &[u8]) -> Failure {
-    let key = key.iter().map(|byte| format!("{byte:02x}")).collect();
-    Failure::Damaged { table: table.name(), key }
+    Failure::Damaged { table: table.name(), key: base16ct::lower::encode_string(key) }
 }

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+pub(crate) use base16ct::lower::encode_string as hex;
 use bolt::digest::Digest;
 use moments::{Moment, Period, Span};
 use serde::{Deserialize, Serialize};
@@ -415,12 +416,4 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 /// SHA-256, in hexadecimal digits.
 pub(crate) fn digest(bytes: &[u8]) -> String {
     hex(&sha256(bytes))
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .flat_map(|byte| [byte >> 4, byte & 15])
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect()
 }

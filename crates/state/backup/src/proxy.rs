@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Uri};
+use percent_encoding::percent_decode_str;
 
 /// An HTTP proxy.
 #[derive(Clone, Debug)]
@@ -33,26 +34,13 @@ impl Proxy {
             uri.ok_or_else(|| format!("{setting} is not a valid proxy URL; use the form http://proxy:3128"))?;
         let credentials = user.and_then(|user| {
             let colon = if user.contains(':') { "" } else { ":" };
-            let encoded = STANDARD.encode(percent_decoded(&format!("{user}{colon}")));
+            let encoded = STANDARD.encode(Vec::from_iter(percent_decode_str(&format!("{user}{colon}"))));
             let mut value = HeaderValue::from_str(&format!("Basic {encoded}")).ok()?;
             value.set_sensitive(true);
             Some(value)
         });
         Ok(Proxy { uri, credentials })
     }
-}
-
-fn percent_decoded(text: &str) -> Vec<u8> {
-    let mut pieces = text.split('%');
-    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
-    for piece in pieces {
-        let escape =
-            piece.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
-        let (byte, rest) = escape.unwrap_or((b'%', piece));
-        bytes.push(byte);
-        bytes.extend(rest.bytes());
-    }
-    bytes
 }
 
 /// The proxy settings. An invalid one fails only the requests that would use it.

@@ -255,7 +255,9 @@ impl<'a> Base<'a> {
         if full.index == 0 {
             return Err(damaged("the manifest of this full backup has the invalid Raft index 0"));
         }
-        let conf_state = bytes_of(&full.conf_state).and_then(|bytes| ConfState::decode(&bytes).ok());
+        let conf_state = base16ct::mixed::decode_vec(&full.conf_state)
+            .ok()
+            .and_then(|bytes| ConfState::decode(&bytes).ok());
         let conf_state =
             conf_state.ok_or_else(|| damaged("the manifest of this full backup has no valid member list"))?;
         let meta = SnapshotMeta { conf_state, index: Index(full.index), term: Term(full.term) };
@@ -493,10 +495,4 @@ fn failed(name: &str, failure: &apply::Failure) -> Error {
         apply::Failure::Backend(backend::Error::Storage(_)) => Error::local(failure),
         failure => Error::damaged(name, failure),
     }
-}
-
-/// Decodes hexadecimal digits.
-fn bytes_of(text: &str) -> Option<Vec<u8>> {
-    let pairs = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).ok());
-    pairs.map(|pair| pair.and_then(|pair| u8::from_str_radix(pair, 16).ok())).collect()
 }
