@@ -121,6 +121,18 @@ fn what_people_type_is_corrected() {
 }
 
 #[test]
+fn settings_are_read_in_utf16_and_refused_in_latin1() {
+    let operator = Operator::after("cairn init a");
+    let text = format!("\u{feff}{}CITY=Köln\n", operator.read("cluster.env"));
+    fs::write(operator.path("cluster.env"), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)))
+        .unwrap();
+    operator.run("cairn init").unwrap();
+    assert!(operator.read("a/cairn.env").contains("Köln"));
+    fs::write(operator.path("cluster.env"), b"CITY=K\xf6ln\n").unwrap();
+    assert!(operator.run("! cairn init 2>&1").unwrap().contains("cluster.env is not UTF-8"));
+}
+
+#[test]
 fn a_wrong_line_is_named_and_nothing_is_written() {
     let operator = Operator::after("cairn init a");
     let files = || operator.run("find . -type f -exec cksum {} +").unwrap();

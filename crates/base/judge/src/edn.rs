@@ -116,7 +116,6 @@ pub(crate) fn read<'a>(
     text: &'a str,
     mut visit: impl FnMut(usize, Value<'a>) -> Result<(), String>,
 ) -> Result<(), String> {
-    let text = text.trim_start_matches('\u{feff}');
     let mut parser = Parser { line: text, at: 0 };
     let mut close = parser.peek().filter(|first| b"[(".contains(first)).map(closing);
     parser.at += usize::from(close.is_some());

@@ -348,7 +348,7 @@ fn a_single_history_is_read_as_clojure_prints_it() {
          :exception {:via ({:type java.io.IOException, :at #object[A 0x1f "a;"]}), :data [true 1.5 \] ##Inf #'a/b]}}
         {:type :invoke :process 1 :f :read}{:type :ok :process 1 :f :read :value 1}"#;
     let list = format!("({text})");
-    for text in [text, &list, &format!("\u{feff}[{}] ; end", text.replace('\n', "\r\n\t"))] {
+    for text in [text, &list, &format!("[{}] ; end", text.replace('\n', "\r\n\t"))] {
         assert_eq!(result(text), "valid");
         let (.., findings) = judge_history(&text.replace("1N", "2")).unwrap();
         assert_eq!(findings[0].witnesses[0].line, 6);

@@ -71,14 +71,16 @@ fn foreign(start: &[u8]) -> Option<(&'static str, &'static str)> {
 }
 
 fn text(start: &[u8]) -> Option<(&'static str, &'static str)> {
+    let (text, ..) = encoding_rs::UTF_8.decode(start);
     // The last character may be incomplete.
-    let valid = start.utf8_chunks().next()?.valid();
-    let is_text = valid.len() + 3 >= start.len()
-        && valid.chars().all(|letter| !letter.is_control() || letter.is_whitespace());
-    if !is_text {
+    let text = text.strip_suffix(char::REPLACEMENT_CHARACTER).unwrap_or(&text);
+    let is_binary = |letter: char| {
+        letter == char::REPLACEMENT_CHARACTER || letter.is_control() && !letter.is_whitespace()
+    };
+    if text.contains(is_binary) {
         return None;
     }
-    let text = valid.trim_start_matches('\u{feff}').trim_start().to_lowercase();
+    let text = text.trim_start().to_lowercase();
     let download =
         "a download probably returned an error response instead of the snapshot; check the file's contents";
     Some(match text.as_bytes() {

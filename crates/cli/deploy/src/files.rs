@@ -57,7 +57,7 @@ pub(crate) fn random(words: usize) -> Result<String, String> {
 }
 
 pub(crate) fn digest(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+    base16ct::lower::encode_string(&Sha256::digest(bytes))
 }
 
 pub(crate) fn bytes(file: &Path) -> Result<Vec<u8>, String> {
@@ -74,10 +74,15 @@ pub(crate) fn all(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, String> {
 
 /// Reads a text, as any editor saves it. A missing file counts as empty.
 pub(crate) fn read(file: &Path) -> Result<String, String> {
-    match fs::read_to_string(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(error) => Err(about(file, &error)),
-        Ok(text) => Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n")),
+    let bytes = match fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        bytes => bytes.map_err(|error| about(file, &error))?,
+    };
+    match encoding_rs::UTF_8.decode(&bytes) {
+        (text, _, false) => Ok(text.replace("\r\n", "\n")),
+        (_, encoding, true) => {
+            Err(format!("{} is not {}; save the file as UTF-8", file.display(), encoding.name()))
+        }
     }
 }
 

@@ -54,8 +54,11 @@ fn row(workload: Workload, verdict: Verdict, tally: &Tally) -> String {
 
 /// The result for a single history. It gets no report, so the contradicting operations are listed here.
 pub(crate) fn history(file: &[u8]) -> (String, Verdict) {
-    let text = str::from_utf8(file).map_err(|_| "expected Jepsen's history.edn, in UTF-8".to_owned());
-    let (workload, tally, findings) = match text.and_then(judge::judge_history) {
+    let judged = match encoding_rs::UTF_8.decode(file) {
+        (text, _, false) => judge::judge_history(&text),
+        (_, _, true) => Err("expected Jepsen's history.edn, in UTF-8".to_owned()),
+    };
+    let (workload, tally, findings) = match judged {
         Ok(judged) => judged,
         Err(why) => return (format!("No verdict\n  {why}\n"), Verdict::Unknown),
     };
@@ -217,4 +220,14 @@ fn an_agreement_of_some_members_does_not_read_as_one_of_all() {
         judgment.journal.servers = 3;
         assert!(facts(&judgment).iter().any(|fact| fact.starts_with(expected)), "{expected}");
     }
+}
+
+#[cfg(test)]
+#[test]
+fn a_history_may_have_a_byte_order_mark() {
+    let text =
+        "\u{feff}{:type :invoke :process 0 :f :write :value 1}\r\n{:type :ok :process 0 :f :write :value 1}";
+    let wide = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    assert_eq!([text.as_bytes(), &wide].map(|file| history(file).1), [Verdict::Valid; 2]);
+    assert!(history(b"; J\xfcrgen").0.contains("in UTF-8"));
 }

@@ -69,8 +69,9 @@ const DASHES: &str = "-----";
 
 /// Finds the blocks of a file, in order.
 pub fn blocks(file: &[u8]) -> Vec<Block> {
-    let text = text(file);
-    let mut rest = text.as_str();
+    // Invalid bytes do not matter outside of blocks.
+    let (text, ..) = encoding_rs::UTF_8.decode(file);
+    let mut rest = &*text;
     let mut found = Vec::new();
     while let Some((_, after)) = rest.split_once(BEGIN) {
         rest = after;
@@ -91,19 +92,6 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
         found.push(Block { kind: kind(label, is_locked), der: body.and_then(decode) });
     }
     found
-}
-
-/// The file as text. Other encodings than UTF-8 and UTF-16 do not matter outside of blocks.
-fn text(file: &[u8]) -> String {
-    let wide = |bytes: &[u8], read: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.as_chunks::<2>().0.iter().map(|unit| read(*unit)).collect();
-        String::from_utf16_lossy(&units)
-    };
-    match file {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(file).into_owned(),
-    }
 }
 
 fn kind(label: &str, is_locked: bool) -> Kind {
@@ -135,8 +123,8 @@ fn decode(body: &str) -> Option<Vec<u8>> {
 
 /// Explains what a file without blocks contains and how to convert it; None if it is unknown.
 pub fn explain(file: &[u8]) -> Option<&'static str> {
-    let text = text(file);
-    let start = text.trim_start_matches('\u{feff}').trim_start();
+    let (text, ..) = encoding_rs::UTF_8.decode(file);
+    let start = text.trim_start();
     if start.is_empty() {
         return Some("the file is empty");
     }

@@ -48,7 +48,8 @@ pub fn read(
             let bytes = (system.read)(Path::new(path)).map_err(|error| {
                 Invalid::new([FILE], format!("--{FILE}: open {path}: {}", go::system_words(&error)))
             })?;
-            parse(&String::from_utf8_lossy(&bytes), &format!("--{FILE}: {path}")).map_err(Invalid::of(FILE))
+            let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
+            parse(&text, &format!("--{FILE}: {path}")).map_err(Invalid::of(FILE))
         }
         (Some(_), _) => {
             Err(Invalid::new([FILE], format!("both {VARIABLE} and --{FILE} are set; remove one of them")))

@@ -140,8 +140,9 @@ impl Files {
         for (path, headers) in [(&self.config, in_config), (&self.credentials, &[plain])] {
             let Some(path) = path else { continue };
             searched.push(path.display().to_string());
-            match fs::read_to_string(path) {
-                Ok(text) => {
+            match fs::read(path) {
+                Ok(bytes) => {
+                    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
                     if let Some(mut settings) = section(&text, headers) {
                         if let Some(name) = settings.get("services")
                             && let Some(mut services) = section(&text, &[&format!("services {name}")])
@@ -196,7 +197,7 @@ fn section(text: &str, headers: &[&str]) -> Option<Settings> {
     let (mut found, mut is_inside) = (None::<Settings>, false);
     // A key without a value, such as `s3 =`, and its indentation. Lines that are indented further belong to it.
     let mut parent: Option<(&str, usize)> = None;
-    for line in text.trim_start_matches('\u{feff}').lines() {
+    for line in text.lines() {
         let indentation = line.len() - line.trim_start().len();
         let line = [" #", " ;", "\t#", "\t;"]
             .iter()

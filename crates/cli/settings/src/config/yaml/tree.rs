@@ -138,6 +138,9 @@ impl<'a> Documents<'a> {
         let indentation = text.len() - text.trim_start().len();
         match text.get(..indentation) {
             Some(blanks) if blanks.contains('\t') => "; indent with spaces, not with tabs",
+            _ if self.text.contains('\0') => {
+                "; the file has a zero byte, as UTF-16 without a byte-order mark does, so save it as UTF-8"
+            }
             _ => "",
         }
     }

@@ -129,7 +129,7 @@ fn list(
 
 /// Passes each key of a file to `visit`.
 pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw> {
-    let mut scanner = Scanner::new(input)?;
+    let mut scanner = Scanner::new(input);
     let mut about = About::default();
     let mut listed = 0;
     let mut counted = |entry| {
@@ -303,8 +303,27 @@ mod tests {
             let file = format!("{mark}{file}]}}");
             let little: Vec<u8> = file.encode_utf16().flat_map(u16::to_le_bytes).collect();
             let big: Vec<u8> = file.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [file.into_bytes(), little, big] {
-                assert!(entries(&bytes).unwrap() == expected);
+            assert!(entries(file.as_bytes()).unwrap() == expected);
+            for bytes in [little, big] {
+                match mark {
+                    "" => assert!(entries(&bytes).unwrap_err().why.contains("without a byte-order mark")),
+                    _ => assert!(entries(&bytes).unwrap() == expected),
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn invalid_utf16_is_refused_at_every_position() {
+        let file =
+            Vec::from_iter("\u{feff}{\"keys\": [\n{\"key\": \"a\", \"value\": \"b\"}]}\n".encode_utf16());
+        let bytes = |units: &[u16]| Vec::from_iter(units.iter().flat_map(|unit| unit.to_le_bytes()));
+        assert_eq!(entries(&bytes(&file)).unwrap().len(), 1);
+        assert!(entries(&[bytes(&file), vec![b' ']].concat()).is_err(), "half a unit at the end");
+        for at in 1..=file.len() {
+            for surrogate in [0xd800, 0xdc00] {
+                let flaw = entries(&bytes(&[&file[..at], &[surrogate], &file[at..]].concat())).unwrap_err();
+                assert_eq!(flaw.line, file[..at].split(|unit| *unit == 10).count() as u64, "{at}: {flaw:?}");
             }
         }
     }

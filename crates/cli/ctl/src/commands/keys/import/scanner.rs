@@ -2,12 +2,16 @@
 
 use std::io::{self, Read};
 
+use encoding_rs::{Decoder, DecoderResult};
 use serde_json::Value;
 
-/// The bytes that are read at once; an even number.
+/// The bytes that are read at once.
 const CHUNK: u64 = 64 << 10;
 /// A longer item has lost its closing bracket.
 const LONGEST: usize = 64 << 20;
+
+const ZERO_BYTE: &str =
+    "the file has a zero byte, as UTF-16 without a byte-order mark does; save the file as UTF-8";
 
 /// What is wrong with a file, and where.
 #[derive(Debug)]
@@ -18,8 +22,8 @@ pub(super) struct Flaw {
 
 pub(super) struct Scanner<'a> {
     input: &'a mut dyn Read,
-    /// The byte order, if the input is in UTF-16.
-    utf16: Option<fn([u8; 2]) -> u16>,
+    /// None after the end of the input, or after its first invalid byte.
+    decoder: Option<Decoder>,
     /// The current chunk, in UTF-8.
     text: Vec<u8>,
     at: usize,
@@ -27,20 +31,8 @@ pub(super) struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
-    pub(super) fn new(input: &'a mut dyn Read) -> Result<Scanner<'a>, Flaw> {
-        let mut scanner = Scanner { input, utf16: None, text: Vec::new(), at: 0, line: 1 };
-        let first = scanner.read(CHUNK)?;
-        // JSON begins with an ASCII character.
-        match first[..] {
-            [0xff, 0xfe, ..] | [_, 0, ..] => scanner.utf16 = Some(u16::from_le_bytes),
-            [0xfe, 0xff, ..] | [0, ..] => scanner.utf16 = Some(u16::from_be_bytes),
-            _ => {}
-        }
-        scanner.load(first)?;
-        while scanner.text[scanner.at..].starts_with("\u{feff}".as_bytes()) {
-            scanner.at += 3;
-        }
-        Ok(scanner)
+    pub(super) fn new(input: &'a mut dyn Read) -> Scanner<'a> {
+        Scanner { input, decoder: Some(encoding_rs::UTF_8.new_decoder()), text: Vec::new(), at: 0, line: 1 }
     }
 
     pub(super) fn flaw(&self, why: impl Into<String>) -> Flaw {
@@ -53,34 +45,24 @@ impl<'a> Scanner<'a> {
         result.map(|_| bytes).map_err(|error| self.flaw(go::system_words(&error)))
     }
 
-    /// Makes these bytes the current chunk. Invalid UTF-16 becomes invalid UTF-8, which is reported with its line.
-    fn load(&mut self, mut bytes: Vec<u8>) -> Result<(), Flaw> {
-        self.at = 0;
-        let Some(unit) = self.utf16 else {
-            self.text = bytes;
-            return Ok(());
-        };
-        let splits_pair = bytes.last_chunk::<2>().is_some_and(|last| (0xd800..0xdc00).contains(&unit(*last)));
-        if splits_pair {
-            bytes.extend(self.read(2)?);
-        }
-        self.text.clear();
-        let (units, odd) = bytes.as_chunks::<2>();
-        for letter in char::decode_utf16(units.iter().copied().map(unit)) {
-            match letter {
-                Ok(letter) => self.text.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
-                Err(_) => self.text.push(0xff),
-            }
-        }
-        self.text.extend_from_slice(odd);
-        Ok(())
-    }
-
     /// Reads the next chunk if this one is used up. False at the end of the file.
     fn fill(&mut self) -> Result<bool, Flaw> {
-        if self.at == self.text.len() {
+        while self.at == self.text.len()
+            && let Some(mut decoder) = self.decoder.take()
+        {
             let bytes = self.read(CHUNK)?;
-            self.load(bytes)?;
+            let room = decoder.max_utf8_buffer_length_without_replacement(bytes.len());
+            self.text.resize(room.expect("a chunk is short"), 0);
+            let (result, _, length) =
+                decoder.decode_to_utf8_without_replacement(&bytes, &mut self.text, bytes.is_empty());
+            self.text.truncate(length);
+            self.at = 0;
+            match result {
+                DecoderResult::InputEmpty => self.decoder = (!bytes.is_empty()).then_some(decoder),
+                // The text ends with a byte that is not UTF-8, which is reported with its line.
+                DecoderResult::Malformed(..) => self.text.push(0xff),
+                DecoderResult::OutputFull => unreachable!("the text has room for the whole chunk"),
+            }
         }
         Ok(self.at < self.text.len())
     }
@@ -92,6 +74,7 @@ impl<'a> Scanner<'a> {
                 b'\n' => self.line += 1,
                 b' ' | b'\t' | b'\r' => {}
                 b'/' | b'#' => return Err(self.flaw("JSON allows no comments; remove the comment")),
+                0 => return Err(self.flaw(ZERO_BYTE)),
                 byte => return Ok(Some(byte)),
             }
             self.at += 1;
