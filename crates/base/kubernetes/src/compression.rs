@@ -9,8 +9,6 @@
 
 use flate2::{Decompress, FlushDecompress, Status};
 
-use crate::wire;
-
 pub(crate) const MAGIC: &[u8] = b"\0k8s";
 
 const STORED: u8 = 0;
@@ -34,7 +32,8 @@ pub(crate) fn unpack(frame: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn inflate(mut body: &[u8]) -> Option<Vec<u8>> {
-    let length = wire::varint(&mut body).filter(|length| *length <= MAX_LENGTH)? as usize;
+    let length =
+        prost::encoding::decode_varint(&mut body).ok().filter(|length| *length <= MAX_LENGTH)? as usize;
     // The inflater stops at the capacity. The spare byte reveals a stream that is too long.
     let mut object = Vec::with_capacity(length + 1);
     let status = Decompress::new(false).decompress_vec(body, &mut object, FlushDecompress::Finish).ok()?;

@@ -1,5 +1,7 @@
 //! The protobuf wire format, without a schema.
 
+use prost::encoding::decode_varint;
+
 /// The encoded value of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wire<'a> {
@@ -13,12 +15,12 @@ pub(crate) enum Wire<'a> {
 pub(crate) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, Wire<'_>)>> {
     let mut fields = Vec::new();
     while !rest.is_empty() {
-        let tag = u32::try_from(varint(&mut rest)?).ok().filter(|tag| tag >> 3 != 0)?;
+        let tag = u32::try_from(decode_varint(&mut rest).ok()?).ok().filter(|tag| tag >> 3 != 0)?;
         let value = match tag & 7 {
-            0 => Wire::Number(varint(&mut rest)?),
+            0 => Wire::Number(decode_varint(&mut rest).ok()?),
             1 => Wire::Number(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?)),
             2 => {
-                let length = usize::try_from(varint(&mut rest)?).ok()?;
+                let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
                 Wire::Bytes(rest.split_off(..length)?)
             }
             5 => Wire::Number(u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?).into()),
@@ -27,18 +29,6 @@ pub(crate) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, Wire<'_>)>> {
         fields.push((tag >> 3, value));
     }
     Some(fields)
-}
-
-pub(crate) fn varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = *rest.split_off_first()?;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
 }
 
 /// The bytes of field `wanted`; empty if it is absent.

@@ -77,7 +77,9 @@ pub(crate) fn value_field(record: &[u8]) -> Option<Range<usize>> {
     const VALUE: u8 = 5 << 3 | 2;
     let mut at = 0;
     while let Some(&tag) = record.get(at) {
-        let (number, after) = varint(record, at + 1)?;
+        let mut rest = &record[at + 1..];
+        let number = prost::encoding::decode_varint(&mut rest).ok()?;
+        let after = record.len() - rest.len();
         let end = match tag & 7 {
             0 => after,
             2 => after.checked_add(usize::try_from(number).ok()?).filter(|end| *end <= record.len())?,
@@ -87,19 +89,6 @@ pub(crate) fn value_field(record: &[u8]) -> Option<Range<usize>> {
             return Some(at..end);
         }
         at = end;
-    }
-    None
-}
-
-fn varint(bytes: &[u8], mut at: usize) -> Option<(u64, usize)> {
-    let mut number = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = *bytes.get(at)?;
-        at += 1;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some((number, at));
-        }
     }
     None
 }

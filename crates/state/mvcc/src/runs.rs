@@ -9,8 +9,9 @@ use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 use std::ops::Range;
 
+use prost::encoding::{decode_varint, encode_varint};
+
 use crate::history::Version;
-use crate::record::{put_varint, take_varint};
 
 /// Maximum number of rows in a batch, and of bytes of their keys, so that sorting stays in the CPU's cache.
 const BATCH: usize = 1 << 17;
@@ -121,17 +122,17 @@ impl Run {
             self.chunks.push(Vec::with_capacity(if most < CHUNK / 8 { CHUNK } else { most }));
         }
         let chunk = self.chunks.last_mut().expect("one was pushed");
-        put_varint(chunk, shared as u64);
-        put_varint(chunk, (key.len() - shared) as u64);
+        encode_varint(shared as u64, chunk);
+        encode_varint((key.len() - shared) as u64, chunk);
         chunk.extend_from_slice(&key[shared..]);
         let Version { main, create, version, lease, sub, length } = *version;
-        put_varint(chunk, version as u64);
-        put_varint(chunk, main as u64);
-        put_varint(chunk, sub.into());
-        put_varint(chunk, length.into());
+        encode_varint(version as u64, chunk);
+        encode_varint(main as u64, chunk);
+        encode_varint(sub.into(), chunk);
+        encode_varint(length.into(), chunk);
         if version != 0 {
-            put_varint(chunk, main.wrapping_sub(create) as u64);
-            put_varint(chunk, lease as u64);
+            encode_varint(main.wrapping_sub(create) as u64, chunk);
+            encode_varint(lease as u64, chunk);
         }
     }
 }
@@ -179,7 +180,7 @@ impl Cursor {
 }
 
 fn number(bytes: &mut &[u8]) -> u64 {
-    take_varint(bytes).expect("a run holds what was put there")
+    decode_varint(bytes).expect("a run holds what was put there")
 }
 
 /// Reversed, so that the cursor with the first row is at the top of the heap.

@@ -45,8 +45,8 @@ fn malformed() -> Status {
 
 /// A varint and its length; none if it is incomplete.
 fn varint(bytes: &[u8]) -> Option<(u64, usize)> {
-    let length = bytes.iter().take(10).position(|byte| byte & 0x80 == 0)? + 1;
-    Some((bytes[..length].iter().rev().fold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)), length))
+    let mut rest = bytes;
+    Some((prost::encoding::decode_varint(&mut rest).ok()?, bytes.len() - rest.len()))
 }
 
 impl Field {
