@@ -4,6 +4,9 @@ use std::fmt::Write;
 
 use crate::quote;
 
+/// A second, in nanoseconds.
+pub const SECOND: i128 = 1_000_000_000;
+
 /// Why a text is no duration.
 enum Wrong {
     /// A number is missing, malformed or too large.
@@ -19,7 +22,8 @@ enum Wrong {
 /// # Errors
 /// The text of Go's error.
 pub fn parse(text: &str) -> Result<i64, String> {
-    nanoseconds(text).map_err(|wrong| {
+    let nanos = nanoseconds(text, go_unit, i64::MAX.into());
+    nanos.and_then(|nanos| i64::try_from(nanos).map_err(|_| Wrong::Invalid)).map_err(|wrong| {
         let quoted = quote(text.as_bytes());
         match wrong {
             Wrong::Invalid => format!("time: invalid duration {quoted}"),
@@ -31,7 +35,30 @@ pub fn parse(text: &str) -> Result<i64, String> {
     })
 }
 
-fn nanoseconds(text: &str) -> Result<i64, Wrong> {
+/// As [`parse`], with two units that Go lacks: `d` for 24 hours and `w` for 7 days. The result may exceed Go's 292 years.
+pub fn parse_with_days(text: &str) -> Option<i128> {
+    let unit = |name: &str| match name {
+        "d" => Some(86_400 * SECOND),
+        "w" => Some(7 * 86_400 * SECOND),
+        name => go_unit(name),
+    };
+    nanoseconds(text, unit, i128::from(i64::MAX) * SECOND).ok()
+}
+
+/// The nanoseconds of a unit.
+fn go_unit(name: &str) -> Option<i128> {
+    Some(match name {
+        "ns" => 1,
+        "us" | "µs" | "μs" => 1_000,
+        "ms" => 1_000_000,
+        "s" => SECOND,
+        "m" => 60 * SECOND,
+        "h" => 3_600 * SECOND,
+        _ => return None,
+    })
+}
+
+fn nanoseconds(text: &str, units: fn(&str) -> Option<i128>, longest: i128) -> Result<i128, Wrong> {
     let (negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -45,17 +72,15 @@ fn nanoseconds(text: &str) -> Result<i64, Wrong> {
     }
     let mut total: i128 = 0;
     while !rest.is_empty() {
-        let (nanos, after) = component(rest)?;
-        total =
-            total.checked_add(nanos).filter(|total| *total <= i128::from(i64::MAX)).ok_or(Wrong::Invalid)?;
+        let (nanos, after) = component(rest, units)?;
+        total = total.checked_add(nanos).filter(|total| *total <= longest).ok_or(Wrong::Invalid)?;
         rest = after;
     }
-    let total = i64::try_from(total).map_err(|_| Wrong::Invalid)?;
     Ok(if negative { -total } else { total })
 }
 
 /// Parses one number with its unit: nanoseconds, and the rest of the text.
-fn component(text: &str) -> Result<(i128, &str), Wrong> {
+fn component(text: &str, units: fn(&str) -> Option<i128>) -> Result<(i128, &str), Wrong> {
     let number_ends = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, rest) = text.split_at(number_ends);
     let (whole, part) = number.split_once('.').unwrap_or((number, ""));
@@ -66,19 +91,13 @@ fn component(text: &str) -> Result<(i128, &str), Wrong> {
     let (unit, rest) = rest.split_at(unit_ends);
     let unit: i128 = match unit {
         "" => return Err(Wrong::NoUnit),
-        "ns" => 1,
-        "us" | "µs" | "μs" => 1_000,
-        "ms" => 1_000_000,
-        "s" => 1_000_000_000,
-        "m" => 60_000_000_000,
-        "h" => 3_600_000_000_000,
-        unit => return Err(Wrong::UnknownUnit(unit.to_owned())),
+        unit => units(unit).ok_or_else(|| Wrong::UnknownUnit(unit.to_owned()))?,
     };
     let digits = |digits: &str| match digits {
         "" => Ok(0),
         _ => digits.parse::<i128>().map_err(|_| Wrong::Invalid),
     };
-    // Eighteen decimal places of an hour are less than a nanosecond.
+    // Eighteen decimal places of a week are less than a nanosecond.
     let part = &part[..part.len().min(18)];
     let scale = 10_i128.pow(part.len() as u32);
     let whole = digits(whole)?.checked_mul(unit);
@@ -151,6 +170,19 @@ mod tests {
             assert_eq!(show(nanos), shown, "{text:?}");
             assert_eq!(parse(shown), Ok(nanos), "{shown:?}");
         }
+    }
+
+    #[test]
+    fn days_and_weeks_are_units_only_where_they_are_asked_for() {
+        for (text, hours) in
+            [("90m30m", 2), ("1d", 24), ("1.5d12h", 48), ("12h2w", 348), ("999999d", 23_999_976)]
+        {
+            assert_eq!(parse_with_days(text), Some(hours * 3_600 * SECOND), "{text}");
+        }
+        for wrong in ["", "d", "1d5", "1d-1h", "1M", "1y", "99999999999999999999d", TOO_MUCH] {
+            assert_eq!(parse_with_days(wrong), None, "{wrong}");
+        }
+        assert_eq!(parse("1d"), Err("time: unknown unit \"d\" in duration \"1d\"".to_owned()));
     }
 
     /// The sum overflows an `i128`.

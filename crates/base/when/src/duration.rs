@@ -1,6 +1,6 @@
 //! Times that are given by how long ago they are.
 
-const SECOND: i128 = 1_000_000_000;
+use go::duration::{SECOND, parse_with_days};
 
 /// The seconds that `text`, in lower case, lies in the past. None if it is not a duration.
 pub(crate) fn ago(text: &str) -> Option<i64> {
@@ -14,8 +14,8 @@ pub(crate) fn ago(text: &str) -> Option<i64> {
     while !rest.is_empty() {
         let (number, after) = split_while(rest, |letter| letter.is_ascii_digit() || letter == '.');
         let (unit, after) = split_while(after.trim_start(), char::is_alphabetic);
-        let (unit, factor) = go_unit(unit)?;
-        nanos += i128::from(go::duration::parse(&format!("{number}{unit}")).ok()?) * factor;
+        let unit = Some(symbol(unit)).filter(|unit| !unit.is_empty())?;
+        nanos += parse_with_days(&format!("{number}{unit}"))?;
         rest = after.trim_start();
     }
     i64::try_from(nanos / SECOND).ok().filter(|seconds| *seconds > 0)
@@ -25,15 +25,14 @@ fn split_while(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|letter| !belongs(letter)).unwrap_or(text.len()))
 }
 
-/// A unit as a multiple of one that Go has.
-fn go_unit(unit: &str) -> Option<(&str, i128)> {
-    Some(match unit {
-        "ns" | "us" | "µs" | "μs" | "ms" => (unit, 1),
-        "s" | "sec" | "secs" | "second" | "seconds" => ("s", 1),
-        "m" | "min" | "mins" | "minute" | "minutes" => ("m", 1),
-        "h" | "hr" | "hrs" | "hour" | "hours" => ("h", 1),
-        "d" | "day" | "days" => ("h", 24),
-        "w" | "week" | "weeks" => ("h", 7 * 24),
-        _ => return None,
-    })
+/// The symbol of a unit that may be spelled out.
+fn symbol(unit: &str) -> &str {
+    match unit {
+        "sec" | "secs" | "second" | "seconds" => "s",
+        "min" | "mins" | "minute" | "minutes" => "m",
+        "hr" | "hrs" | "hour" | "hours" => "h",
+        "day" | "days" => "d",
+        "week" | "weeks" => "w",
+        symbol => symbol,
+    }
 }

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use chrono::{DateTime, Local};
 use croner::Cron;
+use go::duration::{SECOND, parse_with_days};
 
 use crate::error::Error;
 
@@ -65,25 +66,10 @@ impl Schedule {
     }
 }
 
-/// The seconds of a duration as `1h30m`, `7d` or `2w`.
+/// The seconds of a duration as `1h30m`, `7d` or `2w`; none unless it is positive and whole.
 pub fn seconds(text: &str) -> Option<i64> {
-    let mut sum = 0_i64;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit())?;
-        let (number, unit) = rest.split_at(digits);
-        let of = match unit.chars().next()? {
-            's' => 1,
-            'm' => 60,
-            'h' => 3_600,
-            'd' => 86_400,
-            'w' => 604_800,
-            _ => return None,
-        };
-        sum = sum.checked_add(number.parse::<i64>().ok()?.checked_mul(of)?)?;
-        rest = &unit[1..];
-    }
-    (sum > 0).then_some(sum)
+    let nanos = parse_with_days(text).filter(|nanos| *nanos > 0 && nanos % SECOND == 0)?;
+    i64::try_from(nanos / SECOND).ok()
 }
 
 #[cfg(test)]
@@ -98,7 +84,9 @@ mod tests {
         assert!(!hourly.is_due(1_000, 4_599) && hourly.is_due(1_000, 4_600));
         assert!(!hourly.is_due(1_060, 1_000) && hourly.is_due(99_999, 1_000), "the clock went back");
         assert_eq!("1h30m".parse::<Schedule>().unwrap(), Schedule::Every(5_400));
-        for wrong in ["", "5", "5s", "1x", "h", "-1h", "0h", "99999999999999999999d", "61 * * * *", "* * *"] {
+        for wrong in
+            ["", "5", "5s", "1x", "h", "-1h", "0h", "60.5s", "99999999999999999999d", "61 * * * *", "* * *"]
+        {
             assert!(wrong.parse::<Schedule>().is_err(), "{wrong}");
         }
     }

@@ -419,6 +419,7 @@ mod tests {
             ("auto-compaction-retention: 1.5h", "auto-compaction-retention", "1.5h", 0),
             ("auto-compaction-retention: 7d", "auto-compaction-retention", "168h0m0s", 0),
             ("auto-compaction-retention: 1.5d30m", "auto-compaction-retention", "36h30m0s", 0),
+            ("auto-compaction-retention: 2w", "auto-compaction-retention", "336h0m0s", 0),
             ("compact-hash-check-time: 1d", "compact-hash-check-time", "24h", 0),
             ("auth-token-ttl: 1d", "auth-token-ttl", "86400", 0),
             ("quota-backend-bytes: 8GiB", "quota-backend-bytes", "8589934592", 0),

@@ -125,15 +125,9 @@ fn counted(flag: &Flag, word: &str) -> Option<i128> {
     flag.kind.range().contains(&number).then_some(number)
 }
 
-/// A duration as on the command line, in nanoseconds. It may begin with days of 24 hours: `7d`, `1d12h`.
+/// A duration as on the command line, in nanoseconds. It may also have blanks, days and weeks: `7d`, `1d 12h`, `2w`.
 fn with_days(word: &str) -> Option<i64> {
-    let word = word.replace(' ', "");
-    let Some((days, rest)) = word.split_once('d') else { return number::duration(&word).ok() };
-    if !days.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') || rest.starts_with(['-', '+']) {
-        return None;
-    }
-    let rest = if rest.is_empty() { 0 } else { number::duration(rest).ok()? };
-    number::duration(&format!("{days}h")).ok()?.checked_mul(24)?.checked_add(rest)
+    go::duration::parse_with_days(&word.replace(' ', ""))?.try_into().ok()
 }
 
 /// Nanoseconds, or a duration as on the command line.
@@ -160,7 +154,7 @@ fn text(flag: &Flag, node: &Node) -> Option<String> {
     let is_pairs = matches!(flag.kind, Kind::Gates) || flag.name == "initial-cluster";
     let is_list = is_pairs || matches!(flag.kind, Kind::Urls | Kind::Origins | Kind::Set);
     match &node.data {
-        Data::Scalar(text) if flag.name == "auto-compaction-retention" && text.contains('d') => {
+        Data::Scalar(text) if flag.name == "auto-compaction-retention" && text.contains(['d', 'w']) => {
             Some(with_days(text).map_or_else(|| text.clone(), go::duration::show))
         }
         // A template may have written a large number with an exponent.
