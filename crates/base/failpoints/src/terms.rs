@@ -6,7 +6,6 @@
 //! 50%sleep("1.5s")->off        every other time, by chance
 //! ```
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -33,8 +32,10 @@ impl Condition {
                 *times = times.saturating_sub(1);
                 is_left
             }
-            // The hash of nothing with a random key is a random number.
-            Self::Percent(percent) => (RandomState::new().hash_one(()) % 10_000) as f64 / 100.0 < *percent,
+            Self::Percent(percent) => {
+                let random = getrandom::u32().expect("the system has random numbers");
+                f64::from(random % 10_000) / 100.0 < *percent
+            }
         }
     }
 }

@@ -48,7 +48,6 @@ impl Tracer {
     /// Begins the span of a call, if it is to be traced.
     pub(crate) fn begin(&self, path: &str, headers: &HeaderMap) -> Option<Trace> {
         let parent = headers.get("traceparent").and_then(|value| Parent::read(value.to_str().ok()?));
-        let random = || getrandom::u64().unwrap_or_default().max(1);
         let (trace, parent) = match parent {
             Some(Parent { sampled: false, .. }) => return None,
             Some(Parent { trace, span, .. }) => (trace, span),
@@ -56,7 +55,7 @@ impl Tracer {
                 if self.below == 0 {
                     return None;
                 }
-                let trace = u128::from(random()) << 64 | u128::from(random());
+                let trace = u128::from(random_id()) << 64 | u128::from(random_id());
                 if (trace as u64) >> 1 >= self.below {
                     return None;
                 }
@@ -69,12 +68,17 @@ impl Tracer {
             tracer: self.clone(),
             trace,
             parent,
-            span: random(),
+            span: random_id(),
             name,
             began,
             at,
         })))
     }
+}
+
+/// A random ID, or half of one. W3C forbids an ID of zeros.
+fn random_id() -> u64 {
+    getrandom::u64().expect("the system has random numbers").max(1)
 }
 
 /// So many parts of a million, as a share of 2⁶³.
@@ -131,7 +135,7 @@ impl Trace {
             .map(|(name, at)| Event { time_unix_nano: call.nanos(*at), name: (*name).to_owned() })
             .collect();
         let status = error.map(|message| SpanStatus { message: message.to_owned(), code: SpanStatus::ERROR });
-        let id = getrandom::u64().unwrap_or_default().max(1);
+        let id = random_id();
         let span = call.span(id, call.span, name, began, Instant::now());
         call.send(Span { kind: Span::INTERNAL, attributes, events, status, ..span });
     }

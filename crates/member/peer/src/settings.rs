@@ -1,6 +1,5 @@
 //! The settings of a member's peers.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -58,7 +57,7 @@ impl Settings {
     ) -> Settings {
         Settings {
             id,
-            process: RandomState::new().hash_one(id),
+            process: getrandom::u64().expect("the system has random numbers"),
             cluster_id,
             restored_state: None,
             urls,

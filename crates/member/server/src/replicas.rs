@@ -259,5 +259,5 @@ pub(crate) fn gate_abandoned_keys(member: &Member) {
 
 /// A random number that is not 0.
 pub(crate) fn random_id() -> u64 {
-    getrandom::u64().unwrap_or_else(|_| crate::run::random()).max(1)
+    crate::run::random().max(1)
 }

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::fmt;
-use std::hash::{BuildHasher as _, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -81,9 +80,9 @@ pub struct Server {
     _lock: Box<dyn Guard>,
 }
 
-/// A random number, different at each start.
+/// A random number from the operating system.
 pub(crate) fn random() -> u64 {
-    RandomState::new().hash_one(std::process::id())
+    getrandom::u64().expect("the system has random numbers")
 }
 
 impl Server {

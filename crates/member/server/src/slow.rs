@@ -31,7 +31,7 @@ fn trace(operation: &str, detail: &[(&str, String)], took: Duration, steps: &[St
     }
     let end = SystemTime::now();
     tracing::info!(
-        trace_id = getrandom::u32().unwrap_or_default() >> 1,
+        trace_id = crate::run::random() >> 33,
         operation,
         detail = format!("{{{fields}}}"),
         duration = ?took,

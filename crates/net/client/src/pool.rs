@@ -3,7 +3,6 @@
 //! Each endpoint has a task, and nothing else dials. The task offers a connection from the server's greeting until the connection
 //! ends or is retired, and then dials again. So a member that is stopped, frozen or unreachable gets no new calls.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -58,7 +57,7 @@ impl Pool {
     /// # Errors
     /// There is no endpoint.
     pub(crate) fn start(settings: &Settings) -> Result<Pool, Error> {
-        Pool::start_with(settings, RandomState::new().hash_one(()) as usize)
+        Pool::start_with(settings, getrandom::u32().expect("the system has random numbers") as usize)
     }
 
     pub(crate) fn start_with(settings: &Settings, first: usize) -> Result<Pool, Error> {

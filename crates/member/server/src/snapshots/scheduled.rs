@@ -1,7 +1,6 @@
 //! This member as the source of scheduled backups. They have a thread and a runtime of their own, so that a slow or unreachable
 //! bucket delays no client.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
@@ -327,7 +326,7 @@ impl Source for ThisMember {
     }
 
     fn random(&self) -> u64 {
-        getrandom::u64().unwrap_or_else(|_| RandomState::new().hash_one(self.elapsed()))
+        crate::run::random()
     }
 
     fn moments(&self) -> &Moments {
