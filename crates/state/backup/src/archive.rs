@@ -15,7 +15,8 @@ use crate::codec::{Decoder, Encoder, Sink};
 use crate::error::Error;
 use crate::increment::{Increment, Outline};
 use crate::manifest::{
-    FULLS, Full, LOGS, Listed, MANIFESTS, MEMBERS, Manifest, PUBLISHED, Part, Stored, cluster_folder, hex,
+    FULLS, Full, IncrementName, Listed, MANIFESTS, MEMBERS, Manifest, Owner, PUBLISHED, Part, Stored,
+    cluster_folder, hex,
 };
 use crate::objects::{Objects, Pieces};
 use crate::seal::Keys;
@@ -137,17 +138,18 @@ impl Archive {
         Ok(Full { name, size, sha256, index, term, conf_state, revision, time, entry, stored })
     }
 
-    /// Uploads an increment while its entries are being read. The `ending` of its name keeps it apart from those of other writers.
+    /// Uploads an increment while its entries are being read. `unique` keeps its name apart from those of other writers.
     pub(crate) async fn write_increment(
         &self,
         outline: Outline,
         entries: impl Stream<Item = Result<Vec<Entry>, Error>>,
-        ending: &str,
+        owner: Owner,
+        unique: u64,
     ) -> Result<Part, Error> {
         let Outline { before: (after, term_before), end, term, entry, size, moments, spans } = outline;
         let Moment { time, index: last, revision } = end;
         let first = after + 1;
-        let name = format!("{LOGS}/{first:020}-{last:020}-{term:010}-{ending}");
+        let name = IncrementName { first, last, term, owner }.encode(unique);
         let times = spans.iter().map(|span| span.from).min().zip(spans.iter().map(|span| span.until).max());
         let periods = periods(spans.iter().copied());
         let head = Increment::encode_head(self.cluster, term_before);

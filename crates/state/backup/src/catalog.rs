@@ -15,11 +15,12 @@ use std::sync::Arc;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::legacy;
-use crate::manifest::{FULLS, Id, LOGS, Listed, MANIFESTS, Manifest, Name, PUBLISHED, position_of_increment};
+use crate::manifest::{FULLS, Id, IncrementName, LOGS, Listed, MANIFESTS, Manifest, Name, Owner, PUBLISHED};
 use crate::objects::Object;
 use crate::planted::{Fault, is_planted};
 use crate::segments;
-use crate::tail::Tail;
+use crate::segments::Base;
+use crate::tail::{NoteName, Tail};
 use crate::timeline::Timeline;
 
 /// How often a reader lists again because manifests were replaced while it read them.
@@ -80,12 +81,11 @@ impl Entry {
     /// Whether this manifest is a later one than `other`, and lists all its entries.
     pub(crate) fn includes(&self, other: &Name) -> bool {
         let own = &self.name;
-        let has_beginning = match own.full.checked_sub(self.manifest.full.index) {
-            // Sealed and whole.
-            Some(1) => other.full >= self.manifest.full.index,
+        let has_beginning = match Base::decode(own.full, self.manifest.full.index) {
+            Base::Open { full } => other.full == full,
+            Base::Sealed { full } => other.full >= full,
             // Only the writer of a segment knows that it overlaps the same increment.
-            Some(2..) => other.group() == own.group(),
-            _ => other.full == own.full,
+            Base::Segment { .. } => other.group() == own.group(),
         };
         own.timeline == other.timeline && has_beginning && own.last >= other.last && self.follows(other)
     }
@@ -266,9 +266,10 @@ impl Catalog {
 
     /// Reads the tails that no manifest has overtaken.
     async fn read_tails(&mut self, archive: &Archive) -> Result<(), Error> {
-        let notes = Vec::from_iter(self.markers.keys().filter_map(|file| Some((file, Tail::parse(file)?))));
+        let notes =
+            Vec::from_iter(self.markers.keys().filter_map(|file| Some((file, NoteName::parse(file)?))));
         let timelines = if notes.is_empty() { Vec::new() } else { self.timelines() };
-        for (file, (id, last)) in notes {
+        for (file, NoteName { timeline: id, last }) in notes {
             if timelines.iter().any(|one| one.end.name.timeline == id && one.last().index < last) {
                 self.tails.extend(Tail::read(archive, file).await?);
             }
@@ -380,14 +381,11 @@ impl Catalog {
             })
         };
         self.objects.iter().find_map(|(name, object)| {
-            let (continues, last) = match Tail::parse_increment(name) {
-                Some((id, last)) => (id == timeline.end.name.timeline, last),
-                None => {
-                    let (first, last, its_term) = position_of_increment(name)?;
-                    (
-                        first == end + 1 && its_term >= term && !is_of_other_timeline(last, object.written),
-                        last,
-                    )
+            let IncrementName { first, last, term: its_term, owner } = IncrementName::parse(name)?;
+            let continues = match owner {
+                Owner::Tail(id) => id == timeline.end.name.timeline,
+                Owner::Manifest => {
+                    first == end + 1 && its_term >= term && !is_of_other_timeline(last, object.written)
                 }
             };
             (continues && last > reached && !is_listed(name)).then_some((name.as_str(), last))

@@ -312,7 +312,7 @@ impl Manifest {
         self.format = if is_compressed { 2 } else { 1 };
         let bytes = serde_json::to_vec(self).map_err(Error::local)?;
         let (history, full, last, (term, _)) =
-            (self.history, self.base(), self.end().index, self.end_entry());
+            (self.history, self.base().encode(), self.end().index, self.end_entry());
         let position = format!("{history:04}-{full:020}-{last:020}-{term:010}");
         Ok((format!("{position}-{timeline}-{writer}-{sequence:010}-{}.json", &digest(&bytes)[..16]), bytes))
     }
@@ -346,7 +346,7 @@ pub(crate) struct Name {
     /// The name without a folder.
     pub(crate) file: String,
     pub(crate) history: u32,
-    /// The index of the full backup, or a later one: see `segments`.
+    /// The index of the full backup, or a later one: an encoded `segments::Base`.
     pub(crate) full: u64,
     /// The last index.
     pub(crate) last: u64,
@@ -390,11 +390,50 @@ impl Name {
     }
 }
 
-/// The first entry, the last entry and its term, as the name of an increment has them.
-pub(crate) fn position_of_increment(name: &str) -> Option<(u64, u64, u64)> {
-    let mut numbers = name.strip_prefix(LOGS)?.strip_prefix('/')?.strip_suffix(".log")?.split('-');
-    let mut next = || numbers.next()?.parse().ok();
-    Some((next()?, next()?, next()?))
+/// What the name of an increment says. It is known even if nothing lists the increment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct IncrementName {
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    /// The term of the last entry.
+    pub(crate) term: u64,
+    pub(crate) owner: Owner,
+}
+
+/// What an increment was written for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    Manifest,
+    /// A tail of this timeline: see `tail`.
+    Tail(Id),
+}
+
+impl IncrementName {
+    /// Returns the name below the cluster's folder. `unique` keeps it apart from those of other writers.
+    pub(crate) fn encode(self, unique: u64) -> String {
+        let IncrementName { first, last, term, owner } = self;
+        let stem = format!("{LOGS}/{first:020}-{last:020}-{term:010}-{unique:016x}");
+        match owner {
+            Owner::Manifest => format!("{stem}.log"),
+            Owner::Tail(timeline) => format!("{stem}-{timeline}.tail"),
+        }
+    }
+
+    pub(crate) fn parse(name: &str) -> Option<IncrementName> {
+        let (stem, extension) = name.strip_prefix(LOGS)?.strip_prefix('/')?.rsplit_once('.')?;
+        let [first, last, term, rest @ ..] = &Vec::from_iter(stem.split('-'))[..] else { return None };
+        let owner = match (extension, rest) {
+            ("log", _) => Owner::Manifest,
+            ("tail", [.., timeline]) => Owner::Tail(timeline.parse().ok()?),
+            _ => return None,
+        };
+        Some(IncrementName {
+            first: first.parse().ok()?,
+            last: last.parse().ok()?,
+            term: term.parse().ok()?,
+            owner,
+        })
+    }
 }
 
 /// The index with which the name of a full backup or an increment begins.
@@ -416,4 +455,16 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 /// SHA-256, in hexadecimal digits.
 pub(crate) fn digest(bytes: &[u8]) -> String {
     hex(&sha256(bytes))
+}
+
+#[cfg(test)]
+#[test]
+fn increments_have_the_names_that_stored_backups_have() {
+    let stem = "log/00000000000000000007-00000000000000000009-0000000002-00000000000000ab";
+    for (owner, ending) in [(Owner::Manifest, ".log"), (Owner::Tail(Id::of(5)), "-1000000000000005.tail")] {
+        let name = IncrementName { first: 7, last: 9, term: 2, owner };
+        assert_eq!(name.encode(0xab), format!("{stem}{ending}"));
+        assert_eq!(IncrementName::parse(&name.encode(0xab)), Some(name));
+    }
+    assert_eq!(IncrementName::parse(&format!("{stem}.log.part")), None);
 }

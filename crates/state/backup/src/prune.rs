@@ -23,7 +23,7 @@ use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, first_index};
 use crate::planted::{Fault, is_planted};
 use crate::retention::{Dated, Retention};
 use crate::search::{HEARTBEAT, Until, Wanted, choose};
-use crate::tail::Tail;
+use crate::tail::{NoteName, Tail};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
@@ -280,7 +280,8 @@ impl Surplus {
 
 /// Deletes the tails that continue no timeline. Each was written after its manifest, so none will do so later.
 async fn delete_tails(archive: &Archive, catalog: &Catalog, removed: &mut Removed) -> Result<(), Error> {
-    for file in catalog.markers.keys().filter(|file| Tail::parse(file).is_some() && catalog.broken.is_empty())
+    for file in
+        catalog.markers.keys().filter(|file| NoteName::parse(file).is_some() && catalog.broken.is_empty())
     {
         if catalog.timelines().iter().flat_map(|timeline| &timeline.tails).any(|tail| tail.file == *file) {
             continue;

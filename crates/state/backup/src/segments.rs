@@ -34,6 +34,37 @@ fn length() -> usize {
     LENGTH
 }
 
+/// Where a manifest begins. Its name encodes this as one index, `FULL`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Base {
+    /// At the full backup with this index. The manifest is not sealed.
+    Open { full: u64 },
+    /// At the full backup with this index.
+    Sealed { full: u64 },
+    /// At the increment that ends with this index, which is at least two after the full backup's.
+    Segment { shared_last: u64 },
+}
+
+impl Base {
+    /// The index in the name, which assigns the manifest to a group.
+    pub(crate) fn encode(self) -> u64 {
+        match self {
+            Base::Open { full } => full,
+            Base::Sealed { full } => full + 1,
+            Base::Segment { shared_last } => shared_last,
+        }
+    }
+
+    /// Reads the index in the name of a manifest whose full backup has the index `full`.
+    pub(crate) fn decode(index: u64, full: u64) -> Base {
+        match index.saturating_sub(full) {
+            0 => Base::Open { full: index },
+            1 => Base::Sealed { full },
+            _ => Base::Segment { shared_last: index },
+        }
+    }
+}
+
 impl Manifest {
     /// Whether its increments begin at its full backup.
     pub(crate) fn is_whole(&self) -> bool {
@@ -49,11 +80,11 @@ impl Manifest {
         self.log.len() >= length()
     }
 
-    /// The index by which its name assigns it to a group.
-    pub(crate) fn base(&self) -> u64 {
+    pub(crate) fn base(&self) -> Base {
         match self.log.first() {
-            Some(first) if !self.is_whole() => first.last,
-            _ => self.full.index + u64::from(self.is_sealed()),
+            Some(first) if !self.is_whole() => Base::Segment { shared_last: first.last },
+            _ if self.is_sealed() => Base::Sealed { full: self.full.index },
+            _ => Base::Open { full: self.full.index },
         }
     }
 

@@ -15,10 +15,11 @@ use crate::catalog::{Catalog, Entry, beginning_note};
 use crate::error::Error;
 use crate::increment::{Increment, Outline};
 use crate::liveness;
-use crate::manifest::{Full, Id, Manifest, Name, PUBLISHED, Parent};
+use crate::manifest::{Full, Id, Manifest, Name, Owner, PUBLISHED, Parent};
 use crate::protection::Protection;
 use crate::retention::Retention;
 use crate::search::HEARTBEAT;
+use crate::segments::Base;
 use crate::source::{Source, continues, fingerprint, read_log};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
@@ -319,8 +320,7 @@ impl Session {
             return Ok(());
         };
         let entries = entries(source, from.index, outline.end.index);
-        let ending = format!("{:016x}.log", source.random());
-        manifest.log.push(archive.write_increment(outline, entries, &ending).await?);
+        manifest.log.push(archive.write_increment(outline, entries, Owner::Manifest, source.random()).await?);
         manifest.spans.clear();
         self.rests_until = Duration::ZERO;
         Ok(())
@@ -384,7 +384,8 @@ impl Session {
     pub(crate) fn replaced<'a>(&self, catalog: &'a Catalog) -> Vec<&'a Name> {
         let is_replaced = |name: &&Name| {
             let full = catalog.entry(catalog.group_of(name)).map(|entry| &entry.manifest.full);
-            let bases = [name.full, full.map_or(name.full, |full| full.index) + 1];
+            let sealed = Base::Sealed { full: full.map_or(name.full, |full| full.index) };
+            let bases = [name.full, sealed.encode()];
             let mut own = bases.into_iter().filter_map(|base| catalog.entry((self.writer, base)));
             own.any(|later| {
                 later.includes(name) && full.is_none_or(|full| full.name == later.manifest.full.name)

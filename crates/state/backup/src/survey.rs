@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::archive::Archive;
 use crate::catalog::Catalog;
 use crate::error::Error;
-use crate::manifest::{Id, Name, PUBLISHED, position_of_increment};
+use crate::manifest::{Id, IncrementName, Name, Owner, PUBLISHED};
 use crate::timeline::{Defects, Timeline};
 
 /// The longest pause between polls. A round with an increment needs none to be safe: its manifest shows any conflict to readers.
@@ -92,8 +92,9 @@ impl Surveys {
     ) -> Result<(), Error> {
         let from = if now >= self.inventory_due { 0 } else { first };
         catalog.list_objects(archive, from).await?;
-        let is_before =
-            |name: &str, index| position_of_increment(name).is_some_and(|(first, ..)| first < index);
+        let is_before = |name: &str, index| {
+            IncrementName::parse(name).is_some_and(|name| name.owner == Owner::Manifest && name.first < index)
+        };
         let names =
             catalog.objects.keys().filter(|name| !is_before(name, first)).count() + 2 * catalog.names.len();
         self.audit_due = now + AUDITS.max(AUDIT_PER_NAME * names as u32);

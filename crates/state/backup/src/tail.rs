@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::manifest::{Id, Manifest, Name, PUBLISHED, Part, digest};
+use crate::manifest::{Id, Manifest, Name, Owner, PUBLISHED, Part, digest};
 use crate::planted::{Fault, is_planted};
 use crate::protection::require_key_of;
 use crate::session::{INCREMENT, entries, outline};
@@ -42,19 +42,26 @@ pub(crate) struct Tail {
     pub(crate) log: Vec<Part>,
 }
 
-impl Tail {
-    /// The timeline and the last entry in the file name of a note.
-    pub(crate) fn parse(file: &str) -> Option<(Id, u64)> {
+/// What the file name of a note says.
+pub(crate) struct NoteName {
+    pub(crate) timeline: Id,
+    /// The last entry of the tail.
+    pub(crate) last: u64,
+}
+
+impl NoteName {
+    /// Returns the file name of the note that has these bytes.
+    fn encode(&self, bytes: &[u8]) -> String {
+        format!("tail-{}-{:020}-{}", self.timeline, self.last, &digest(bytes)[..16])
+    }
+
+    pub(crate) fn parse(file: &str) -> Option<NoteName> {
         let mut words = file.strip_prefix("tail-")?.split('-');
-        Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+        Some(NoteName { timeline: words.next()?.parse().ok()?, last: words.next()?.parse().ok()? })
     }
+}
 
-    /// The same in the name of an increment.
-    pub(crate) fn parse_increment(name: &str) -> Option<(Id, u64)> {
-        let (position, timeline) = name.strip_suffix(".tail")?.rsplit_once('-')?;
-        Some((timeline.parse().ok()?, position.split('-').nth(1)?.parse().ok()?))
-    }
-
+impl Tail {
     /// None if the note is missing or damaged. Its increments then count as lacking their manifest.
     pub(crate) async fn read(archive: &Archive, file: &str) -> Result<Option<Tail>, Error> {
         let bytes = match archive.objects.get(&format!("{PUBLISHED}/{file}")).await {
@@ -69,15 +76,15 @@ impl Tail {
     /// Whether it has entries after the manifests of `timeline`, and belongs to their log. A leader may have published more since the
     /// tail was begun. That leader could be a copy's, but then its last entry has another term.
     pub(crate) fn continues(&self, timeline: &Timeline) -> bool {
-        let Some(((id, last), base)) = Tail::parse(&self.file).zip(Name::parse(&self.after)) else {
+        let Some((note, base)) = NoteName::parse(&self.file).zip(Name::parse(&self.after)) else {
             return false;
         };
         let (manifest, own) = (timeline.furthest(), &timeline.end);
         let term =
             self.terms.iter().rfind(|(first, _)| *first <= manifest.end().index).map(|(_, term)| *term);
-        id == own.name.timeline
+        note.timeline == own.name.timeline
             && (base.file == own.name.file || own.follows(&base))
-            && last > manifest.end().index
+            && note.last > manifest.end().index
             && term == Some(manifest.end_entry().0)
     }
 }
@@ -187,13 +194,13 @@ async fn write(
             ))
         })?;
         let entries = entries(source, after, outline.end.index);
-        let ending = format!("{:016x}-{}.tail", source.random(), name.timeline);
-        manifest.log.push(archive.write_increment(outline, entries, &ending).await?);
+        let owner = Owner::Tail(name.timeline);
+        manifest.log.push(archive.write_increment(outline, entries, owner, source.random()).await?);
         manifest.spans.clear();
     }
     let tail =
         Tail { file: String::new(), after: name.file.clone(), terms, log: manifest.log.split_off(listed) };
     let bytes = serde_json::to_vec(&tail).map_err(Error::local)?;
-    let file = format!("{PUBLISHED}/tail-{}-{:020}-{}", name.timeline, applied.index, &digest(&bytes)[..16]);
-    archive.objects.put(&file, bytes).await
+    let file = NoteName { timeline: name.timeline, last: applied.index }.encode(&bytes);
+    archive.objects.put(&format!("{PUBLISHED}/{file}"), bytes).await
 }

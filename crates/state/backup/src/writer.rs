@@ -416,7 +416,11 @@ impl<S: Source> Writer<'_, S> {
         }
         if let Some(published) = published? {
             if let Some(before) = before
-                && self.tenure.cache.get(&before).is_some_and(|before| before.base() == published.base())
+                && self
+                    .tenure
+                    .cache
+                    .get(&before)
+                    .is_some_and(|before| before.base().encode() == published.base().encode())
             {
                 self.tenure.cache.remove(&before);
             }
