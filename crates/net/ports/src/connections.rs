@@ -185,7 +185,7 @@ async fn serve(
         () = &mut closing => return Ok(()),
     };
     if first == PREFACE && (client.is_secure || protocols != Protocols::Http) {
-        let socket = CorrectedAuthority::new(Resumed::new(first, socket.into_inner()));
+        let socket = CorrectedAuthority::new(Resumed::http2(first, socket.into_inner()));
         let socket = PingLimited::new(Coalesced::new(socket), settings.keepalive_min_time);
         Box::pin(http2::serve(socket, settings, answer, client, protocols, closing)).await
     } else if protocols == Protocols::Grpc {
@@ -194,7 +194,7 @@ async fn serve(
             "the client does not use HTTP/2, which this gRPC port requires",
         ))
     } else {
-        Box::pin(http1::serve(Resumed::new(first, socket), in_flight, answer, client, closing)).await
+        Box::pin(http1::serve(first, socket, in_flight, answer, client, closing)).await
     }
 }
 

@@ -25,15 +25,17 @@ use crate::long_chunk::LongChunk;
 /// The most bytes of one read. hyper doubles its buffer after a read that fills it, so this keeps it at 16 KiB.
 const MAX_READ: usize = (16 << 10) - 1;
 
-/// Serves a connection until it ends, or until `closing` is ready and its current request has ended.
+/// Serves a connection until it ends, or until `closing` is ready and its current request has ended. `first` was already read from it.
 pub(crate) async fn serve(
-    mut socket: Resumed<impl AsyncRead + AsyncWrite + Unpin + Send + 'static>,
+    first: Vec<u8>,
+    socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     in_flight: InFlight,
     answer: impl RequestHandler,
     client: Arc<Client>,
     closing: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let chunk = socket.chunk.insert(LongChunk::default()).clone();
+    let chunk = LongChunk::default();
+    let socket = Resumed { first, socket, protocol: Protocol::Http1(chunk.clone()) };
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         let chunk = chunk.clone();
         if request.version() == Version::HTTP_11 {
@@ -78,13 +80,19 @@ fn respelled_upgrade(piece: &[u8]) -> Option<String> {
 pub(crate) struct Resumed<S> {
     first: Vec<u8>,
     socket: S,
-    /// Only for HTTP/1.1. Then a read also returns at most [`MAX_READ`] bytes, which costs a pass over the buffer.
-    chunk: Option<LongChunk>,
+    protocol: Protocol,
+}
+
+enum Protocol {
+    /// A read returns at most [`MAX_READ`] bytes, which costs a pass over the buffer. A flush writes the long chunk.
+    Http1(LongChunk),
+    /// Reads and writes pass through.
+    Http2,
 }
 
 impl<S> Resumed<S> {
-    pub(crate) fn new(first: Vec<u8>, socket: S) -> Self {
-        Resumed { first, socket, chunk: None }
+    pub(crate) fn http2(first: Vec<u8>, socket: S) -> Self {
+        Resumed { first, socket, protocol: Protocol::Http2 }
     }
 }
 
@@ -99,7 +107,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Resumed<S> {
             buffer.put_slice(self.first.drain(..length).as_slice());
             return Poll::Ready(Ok(()));
         }
-        if self.chunk.is_none() {
+        if let Protocol::Http2 = self.protocol {
             return Pin::new(&mut self.socket).poll_read(context, buffer);
         }
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(MAX_READ)));
@@ -124,7 +132,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Resumed<S> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.chunk.is_some()
+        if let Protocol::Http1(_) = self.protocol
             && let Some(head) = pieces.first().and_then(|piece| respelled_upgrade(piece))
         {
             return Pin::new(&mut self.socket).poll_write(context, head.as_bytes());
@@ -133,8 +141,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Resumed<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Resumed { socket, chunk, .. } = &mut *self;
-        if let Some(chunk) = chunk {
+        let Resumed { socket, protocol, .. } = &mut *self;
+        if let Protocol::Http1(chunk) = protocol {
             ready!(chunk.poll_write(Pin::new(&mut *socket) as Pin<&mut dyn AsyncWrite>, context))?;
         }
         Pin::new(socket).poll_flush(context)
