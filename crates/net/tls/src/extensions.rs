@@ -21,14 +21,24 @@ pub(crate) struct Extensions {
 /// Whether a certificate may sign others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Authority {
-    /// `CA:TRUE` or `CA:FALSE`; none without that extension.
-    pub(crate) is_one: Option<bool>,
-    /// How many other authorities may be between it and the last certificate.
+    pub(crate) ca_flag: CaFlag,
+    /// How many other CAs may be between it and the last certificate.
     pub(crate) path_length: Option<u8>,
     /// Whether its key usage allows signing certificates; true without that extension.
     pub(crate) may_sign: bool,
-    /// Whether its version has extensions: those below 3 have none.
-    pub(crate) can_say: bool,
+}
+
+/// The CA flag in the basic constraints of a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CaFlag {
+    /// `CA:TRUE`
+    True,
+    /// `CA:FALSE`
+    False,
+    /// The certificate lacks that extension.
+    Missing,
+    /// The certificate has a version of X.509 without extensions.
+    BeforeVersion3,
 }
 
 /// The use of a certificate.
@@ -59,10 +69,12 @@ impl Usages {
 impl Extensions {
     /// Reads the list of extensions. It is empty if there are none.
     pub(crate) fn read(version: u8, der: &[u8]) -> Result<Extensions, String> {
-        let mut said = Extensions {
+        // Versions are encoded from 0.
+        let ca_flag = if version == 2 { CaFlag::Missing } else { CaFlag::BeforeVersion3 };
+        let mut extensions = Extensions {
             names: Names::default(),
             constraints: None,
-            authority: Authority { is_one: None, path_length: None, may_sign: true, can_say: version == 2 },
+            authority: Authority { ca_flag, path_length: None, may_sign: true },
             usages: None,
             critical: None,
         };
@@ -80,23 +92,23 @@ impl Extensions {
             if seen.contains(&id) {
                 return Err("x509: certificate contains duplicate extensions".to_owned());
             }
-            if !said.take(&id, value)? && is_critical {
-                said.critical = Some(id.clone());
+            if !extensions.add(&id, value)? && is_critical {
+                extensions.critical = Some(id.clone());
             }
             seen.push(id);
         }
-        Ok(said)
+        Ok(extensions)
     }
 
     /// Reads one extension. False if it is not understood.
-    fn take(&mut self, id: &str, value: &[u8]) -> Result<bool, String> {
+    fn add(&mut self, id: &str, value: &[u8]) -> Result<bool, String> {
         let malformed = || format!("x509: malformed extension {id}");
         match id {
             // Basic constraints: `CA:TRUE` and a number, both optional.
             "2.5.29.19" => {
                 let mut values = der::children(value).ok_or_else(malformed)?.into_iter().peekable();
-                let is_one = values.next_if(|(tag, _)| *tag == 1).is_some_and(|(_, is_one)| is_one != [0]);
-                self.authority.is_one = Some(is_one);
+                let is_ca = values.next_if(|(tag, _)| *tag == 1).is_some_and(|(_, flag)| flag != [0]);
+                self.authority.ca_flag = if is_ca { CaFlag::True } else { CaFlag::False };
                 self.authority.path_length = match values.next() {
                     Some((INTEGER, &[length])) => Some(length),
                     // No chain is that long.
@@ -108,8 +120,8 @@ impl Extensions {
             "2.5.29.15" => {
                 let bits = der::inside(value).ok_or_else(malformed)?;
                 let [(BITS, [_, bits @ ..])] = bits.as_slice() else { return Err(malformed()) };
-                let says_nothing = bits.iter().all(|bits| *bits == 0);
-                self.authority.may_sign = says_nothing || bits[0] & 0b100 != 0;
+                let is_unrestricted = bits.iter().all(|bits| *bits == 0);
+                self.authority.may_sign = is_unrestricted || bits[0] & 0b100 != 0;
             }
             // Extended key usage
             "2.5.29.37" => {

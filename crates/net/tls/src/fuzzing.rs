@@ -10,7 +10,7 @@ use signing::der::{self, OBJECT, magnitude};
 use webpki::{BorrowedCertRevocationList, EndEntityCert, Error, KeyUsage};
 
 use crate::certificate::Certificate;
-use crate::extensions::Use;
+use crate::extensions::{CaFlag, Use};
 use crate::material::Revoked;
 
 /// Reads `input` as a certificate and as a revocation list, in DER or PEM.
@@ -88,10 +88,10 @@ fn compare_verdicts(ours: &Certificate, theirs: &EndEntityCert<'_>) {
             match theirs.verify_for_usage(&[], &[], &[], time, usage, None, None).err() {
                 Some(Error::CertNotValidYet { .. }) => assert!(now < ours.not_before),
                 Some(Error::CertExpired { .. }) => assert!(now > ours.not_after),
-                Some(Error::CaUsedAsEndEntity) => assert_eq!(ours.authority.is_one, Some(true)),
+                Some(Error::CaUsedAsEndEntity) => assert_eq!(ours.authority.ca_flag, CaFlag::True),
                 Some(Error::UnknownIssuer) => {
                     assert!((ours.not_before..=ours.not_after).contains(&now));
-                    assert!(ours.is_for(use_) && ours.authority.is_one != Some(true));
+                    assert!(ours.is_for(use_) && ours.authority.ca_flag != CaFlag::True);
                 }
                 _ => {}
             }

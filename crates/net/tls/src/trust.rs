@@ -12,7 +12,7 @@ use rustls::{CertificateError, DistinguishedName, Error};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::certificate::Certificate;
-use crate::extensions::Use;
+use crate::extensions::{CaFlag, Use};
 use crate::names::Names;
 
 /// The most signatures that are verified for one certificate, so that no client can waste the processor (Go's figure).
@@ -250,13 +250,13 @@ impl Certificate {
     fn may_follow(&self, chain: &[&Certificate], is_root: bool, now: i64) -> Result<(), Refusal> {
         self.is_good_at(now)?;
         let authority = self.authority;
-        match authority.is_one {
-            Some(false) => return Err(Refusal::NoAuthority("the issuer's certificate has CA:FALSE")),
-            // Version 1 has no such extension.
-            None if authority.can_say || !is_root => {
+        match authority.ca_flag {
+            CaFlag::True => {}
+            CaFlag::BeforeVersion3 if is_root => {}
+            CaFlag::False => return Err(Refusal::NoAuthority("the issuer's certificate has CA:FALSE")),
+            CaFlag::Missing | CaFlag::BeforeVersion3 => {
                 return Err(Refusal::NoAuthority("the issuer's certificate lacks CA:TRUE"));
             }
-            _ => {}
         }
         if !authority.may_sign {
             return Err(Refusal::NoAuthority("the issuer's key usage lacks keyCertSign"));
