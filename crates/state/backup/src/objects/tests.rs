@@ -346,11 +346,6 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
     write_keys("rotated");
     objects.put("a", Vec::new()).await.unwrap();
     assert!(server.last().header("authorization").contains("=rotated/"));
-    // As PowerShell saves it.
-    let text = "\u{feff}[team]\r\naws_access_key_id=wide\r\naws_secret_access_key=s\r\n".encode_utf16();
-    std::fs::write(folder.join("credentials"), Vec::from_iter(text.flat_map(u16::to_le_bytes))).unwrap();
-    objects.put("a", Vec::new()).await.unwrap();
-    assert!(server.last().header("authorization").contains("=wide/"));
 
     for (name, expected) in [
         ("missing", "no AWS profile \"missing\" in"),
@@ -360,6 +355,12 @@ async fn profiles_supply_keys_and_settings_in_the_order_of_the_aws_tools() {
         let error = with("", &[("AWS_PROFILE", name)]).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+
+    // As PowerShell saves it.
+    let text = "\u{feff}[team]\r\naws_access_key_id=wide\r\naws_secret_access_key=s\r\n".encode_utf16();
+    std::fs::write(folder.join("credentials"), Vec::from_iter(text.flat_map(u16::to_le_bytes))).unwrap();
+    objects.put("a", Vec::new()).await.unwrap();
+    assert!(server.last().header("authorization").contains("=wide/"));
 }
 
 #[tokio::test]
