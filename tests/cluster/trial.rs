@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use etcd_client::GetOptions;
+use etcd_client::{CompactionOptions, GetOptions};
 use serde_json::Value;
 use tests::{Cluster, Plan, Server, System};
 
@@ -82,5 +82,35 @@ async fn members_that_run_etcd_are_checked_too() -> Result<()> {
         let status = run(&format!("cairn status {at}"))?.ok()?;
         ensure!(!status.contains("silent") && status.contains(" leads in term"), "{status}");
     }
+    Ok(())
+}
+
+/// Without any key, etcd's hash includes the rows that a compaction has yet to delete.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn a_slow_compaction_of_an_empty_store_is_no_difference() -> Result<()> {
+    let mut cluster = Cluster::start(Plan { systems: vec![System::LaterEtcd; 3], ..Plan::of(0) }).await?;
+    // This member deletes one row, and then pauses for longer than the test lasts.
+    cluster.terminate(2).await?;
+    cluster
+        .flags_mut()
+        .extend(["--compaction-batch-limit=1", "--compaction-sleep-interval=1h"].map(str::to_owned));
+    cluster.start_member(2)?;
+    cluster.ready().await?;
+    let client = &mut cluster.client(&[0]).await?;
+    let mut revision = 0;
+    for value in ["1", "2", "3", "4"] {
+        revision = put(client, "key", value).await?;
+    }
+    client.delete("key", None).await?;
+    client.compact(revision, Some(CompactionOptions::new().with_physical())).await?;
+    let mut slow = cluster.client(&[2]).await?;
+    // A linearizable read waits until the member has begun the compaction.
+    slow.get("key", None).await?;
+    let (done, begun) = (client.hash_kv(0).await?, slow.hash_kv(0).await?);
+    ensure!(done.compact_version() == begun.compact_version() && done.hash() != begun.hash());
+
+    let (wrong, _) = check(&cluster, 0)?;
+    ensure!(wrong["data"] == "[]", "{wrong:?}");
     Ok(())
 }

@@ -71,6 +71,16 @@ fn clients_use_the_other_members_and_its_data_can_be_saved_but_is_not_backed_up(
 }
 
 #[test]
+fn a_check_of_the_cluster_finds_it_by_its_hash() {
+    let ([a, _b, c], _running) = with_lost_key("$0 $@");
+    wait_until("it refuses", || c.cairn("ctl put key 2").contains("this member serves no keys"));
+    let check = a.cairn("check cluster");
+    let line = check.lines().find(|line| line.starts_with("WRONG  data: ")).expect(&check);
+    let [a, b, c] = ["a: ", "b: ", "c: "].map(|name| &line.rsplit_once(name).expect(line).1[..8]);
+    assert!(a == b && a != c && check.contains("Replace the member whose hash differs"), "{check}");
+}
+
+#[test]
 fn auto_repair_replaces_it() {
     let ([_a, _b, c], _running) = with_lost_key("$0 $@ --auto-repair");
     wait_until("it has the key", || c.cairn("ctl get lost --print-value-only") == "1\n");

@@ -3,6 +3,10 @@
 //! Members cannot be read at one index. So each is read in three rounds, and between two rounds all of them apply what any had committed.
 //! A member that has something in all three has it throughout, and so also at the index at which another member lacks it in the second.
 //! Only that counts as a difference. If the first round shows none, there is no other.
+//!
+//! Keys can be read at one revision, so [`keys`] needs no rounds.
+
+pub(crate) mod keys;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

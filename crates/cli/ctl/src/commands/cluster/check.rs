@@ -6,9 +6,7 @@ use std::time::{Duration, Instant};
 
 use api::UnaryRequest;
 use api::cairnpb::{CertificateExpiry, Certificates, OverviewResponse, Problem};
-use api::etcdserverpb::{
-    HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest,
-};
+use api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest};
 use api::problems::{Kind, Severity, of_certificates};
 use futures_util::future::{join, join_all};
 use go::json_string;
@@ -20,6 +18,7 @@ use crate::base::failure::{ERROR, Failure};
 use crate::base::output::{self, Format, text};
 use crate::base::sheet;
 use crate::connection::cluster::Cluster;
+use crate::connection::comparison::keys::{self, Keys};
 use crate::connection::link::{Link, learner_refusal, reason};
 use crate::connection::survey::Survey;
 use crate::connection::survey::census;
@@ -37,8 +36,8 @@ const LONG_LEASE: i64 = 120;
 const CLOCKS: i64 = 500;
 /// The 99th percentile of WAL syncs that a disk should reach, in milliseconds.
 const SYNC_TARGET: f64 = 16.0;
-/// How often data is compared until all members have compacted to the same revision.
-const COMPARISONS: usize = 5;
+/// How long members may be behind, or have hashes that cannot be compared.
+const PATIENCE: Duration = Duration::from_secs(5);
 /// The advice for problems, whose texts have their next steps.
 const MANUAL: &str = "docs/monitoring.md explains each problem under its name.";
 
@@ -47,7 +46,7 @@ struct Member {
     name: String,
     /// Whether the user named its endpoint.
     is_named: bool,
-    client: Client,
+    link: Link,
     overview: OverviewResponse,
     /// The time of its clock less this machine's, and how wrong that may be, in milliseconds.
     clock: (i64, i64),
@@ -97,11 +96,10 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
         wrong: agreement.findings.iter().map(ToString::to_string).collect(),
         advice: "Do not change members, users or roles until the members agree again.",
     }));
-    match trial.ask(&first.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await {
+    let granted = trial.ask(&first.link.client, LeaseGrantRequest { ttl: LONG_LEASE, id: 0 }).await;
+    match &granted {
         Ok(lease) => {
             let (reads, leases) = join(trial.reads(&voters, lease.id), trial.lease(first)).await;
-            // It ends by itself otherwise.
-            let _ = trial.ask(&first.client, LeaseRevokeRequest { id: lease.id }).await;
             findings.extend([reads, leases]);
         }
         Err(why) => findings.push(Finding {
@@ -115,7 +113,12 @@ pub(super) async fn cluster(mut call: Call) -> Result<(), Failure> {
             },
         }),
     }
-    let mut data = trial.data(&voters, !findings[0].wrong.is_empty()).await;
+    // The key of the reads still exists, which makes the hashes comparable even if the cluster has no other key.
+    let mut data = data(&voters, !findings[0].wrong.is_empty()).await;
+    if let Ok(lease) = granted {
+        // It ends by itself otherwise.
+        let _ = trial.ask(&first.link.client, LeaseRevokeRequest { id: lease.id }).await;
+    }
     // A learner refuses to hash its data.
     if voters.len() < members.len() && data.wrong.is_empty() {
         data.seen += "; learners are not compared";
@@ -227,7 +230,7 @@ async fn greet(cluster: &Cluster, name: &str, link: Link) -> Result<Member, Stri
     let took = i64::try_from(asked.elapsed().as_millis()).unwrap_or(i64::MAX);
     let clock = (overview.clock - before - took / 2, took / 2 + 1);
     let is_named = cluster.settings.endpoints.contains(&link.endpoint);
-    Ok(Member { name: name.to_owned(), is_named, client: link.client, overview, clock })
+    Ok(Member { name: name.to_owned(), is_named, link, overview, clock })
 }
 
 fn millis() -> i64 {
@@ -248,7 +251,7 @@ impl Trial<'_> {
 
     async fn value(&self, member: &Member, key: &str) -> Result<Option<String>, String> {
         let found = self
-            .ask(&member.client, RangeRequest { key: key.to_owned().into(), ..Default::default() })
+            .ask(&member.link.client, RangeRequest { key: key.to_owned().into(), ..Default::default() })
             .await?;
         Ok(found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
     }
@@ -266,7 +269,7 @@ impl Trial<'_> {
                     lease,
                     ..Default::default()
                 };
-                if let Err(why) = self.ask(&writer.client, put).await {
+                if let Err(why) = self.ask(&writer.link.client, put).await {
                     wrong.push(format!("a write through {} failed: {why}", writer.name));
                     continue;
                 }
@@ -337,75 +340,51 @@ impl Trial<'_> {
     async fn end_of_lease(&self, member: &Member) -> Result<(Duration, Duration, Duration), String> {
         let key = format!("{}lease", self.prefix);
         let asked = Instant::now();
-        let granted = self.ask(&member.client, LeaseGrantRequest { ttl: SHORT_LEASE, id: 0 }).await?;
+        let granted = self.ask(&member.link.client, LeaseGrantRequest { ttl: SHORT_LEASE, id: 0 }).await?;
         // The revocation, and the read that finds it, take about as long as the grant.
         let slack = LEASE_LATE + 3 * asked.elapsed();
         let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
         let put = PutRequest { key: key.clone().into(), lease: granted.id, ..Default::default() };
-        self.ask(&member.client, put).await?;
+        self.ask(&member.link.client, put).await?;
         // Longer than that it is late in any case.
         while self.value(member, &key).await?.is_some() && asked.elapsed() < ttl + 2 * slack {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok((ttl, asked.elapsed(), slack))
     }
+}
 
-    /// Compares the hashes of all members at one revision.
-    async fn data(&self, members: &[&Member], lacks_members: bool) -> Finding {
-        let mut finding = Finding {
-            check: "data",
-            seen: String::new(),
-            wrong: Vec::new(),
-            advice: "Replace the member whose hash differs from the majority's: remove it from the cluster, \
-                     and add it again with an empty data directory (docs/reference/corruption.md).",
+/// Compares the keys of all voters.
+async fn data(members: &[&Member], lacks_members: bool) -> Finding {
+    let passed = |seen| Finding { check: "data", seen, wrong: Vec::new(), advice: "" };
+    let failed = |wrong, advice| Finding { check: "data", seen: String::new(), wrong: vec![wrong], advice };
+    if members.len() < 2 {
+        return match lacks_members {
+            true => failed(
+                "not compared: no other member responds".to_owned(),
+                "Run the check again when the other members can be reached.",
+            ),
+            false => passed("there is no other voting member to compare with".to_owned()),
         };
-        if members.len() < 2 && lacks_members {
-            finding.wrong.push("not compared: no other member responds".to_owned());
-            finding.advice = "Run the check again when the other members can be reached.";
-            return finding;
+    }
+    let links = Vec::from_iter(members.iter().map(|member| (member.name.clone(), member.link.clone())));
+    match keys::compare(&links, PATIENCE).await {
+        Keys::Same { revision } => {
+            passed(format!("{} members have the same data at revision {revision}", members.len()))
         }
-        if members.len() < 2 {
-            "there is no other voting member to compare with".clone_into(&mut finding.seen);
-            return finding;
-        }
-        // Up to where all members are by now.
-        let heads = members.iter().map(|member| self.ask(&member.client, StatusRequest::default()));
-        let heads = join_all(heads).await.into_iter().flatten().filter_map(|status| status.header);
-        let revision = heads.map(|header| header.revision).min();
-        for _ in 0..COMPARISONS {
-            let asked = members.iter().map(|member| async {
-                let question = HashKvRequest { revision: revision.unwrap_or(0) };
-                // A large store takes longer than other calls.
-                member.client.ask(question, None).await.map(|answer| (answer.compact_revision, answer.hash))
-            });
-            let hashes: Vec<_> = join_all(asked).await.into_iter().collect();
-            if let Some(error) = hashes.iter().find_map(|hash| hash.as_ref().err()) {
-                finding.wrong.push(format!("not compared: {}", reason(error.clone())));
-                finding.advice =
-                    "Run the check again. With authentication enabled, log in as a user with the role root.";
-                return finding;
-            }
-            let hashes: Vec<(i64, u32)> = hashes.into_iter().flatten().collect();
-            if hashes.iter().any(|(compacted, _)| *compacted != hashes[0].0) {
-                continue;
-            }
-            if hashes.iter().all(|hash| *hash == hashes[0]) {
-                let (all, revision) = (members.len(), revision.unwrap_or(0));
-                finding.seen = format!("{all} members have the same data at revision {revision}");
-            } else {
-                let each = members
-                    .iter()
-                    .zip(&hashes)
-                    .map(|(member, (_, hash))| format!("{}: {hash:08x}", member.name));
-                finding
-                    .wrong
-                    .push(format!("the members' KV hashes differ: {}", each.collect::<Vec<_>>().join(", ")));
-            }
-            return finding;
-        }
-        finding.wrong.push("not compared: a compaction is under way".to_owned());
-        finding.advice = "Run the check again when the compaction has finished.";
-        finding
+        Keys::Different(what) => failed(
+            what,
+            "Replace the member whose hash differs from the majority's: remove it from the cluster, and add \
+             it again with an empty data directory (docs/reference/corruption.md).",
+        ),
+        Keys::CompactedDifferently => failed(
+            "not compared: a compaction is under way".to_owned(),
+            "Run the check again when the compaction has finished.",
+        ),
+        Keys::NotCompared(why) => failed(
+            format!("not compared: {why}"),
+            "Run the check again. With authentication enabled, log in as a user with the role root.",
+        ),
     }
 }
 
@@ -453,7 +432,7 @@ fn clocks(members: &[&Member]) -> Finding {
 
 /// Checks the certificates that no member reports: those that a proxy or etcd presents, and the files of this command.
 async fn certificates(call: &Call, members: &[Member]) -> Finding {
-    let presented = join_all(members.iter().map(|member| member.client.certificate_end())).await;
+    let presented = join_all(members.iter().map(|member| member.link.client.certificate_end())).await;
     let uses_tls = presented.iter().any(Option::is_some);
     let (mut times, mut known, mut unreported) = (Vec::new(), Vec::new(), Vec::new());
     for (Member { name, overview, .. }, presented) in members.iter().zip(presented) {
