@@ -1,17 +1,17 @@
 //! Reads that fail instead of waiting for the disk, for threads that serve many clients.
 //!
-//! Within [`without_waiting`], a read of a [`View`](crate::View) that needs the disk returns [`Error::Uncached`], and the store stays
+//! Within [`without_waiting`], a read of a [`View`](crate::View) that needs the disk returns [`Error::Uncached`](crate::Error::Uncached), and the store stays
 //! open. The caller repeats it on another thread.
 //!
 //! redb closes a database after any error of its medium. So the medium reports a miss by unwinding the stack, up to the view. redb holds
-//! only a shared lock at that point, and has changed nothing. A program that cannot unwind waits for the disk.
+//! only a shared lock at that point, and has changed nothing. The unwinding begins and ends in this file: other code sees a [`Miss`].
+//! A program that cannot unwind waits for the disk.
 
 use std::cell::Cell;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use platform::CachedFile;
-
-use crate::error::Error;
 
 /// Where a read may look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +22,10 @@ pub enum Caches {
     All,
 }
 
+/// A read needed a page that the caches lack. It has changed nothing, and can be repeated on a thread that may wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Miss;
+
 thread_local! {
     /// Set within `without_waiting`.
     static WANTED: Cell<Option<Caches>> = const { Cell::new(None) };
@@ -31,7 +35,7 @@ thread_local! {
 }
 
 /// What the stack is unwound with.
-struct Miss;
+struct Unwinding;
 
 /// Restores a setting of this thread, also in a panic.
 struct Restore(&'static std::thread::LocalKey<Cell<Option<Caches>>>, Option<Caches>);
@@ -48,31 +52,47 @@ pub fn without_waiting<T>(caches: Caches, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// The result of `read`, unless one of its reads would have waited.
-pub fn if_cached<T>(caches: Caches, read: impl FnOnce() -> T) -> Option<T> {
+/// The result of `read`.
+///
+/// # Errors
+/// If one of its reads would have waited, even if `read` has ignored that.
+pub fn if_cached<T>(caches: Caches, read: impl FnOnce() -> T) -> Result<T, Miss> {
     HAS_MISSED.set(false);
     let result = without_waiting(caches, read);
-    (!HAS_MISSED.get()).then_some(result)
+    if HAS_MISSED.get() { Err(Miss) } else { Ok(result) }
+}
+
+/// Whether the read that calls a medium may wait. If not, a [custom](crate::Storage::Custom) medium reports a miss as
+/// [`io::ErrorKind::WouldBlock`].
+pub fn may_wait() -> bool {
+    ALLOWED.get().is_none()
 }
 
 /// Runs a read of a view, and catches its miss.
-pub(crate) fn catch<T>(read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+pub(crate) fn catch<T>(read: impl FnOnce() -> T) -> Result<T, Miss> {
     let _restore = Restore(&ALLOWED, ALLOWED.replace(WANTED.get()));
-    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|cause| {
-        if !cause.is::<Miss>() {
+    catch_unwind(AssertUnwindSafe(read)).map_err(|cause| {
+        if !cause.is::<Unwinding>() {
             resume_unwind(cause);
         }
         HAS_MISSED.set(true);
-        Err(Error::Uncached)
+        Miss
     })
 }
 
-/// Fills `out` from the page cache if this thread must not wait, and unwinds to [`catch`] if that fails. False if the caller has to
-/// read. A medium without a file counts as cached.
-pub(crate) fn read(file: Option<&CachedFile>, offset: u64, out: &mut [u8]) -> bool {
-    match (ALLOWED.get(), file) {
-        (None, _) | (Some(Caches::All), None) => false,
-        (Some(Caches::All), Some(file)) if file.read(offset, out) => true,
-        (Some(_), _) => resume_unwind(Box::new(Miss)),
-    }
+/// Fills `out` from the `medium`, or from the page cache of its `file` if this thread must not wait. A miss unwinds to [`catch`].
+pub(crate) fn read(
+    file: Option<&CachedFile>,
+    offset: u64,
+    out: &mut [u8],
+    medium: impl FnOnce(&mut [u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let would_block = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
+    let cached = match (ALLOWED.get(), file) {
+        (None, _) => return medium(out),
+        (Some(Caches::Own), _) => None,
+        (Some(Caches::All), Some(file)) => file.read(offset, out).then_some(Ok(())),
+        (Some(Caches::All), None) => Some(medium(out)).filter(|read| !read.as_ref().is_err_and(would_block)),
+    };
+    cached.unwrap_or_else(|| resume_unwind(Box::new(Unwinding)))
 }

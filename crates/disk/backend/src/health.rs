@@ -3,6 +3,7 @@
 //! After a failed call the state of the disk is unknown: a second fsync may succeed although the first one
 //! lost pages. So every later call returns the first failure, until a new process reads what is on the disk.
 
+use crate::cached::{self, Miss};
 use crate::error::Error;
 use parking_lot::Mutex;
 use std::convert::Infallible;
@@ -92,11 +93,12 @@ impl Health {
 
     /// As [`Health::guard`], for a read that need not wait for the disk (`cached.rs`).
     pub(crate) fn guard_read<T>(&self, read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
-        self.guard(|| match crate::cached::catch(read) {
-            Err(Error::Uncached) => Ok(None),
-            result => result.map(Some),
+        self.guard(|| match cached::catch(read) {
+            Ok(result) => result.map(Ok),
+            // Planted: miss-closes-the-store.
+            Err(Miss) if planted::is("miss-closes-the-store") => Err(Error::Uncached),
+            Err(Miss) => Ok(Err(Error::Uncached)),
         })?
-        .ok_or(Error::Uncached)
     }
 
     /// What shows that the store is damaged, if anything has.

@@ -115,7 +115,7 @@ mod written;
 
 pub use advice::RandomReads;
 pub use backend::Backend;
-pub use cached::{Caches, if_cached, without_waiting};
+pub use cached::{Caches, Miss, if_cached, may_wait, without_waiting};
 pub use copy::StoreFile;
 pub use error::Error;
 pub use export::Export;

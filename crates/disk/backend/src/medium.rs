@@ -141,10 +141,8 @@ impl Medium {
 
     /// Reads any bytes that the file has.
     pub(crate) fn read_unverified(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        if cached::read(self.cached.as_ref(), offset, out) {
-            return Ok(());
-        }
-        self.disk.read(out.len(), || self.inner.read(offset, out))
+        let from_medium = |out: &mut [u8]| self.disk.read(out.len(), || self.inner.read(offset, out));
+        cached::read(self.cached.as_ref(), offset, out, from_medium)
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use backend::{Backend, Caches, Error, Options, Row, Seal, Storage, if_cached, row_key, without_waiting};
+use backend::{
+    Backend, Caches, Error, Miss, Options, Row, Seal, Storage, if_cached, row_key, without_waiting,
+};
 use testkit::Random;
 
 use crate::common::{MemoryDisk, record};
@@ -39,8 +41,8 @@ fn a_miss_reads_nothing_and_a_later_read_finds_the_row() {
             };
             let calls = disk.calls();
             match if_cached(Caches::Own, read) {
-                Some(found) => hits += usize::from(found.unwrap() == row(wanted)),
-                None => {
+                Ok(found) => hits += usize::from(found.unwrap() == row(wanted)),
+                Err(Miss) => {
                     assert_eq!(without_waiting(Caches::Own, read), Err(Error::Uncached));
                     misses += 1;
                 }

@@ -1,4 +1,4 @@
-//! Writes the responses of the KV service from stored records: short ones at once if they are cached, and others as a [`LongResponse`].
+//! Writes the responses of the KV service from stored records: short ones in one piece, and others as a [`LongResponse`].
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use mvcc::Selected;
 use prost::Message as _;
 use server::Member;
 use service::Call;
-use service::flow::{self, Flow, SHORT_RESPONSE};
+use service::flow::{Flow, Reads, SHORT_RESPONSE};
 use service::kv::{KvReply, with_header};
 use service::range::{self, Selection};
 use tonic::Status;
@@ -34,25 +34,27 @@ pub(crate) async fn range(
     let Selected { revision, count, more, .. } = selection.selected;
     let header = member.header(revision);
     // The fields that follow the records.
-    let tail = RangeResponse { more, count, ..RangeResponse::default() };
+    let tail = move || RangeResponse { more, count, ..RangeResponse::default() };
     let (_, bytes) = selection.extent();
-    let length = delimited_length(header.encoded_len()) + bytes + tail.encoded_len();
+    let length = delimited_length(header.encoded_len()) + bytes + tail().encoded_len();
     call.record(|details| details.bytes = length);
-    let write = || {
+    let write = move |selection: &mut Selection| {
         let records = &selection.selected.records;
         RpcOutput::written(length, |buffer| {
             write_delimited(1, header.encoded_len(), buffer);
             header.encode_raw(buffer);
             let prefix = |length, buffer: &mut _| write_delimited(KVS, length, buffer);
             records.write(0..records.len(), buffer, prefix).map_err(status::store)?;
-            tail.encode_raw(buffer);
+            tail().encode_raw(buffer);
             Ok(())
         })
     };
-    let short = if bytes <= SHORT_RESPONSE { mvcc::if_cached(flow::caches(&**member), write) } else { None };
-    let output = match short {
-        Some(output) => output,
-        None => Box::pin(long_range(member, call, record, &request, selection, header)).await,
+    let output = if bytes <= SHORT_RESPONSE {
+        let repeat = |selection| Flow::of(&**member, call, &request.key).read_disk(bytes, selection, write);
+        let written = Reads::of(&**member).choose(selection, write, repeat).await;
+        written.map_err(status::of).and_then(|(output, _)| output)
+    } else {
+        Box::pin(long_range(member, call, record, &request, selection, header)).await
     };
     record.set_stats(|| Some(stats::of_range(&request, Some((count, length)))));
     output

@@ -188,7 +188,7 @@ impl LongResponse {
     }
 
     async fn read_part(&mut self, bytes: usize) -> Result<Bytes, Status> {
-        let mut segments = std::mem::take(&mut self.segments);
+        let segments = std::mem::take(&mut self.segments);
         let read = |segments: &mut Segments, bytes| {
             let began = Instant::now();
             (segments.read(bytes), began.elapsed())
@@ -199,25 +199,22 @@ impl LongResponse {
         } else if is_quick {
             self.flow.pace(self.last_part.as_micros() as usize * KEYS_PER_MICROSECOND).await;
         }
-        let caches = self.flow.caches();
-        let read_cached = move || (mvcc::if_cached(caches, || read(&mut segments, bytes)), segments);
-        let (cached, mut segments) = if self.is_read_here || is_quick {
-            read_cached()
+        let (reads, flow) = (self.flow.reads(), self.flow.clone());
+        let repeat = move |mut segments: Segments| {
+            let bytes = if bytes == PART { DISK_PART } else { bytes };
+            segments.shrink();
+            flow.read_disk(bytes, segments, move |segments| read(segments, bytes))
+        };
+        let attempt = move || reads.choose(segments, |segments| read(segments, bytes), repeat);
+        let chosen = if self.is_read_here || is_quick {
+            attempt()
         } else {
             self.flow
-                .read_on(Resource::PartReads, bytes / BYTES_PER_KEY, read_cached)
+                .read_on(Resource::PartReads, bytes / BYTES_PER_KEY, attempt)
                 .await
                 .map_err(status::of)?
         };
-        let ((part, took), segments) = match cached {
-            Some(result) => (result, segments),
-            None => {
-                let bytes = if bytes == PART { DISK_PART } else { bytes };
-                segments.shrink();
-                let read = self.flow.clone().read_disk(bytes, move || (read(&mut segments, bytes), segments));
-                Box::pin(read).await.map_err(status::of)?
-            }
-        };
+        let ((part, took), segments) = chosen.await.map_err(status::of)?;
         self.last_part = took;
         self.segments = segments;
         self.took += took;

@@ -237,7 +237,8 @@ impl Encoder {
     async fn read_step(&mut self, mut step: DeferredStep) -> Result<(), Status> {
         if !step.is_long() {
             let (memory, store) = (self.reserve_step().await?, self.store.clone());
-            let read = self.frames.flow().read_disk(memory, move || (step.read_short(&store, memory), step));
+            let read =
+                self.frames.flow().read_disk(memory, step, move |step| step.read_short(&store, memory));
             let chunk;
             (chunk, step) = read.await.map_err(crate::status::of)?;
             if let Some(chunk) = chunk.map_err(unreadable)? {
@@ -314,7 +315,7 @@ impl Encoder {
         } else {
             let may_read_history = self.step.as_ref().is_some_and(|step| step.left > 0);
             let next = || self.frames.poll_next(context, may_read_history);
-            match std::task::ready!(mvcc::without_waiting(self.flow.caches(), next))? {
+            match std::task::ready!(self.flow.reads().without_waiting(next))? {
                 Next::Frame(frame) if frame.reads_history() && is_short(&frame, limit) => {
                     self.pause = Some(Pause::ForFrame(Box::new(frame)));
                 }

@@ -12,7 +12,8 @@ use prost::Message as _;
 use raft::{Change, ChangeKind, EntryKind, Proposal, Term};
 use tokio::sync::oneshot;
 
-use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, beside_etcd, flow, header};
+use crate::flow::Reads;
+use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, beside_etcd, header};
 
 /// The result of applying a command. It is the same on every member.
 pub type Outcome = Result<Reply, Rejection>;
@@ -103,7 +104,7 @@ pub(crate) async fn execute<C: Command>(
     let mut entry = Arc::default();
     let outcome =
         propose_entry(host, &caller, command, ProposalMode::Normal, call.link.as_ref(), &mut entry).await;
-    let read_short = |reply: Reply| mvcc::without_waiting(flow::caches(host), || reply.read_short());
+    let read_short = |reply: Reply| Reads::of(host).without_waiting(|| reply.read_short());
     let reply = outcome.map_err(Error::from).and_then(|outcome| Ok(read_short(outcome?)?));
     call.observe(&RequestEvent::Executed { op: C::OP, entry: &entry, began, reply: reply.as_ref() });
     reply.map(|reply| (header(host, reply.revision), reply.body))

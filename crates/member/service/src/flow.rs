@@ -13,7 +13,7 @@ use api::{Error as Etcd, Method};
 use mvcc::Cost;
 use parking_lot::Mutex;
 
-pub use self::disk_reads::caches;
+pub use self::disk_reads::Reads;
 use crate::host::run_blocking;
 use crate::{BlockingJob, Call, Error, ServiceHost};
 

@@ -10,7 +10,7 @@ use prost::Message as _;
 
 use crate::access::{self, Reader};
 use crate::consensus::execute;
-use crate::flow::{self, Flow, LONG_READ_KEYS};
+use crate::flow::{self, Flow, LONG_READ_KEYS, Reads};
 use crate::operations::{self, TxnOperations};
 use crate::tenants::{self, Write};
 use crate::{
@@ -309,15 +309,12 @@ async fn read_txn_locally(
         if cost.keys >= PACED_KEYS {
             Flow::of(host, call, cost::first_key(request)).pace(cost.keys).await;
         }
-        match mvcc::if_cached(flow::caches(host), || apply::txn::read_only(store, request)) {
-            Some(reply) => (reply, None),
-            None => {
-                let flow = Flow::of(host, call, cost::first_key(request));
-                let (store, request) = (store.clone(), request.clone());
-                let read = move || apply::txn::read_only(&store, &request);
-                (Box::pin(flow.read_disk(cost.bytes, read)).await?, None)
-            }
-        }
+        let repeat = |()| {
+            let flow = Flow::of(host, call, cost::first_key(request));
+            let (store, request) = (store.clone(), request.clone());
+            flow.read_disk(cost.bytes, (), move |_| apply::txn::read_only(&store, &request))
+        };
+        (Reads::of(host).choose((), |_| apply::txn::read_only(store, request), repeat).await?.0, None)
     } else {
         let flow = Flow::of(host, call, cost::first_key(request));
         let (store, request) = (store.clone(), request.clone());

@@ -13,7 +13,7 @@ use mvcc::Selected;
 use prost::Message as _;
 
 use crate::access::{LongCall, Reader, Right};
-use crate::flow::{self, Flow, LONG_READ_KEYS};
+use crate::flow::{self, Flow, LONG_READ_KEYS, Reads};
 use crate::{Call, Error, ReadSteps, RequestEvent, ServiceHost, floors, header, operations};
 
 /// The result of a range, before its records are read.
@@ -136,13 +136,11 @@ pub async fn select(
             flow.pace(cost.keys).await;
         }
         // Only sorting by value reads rows.
-        match mvcc::if_cached(flow::caches(host), || store.select(&query)) {
-            Some(result) => (result, None),
-            None => {
-                let store = store.clone();
-                (Box::pin(flow().read_disk(cost.bytes, move || store.select(&query))).await?, None)
-            }
-        }
+        let repeat = |query| {
+            let store = store.clone();
+            flow().read_disk(cost.bytes, query, move |query| store.select(query))
+        };
+        (Reads::of(host).choose(query, |query| store.select(query), repeat).await?.0, None)
     } else {
         let store = store.clone();
         Box::pin(flow().select(cost, move || store.select(&query))).await?

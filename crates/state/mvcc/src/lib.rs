@@ -89,7 +89,7 @@ mod write;
 
 pub use api::etcdserverpb::range_request::{SortOrder, SortTarget};
 pub use api::key_range::KeyRange;
-pub use backend::{Caches, if_cached, without_waiting};
+pub use backend::{Caches, Miss, if_cached, without_waiting};
 pub use changes::Change;
 pub use compaction::{CompactError, Progress, ProgressState, compact_revision, compacted_to};
 pub use cost::Cost;

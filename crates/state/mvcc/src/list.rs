@@ -30,8 +30,9 @@ impl Retired {
     /// Keeps today's rows readable for the lists that exist. Call it under the write lock of the state, before rows
     /// become removable.
     pub(crate) fn retire(&mut self, backend: &Backend) {
-        // A backend that gives no view has failed, and so does every later read.
+        // A backend that gives no view has failed, and so does every later read. Planted: rows-gone-after-miss.
         if Arc::strong_count(&self.0) > 1
+            && !planted::is("rows-gone-after-miss")
             && let Ok(view) = backend.view()
         {
             std::mem::take(self).0.get_or_init(|| view);

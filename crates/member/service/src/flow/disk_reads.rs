@@ -1,10 +1,13 @@
 //! Reads rows so that no client waits for another's reads of the disk.
 //!
 //! A thread that serves many clients reads only from caches. After a miss, the read is repeated on one of the threads for
-//! [`Resource::DiskReads`], in its client's turn.
+//! [`Resource::DiskReads`], in its client's turn. [`Reads::choose`] decides between the two.
+
+use std::pin::Pin;
 
 use admission::{Budget, CALL_BYTES, Resource};
-use mvcc::Caches;
+use futures_util::future::{Either, Ready, ok};
+use mvcc::{Caches, Miss};
 
 use super::Flow;
 use crate::{Error, ServiceHost};
@@ -12,47 +15,73 @@ use crate::{Error, ServiceHost};
 /// Finding a row on the disk takes about as long as transferring so many bytes.
 const SEEK_BYTES: usize = 64 << 10;
 
-/// The caches that a thread of this host may ask without waiting.
-pub fn caches(host: &impl ServiceHost) -> Caches {
-    caches_of(&host.service().settings.budget)
-}
+/// The result of a read, and the state that it was given.
+type Read<T, S> = Result<(T, S), Error>;
 
-fn caches_of(budget: &Budget) -> Caches {
-    if budget.is_disk_busy() { Caches::Own } else { Caches::All }
-}
+/// How a thread that serves many clients may read at present.
+#[derive(Clone, Copy)]
+pub struct Reads(Caches);
 
-impl Flow {
-    /// As [`caches`].
-    pub fn caches(&self) -> Caches {
-        caches_of(&self.budget)
+impl Reads {
+    /// Those of this host's threads.
+    pub fn of(host: &impl ServiceHost) -> Reads {
+        Reads::within(&host.service().settings.budget)
     }
 
-    /// Runs `read` on this thread if the caches have its rows, and otherwise again on another. It reads about `bytes` bytes, and must
-    /// leave `state` fit for that after a failure. Returns the state too.
-    pub async fn read_rows<S: Send + 'static, T: Send + 'static>(
-        &self,
-        bytes: usize,
+    fn within(budget: &Budget) -> Reads {
+        Reads(if budget.is_disk_busy() { Caches::Own } else { Caches::All })
+    }
+
+    /// Runs `read` at once, on this thread. If the caches lack one of its rows, discards the result and calls `repeat`, which ends in
+    /// [`Flow::read_disk`]. So only a miss pays for the copies that another thread needs. A failed `read` must leave `state` fit for that.
+    pub fn choose<S, T, W: Future<Output = Read<T, S>>>(
+        self,
         mut state: S,
-        read: impl Fn(&mut S) -> T + Send + 'static,
-    ) -> Result<(T, S), Error> {
-        match mvcc::if_cached(self.caches(), || read(&mut state)) {
-            Some(result) => Ok((result, state)),
-            None => Box::pin(self.clone().read_disk(bytes, move || (read(&mut state), state))).await,
+        read: impl FnOnce(&mut S) -> T,
+        repeat: impl FnOnce(S) -> W,
+    ) -> Either<Ready<Read<T, S>>, Pin<Box<W>>> {
+        match mvcc::if_cached(self.0, || read(&mut state)) {
+            Ok(result) => Either::Left(ok((result, state))),
+            Err(Miss) => Either::Right(Box::pin(repeat(state))),
         }
     }
 
+    /// Runs work that cannot be repeated, and that leaves the rows which the caches lack to a later read: as a long response, or as a
+    /// deferred step of a watch.
+    pub fn without_waiting<T>(self, work: impl FnOnce() -> T) -> T {
+        mvcc::without_waiting(self.0, work)
+    }
+}
+
+impl Flow {
+    /// As [`Reads::of`].
+    pub fn reads(&self) -> Reads {
+        Reads::within(&self.budget)
+    }
+
+    /// As [`Reads::choose`], for a read of about `bytes` bytes that is repeated as it is.
+    pub async fn read_rows<S: Send + 'static, T: Send + 'static>(
+        &self,
+        bytes: usize,
+        state: S,
+        read: impl Fn(&mut S) -> T + Copy + Send + 'static,
+    ) -> Read<T, S> {
+        self.reads().choose(state, read, |state| self.clone().read_disk(bytes, state, read)).await
+    }
+
     /// Runs a read of about `bytes` bytes on a thread that may wait for the disk.
-    pub async fn read_disk<T: Send + 'static>(
+    pub async fn read_disk<S: Send + 'static, T: Send + 'static>(
         self,
         bytes: usize,
-        read: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Error> {
+        mut state: S,
+        read: impl FnOnce(&mut S) -> T + Send + 'static,
+    ) -> Read<T, S> {
         // Other calls take a place in the queue, and are refused if there is none.
         let _waiting = (!self.may_be_refused).then(|| self.budget.count_call(&self.client, CALL_BYTES));
         let counted = self.budget.count_disk_read();
         let read = move || {
             let _counted = counted;
-            read()
+            (read(&mut state), state)
         };
         self.read_on(Resource::DiskReads, SEEK_BYTES.saturating_add(bytes), read).await
     }
