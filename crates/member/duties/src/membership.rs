@@ -11,6 +11,7 @@
 //! does check it there, etcd's members decide ([`apply::Doubts`]).
 
 pub(crate) mod admission;
+pub mod doubtful_learners;
 pub mod downgrade;
 pub mod ids;
 pub mod versions;

@@ -107,7 +107,8 @@ impl ApplyWorker {
             }
         }
         self.seal(host);
-        if std::mem::take(&mut self.has_asked_etcd) {
+        // Planted: etcd-decision-unflushed.
+        if std::mem::take(&mut self.has_asked_etcd) && !planted::is("etcd-decision-unflushed") {
             // The WAL does not have the decision, and after a crash no etcd may be there to ask again.
             engine.backend.flush_all().map_err(Failure::Backend)?;
         }

@@ -29,6 +29,7 @@ use duties::compaction::CompactionProgress;
 use duties::identity::SharedIdentity;
 use duties::joining::{Admissions, Probe};
 use duties::leadership::{self, LeaderState};
+use duties::membership::doubtful_learners::PeerPrograms;
 use duties::repair::Repairs;
 use duties::{
     CompactionHost, CorruptionHost, DutySettings, IdentityHost, LocalMember, Measurement, MembershipHost,
@@ -222,6 +223,20 @@ impl MembershipHost for Member {
 
     async fn require_root(&self, token: Option<&str>) -> Result<(), Rejection> {
         Ok(service::access::require_root(self, token).await?)
+    }
+}
+
+impl PeerPrograms for Member {
+    fn urls_of_possible_etcds(&self, may_run: impl Fn(u64) -> bool) -> Vec<String> {
+        self.peers().urls_of_possible_etcds(may_run)
+    }
+
+    fn urls_of_active_cairns(&self) -> Vec<String> {
+        self.peers().urls_of_active_cairns()
+    }
+
+    fn removal_probe(&self, id: u64) -> Request<Bytes> {
+        self.peers().removal_probe(id)
     }
 }
 

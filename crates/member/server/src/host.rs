@@ -5,14 +5,16 @@ use std::time::{Duration, Instant};
 use api::raft_request::Op;
 use apply::snapshot::Installed;
 use apply::{Evidence, Failure, Machine, Rejection};
+use duties::membership::doubtful_learners;
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Synced};
 use raft::{Body, EntryKind, Message, NodeId, Raft, Recovery, Refusal, Snapshot};
 use wal::DiskFile;
 
 use crate::access::auth_log;
 use crate::background;
+use crate::calls::members::wait;
 use crate::member::Member;
-use crate::membership::{doubtful_learners, peer_events};
+use crate::membership::peer_events;
 use crate::metrics::op_counters;
 use crate::snapshots::{remove_incoming, transfer};
 use crate::{replicas, slow};
@@ -63,7 +65,8 @@ impl Host for Member {
     }
 
     fn ask_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
-        doubtful_learners::ask_etcd(self, learner, entry)
+        let response = wait(doubtful_learners::ask(self, learner, entry)).flatten();
+        doubtful_learners::decide(self, learner, response)
     }
 
     fn is_connected(&self, id: NodeId) -> bool {
