@@ -80,6 +80,8 @@ pub(crate) struct State {
     /// A sync of the store has failed since the last loss of power.
     pub(crate) cache_is_stale: bool,
     is_damaged: bool,
+    /// The share of reads that miss the page cache, in permille, and the chance that picks them.
+    pub(crate) misses: Option<(u64, Random)>,
     /// The running process. Calls of earlier ones fail.
     process: u64,
 }

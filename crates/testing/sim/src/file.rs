@@ -80,6 +80,12 @@ impl redb::StorageBackend for File {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if !backend::may_wait()
+            && let Some((permille, random)) = &mut self.disk.state().misses
+            && random.below(1000) < *permille
+        {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
         self.read_at(out, offset)
     }
 

@@ -19,7 +19,7 @@ use raft::{EntryKind, Message, NodeId, Proposal, Raft, Ready, Refusal, Snapshot}
 use wal::DiskFile;
 
 use crate::Random;
-use crate::cluster::member::{Halt, Identity, MemberFiles, lone_settings, loss_record};
+use crate::cluster::member::{CACHE_BYTES, Halt, Identity, MemberFiles, lone_settings, loss_record};
 use crate::disk::Disk;
 
 const ID: u64 = 0x8e9e_05c5_2164_694d;
@@ -92,6 +92,7 @@ impl Member {
             segment_bytes: plan.segment_bytes,
             flush_rows: plan.flush_rows,
             compresses: false,
+            cache_bytes: CACHE_BYTES,
         };
         let flags = lone_settings();
         let (backend, stored) = files.recover(&flags, apply::Options::default())?;

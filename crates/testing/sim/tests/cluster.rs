@@ -182,6 +182,44 @@ fn no_floor_falls_and_no_client_reads_below_its_own() {
     sample.reached("compactions", all.expired, 5);
 }
 
+/// The results of these seeds of a scenario. Panics if one fails.
+fn results<T: Send>(name: &str, sample: &Sample, run: fn(u64) -> Result<T, String>) -> Vec<T> {
+    let (mut results, mut wrong) = (Vec::new(), Vec::new());
+    testkit::seeds::run(Bounds::of(sample.seeds.clone()), run, |seed, result, _| match result {
+        Ok(result) => results.push(result),
+        Err(error) => wrong.push(format!("cargo sim only {name} {seed}: {error}")),
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    results
+}
+
+#[test]
+fn a_read_that_misses_the_caches_returns_one_revision_whatever_precedes_its_repetition() {
+    let sample = Sample::of(1..21);
+    let runs = results("cache-misses", &sample, sim::cluster::cache_misses);
+    println!("{runs:?}");
+    sample.reached("misses before a write", runs.iter().map(|run| run.before_write).sum(), 20);
+    sample.reached("misses before a compaction", runs.iter().map(|run| run.before_compaction).sum(), 20);
+    sample.reached("misses before a snapshot", runs.iter().map(|run| run.before_snapshot).sum(), 0);
+    sample.reached("misses before a crash", runs.iter().map(|run| run.before_crash).sum(), 0);
+    sample.reached("misses of watches", runs.iter().map(|run| run.of_watches).sum(), 0);
+}
+
+#[test]
+fn all_members_add_the_learners_that_etcd_adds_whether_it_responds_or_not() {
+    let sample = Sample::of(1..31);
+    let runs = results("beside-etcd", &sample, sim::cluster::beside_etcd);
+    println!("{runs:?}");
+    sample.reached("responses with a refusal", runs.iter().map(|run| run.refused).sum(), 0);
+    sample.reached("responses with a learner", runs.iter().map(|run| run.added).sum(), 0);
+    sample.reached("decisions beside a silent etcd", runs.iter().map(|run| run.beside_silent_etcd).sum(), 0);
+    sample.reached(
+        "decisions before etcd connects",
+        runs.iter().map(|run| run.before_etcd_connects).sum(),
+        0,
+    );
+}
+
 #[test]
 fn no_tenant_stops_another_and_a_full_database_recovers() {
     run_scenario("quotas", 1..5);

@@ -107,7 +107,13 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
     let joins = name.is_some();
     // Two of five members may lose their disks at once. They must return one by one even if the limit allows both.
     let may_lose_two = plan.auto_promote && plan.members == 5;
-    let max_learners = if joins { 1 + usize::from(may_lose_two) } else { 3 };
+    let max_learners = match &plan.etcd {
+        // etcd logs every request for a learner.
+        Some(etcd) if etcd.machines.contains(&machine) => usize::MAX,
+        Some(etcd) => etcd.max_learners_of_cairn,
+        None if joins => 1 + usize::from(may_lose_two),
+        None => 3,
+    };
     DutySettings {
         is_client_host_detected: false,
         rejoin_token: String::new(),
@@ -200,6 +206,9 @@ pub(crate) fn unavailable(body: Bytes) -> Response<Bytes> {
 
 /// Handles a request on the peer port.
 pub(crate) async fn respond(thread: &Thread<'_>, mut request: Request<Bytes>) -> Response<Bytes> {
+    if let Some(response) = thread.respond_as_etcd(&request) {
+        return response;
+    }
     // All machines of a run have the same one.
     let caller =
         access::Caller { signature: thread.member.duties.settings.secret.secrecy(), ..Default::default() };
@@ -328,6 +337,10 @@ impl MembershipHost for Thread<'_> {
 
     fn is_unreachable(&self) -> bool {
         false
+    }
+
+    fn oldest_etcd(&self) -> Option<peer::EtcdVersion> {
+        self.oldest_known_etcd()
     }
 
     fn transfer_leader(&self, to: u64) {

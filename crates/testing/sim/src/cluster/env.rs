@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::checks::{Checked, Checks, Violation};
+use super::disk_reads::MissCounts;
 use super::duty_host::RecordFile;
+use super::etcd::DoubtCounts;
 use super::event::{Event, ProcessId};
 use super::floors::FloorCounts;
 use super::network::Network;
@@ -77,6 +79,8 @@ pub(crate) struct Env {
     /// The leases of sessions that have held a lock, and have begun to release it.
     pub(crate) released: BTreeSet<i64>,
     pub(crate) floor_counts: FloorCounts,
+    pub(crate) miss_counts: MissCounts,
+    pub(crate) doubt_counts: DoubtCounts,
     /// Out of a thousand answers to clients.
     pub(crate) lost_answers: u64,
     /// The first broken invariant since the last check.
@@ -113,6 +117,8 @@ impl Env {
             user_was_served: false,
             released: BTreeSet::new(),
             floor_counts: FloorCounts::default(),
+            miss_counts: MissCounts::default(),
+            doubt_counts: DoubtCounts::default(),
             lost_answers: 0,
             violation: None,
         }

@@ -53,6 +53,8 @@ pub(crate) enum MemberEvent {
     Flush,
     Compact,
     ReadLog,
+    /// The read with this number has missed the caches, and is repeated.
+    ReadDisk(u64),
     Scrub,
     /// The check before a snapshot has ended, and permits it or not.
     MakeSnapshot(NodeId, bool),
@@ -100,6 +102,7 @@ impl MemberEvent {
             MemberEvent::Flush => ThreadName::Flush,
             MemberEvent::Compact => ThreadName::Compact,
             MemberEvent::ReadLog | MemberEvent::Scrub => ThreadName::ReadLog,
+            MemberEvent::ReadDisk(_) => ThreadName::ReadDisk,
             MemberEvent::MakeSnapshot(..) => ThreadName::MakeSnapshots,
             MemberEvent::SnapshotBody(..) => ThreadName::CheckSnapshots,
             MemberEvent::Messages(_)
@@ -132,6 +135,8 @@ pub(crate) enum ThreadName {
     MakeSnapshots,
     /// Checks snapshots that have arrived.
     CheckSnapshots,
+    /// Stands for all threads that wait for the disk: their reads end in any order.
+    ReadDisk,
     Shard(usize),
 }
 
@@ -148,7 +153,8 @@ impl ThreadName {
             ThreadName::Peers => 6,
             ThreadName::MakeSnapshots => 7,
             ThreadName::CheckSnapshots => 8,
-            ThreadName::Shard(number) => 9 + number,
+            ThreadName::ReadDisk => 9,
+            ThreadName::Shard(number) => 10 + number,
         }
     }
 
@@ -164,6 +170,7 @@ impl ThreadName {
             ThreadName::Peers,
             ThreadName::MakeSnapshots,
             ThreadName::CheckSnapshots,
+            ThreadName::ReadDisk,
         ];
         others.into_iter().chain((0..shards).map(ThreadName::Shard))
     }

@@ -86,6 +86,7 @@ impl Drop for Executor<'_> {
     fn drop(&mut self) {
         self.tasks.clear();
         self.thread.shard().tasks.spawned.take();
+        super::disk_reads::discard_spawned();
     }
 }
 

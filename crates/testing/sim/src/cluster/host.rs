@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::etcdserverpb::AlarmType;
 use apply::snapshot::Installed;
-use apply::{Failure, Machine};
+use apply::{Evidence, Failure, Machine};
 use engine::{AppliedEntry, Engine, Error, Host, Leadership, Pause, RequestId, Synced};
 use parking_lot::{Mutex, MutexGuard};
 use peer::AppendBatcher;
@@ -62,7 +62,15 @@ impl Host for Thread<'_> {
     }
 
     fn has_etcd_peer(&self) -> bool {
-        false
+        self.oldest_known_etcd().is_some()
+    }
+
+    fn allows_learners(&self) -> bool {
+        self.member.etcd.is_none() && self.member.duties.settings.max_learners > 0
+    }
+
+    fn ask_etcd(&self, learner: u64, entry: raft::Index) -> Evidence {
+        self.find_evidence(learner, entry)
     }
 
     /// Whoever goes by this must be right in both cases.
@@ -93,6 +101,7 @@ impl Host for Thread<'_> {
         let path = body_path(meta.index);
         let installed = member.duties.snapshots.install(machine, meta.index, &member.duties.compaction)?;
         let _ = wal::Disk::remove(&member.disk, &path);
+        member.disk_reads.note_snapshot();
         self.env(|env| {
             env.add_to_trace(&[8, member.id, meta.index.0, installed.revision as u64]);
             env.fault_counts.count(Fault::Snapshot);

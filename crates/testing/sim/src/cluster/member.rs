@@ -26,6 +26,7 @@ use wal::{LogReader, Wal};
 use watch::Hub;
 
 use super::checks::{LogMirror, Violation, ensure};
+use super::disk_reads::DiskReads;
 use super::duty_host::{self, DutyState};
 use super::env::Env;
 use super::event::ProcessId;
@@ -155,6 +156,9 @@ pub(crate) struct Member {
     pub(crate) compactor: RefCell<Compactor>,
     pub(crate) scrubber: RefCell<Scrubber>,
     pub(crate) duties: DutyState,
+    pub(crate) disk_reads: DiskReads,
+    /// The release of etcd for which it stands, if any.
+    pub(crate) etcd: Option<peer::EtcdVersion>,
     /// Time zero of the batchers' clock.
     pub(crate) started: Instant,
     /// Appends that wait for the next ones, by receiver.
@@ -177,11 +181,13 @@ pub(crate) struct Member {
     pub(crate) just_resumed: Cell<bool>,
     /// The first entry of a term, if it was applied just now.
     pub(crate) begins_term: Cell<Option<u64>>,
-    /// The revision of the last serializable read.
+    /// The highest revision of a serializable read.
     pub(crate) read_revision: Cell<i64>,
 }
 
 pub(crate) const STORE: &str = "/member/store";
+/// The size of redb's cache, unless reads are to miss it.
+pub(crate) const CACHE_BYTES: usize = 1 << 20;
 const WAL_DIR: &str = "/member/wal";
 
 pub(crate) fn body_path(index: Index) -> PathBuf {
@@ -221,6 +227,8 @@ pub(crate) struct MemberFiles<'a> {
     /// Rows and changes in one flush of the store.
     pub(crate) flush_rows: usize,
     pub(crate) compresses: bool,
+    /// The size of redb's cache.
+    pub(crate) cache_bytes: usize,
 }
 
 impl MemberFiles<'_> {
@@ -231,7 +239,7 @@ impl MemberFiles<'_> {
         machine_options: apply::Options,
     ) -> Result<(Backend, StoredMember), Halt> {
         let options = backend::Options {
-            cache_bytes: 1 << 20,
+            cache_bytes: self.cache_bytes,
             flush_rows: self.flush_rows,
             // The values of simulated clients are short, and some must be stored apart from their rows.
             apart_bytes: 12,
@@ -320,12 +328,17 @@ impl Member {
             flags.keep_history = Duration::from_secs([0, 0, 0, 3, 10][random.below(5) as usize]);
         }
         let compresses = plan.compresses(process_id.0, process_id.1);
-        let files =
-            MemberFiles { disk: &disk, identity, segment_bytes: plan.segment_bytes, flush_rows, compresses };
+        let cache_bytes = plan.misses.map_or(CACHE_BYTES, |misses| misses.cache_bytes);
+        let segment_bytes = plan.segment_bytes;
+        let files = MemberFiles { disk: &disk, identity, segment_bytes, flush_rows, compresses, cache_bytes };
         let is_new = !files.has_wal()?;
         let (backend, stored) = files.recover(&flags, machine_options)?;
         let StoredMember { cluster_id, machine, shared, mut wal, log: recovered, log_start, .. } = stored;
         wal.keep(plan.log_kept);
+        if let Some(misses) = plan.misses {
+            disk.state().misses = Some((misses.permille, Random::new(random.next_u64())));
+            shared.store.set_record_cache(misses.record_bytes);
+        }
         let applied = machine.applied().0;
 
         // The disk must still have what was durable on it.
@@ -401,6 +414,8 @@ impl Member {
             ticker: RefCell::new(Ticker::new(now)),
             compactor: RefCell::default(),
             duties,
+            disk_reads: DiskReads::default(),
+            etcd: plan.etcd_on(process_id.0),
             started: Instant::now(),
             batchers: RefCell::default(),
             transfers: RefCell::default(),

@@ -55,9 +55,12 @@
 //! | `executor` | the `async` tasks of a member's shards: timers, proposals, requests to peers |
 //! | `host` | the clock, network and disk of a member's pipeline |
 //! | `service_host`, `streams`, `lock_host` | consensus, peers and watch streams for the shipped request path |
+//! | `disk_reads` | the repetition of reads that have missed the caches |
+//! | `etcd` | members that stand for etcd, and the questions that the others ask them |
 //! | `peers` | the admission of streams between members |
 //! | `request_handler`, `tasks` | the steps that each thread of a member calls |
 //! | `workload`, `lease_clients`, `watchers` | clients of the cluster |
+//! | `queries` | ranges with all their options, compared with the model |
 //! | `applicants` | machines without data that look for their cluster |
 //! | `world` | machines, processes, clients, and the event loop |
 //! | `authentication` | clients that log in, and an administrator who changes their password and permission |
@@ -78,13 +81,16 @@
 //! | `abandoned` | a run of its own: clients of locks that time out, retry and give up |
 //! | `quotas` | a run of its own: the limits of tenants, the early removal of history, and the alarm NOSPACE |
 //! | `tenants` | a run of its own, and part of some runs of `repairs` and `backups`: kept history, and tenants that compact and read it |
+//! | `misses` | a run of its own: writes, compactions, snapshots and crashes between a miss and its repetition |
+//! | `mixed` | a run of its own: learners that etcd refuses, while it responds and while it is silent |
 //! | `seeds` | many seeds, and planted bugs |
 //!
 //! # The faults
 //!
 //! A run is a storm of at least six kinds of faults out of 30 (links, disks, clocks, processes, membership), then a quiet phase
 //! in which a majority must make progress. A third of the faults hits the leader, a third the machine that was hit last. In half
-//! of the runs one member misses the end and returns when nobody writes any more. A third of the runs has authentication.
+//! of the runs one member misses the end and returns when nobody writes any more. A third of the runs has authentication,
+//! and in a quarter reads miss the caches.
 //!
 //! Each seed then runs over distance and over bad links, and one of the other [`scenarios`], in turn. `cargo sim only NAME SEED` runs one alone.
 //!
@@ -99,10 +105,12 @@ mod bad_disks;
 mod bad_links;
 mod checks;
 mod differences;
+mod disk_reads;
 mod distance;
 mod duty_host;
 mod empty_starts;
 mod env;
+mod etcd;
 mod event;
 mod executor;
 mod faults;
@@ -119,6 +127,8 @@ pub mod links;
 mod lock_host;
 mod locks;
 pub(crate) mod member;
+mod misses;
+mod mixed;
 mod network;
 mod operator;
 mod peers;
@@ -127,6 +137,7 @@ mod permissions;
 mod placement;
 mod plan;
 mod planned_stops;
+mod queries;
 mod quotas;
 mod repairs;
 mod request_handler;
@@ -147,8 +158,10 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use applicants::RepairCounts;
+pub use disk_reads::MissCounts;
+pub use etcd::DoubtCounts;
 pub use floors::FloorCounts;
-pub use plan::{Fault, FaultCounts, Plan, Time};
+pub use plan::{Etcd, Fault, FaultCounts, Misses, Plan, Time};
 pub use world::Report;
 
 /// Runs the history of a seed.
@@ -196,6 +209,8 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("restore-if-empty", restores::run),
     ("empty-start", empty_starts::run),
     ("planned-stop", planned_stops::run),
+    ("cache-misses", |seed| misses::run(seed).map(drop)),
+    ("beside-etcd", |seed| mixed::run(seed).map(drop)),
     ("recovery", |seed| crate::recovery::run(seed).map(drop).map_err(checks::Violation)),
 ];
 
@@ -257,6 +272,22 @@ pub fn repair(seed: u64) -> Result<RepairCounts, String> {
 /// A description of what was wrong.
 pub fn tenants(seed: u64) -> Result<FloorCounts, String> {
     describe_failure(|| tenants::run(seed))
+}
+
+/// Runs only the part of a history in which many reads miss the caches.
+///
+/// # Errors
+/// A description of what was wrong.
+pub fn cache_misses(seed: u64) -> Result<MissCounts, String> {
+    describe_failure(|| misses::run(seed))
+}
+
+/// Runs only the part of a history in which etcd refuses learners.
+///
+/// # Errors
+/// A description of what was wrong.
+pub fn beside_etcd(seed: u64) -> Result<DoubtCounts, String> {
+    describe_failure(|| mixed::run(seed))
 }
 
 /// Turns a violation or a panic into text.

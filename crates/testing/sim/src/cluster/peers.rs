@@ -17,6 +17,7 @@ pub(crate) struct Headers {
     cluster_id: u64,
     origin: Option<String>,
     directories: DirectoryIds,
+    pub(crate) etcd: Option<peer::EtcdVersion>,
 }
 
 impl Member {
@@ -26,7 +27,12 @@ impl Member {
             id: self.id,
             cluster_id: self.engine.cluster_id(),
             origin: identity.origin_name().map(str::to_owned),
-            directories: identity.directories().clone(),
+            directories: if self.etcd.is_some() {
+                DirectoryIds::default()
+            } else {
+                identity.directories().clone()
+            },
+            etcd: self.etcd,
         }
     }
 }

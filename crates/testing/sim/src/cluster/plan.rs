@@ -186,6 +186,48 @@ pub struct Plan {
     pub stays_connected: bool,
     /// Whether members judge their links. Otherwise all count as good, so that the leader stays in a partition.
     pub probes_links: bool,
+    /// Without it, the caches have every page.
+    pub misses: Option<Misses>,
+    /// The members that run etcd.
+    pub etcd: Option<Etcd>,
+}
+
+/// How reads miss the caches.
+#[derive(Clone, Copy, Debug)]
+pub struct Misses {
+    /// The share of the reads of the store's file that miss the page cache, in permille.
+    pub permille: u64,
+    /// The size of redb's cache.
+    pub cache_bytes: usize,
+    /// The size of the cache for reads of single keys.
+    pub record_bytes: usize,
+    /// The longest time before a read is repeated.
+    pub longest_wait: Time,
+}
+
+impl Misses {
+    pub(crate) fn from_seed(seed: u64, longest_wait: Time) -> Misses {
+        let mut random = Random::new(seed ^ 0xcac4_e000);
+        Misses {
+            permille: [100, 500, 1000][random.below(3) as usize],
+            cache_bytes: [0, 16 << 10, 1 << 20][random.below(3) as usize],
+            record_bytes: [0, 1 << 20][random.below(2) as usize],
+            longest_wait,
+        }
+    }
+}
+
+/// The part of a mixed cluster that runs etcd.
+#[derive(Clone, Debug)]
+pub struct Etcd {
+    /// The machines on which etcd starts.
+    pub machines: Vec<usize>,
+    /// Its release.
+    pub version: peer::EtcdVersion,
+    /// Its `--max-learners`.
+    pub max_learners: usize,
+    /// That of Cairn's members.
+    pub max_learners_of_cairn: usize,
 }
 
 impl Plan {
@@ -239,6 +281,8 @@ impl Plan {
             key_holders: Vec::new(),
             stays_connected: false,
             probes_links: false,
+            misses: None,
+            etcd: None,
         }
     }
 
@@ -259,6 +303,11 @@ impl Plan {
     /// Members differ, and each may change its flag at every other start.
     pub(crate) fn compresses(&self, machine: usize, start: u64) -> bool {
         self.compression.rotate_right(9 * machine as u32 + start as u32 / 2) & 1 == 1
+    }
+
+    /// The release of etcd that starts on a machine, unless Cairn does.
+    pub(crate) fn etcd_on(&self, machine: usize) -> Option<peer::EtcdVersion> {
+        self.etcd.as_ref().filter(|etcd| etcd.machines.contains(&machine)).map(|etcd| etcd.version)
     }
 
     pub(crate) fn allows(&self, fault: Fault) -> bool {

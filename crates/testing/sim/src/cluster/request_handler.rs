@@ -117,12 +117,13 @@ pub(crate) async fn serve(
 /// What a client learns from a result. A failed disk stops the member.
 async fn serve_client(thread: &Thread<'_>, request: ClientRequest) -> Result<Option<ClientAnswer>, Halt> {
     let is_serializable = matches!(&request, ClientRequest::Range(range) if range.serializable);
+    let before = thread.member.read_revision.get();
     Ok(match serve(thread, request).await {
         Ok(answer) => {
-            // A serializable read may be stale, but never older than the last one.
+            // A serializable read may be stale, but never older than one that had ended before it began.
             if is_serializable && let ClientAnswer::Read { revision, .. } = &answer {
-                let before = thread.member.read_revision.replace(*revision);
                 ensure!(*revision >= before, "member {} went back to revision {revision}", thread.member.id);
+                thread.member.read_revision.update(|newest| newest.max(*revision));
             }
             Some(answer)
         }

@@ -188,6 +188,11 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("leader-without-key-stays", "backup-key", "a member without the key of the backups goes on leading"),
     ("restored-alarm-stays", "backups", "the alarm NOSPACE of a member from before a restore never ends"),
     ("nospace-stays", "quotas", "the alarm NOSPACE stays although there is room again"),
+    ("rows-gone-after-miss", "cache-misses", "a compaction or a snapshot removes the rows of a read before it is repeated"),
+    ("miss-closes-the-store", "cache-misses", "a miss of the caches counts as a failure of the disk"),
+    ("etcd-not-asked", "beside-etcd", "a member decides on a learner by its own limit, although etcd would respond"),
+    ("restart-forgets-etcd", "beside-etcd", "a member that restarts beside a silent etcd adds a learner that etcd has refused"),
+    ("etcd-decision-unflushed", "beside-etcd", "a crash loses the decision on a learner, and no etcd is left to ask"),
 ];
 
 /// Searches for every planted bug, or only one, for at most so many seconds each. Returns true if all were found.

@@ -30,7 +30,7 @@ pub(crate) fn new_service(member_id: u64, plan: &Plan) -> Service {
         priority_prefix: String::new(),
         budget: Budget::new(Mode::default(), Some(256 << 20), 2),
         spawn_blocking: |job| job(),
-        spawn_disk_read: |job| job(),
+        spawn_disk_read: super::disk_reads::spawn,
     })
 }
 
@@ -113,6 +113,10 @@ impl ServiceHost for Thread<'_> {
 
     fn bytes_in_use(&self) -> u64 {
         self.member.engine.backend().size_in_use()
+    }
+
+    fn oldest_etcd(&self) -> Option<peer::EtcdVersion> {
+        self.oldest_known_etcd()
     }
 
     /// Simulated learners serve all requests, so that their reads are checked too.

@@ -147,6 +147,7 @@ impl<'a> Thread<'a> {
 
     fn suspend(&self, reason: Reason) -> Option<MemberEvent> {
         let yielder = self.yielder?;
+        self.schedule_disk_reads();
         let (env, task) = yielder.suspend((self.take_env(), reason));
         self.env.replace(Some(env));
         task

@@ -4,7 +4,7 @@ use std::task::{Context, Poll};
 
 use auth::{Identity, Readable};
 use service::watches::HubStream;
-use watch::{Frame, Hub, StreamId};
+use watch::{DeferredStep, Frame, HistoryError, Hub, StreamId};
 
 use super::member::ShardThread;
 use super::sim_thread::Thread;
@@ -19,6 +19,25 @@ pub(crate) struct Stream<'a> {
 impl<'a> Stream<'a> {
     pub(crate) fn open(thread: &'a Thread<'a>, shard: &'a ShardThread) -> Stream<'a> {
         Stream { thread, shard, id: shard.shard.hub(thread, Hub::open_stream) }
+    }
+
+    /// The step through history that has missed the caches, if the stream would read history next.
+    pub(crate) fn take_deferred_step(&self) -> Option<DeferredStep> {
+        self.with(|hub, id, _| hub.is_catch_up_due(id).then(|| hub.take_deferred_step(id)))?
+    }
+
+    /// Reads such a step with waiting, as a transport does on another thread.
+    pub(crate) fn repeat(&self, step: &DeferredStep) -> Result<(), HistoryError> {
+        let (store, memory) =
+            (&self.thread.member.shared().store, self.thread.env(|env| env.random.below(8_000)));
+        let chunk = match step.read_short(store, memory)? {
+            None => step.read(store)?,
+            chunk => chunk,
+        };
+        if let Some(chunk) = chunk {
+            self.with(|hub, id, _| hub.supply(id, step, &chunk));
+        }
+        Ok(())
     }
 
     pub(crate) fn close(&self) {

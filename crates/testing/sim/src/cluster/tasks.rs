@@ -51,6 +51,10 @@ impl Member {
                 }
                 return Ok(());
             }
+            MemberEvent::ReadDisk(number) => {
+                thread.repeat_read(number);
+                return Ok(());
+            }
             MemberEvent::Scrub => return self.scrub(thread),
             MemberEvent::MakeSnapshot(to, false) => self.duties.snapshots.fail(thread, to),
             MemberEvent::MakeSnapshot(to, true) => {

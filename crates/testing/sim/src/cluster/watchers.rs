@@ -9,11 +9,12 @@ use api::mvccpb;
 use api::mvccpb::event::EventType;
 use bytes::Bytes;
 use mvcc::KeyRange;
-use watch::{Filters, StreamId};
+use watch::{DeferredStep, Filters, StreamId};
 
 use super::checks::{Change, Checked, Checks, ensure};
 use super::event::ProcessId;
 use super::pending::WakeFlag;
+use super::plan::Time;
 use crate::Random;
 
 /// A watcher. It moves from member to member.
@@ -28,6 +29,8 @@ pub(crate) struct Watcher {
     /// The member, shard and stream that it is connected to.
     pub(crate) stream: Option<(ProcessId, usize, StreamId)>,
     pub(crate) step: u64,
+    /// A step of its stream through history that has missed the caches, and when it is repeated.
+    pub(crate) deferred: Option<(DeferredStep, Time)>,
     /// The start revision of the current watch.
     start: i64,
     /// Whether the response to its creation has arrived.
@@ -57,6 +60,7 @@ impl Watcher {
             next: random.below(3) as i64,
             stream: None,
             step: 0,
+            deferred: None,
             start: 0,
             created: false,
             responses: 0,
@@ -67,7 +71,7 @@ impl Watcher {
 
     /// The request for the next member.
     pub(crate) fn request(&mut self) -> WatchCreateRequest {
-        (self.created, self.start) = (false, self.next);
+        (self.created, self.start, self.deferred) = (false, self.next, None);
         let range_end = match &self.range {
             KeyRange::Range { end, .. } => end.clone(),
             KeyRange::From(_) => Bytes::from_static(b"\0"),

@@ -25,7 +25,7 @@ use super::histories::Histories;
 use super::lease_clients::LeaseClient;
 use super::member::{Clock, Halt, Identity, Member, data_dir, min_ttl};
 use super::network::peer_url;
-use super::plan::{Fault, MILLISECOND, Plan, SECOND, Time};
+use super::plan::{Fault, MILLISECOND, Misses, Plan, SECOND, Time};
 use super::repairs::DAMAGE;
 use super::sim_thread::{SimThread, Thread};
 use super::tasks;
@@ -131,7 +131,9 @@ impl World {
         let retention = (seed % 5 == 2).then(|| std::time::Duration::from_secs(8));
         let (authentication, preferred_leaders) =
             (seed % 3 == 1, if seed % 7 == 3 { vec![1] } else { Vec::new() });
-        World::with_plan(Plan { retention, authentication, preferred_leaders, ..Plan::from_seed(seed) }, seed)
+        let misses = seed.is_multiple_of(4).then(|| Misses::from_seed(seed, 2 * SECOND));
+        let plan = Plan { retention, authentication, preferred_leaders, misses, ..Plan::from_seed(seed) };
+        World::with_plan(plan, seed)
     }
 
     /// A world with this plan instead of the seed's.
@@ -475,6 +477,7 @@ impl World {
                 let _ = member.engine.backend().flush();
             }
             slot.disk.kill();
+            self.env.miss_counts.before_crash += member.disk_reads.len() as u64;
             let (id, process_id) = (member.id, member.process_id);
             drop(member);
             for watcher in &mut self.watchers {

@@ -28,7 +28,7 @@ use raft::{Entry, Index, Term};
 use testkit::Random;
 
 use self::history::{History, LEASE, Log};
-use crate::cluster::member::{Halt, Identity, MemberFiles, data_dir, lone_settings};
+use crate::cluster::member::{CACHE_BYTES, Halt, Identity, MemberFiles, data_dir, lone_settings};
 use crate::{CrashPoint, Disk, Image};
 
 const INCARNATION: u64 = 5;
@@ -117,6 +117,7 @@ impl Recovery {
             disk,
             identity: &self.identity,
             segment_bytes: 4096,
+            cache_bytes: CACHE_BYTES,
             flush_rows: 16,
             compresses: false,
         };

@@ -202,6 +202,8 @@ impl Verifier<'_> {
             }
             let mut watchers = std::mem::take(&mut self.world.watchers);
             let watcher = &mut watchers[number];
+            // These reads may wait for the disk.
+            watcher.deferred = None;
             let checked = self.world.inspect(machine, |thread| {
                 let store = &thread.member.shared().store;
                 for _ in 0..10_000 {

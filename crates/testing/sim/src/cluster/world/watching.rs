@@ -3,14 +3,15 @@
 use std::task::{Context, Poll};
 
 use api::Method;
+use service::flow::Reads;
 use service::watches::{self, HubStream as _};
 use service::{Call, access};
 use watch::Hub;
 
 use super::World;
-use crate::cluster::checks::{Checked, Violation};
+use crate::cluster::checks::{Checked, Violation, ensure};
 use crate::cluster::event::{Event, ThreadName};
-use crate::cluster::plan::{Fault, MILLISECOND, SECOND};
+use crate::cluster::plan::{Fault, MILLISECOND, SECOND, Time};
 use crate::cluster::request_handler;
 use crate::cluster::streams::Stream;
 
@@ -19,6 +20,8 @@ enum StreamState {
     /// There is no response left. The stream wakes the watcher when there is one.
     Empty,
     HasMore,
+    /// A step through history is repeated at this time.
+    WaitsForDisk(Time),
     Canceled,
 }
 
@@ -46,12 +49,22 @@ impl World {
             self.env.queue.after(50 + self.env.random.below(200), Event::Watcher(number, step));
             return Ok(());
         }
+        if self.watchers[number].deferred.as_ref().is_some_and(|(_, due)| *due > self.env.queue.now) {
+            return Ok(());
+        }
         let lost = !self.healed && self.env.plan.allows(Fault::WatchLoss) && self.env.random.one_in(150);
         let mut watchers = std::mem::take(&mut self.watchers);
         let watcher = &mut watchers[number];
         let (waker, disk) = (watcher.waker.clone(), self.slots[machine].disk.clone());
         let state = self.inspect(machine, |thread| {
             let stream = Stream { thread, shard: &thread.member.shards[shard], id: stream };
+            if let Some((step, _)) = watcher.deferred.take()
+                && let Err(error) = stream.repeat(&step)
+            {
+                ensure!(disk.has_failed(), "history cannot be read again: {error}");
+                stream.close();
+                return Ok(StreamState::Canceled);
+            }
             if thread.env(|env| env.random.one_in(12)) {
                 stream.with(Hub::request_progress);
             }
@@ -61,7 +74,13 @@ impl World {
             }
             // The connection has room for so many responses, perhaps for none; others wait.
             for _ in 0..thread.env(|env| env.random.below(9)) {
-                match stream.poll_next(&mut Context::from_waker(&waker)) {
+                if !lost && let Some(step) = stream.take_deferred_step() {
+                    let due = thread.env(|env| env.now() + env.disk_wait());
+                    watcher.deferred = Some((step, due));
+                    return Ok(StreamState::WaitsForDisk(due));
+                }
+                match Reads::of(thread).without_waiting(|| stream.poll_next(&mut Context::from_waker(&waker)))
+                {
                     Poll::Pending => return Ok(StreamState::Empty),
                     Poll::Ready(None) if disk.has_failed() => {
                         stream.close();
@@ -107,6 +126,10 @@ impl World {
             }
             StreamState::HasMore => {
                 env.queue.after(random.below(20 * MILLISECOND), Event::Watcher(number, step));
+            }
+            StreamState::WaitsForDisk(due) => {
+                env.miss_counts.of_watches += 1;
+                env.queue.at(due, Event::Watcher(number, step));
             }
             StreamState::Empty => {}
         }

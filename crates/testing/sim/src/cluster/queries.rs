@@ -1,0 +1,156 @@
+//! Ranges with all their options and read-only transactions, each compared with the model at the revision of its response.
+
+use api::Method;
+use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::response_op::Response;
+use api::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest};
+use api::mvccpb::KeyValue;
+use apply::Body;
+use bytes::Bytes;
+use mvcc::ReadError;
+use service::{Error, range};
+
+use super::checks::{Checked, Violation, ensure};
+use super::request_handler::{admit_root, serve};
+use super::requests::{ClientAnswer, ClientRequest};
+use super::sim_thread::Thread;
+use crate::Random;
+use crate::model::Model;
+
+/// Sends a random query about these keys to the member of `thread`, and checks its response.
+pub(crate) async fn query(thread: &Thread<'_>, keys: (Bytes, Bytes), seed: u64) {
+    let mut random = Random::new(seed);
+    let request = range_request(&mut random, keys, thread.member.shared().store.current_revision());
+    let is_past = request.revision != 0;
+    let result = match random.one_in(3) {
+        true => check_txn(thread, request, &mut random).await,
+        false => check_pages(thread, request).await,
+    };
+    let checked = match result {
+        Ok(checked) => checked,
+        Err(Error::Member(_)) => Ok(()),
+        Err(Error::Read(ReadError::Compacted { .. }) | Error::Rejected(apply::Rejection::Compacted))
+            if is_past =>
+        {
+            Ok(())
+        }
+        Err(error) => Err(Violation(format!("a read at member {} fails: {error}", thread.member.id))),
+    };
+    thread.env(|env| env.check(checked));
+}
+
+fn range_request(random: &mut Random, (key, range_end): (Bytes, Bytes), current: i64) -> RangeRequest {
+    let mut past = |one_in| if random.one_in(one_in) { 1.max(current - random.below(30)) } else { 0 };
+    let (revision, min_mod_revision, max_create_revision) = (past(3), past(8), past(8));
+    RangeRequest {
+        key,
+        range_end,
+        revision,
+        min_mod_revision,
+        max_create_revision,
+        limit: [0, 0, 2, 300][random.below(4) as usize],
+        sort_target: if random.one_in(2) { 0 } else { random.below(5) },
+        sort_order: random.below(3),
+        serializable: !random.one_in(3),
+        keys_only: random.one_in(5),
+        count_only: random.one_in(10),
+        ..RangeRequest::default()
+    }
+}
+
+/// A list in the order of the keys goes on for some pages, at the revision of the first.
+async fn check_pages(thread: &Thread<'_>, mut request: RangeRequest) -> Result<Checked, Error> {
+    for page in 0..3 {
+        let response =
+            match range::range_whole(thread, &admit_root(thread, Method::Range).await?, &request).await {
+                Err(Error::Read(ReadError::Compacted { .. })) if page > 0 => break,
+                response => response?,
+            };
+        let revision = response.header.unwrap_or_default().revision;
+        let checked = thread.env(|env| compare(&env.checks.model, &request, revision, &response));
+        let is_paged =
+            response.more && request.sort_target == 0 && request.sort_order() != SortOrder::Descend;
+        let Some(last) = response.kvs.last().filter(|_| is_paged && checked.is_ok()) else {
+            return Ok(checked);
+        };
+        request.key = [&last.key[..], b"\0"].concat().into();
+        request.revision = if request.revision == 0 { revision } else { request.revision };
+    }
+    Ok(Ok(()))
+}
+
+/// The transaction compares the values of the range, so it reads rows before it chooses its branch.
+async fn check_txn(thread: &Thread<'_>, range: RangeRequest, random: &mut Random) -> Result<Checked, Error> {
+    let bound = Bytes::from(random.below(10u8).to_string());
+    let condition = Compare {
+        result: CompareResult::Greater.into(),
+        target: CompareTarget::Value.into(),
+        key: range.key.clone(),
+        range_end: range.range_end.clone(),
+        target_union: Some(TargetUnion::Value(bound.clone())),
+    };
+    let ops = vec![RequestOp { request: Some(Request::RequestRange(range.clone())) }];
+    let request = TxnRequest { compare: vec![condition], success: ops.clone(), failure: ops };
+    let ClientAnswer::Done(reply) = serve(thread, ClientRequest::Txn(request)).await? else {
+        return Err(Error::UnexpectedReply);
+    };
+    let Body::Txn(txn) = &reply.body else { return Err(Error::UnexpectedReply) };
+    let Some(Response::ResponseRange(response)) = &txn.responses[0].response else {
+        return Err(Error::UnexpectedReply);
+    };
+    Ok(thread.env(|env| {
+        let found = inside(&env.checks.model, &range, reply.revision);
+        let holds = !found.is_empty() && found.iter().all(|kv| kv.value > bound);
+        ensure!(
+            txn.succeeded == holds,
+            "a transaction takes the wrong branch at revision {}",
+            reply.revision
+        );
+        compare(&env.checks.model, &range, reply.revision, response)
+    }))
+}
+
+fn inside(model: &Model, request: &RangeRequest, revision: i64) -> Vec<KeyValue> {
+    let mut found = model.at(revision);
+    found.retain(|kv| kv.key == request.key || (&request.key..&request.range_end).contains(&&kv.key));
+    found
+}
+
+/// `current` is the revision in the header of the response.
+fn compare(model: &Model, request: &RangeRequest, current: i64, response: &RangeResponse) -> Checked {
+    let mut kvs = inside(model, request, if request.revision == 0 { current } else { request.revision });
+    let count = kvs.len() as i64;
+    kvs.retain(|kv| {
+        !request.count_only
+            && kv.mod_revision >= request.min_mod_revision
+            && (request.max_create_revision == 0 || kv.create_revision <= request.max_create_revision)
+    });
+    kvs.sort_by(|one, other| {
+        let order = match request.sort_target() {
+            SortTarget::Key => one.key.cmp(&other.key),
+            SortTarget::Version => one.version.cmp(&other.version),
+            SortTarget::Create => one.create_revision.cmp(&other.create_revision),
+            SortTarget::Mod => one.mod_revision.cmp(&other.mod_revision),
+            SortTarget::Value => one.value.cmp(&other.value),
+        };
+        if request.sort_order() == SortOrder::Descend { order.reverse() } else { order }
+    });
+    let more = request.limit > 0 && kvs.len() > request.limit as usize;
+    if more {
+        kvs.truncate(request.limit as usize);
+    }
+    if request.keys_only {
+        kvs.iter_mut().for_each(|kv| kv.value.clear());
+    }
+    let wrong = response.kvs.iter().zip(&kvs).find(|(found, expected)| found != expected);
+    ensure!(
+        (response.count, response.more, &response.kvs) == (count, more, &kvs),
+        "at revision {current}, {request:?} returns {} of {} keys instead of {} of {count}; the first difference is {wrong:?}",
+        response.kvs.len(),
+        response.count,
+        kvs.len()
+    );
+    Ok(())
+}
