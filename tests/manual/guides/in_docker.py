@@ -49,8 +49,7 @@ def docker_upgrade(site: Site) -> None:
     host = docker_host(site)
     witness = Witness(host)
     start(witness, image="cairn:earlier")
-    # The changelog's steps for the image of 0.4.0.
-    host.execute(SAVE if "/var/lib/etcd/" in host.run("docker diff cairn") else REMOVE)
+    host.execute(REMOVE)
     for image in (IMAGE, "cairn:earlier"):
         start(witness, image=image)
         host.execute(REMOVE)
