@@ -77,7 +77,7 @@ fn test_code() -> String {
 
 #[test]
 fn every_problem_is_named_by_a_test() {
-    let (code, rules) = (test_code(), read("scripts/test/alerts"));
+    let (code, rules) = (test_code(), read("tests/suites/alerts.py"));
     let is_named = |kind: &Kind| {
         let (name, quoted) = (kind.name(), format!("\"{}\"", kind.name()));
         // For the others, that script only shows that the rule repeats the metric.

@@ -90,7 +90,7 @@ fn read(page: impl AsRef<Path>) -> String {
 
 #[test]
 fn every_page_with_commands_is_in_a_session() {
-    let guides = read("tests/manual/guides/pages.py");
+    let guides = read("tests/suites/guides/pages.py");
     let mut listed = SESSIONS.concat();
     listed.extend(guides.split(":= Page(\"").skip(1).filter_map(|rest| rest.split('"').next()));
     for path in links::pages_in_docs().into_iter().filter(|path| !blocks(&read(path)).is_empty()) {

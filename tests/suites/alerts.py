@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Evaluates the alert rules of the manual with promtool: each accident fires exactly its alerts, and a healthy cluster none.
 
 scripts/test/alerts "$(scripts/install/prometheus promtool)"
@@ -11,7 +10,9 @@ import subprocess
 import sys
 import tempfile
 
-RULES = pathlib.Path(__file__).resolve().parents[2] / "docs/reference/alerts.yml"
+from suites.common.suite import ROOT
+
+RULES = ROOT / "docs/reference/alerts.yml"
 # A series has a sample in each minute. A case expects the alerts that have fired at any time.
 END = 168
 ZERO, ONE, GONE, LATER = f"0x{END}", f"1x{END}", "1x9 stale", f"_x10 1x{END}"
@@ -90,13 +91,9 @@ def test(name: str, own: list[dict[str, str]], alerts: list[str], minutes: int) 
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
+    if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
         sys.exit(__doc__)
     with tempfile.TemporaryDirectory() as folder:
         suite = {"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests()}
         pathlib.Path(folder, "tests.yml").write_text(json.dumps(suite))
         sys.exit(subprocess.call([sys.argv[1], "test", "rules", "tests.yml"], cwd=folder))
-
-
-if __name__ == "__main__":
-    main()

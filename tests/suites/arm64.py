@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Opens the stored data of earlier releases on arm64, and runs a cluster of amd64 and arm64.
 
   scripts/test/arm64 target/release/cairn "$(scripts/install/arm64)"
@@ -14,15 +13,23 @@ import json
 import os
 import pathlib
 import random
-import sys
 import tempfile
 from collections.abc import Iterator
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from suite import HUNG, PATIENCE, Process, eventually, expect, free_port, member_flags, output, until
+from suites.common.suite import (
+    HUNG,
+    PATIENCE,
+    ROOT,
+    Process,
+    eventually,
+    expect,
+    free_port,
+    member_flags,
+    output,
+    until,
+)
 
-CRATES = pathlib.Path(__file__).resolve().parents[2] / "crates"
+CRATES = ROOT / "crates"
 # Each with the response to HashKV of the release that wrote it.
 DIRECTORIES = {"state/mvcc/tests/format-1": (50, 455_056_164), "member/server/tests/fbcf692": (157, 3_852_230_429)}
 BACKUPS = ["fbcf692/plain", "fbcf692/encrypted", "lives/backups"]
@@ -124,7 +131,3 @@ def test_cluster(top: pathlib.Path, amd64: str, arm64: str) -> None:
                 expect(len(hashes) == 1, f"after a snapshot for {arch}, the hash at {revision} is {hashes}")
                 values = {member.ctl("get", "", "--prefix", f"--rev={revision}") for member in members}
                 expect(len(values) == 1, "all members return the same keys and values")
-
-
-if __name__ == "__main__":
-    main()

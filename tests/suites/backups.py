@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Writes backups to object store emulators and to a folder, injects faults, and restores from each.
 
   scripts/test/backups --binary target/debug/cairn --stores "$(scripts/install/stores)" [NAME ...]
@@ -35,11 +34,8 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from suite import Process, finish, free_port, member_flags, skip, until
+from suites.common.suite import ROOT, THIS_COMMAND, Process, finish, free_port, member_flags, skip, until
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 # s3rver knows no others.
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "S3RVER", "AWS_SECRET_ACCESS_KEY": "S3RVER"}
 BUCKET = "backups"
@@ -61,7 +57,7 @@ def main() -> None:
         if sys.platform != "linux" or os.geteuid() != 0:
             skip("network namespaces need Linux and root")
             finish()
-        within = ["unshare", "--net", "--mount", sys.executable, __file__, *sys.argv[1:]]
+        within = ["unshare", "--net", "--mount", *THIS_COMMAND]
         os.execvpe("unshare", within, environment() | {INSIDE: "1"})
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     links = subprocess.run(["ip", "-oneline", "link"], capture_output=True, text=True, check=True).stdout
@@ -599,7 +595,3 @@ def http_status(port: int, method: str, path: str, headers: dict[str, str] | Non
     status = connection.getresponse().status
     connection.close()
     return status
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Checks what the Helm chart renders: that every value has an effect, that reused values of the first chart still work, and
 that no typo or upgrade loses a protection.
 
@@ -19,7 +18,9 @@ import subprocess
 import sys
 import tempfile
 
-CHART = pathlib.Path(__file__).resolve().parents[1] / "kubernetes/cairn"
+from suites.common.suite import ROOT
+
+CHART = ROOT / "scripts/kubernetes/cairn"
 # A Helm that was built by hand believes in a very old one.
 KUBERNETES = "--kube-version=1.31.0"
 
@@ -418,7 +419,3 @@ def check_every_value(helm: pathlib.Path) -> int:
         if rendered(*needs) == rendered(*needs, name + other):
             sys.exit(f"{name} has no effect")
     return len(values)
-
-
-if __name__ == "__main__":
-    main()

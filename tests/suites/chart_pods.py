@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs the command lines of the Helm chart's pods and Jobs as processes, in a network of their own, and checks that a release
 with a password never serves a client without it.
 
@@ -22,7 +21,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-CHART = pathlib.Path(__file__).resolve().parents[1] / "kubernetes/cairn"
+from suites.common.suite import ROOT, THIS_COMMAND
+
+CHART = ROOT / "scripts/kubernetes/cairn"
 POD_ADDRESSES = {"cairn-0": "127.0.0.10", "cairn-1": "127.0.0.11", "cairn-2": "127.0.0.12", "replica": "127.0.0.13"}
 HOSTS = "127.0.0.1 localhost\n127.0.0.10 cairn.n.svc.cluster.local\n" + "".join(
     f"{address} {pod}.cairn-headless.n.svc.cluster.local\n" for pod, address in POD_ADDRESSES.items()
@@ -199,7 +200,7 @@ def main() -> None:
         if subprocess.run([*isolated, "true"], check=False).returncode != 0:
             print("SKIPPED: namespaces need Linux and root")
             sys.exit(77)
-        os.execvp("unshare", [*isolated, sys.executable, *sys.argv])
+        os.execvp("unshare", [*isolated, *THIS_COMMAND])
     with tempfile.NamedTemporaryFile("w") as hosts:
         print(HOSTS, file=hosts, flush=True)
         subprocess.run(["mount", "--bind", hosts.name, "/etc/hosts"], check=True)
@@ -213,7 +214,3 @@ def main() -> None:
                     finally:
                         release.kill(*release.processes)
                 print(f"chart-pods: {scenario.__name__} with {members} members: ok", flush=True)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Starts a cluster of real processes on this machine, tells how to use it, and stops it at Ctrl-C.
 
   scripts/test/cluster                          three members of a release build, which is made if needed
@@ -23,12 +22,8 @@ import sys
 import threading
 import time
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-import namespaces
-from suite import Process, member_flags
-
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from suites.common import namespaces
+from suites.common.suite import ROOT, Process, member_flags
 
 HELP = """\
 status                  what each member is doing
@@ -282,7 +277,3 @@ def read(lines: "queue.Queue[str | None]") -> None:
 def tail(log: pathlib.Path) -> str:
     lines = log.read_text(errors="replace").splitlines()[-5:]
     return "\n".join("  " + line for line in lines)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs etcd's own black-box suites (tests/common, tests/e2e and tests/robustness of 3.7.4) on Cairn, and compares what fails
 and what is skipped with tests/conformance/suites.txt.
 
@@ -27,12 +26,11 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from suites.common.suite import CACHE, ROOT, TARGET
+
 MODULE = ROOT / "scripts/test/etcd-suites-module"
 RULES = ROOT / "tests" / "conformance" / "suites.txt"
-TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 LOGS = TARGET / "etcd-suites"
-CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache") / "cairn"
 SUITES = ("common", "e2e", "robustness")
 # The release before, for clusters of two versions.
 LAST_RELEASE = "3.6.17"
@@ -280,7 +278,3 @@ def leaves(log: str, test: str, status: int) -> Iterator[Case]:
     if re.search(r"Linearization illegal|(Watch|Serializable) validation failed", log):
         # No rule matches this name: a scenario may be listed for its faults, but never for a wrong history.
         yield Case(f"the history of {test}", "FAIL")
-
-
-if __name__ == "__main__":
-    main()

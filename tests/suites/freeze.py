@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Writes the stored data of a release to crates/cairn/tests/stored/VERSION.tar.zst, which every later release must open.
 
   scripts/dev/freeze "$(scripts/install/release)"
@@ -20,16 +19,12 @@ import re
 import shutil
 import socket
 import string
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/test"))
-from suite import PATIENCE, Process, eventually, output, until
+from suites.common.suite import PATIENCE, ROOT, Process, eventually, output, until
 
 Json = dict[str, Any]
 STORED = ROOT / "crates/cairn/tests/stored"
@@ -382,7 +377,3 @@ def main() -> None:
     output("zstd", "-19", "--long=25", "--force", archive, "-o", packed)
     shutil.rmtree(top)
     print(f"{packed.relative_to(ROOT)} has {packed.stat().st_size} bytes")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Lets a fuzzer loose on every parser of foreign bytes, and says what it has found.
 
   scripts/test/fuzz                     each target for a minute
@@ -23,7 +22,8 @@ import shutil
 import subprocess
 import sys
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from suites.common.suite import ROOT
+
 HOME = ROOT / "tests" / "fuzz"
 OUT = ROOT / "target" / "fuzz"
 # `cargo install --git` looks for binaries in all folders but hidden ones, and wants to find those of one package.
@@ -132,7 +132,3 @@ def run(binaries: pathlib.Path, target: str, seconds: int) -> Result:
 def stat(text: str, name: str) -> str:
     """One of the numbers that libFuzzer prints in the end."""
     return next(iter(re.findall(rf"^stat::{name}: *(\d+)", text, re.MULTILINE)), "-")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Recovers the cluster under a real Kubernetes API server three times, as the manual says, and never restarts the API server.
 
 Three members have backups and a standby. First the leader and a follower are lost while the survivor lags, then the region, and then
@@ -12,15 +11,11 @@ import os
 import pathlib
 import re
 import shutil
-import sys
 import tempfile
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from control_plane import ControlPlane, Processes
-from suite import eventually, expect, free_port, isolate, member_flags, until
+from suites.common.control_plane import ControlPlane, Processes
+from suites.common.suite import ROOT, eventually, expect, free_port, isolate, member_flags, until
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 MEMBERS = ("m1", "m2", "m3")
 STANDBY = "standby"
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
@@ -184,7 +179,3 @@ def lose_all_disks(machines: Machines, plane: ControlPlane) -> tuple[str, set[st
     for name in MEMBERS:
         machines.boot(name, machines.founders)
     return first, survived
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs Kubernetes' own storage tests, of the Go module k8s.io/apiserver, against one member and against a follower of three.
 
   scripts/test/kubernetes-storage                          all packages, against target/release/cairn or what CAIRN_BIN names
@@ -23,9 +22,8 @@ import sys
 import tempfile
 from typing import NamedTuple
 
-sys.dont_write_bytecode = True
-import suite
-from table import CACHE, ROOT, TARGET
+from suites.common import suite
+from suites.common.suite import CACHE, ROOT, TARGET
 
 MODULE = "k8s.io/apiserver@v0.37.2"
 # The module's own go.sum pins its dependencies.
@@ -207,7 +205,3 @@ def retry(job: Job, excuse: Excuse, failures: set[str]) -> set[str]:
         if has_passed:
             return {name for name in failures if any(f"{case}/".startswith(f"{name}/") for case in known)}
     return set()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs three real Kubernetes API servers as tenants of three members, with TLS, authentication and --keep-history.
 
 Each API server compacts at its own interval, and its page tokens expire accordingly. One fills its quota and recovers while the
@@ -17,7 +16,6 @@ import os
 import pathlib
 import re
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -25,12 +23,9 @@ import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from control_plane import ControlPlane, Processes
-from suite import PATIENCE, eventually, expect, free_port, isolate
+from suites.common.control_plane import ControlPlane, Processes
+from suites.common.suite import PATIENCE, ROOT, eventually, expect, free_port, isolate
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 # The seconds between the compactions of each tenant. A page token expires after one or two intervals.
 INTERVALS = {"shop": 4, "reports": 20, "archive": 60}
 QUOTAS = {"shop": "100MiB", "reports": "2MiB", "archive": "100MiB"}
@@ -282,7 +277,3 @@ def identities(plane: ControlPlane) -> dict[str, object]:
 def create(plane: ControlPlane, name: str, size: int = 0, finalizers: tuple[str, ...] = ()) -> Any:
     body = {"metadata": {"name": name, "finalizers": finalizers}, "data": {"text": "x" * size}}
     return plane.call("POST", f"{DEFAULT}/configmaps", body)
-
-
-if __name__ == "__main__":
-    main()

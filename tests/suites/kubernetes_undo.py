@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Deletes a namespace, a definition and a Service of real Kubernetes control planes, and brings each back with `cairn undo`.
 
 Two control planes are tenants of one member. One encrypts all resources, and rotates a key. In each, two controller managers
@@ -10,18 +9,14 @@ import argparse
 import base64
 import json
 import pathlib
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from typing import Any
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from control_plane import ControlPlane
-from suite import expect, isolate, until
+from suites.common.control_plane import ControlPlane
+from suites.common.suite import ROOT, expect, isolate, until
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 PATIENCE = 240
 # How long the restored objects must stay. The controllers react within a second or two.
 OBSERVED = 15
@@ -276,7 +271,3 @@ def identities(plane: ControlPlane, namespace: str, kinds: str) -> dict[str, obj
         one["metadata"]["uid"]: (one.get("spec"), one.get("data"), one["metadata"].get("deletionTimestamp"))
         for one in items(plane, namespace, kinds)
     }
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Tests `cairn check linearizability` with real processes, and requires that Porcupine agrees with its verdicts.
 
 Usage: scripts/test/linearizability DIR [SERVER]. Failed runs stay below DIR. The binary is target/debug/cairn, or what CAIRN_BIN names.
@@ -16,9 +15,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from suite import Process, expect, finish, free_port, member_flags, skip, until
+from suites.common.suite import ROOT, Process, expect, finish, free_port, member_flags, skip, until
 
-ROOT = Path(__file__).resolve().parents[2]
 CAIRN = os.environ.setdefault("CAIRN_BIN", str(ROOT / "target/debug/cairn"))
 CHECK = [CAIRN, "check", "linearizability"]
 # The workloads that Porcupine knows.
@@ -231,6 +229,3 @@ def main() -> None:
         short_form(top)
     shutil.rmtree(top)
     finish()
-
-
-main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Checks tests/model/shortcuts.pml exhaustively with Spin, and that each planted bug has a counterexample. It needs gcc."""
 
 import argparse
@@ -8,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from suites.common.suite import ROOT
 
 # BEFORE and AFTER are sets of voters. The lowest bit is the first leader.
 THREE = {"MEMBERS": 3, "TERMS": 3, "WRITES": 1, "BEFORE": 0b111, "AFTER": 0b111}
@@ -100,7 +99,3 @@ def main() -> int:
         print(f"{name:<44}", end="", flush=True)
         passed &= check(spin, *checks[name], arguments.trail)
     return 0 if passed else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Lets Prometheus scrape a cluster: every panel of the dashboard has data, and the rules follow a restart and an outage.
 
   scripts/test/monitoring CAIRN "$(scripts/install/prometheus)"
@@ -18,9 +17,9 @@ import urllib.parse
 import urllib.request
 from typing import Any
 
-from suite import Process, eventually, expect, free_port, member_flags, until
+from suites.common.suite import ROOT, Process, eventually, expect, free_port, member_flags, until
 
-REFERENCE = pathlib.Path(__file__).resolve().parents[2] / "docs/reference"
+REFERENCE = ROOT / "docs/reference"
 # These depend on the machine and its load.
 IGNORED = {"DiskSlow", "DiskSpaceLow", "BadLink", "ElectionsRepeat"}
 ADDRESS = f"127.0.0.1:{free_port()}"
@@ -104,7 +103,7 @@ def check(cairn: str, prometheus: str, folder: pathlib.Path, stack: contextlib.E
     wait_for_alerts("MemberDown", "ClusterDown", "ReplicaGone")
 
 
-if __name__ == "__main__":
+def main() -> None:
     if len(sys.argv) != 3:
         sys.exit(__doc__)
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as processes:

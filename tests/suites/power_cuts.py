@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Cuts the power of a guest with Debian's kernel. Each member must then start unaided, with every acknowledged write.
 
   scripts/test/power-cuts --binary target/release/cairn
@@ -32,9 +31,8 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from namespaces import ip
-from suite import HUNG, Process, finish, isolate, member_flags
-from table import ROOT
+from suites.common.namespaces import ip
+from suites.common.suite import HUNG, ROOT, Process, finish, isolate, member_flags
 
 HOST, GUEST, GUEST_MAC, SHELL_PORT = "10.0.0.1", "10.0.0.2", "02:00:00:00:00:02", 23
 SECTOR, DISK_BYTES = 4096, 512 << 20
@@ -444,7 +442,3 @@ def main() -> None:
     else:
         shutil.rmtree(at)
     finish(has_failed)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs the recipes of docs/recipes as people would, several processes of each, and sees that they keep their promises: with
 processes killed and stopped, and with a server that is killed and comes back behind a compaction.
 
@@ -25,13 +24,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from suite import PATIENCE, Process, finish, free_port, member_flags, skip, until
+from suites.common.suite import CACHE, PATIENCE, ROOT, Process, finish, free_port, member_flags, skip, until
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 RECIPES = ROOT / "docs" / "recipes"
-CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache") / "cairn" / "recipes"
+INSTALLED = CACHE / "recipes"
 
 
 def main() -> None:
@@ -66,14 +62,14 @@ def main() -> None:
 
 def install() -> dict[str, list[str]]:
     """The command line of each recipe whose language is here, except for the one in Rust."""
-    CACHE.mkdir(parents=True, exist_ok=True)
+    INSTALLED.mkdir(parents=True, exist_ok=True)
     programs = {"curl": [str(RECIPES / "curl" / "lock.sh")]}
     if shutil.which("go"):
-        subprocess.run(["go", "build", "-o", f"{CACHE}/", "./..."], cwd=RECIPES / "go", check=True)
-        programs |= {name: [str(CACHE / name)] for name in ("discovery", "lock", "election")}
+        subprocess.run(["go", "build", "-o", f"{INSTALLED}/", "./..."], cwd=RECIPES / "go", check=True)
+        programs |= {name: [str(INSTALLED / name)] for name in ("discovery", "lock", "election")}
     else:
         skip("discovery, lock and election: there is no go in PATH")
-    python, wanted = CACHE / "python", (RECIPES / "python" / "requirements.txt").read_text()
+    python, wanted = INSTALLED / "python", (RECIPES / "python" / "requirements.txt").read_text()
     installed = python / "installed"
     if not installed.exists() or installed.read_text() != wanted:
         subprocess.run([sys.executable, "-m", "venv", "--clear", str(python)], check=True)
@@ -327,7 +323,3 @@ def try_one(kind: str, server: Server, name: str, command: list[str]) -> bool:
         return False
     finally:
         recipe.end()
-
-
-if __name__ == "__main__":
-    main()

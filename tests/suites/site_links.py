@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Builds the site, and checks that every link and anchor has its target in it, and that it loads nothing from elsewhere.
 
 mdBook renders only the pages that docs/README.md lists, so a link to any other Markdown file is broken.
@@ -11,7 +10,7 @@ import subprocess
 import sys
 import urllib.parse
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from suites.common.suite import ROOT
 
 
 class Page(html.parser.HTMLParser):
@@ -51,7 +50,3 @@ def main() -> None:
         sys.exit(built.stderr)
     if broken := broken_links(pathlib.Path(built.stdout.strip()).resolve(strict=True).parent):
         sys.exit("\n".join(["These have no target, or docs/README.md does not list it:", *broken]))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Lints the GitHub workflows, and runs their scripts with mocks of gh, buildah and helm, and made-up advisories.
 
   scripts/test/workflows "$(scripts/install/actionlint)"
@@ -16,11 +15,8 @@ import sys
 import tempfile
 import tomllib
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from suite import expect
+from suites.common.suite import ROOT, expect
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 TAG = f"v{VERSION}"
 CHART = "scripts/kubernetes/cairn/Chart.yaml"
@@ -163,7 +159,3 @@ def test_advisories(top: pathlib.Path) -> None:
     kept = [text for text in packages if "source = " not in text or '"chrono",' not in text]
     lock.write_text("\n\n".join(kept))
     check("chrono", "unmaintained", False)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the CPU time that each command and console screen costs the members of a young and of a year-old cluster.
 
 Both start from copies of the same data. The exit code is 1 if a step fails, or costs an aged member more than twice as much as
@@ -19,15 +18,10 @@ import sys
 import tempfile
 import time
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/test"))
-sys.path.insert(0, str(ROOT / "tests/day"))
-sys.path.insert(0, str(ROOT / "tests/production"))
-import age
-from deployment import MEMBERS, MIB, Deployment
-from suite import NOT_YET, eventually, isolate
-from tour import Tour
+from suites.common.suite import NOT_YET, ROOT, eventually, isolate
+from suites.production import age
+from suites.production.deployment import MEMBERS, MIB, Deployment
+from suites.production.tour import Tour
 
 CLIENT = ROOT / "target/aged"
 FACTOR, SLACK = 2, 20
@@ -99,7 +93,15 @@ def main() -> None:
         parser.error("--rounds must be at least 1")
     # The module of the reference etcd has its client.
     subprocess.run(
-        ["go", "build", "-trimpath", "-buildvcs=false", "-o", CLIENT, *sorted(ROOT.glob("tests/production/*.go"))],
+        [
+            "go",
+            "build",
+            "-trimpath",
+            "-buildvcs=false",
+            "-o",
+            CLIENT,
+            *sorted(ROOT.glob("tests/suites/production/*.go")),
+        ],
         cwd=ROOT / "scripts/install/etcd-module",
         env=os.environ | {"CGO_ENABLED": "0", "GOFLAGS": "", "GOWORK": "off"},
         check=True,
@@ -116,7 +118,3 @@ def main() -> None:
         copy.rename(deployment.data)
         aged, aged_works = measure(deployment, notes, True, options.rounds)
     sys.exit(0 if report(young, aged) and aged_works else 1)
-
-
-if __name__ == "__main__":
-    main()

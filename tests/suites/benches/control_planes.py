@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs imitated Kubernetes control planes as tenants of three members, which are set up as in docs/by-hand.md.
 
 After a calm phase, one tenant updates an object of 200 kB in a loop. Then the members restart in turn, beside that loop. The run
@@ -16,13 +15,8 @@ import tempfile
 import time
 from typing import Any
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/test"))
-sys.path.insert(0, str(ROOT / "tests/day"))
-sys.path.insert(0, str(ROOT / "tests/production"))
-from deployment import MEMBERS, MIB, Deployment, endpoint
-from suite import isolate
+from suites.common.suite import ROOT, isolate
+from suites.production.deployment import MEMBERS, MIB, Deployment, endpoint
 
 CLIENTS = ROOT / "target/control-planes"
 # The database has twice the sum of the tenants' quotas.
@@ -39,7 +33,7 @@ def main() -> None:
     options = parser.parse_args()
     # The module of the reference etcd has its client.
     subprocess.run(
-        ["go", "build", "-trimpath", "-buildvcs=false", "-o", CLIENTS, ROOT / "benches/control-planes.go"],
+        ["go", "build", "-trimpath", "-buildvcs=false", "-o", CLIENTS, ROOT / "tests/suites/benches/control-planes.go"],
         cwd=ROOT / "scripts/install/etcd-module",
         env=os.environ | {"CGO_ENABLED": "0", "GOFLAGS": "", "GOWORK": "off"},
         check=True,
@@ -104,7 +98,3 @@ def report(phases: dict[str, Any]) -> bool:
     for name, counts in errors.items():
         print(f"{name}: {counts}", file=sys.stderr)
     return not errors and bool(max(p99.values()) <= 2 * p99["Calm"])
-
-
-if __name__ == "__main__":
-    main()

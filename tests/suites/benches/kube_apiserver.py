@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures three members of etcd, and then three of Cairn, under a real kube-apiserver.
 
 Pods are created and updated at a fixed rate, beside watchers and node leases. Then the store compacts, and the API server
@@ -27,13 +26,10 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/test"))
-import kubeadm_member
-from applications import WORDS, application, container, status
-from control_plane import TOKEN, ControlPlane, Processes
-from suite import HUNG, NOT_YET, free_port, isolate, member_flags
+from suites.benches import kubeadm_member
+from suites.benches.applications import WORDS, application, container, status
+from suites.common.control_plane import TOKEN, ControlPlane, Processes
+from suites.common.suite import HUNG, NOT_YET, ROOT, free_port, isolate, member_flags
 
 # The method, the path and the body.
 Request = tuple[str, str, object]
@@ -264,7 +260,3 @@ def measure(store: str, options: argparse.Namespace) -> Figures:
             raise RuntimeError(f"expected {options.pods} pods of version 2: {len(running)} run, {len(stored)} exist")
         figures["Mean stored pod, kB"] = statistics.mean(len(base64.b64decode(pair["value"])) for pair in stored) / 1e3
     return figures
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures how clusters of etcd and Cairn serve over bad links, and prints a Markdown table.
 
 A is the elected leader, and B and C are followers. Each run has a new cluster. It needs root for network namespaces.
@@ -23,11 +22,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/test"))
-from namespaces import Network, ip
-from suite import NOT_YET, Process, isolate, member_flags
+from suites.common.namespaces import Network, ip
+from suites.common.suite import NOT_YET, ROOT, Process, isolate, member_flags
 
 # Puts, and as many gets, per member and second.
 RATE = 5
@@ -255,7 +251,3 @@ def main() -> None:
             cells = [cell(list(map(measure, runs))) for runs in zip(*rounds, strict=True)]
             table.append(f"| {row.title} (`{name}`) | {measure.__doc__} | {' | '.join(cells)} |")
     print(*table, sep="\n")
-
-
-if __name__ == "__main__":
-    main()

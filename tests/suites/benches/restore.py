@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures restores, each until the new member has counted its keys. Prints a table for each shape of data.
 
 `pods` has 100,000 values of 10 kB, and `small` 2 million of 200 bytes. `hour` has 100,000 of 1 kB, and increments with an hour of
@@ -24,10 +23,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/test"))
-from suite import NOT_YET, Process, free_port, member_flags
+from suites.common.suite import NOT_YET, ROOT, Process, free_port, member_flags
 
 FLAGS = ["--quota-backend-bytes=-1", "--max-txn-ops=500", "--election-timeout=100", "--heartbeat-interval=10"]
 ETCD, SNAPSHOT, RESTORE, GET = (
@@ -228,7 +224,3 @@ def main() -> None:
             site.fill(options.cairn)
             missed += [f"{name}: {target}" for target in compare(site, options)]
     sys.exit("\n".join(missed) or 0)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Writes the pods of an imitated company's cluster to a file, as a real kube-apiserver stores them.
 
 Copies of one pod flatter a compression dictionary, so the applications differ. The values are shuffled, and each follows
@@ -12,17 +11,13 @@ import http.client
 import json
 import pathlib
 import ssl
-import sys
 import tempfile
 from random import choice, choices, randint, sample, seed, shuffle
 from typing import Any
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/test"))
-from applications import WORDS, Object, application, container, status
-from control_plane import TOKEN, ControlPlane
-from suite import PATIENCE, isolate
+from suites.benches.applications import WORDS, Object, application, container, status
+from suites.common.control_plane import TOKEN, ControlPlane
+from suites.common.suite import PATIENCE, ROOT, isolate
 
 
 def call(server: http.client.HTTPSConnection, method: str, path: str, body: Object) -> Any:
@@ -82,7 +77,3 @@ def main() -> None:
     options.file.write_bytes(b"".join(len(value).to_bytes(4, "big") + value for value in values))
     sizes = [len(value) for value in values]
     print(f"{len(sizes):,} pods of {min(sizes):,} to {max(sizes):,} bytes, {sum(sizes) // len(sizes):,} on average")
-
-
-if __name__ == "__main__":
-    main()

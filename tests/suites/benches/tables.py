@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures Cairn beside etcd, and rewrites the main tables of docs/benchmarks.md. Run it on an idle machine.
 
 Each load is written as soon as it is measured. If one fails, its cells say so, the others still run, and the exit code
@@ -24,10 +23,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/test"))
-from suite import Process, free_port, member_flags
+from suites.common.suite import ROOT, Process, free_port, member_flags
 
 PAGE = ROOT / "docs/benchmarks.md"
 SERVERS = ["etcd", "cairn"]
@@ -289,7 +285,3 @@ def defragment(options: argparse.Namespace, _: str) -> list[Result]:
         version = re.findall(r"(?i)cairn\D*(\d+\.\d+\.\d+)", run(options.older, "--version"))[0]
         references[f"Cairn {version}"] = seconds["older", "defrag"]
     return [(Measure(title), theirs, seconds["cairn", "defrag"]) for title, theirs in references.items()]
-
-
-if __name__ == "__main__":
-    main()

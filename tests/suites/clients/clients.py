@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Has clients that other people use put, read, watch and hold a lease: Go's of etcd 3.3, 3.4 and 3.5.0 (older etcdctl, and
 Kubernetes up to 1.22), Python's and Node's, each over TCP and, where it can, over a Unix socket. On Cairn, Patroni also
 switches over between two PostgreSQL servers, with a certificate as its only login.
@@ -16,17 +15,13 @@ import os
 import pathlib
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from suite import Process, finish, free_port, member_flags, skip
+from suites.common.suite import CACHE, ROOT, Process, finish, free_port, member_flags, skip
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 SOURCES = ROOT / "tests" / "clients"
-CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache") / "cairn" / "clients"
+INSTALLED = CACHE / "clients"
 # Go's clients, and the package of each.
 GO = {
     "go-3.3.27": "github.com/coreos/etcd/clientv3",
@@ -101,11 +96,11 @@ def install(*command: str, at: pathlib.Path) -> None:
 
 
 def go(name: str) -> list[str]:
-    directory = CACHE / f"{name}-source"
+    directory = INSTALLED / f"{name}-source"
     shutil.copytree(SOURCES / name, directory, dirs_exist_ok=True)
     source = (SOURCES / "client.go").read_text()
     (directory / "main.go").write_text(source.replace(GO["go-3.5.0"], GO[name]))
-    program = CACHE / name
+    program = INSTALLED / name
     install("go", "build", "-o", str(program), ".", at=directory)
     return [str(program)]
 
@@ -116,13 +111,12 @@ def python(name: str) -> list[str]:
 
 
 def patroni(name: str) -> list[str]:
-    interpreter = environment(name, "patroni[etcd3,psycopg2-binary]==4.1.1")
-    return [interpreter, "-B", str(SOURCES / name / "switchover.py")]
+    return [environment(name, "patroni[etcd3,psycopg2-binary]==4.1.1"), str(ROOT / "tests/launch"), "switchover"]
 
 
 def environment(name: str, *packages: str) -> str:
     """The interpreter of a virtual environment with these packages."""
-    directory = CACHE / name
+    directory = INSTALLED / name
     installed = directory / "installed"
     if not installed.exists() or installed.read_text() != " ".join(packages):
         install("python3", "-m", "venv", "--clear", str(directory), at=ROOT)
@@ -132,13 +126,9 @@ def environment(name: str, *packages: str) -> str:
 
 
 def node(name: str) -> list[str]:
-    directory = CACHE / name
+    directory = INSTALLED / name
     directory.mkdir(parents=True, exist_ok=True)
     if not (directory / "node_modules" / "etcd3").exists():
         install("npm", "install", "--silent", "--no-audit", "--no-fund", "etcd3@1.1.2", at=directory)
     shutil.copy(SOURCES / name / "client.js", directory)
     return ["node", str(directory / "client.js")]
-
-
-if __name__ == "__main__":
-    main()

@@ -9,8 +9,7 @@ import sys
 import tempfile
 import urllib.request
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3] / "scripts" / "test"))
-from suite import Process, expect, free_port, member_flags, until
+from suites.common.suite import Process, expect, free_port, member_flags, until
 
 PROGRAMS = pathlib.Path(sys.executable).parent
 # PostgreSQL refuses to run as root.
@@ -60,7 +59,7 @@ class Node:
         until(f"{self.file.stem} is the {role}", lambda: opener.open(f"http://{self.api}/{role}").read(), 60)
 
 
-def main(cairn: str, stack: contextlib.ExitStack) -> None:
+def switch_over(cairn: str, stack: contextlib.ExitStack) -> None:
     folder, address = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory())), f"127.0.0.1:{free_port()}"
     for words in ("server", "client root", "client patroni"):
         run(cairn, "cert", *words.split(), f"--dir={folder}")
@@ -99,6 +98,6 @@ def main(cairn: str, stack: contextlib.ExitStack) -> None:
     expect(leader == "second", "Patroni has switched over with only a certificate")
 
 
-if __name__ == "__main__":
+def main() -> None:
     with contextlib.ExitStack() as cleanup:
-        main(sys.argv[1], cleanup)
+        switch_over(sys.argv[1], cleanup)

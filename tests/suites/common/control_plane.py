@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, Self
 
-from suite import PATIENCE, Process
+from suites.common.suite import PATIENCE, Process
 
 TOKEN = "made-up"
 KUBECONFIG = """

@@ -18,6 +18,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NoReturn, TypeVar
 
 Result = TypeVar("Result")
+ROOT = pathlib.Path(__file__).resolve().parents[3]
+TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
+CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache") / "cairn"
+# The words before the name of a command of this package, and the command line of this process.
+LAUNCH = [sys.executable, str(ROOT / "tests/launch")]
+THIS_COMMAND = [sys.executable, *sys.orig_argv[1:]]
 # The seconds for which a test waits for a condition, and after which the start or the stop of a server counts as hung.
 PATIENCE = 120
 HUNG = 300
@@ -62,7 +68,7 @@ def isolate() -> None:
         skip("a network namespace needs root")
         finish()
     os.environ["CAIRN_TEST_ISOLATED"] = str(os.getpid())
-    os.execvp("unshare", ["unshare", "--net", sys.executable, "-B", *sys.argv])
+    os.execvp("unshare", ["unshare", "--net", *THIS_COMMAND])
 
 
 def free_port() -> int:

@@ -21,10 +21,10 @@ import tempfile
 import time
 from typing import NamedTuple
 
-import libraries
-from servers import REVERSE_PROXIES, Servers
-from suite import finish
-from workloads import WORKLOADS, Client, Day
+from suites.common.suite import finish
+from suites.day import libraries
+from suites.day.routes import REVERSE_PROXIES, Servers
+from suites.day.workloads import WORKLOADS, Client, Day
 
 DIMENSIONS = {
     "workload": [name for name in WORKLOADS if name != "uploads"],
@@ -142,9 +142,7 @@ def faults(case: Case, options: argparse.Namespace) -> list[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        "scripts/test/day", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     values = "; ".join(f"{name}: {' '.join(values)}" for name, values in DIMENSIONS.items())
     parser.add_argument("cases", nargs="*", metavar="CASE", help=values)
     parser.add_argument("--pairs", action="store_true", help="run all pairs instead of the sample")
@@ -167,7 +165,3 @@ def main() -> None:
             failed = True
             print(f"FAILED: scripts/test/day{flag} --seed {options.seed} {name}: {fault}", flush=True)
     finish(failed)
-
-
-if __name__ == "__main__":
-    main()

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from suite import HUNG, Process, free_port, member_flags
+from suites.common.suite import HUNG, Process, free_port, member_flags
 
 # The lines of a server log that explain no failure.
 NOISE = re.compile('"level":"info"|took too long|request stats|invalid auth token|secret file is world-readable')

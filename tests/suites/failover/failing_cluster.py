@@ -10,8 +10,8 @@ import signal
 from collections.abc import Sequence
 from typing import Any
 
-from namespaces import HOST, Fault, Network
-from suite import Process, eventually, free_port, member_flags, until
+from suites.common.namespaces import HOST, Fault, Network
+from suites.common.suite import Process, eventually, free_port, member_flags, until
 
 # A client notices the first three at once, and the others only by silence. An isolated member still reaches its clients.
 FAULTS = ("stopped", "killed", "restarting", "frozen", "dropped", "isolated")

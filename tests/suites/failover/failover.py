@@ -18,11 +18,11 @@ import threading
 import time
 from collections.abc import Iterator
 
-import trials
-from failing_cluster import FAULTS, SILENT, Cluster, ask, put
-from namespaces import Network
-from suite import NOT_YET, finish, free_port, isolate, until
-from trials import EVENTS, PHASES, Trial
+from suites.common.namespaces import Network
+from suites.common.suite import NOT_YET, finish, free_port, isolate, until
+from suites.failover import trials
+from suites.failover.failing_cluster import FAULTS, SILENT, Cluster, ask, put
+from suites.failover.trials import EVENTS, PHASES, Trial
 
 ROUTES = {
     "direct": "lock elect observe watch keep_alive mirror_from mirror_to typed_txn reads writes",
@@ -178,7 +178,3 @@ def main() -> None:
     else:
         print(f"The logs are in {root}.")
     finish(failed=not all(results))
-
-
-if __name__ == "__main__":
-    main()

@@ -20,8 +20,8 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator
 
-from failing_cluster import Cluster, ask, keys, put
-from suite import eventually, until
+from suites.common.suite import eventually, until
+from suites.failover.failing_cluster import Cluster, ask, keys, put
 
 PHASES = 6
 EVENTS = "/events/"

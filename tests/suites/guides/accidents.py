@@ -2,11 +2,11 @@
 
 import re
 
-from applying import Cluster, environment
-from deploying import SETTINGS
-from machines import Machine, Site
-from pages import RECOVER
-from suite import until
+from suites.common.suite import until
+from suites.guides.applying import Cluster, environment
+from suites.guides.deploying import SETTINGS
+from suites.guides.machines import Machine, Site
+from suites.guides.pages import RECOVER
 
 HOSTILE = "sesame'; touch /pwned; $(touch /pwned) `touch /pwned` @ok@"
 

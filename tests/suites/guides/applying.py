@@ -4,11 +4,11 @@ import itertools
 import re
 import shlex
 
-from deploying import SETTINGS, download, link_package
-from machines import Machine, Site
-from pages import INSPECT, PRODUCTION, WITH_INIT, Block
-from suite import until
-from witness import Witness, endpoints
+from suites.common.suite import until
+from suites.guides.deploying import SETTINGS, download, link_package
+from suites.guides.machines import Machine, Site
+from suites.guides.pages import INSPECT, PRODUCTION, WITH_INIT, Block
+from suites.guides.witness import Witness, endpoints
 
 PASSWORD = "open 'sesame' $(touch /pwned)"
 ANSWER = r"""

@@ -8,7 +8,7 @@ import re
 import tempfile
 from collections.abc import Iterator
 
-from suite import until
+from suites.common.suite import until
 
 PREFIX = "cairn-guides-"
 

@@ -3,12 +3,12 @@
 import os
 import re
 
-from applying import PASSWORD, Cluster, environment, printed
-from deploying import SETTINGS, SETTINGS_BLOCK
-from machines import Machine, Site
-from pages import BY_HAND, CHANGE, PRODUCTION, RECOVER, REPLICAS, WITH_INIT
-from suite import until
-from witness import etcd_program
+from suites.common.suite import until
+from suites.guides.applying import PASSWORD, Cluster, environment, printed
+from suites.guides.deploying import SETTINGS, SETTINGS_BLOCK
+from suites.guides.machines import Machine, Site
+from suites.guides.pages import BY_HAND, CHANGE, PRODUCTION, RECOVER, REPLICAS, WITH_INIT
+from suites.guides.witness import etcd_program
 
 
 def production(site: Site) -> None:
@@ -61,7 +61,7 @@ def assignments(text: str) -> dict[str, str]:
 
 
 def check_machines(machines: list[Machine]) -> None:
-    # tests/production runs with these settings.
+    # scripts/test/production runs with these settings.
     by_hand = assignments(SETTINGS_BLOCK.text + BY_HAND.block("Add TLS", "ETCD_CERT_FILE").text)
     del by_hand["ETCD_CLUSTER_SECRET"]
     for machine in machines:

@@ -2,12 +2,12 @@
 
 import re
 
-from applying import Cluster
-from machines import Machine, Site, at_once
-from operating import DEFAULT_CLUSTER
-from pages import BACKUP, ERASE, INSPECT, SECURITY, TENANTS, TROUBLESHOOTING, UNDO, WITH_INIT, Block
-from suite import until
-from witness import Witness
+from suites.common.suite import until
+from suites.guides.applying import Cluster
+from suites.guides.machines import Machine, Site, at_once
+from suites.guides.operating import DEFAULT_CLUSTER
+from suites.guides.pages import BACKUP, ERASE, INSPECT, SECURITY, TENANTS, TROUBLESHOOTING, UNDO, WITH_INIT, Block
+from suites.guides.witness import Witness
 
 LEAKED = "hunter2-leaked"
 

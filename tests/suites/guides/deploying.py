@@ -2,9 +2,9 @@
 
 import secrets
 
-from machines import PACKAGES, Machine, Site, at_once
-from pages import BY_HAND
-from witness import Witness
+from suites.guides.machines import PACKAGES, Machine, Site, at_once
+from suites.guides.pages import BY_HAND
+from suites.guides.witness import Witness
 
 SETTINGS = "/etc/cairn/cairn.env"
 SECRET = secrets.token_hex(32)

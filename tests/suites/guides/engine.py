@@ -6,9 +6,9 @@ import pathlib
 import re
 import shlex
 
-from machines import Site
-from pages import DOCKER
-from shells import FAILURES, Shell
+from suites.guides.machines import Site
+from suites.guides.pages import DOCKER
+from suites.guides.shells import FAILURES, Shell
 
 IMAGE = re.findall("image: (.*)", DOCKER.block("Three members", "services:").text)[0]
 # The machine has no systemd. With a relative parent, the limits of the tests also apply to the containers.

@@ -21,24 +21,26 @@ import time
 import traceback
 from collections.abc import Iterator
 
-import accidents
-import cgroups
-import changing
-import daily
-import deploying
-import in_docker
-import migrated
-import migrating
-import operating
-import pages
-import recovering
-import revoking
-import swapping
-import trial
-import unprepared
-from machines import Site
-from shells import FAILURES
-from suite import finish
+from suites.common.suite import ROOT, finish
+from suites.guides import (
+    accidents,
+    cgroups,
+    changing,
+    daily,
+    deploying,
+    in_docker,
+    migrated,
+    migrating,
+    operating,
+    pages,
+    recovering,
+    revoking,
+    swapping,
+    trial,
+    unprepared,
+)
+from suites.guides.machines import Site
+from suites.guides.shells import FAILURES
 
 # The longest first.
 SCENARIOS = {
@@ -93,7 +95,7 @@ def folder_in_memory() -> Iterator[pathlib.Path]:
 
 def package(binary: str | pathlib.Path, folder: pathlib.Path, *kinds: str) -> None:
     options = [f"--binary={binary}", f"--output={folder}", "--compression=0"]
-    subprocess.check_output([pages.ROOT / "scripts/package", *kinds, *options])
+    subprocess.check_output([ROOT / "scripts/package", *kinds, *options])
 
 
 def make_images(binary: pathlib.Path, folder: pathlib.Path) -> None:
@@ -200,7 +202,3 @@ def main() -> None:
     for block in missed:
         print(f"FAILED: the block at {block.place} is neither executed nor in CANNOT_RUN")
     finish(failed=not all(results) or bool(missed))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,10 +1,10 @@
 """Follows the Docker guide. Each case ends with new containers, which must have all keys."""
 
-from engine import IMAGE, docker_host, wait_until_ready
-from machines import Site
-from pages import DOCKER
-from shells import Shell
-from witness import Witness
+from suites.guides.engine import IMAGE, docker_host, wait_until_ready
+from suites.guides.machines import Site
+from suites.guides.pages import DOCKER
+from suites.guides.shells import Shell
+from suites.guides.witness import Witness
 
 LOCAL = "127.0.0.1:2379"
 PUBLISHED = [f"127.0.0.1:{number}2379" for number in (1, 2, 3)]

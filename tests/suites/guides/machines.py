@@ -11,10 +11,10 @@ import subprocess
 import threading
 from collections.abc import Iterable
 
-import cgroups
-from pages import Block
-from shells import Shell
-from suite import HUNG, until
+from suites.common.suite import HUNG, until
+from suites.guides import cgroups
+from suites.guides.pages import Block
+from suites.guides.shells import Shell
 
 # The machines can read the files that these variables name.
 TOOLS = ("CAIRN_ETCD_BIN_DIR", "CAIRN_CLUSTER_ETCD_BIN_DIR", "CAIRN_PROMETHEUS", "CAIRN_RELEASED_BIN")

@@ -2,13 +2,25 @@
 
 import re
 
-from deploying import install, link_package, new_machine
-from machines import Machine, Site, at_once
-from migrating import CHECK, FORWARD, install_etcd, switch_all
-from migrating import SETTINGS as URLS
-from pages import BACKUP, CHANGE, ERASE, INSPECT, RECOVER, REPLICAS, REVOKE, SECURITY, UNDO, UPGRADE, Block
-from suite import until
-from witness import Witness, endpoints
+from suites.common.suite import until
+from suites.guides.deploying import install, link_package, new_machine
+from suites.guides.machines import Machine, Site, at_once
+from suites.guides.migrating import CHECK, FORWARD, install_etcd, switch_all
+from suites.guides.migrating import SETTINGS as URLS
+from suites.guides.pages import (
+    BACKUP,
+    CHANGE,
+    ERASE,
+    INSPECT,
+    RECOVER,
+    REPLICAS,
+    REVOKE,
+    SECURITY,
+    UNDO,
+    UPGRADE,
+    Block,
+)
+from suites.guides.witness import Witness, endpoints
 
 SETTINGS = "/etc/default/etcd"
 MEMBERS = "m1=https://10.0.0.1:2380,m2=https://10.0.0.2:2380,m3=https://10.0.0.3:2380"

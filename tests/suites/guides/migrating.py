@@ -3,11 +3,11 @@
 import json
 import re
 
-from deploying import install, link_package, new_machine
-from machines import Machine, Site, at_once, in_background
-from pages import MIGRATE, Block
-from suite import HUNG, until
-from witness import Witness, endpoints, etcd_program
+from suites.common.suite import HUNG, until
+from suites.guides.deploying import install, link_package, new_machine
+from suites.guides.machines import Machine, Site, at_once, in_background
+from suites.guides.pages import MIGRATE, Block
+from suites.guides.witness import Witness, endpoints, etcd_program
 
 # What Debian's etcd-server does to a machine.
 PACKAGE = {

@@ -2,7 +2,8 @@
 
 import os
 
-from deploying import (
+from suites.common.suite import until
+from suites.guides.deploying import (
     SETTINGS,
     START,
     TEST,
@@ -14,10 +15,9 @@ from deploying import (
     link_package,
     new_machine,
 )
-from machines import Machine, Site, at_once
-from pages import BY_HAND, CHANGE, RECOVER, SECURITY, UPGRADE
-from suite import until
-from witness import Witness, endpoints
+from suites.guides.machines import Machine, Site, at_once
+from suites.guides.pages import BY_HAND, CHANGE, RECOVER, SECURITY, UPGRADE
+from suites.guides.witness import Witness, endpoints
 
 DEFAULT_CLUSTER = "cdf818194e3a8c32"
 LOCAL = "127.0.0.1:2379"

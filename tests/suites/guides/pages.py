@@ -1,10 +1,10 @@
 """The blocks of the guides, and the account of which have been executed."""
 
 import dataclasses
-import pathlib
 import re
 
-ROOT = pathlib.Path(__file__).resolve().parents[3]
+from suites.common.suite import ROOT
+
 WORKSTATION = "your workstation"
 WHERE = rf"\b[Oo]n\s\[?({WORKSTATION}|10\.0\.0\.\d|a member|one member|the survivor|that|each|every)"
 WITH_INIT = "With `cairn init`"

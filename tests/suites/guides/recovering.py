@@ -2,12 +2,12 @@
 
 import re
 
-from applying import Cluster
-from deploying import SECRET, SETTINGS, START, new_machine
-from machines import Machine, Site, at_once
-from operating import RESCUE, SET_ASIDE, require_passwords, start_cluster
-from pages import BACKUP, RECOVER, WITH_INIT, WORKSTATION, Block
-from witness import Witness, endpoints
+from suites.guides.applying import Cluster
+from suites.guides.deploying import SECRET, SETTINGS, START, new_machine
+from suites.guides.machines import Machine, Site, at_once
+from suites.guides.operating import RESCUE, SET_ASIDE, require_passwords, start_cluster
+from suites.guides.pages import BACKUP, RECOVER, WITH_INIT, WORKSTATION, Block
+from suites.guides.witness import Witness, endpoints
 
 FORCE = RECOVER.block("Most", "FORCE_NEW_CLUSTER").for_cairn_service()
 PREPARE = RECOVER.block("Restore all", "--files-only")

@@ -6,13 +6,13 @@ import os
 import re
 from collections.abc import Iterator
 
-import applying
-from applying import printed
-from deploying import SETTINGS, install
-from machines import Machine, Site, in_background
-from pages import BY_HAND, PRODUCTION, REVOKE, UPGRADE, WITH_INIT, Block
-from suite import until
-from witness import etcd_program
+from suites.common.suite import until
+from suites.guides import applying
+from suites.guides.applying import printed
+from suites.guides.deploying import SETTINGS, install
+from suites.guides.machines import Machine, Site, in_background
+from suites.guides.pages import BY_HAND, PRODUCTION, REVOKE, UPGRADE, WITH_INIT, Block
+from suites.guides.witness import etcd_program
 
 WEBSOCKET = (
     r"GET /v3/watch HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nAuthorization: {token}\r\n"

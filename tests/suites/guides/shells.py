@@ -7,9 +7,9 @@ import select
 import shlex
 import subprocess
 
-from outputs import matches
-from pages import WORKSTATION, Block
-from suite import HUNG, eventually
+from suites.common.suite import HUNG, eventually
+from suites.guides.outputs import matches
+from suites.guides.pages import WORKSTATION, Block
 
 # A starved machine can cause these at any time, and an operator would repeat the command.
 TIMEOUTS = re.compile("deadline exceeded|timed out|leader changed|no leader")

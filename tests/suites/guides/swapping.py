@@ -3,12 +3,13 @@
 import json
 import shlex
 
-from engine import IMAGE as CAIRN
-from engine import docker_host, wait_until_ready
-from machines import Site
-from pages import MIGRATE, ROOT
-from shells import Shell
-from witness import Witness, etcd_program
+from suites.common.suite import ROOT
+from suites.guides.engine import IMAGE as CAIRN
+from suites.guides.engine import docker_host, wait_until_ready
+from suites.guides.machines import Site
+from suites.guides.pages import MIGRATE
+from suites.guides.shells import Shell
+from suites.guides.witness import Witness, etcd_program
 
 LOCAL = "127.0.0.1:2379"
 URLS = ["ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379", f"ETCD_ADVERTISE_CLIENT_URLS=http://{LOCAL}"]

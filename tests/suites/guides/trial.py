@@ -20,10 +20,10 @@ import subprocess
 import threading
 import traceback
 
-from deploying import link_package
-from machines import Site
-from shells import FAILURES
-from witness import etcd_program
+from suites.guides.deploying import link_package
+from suites.guides.machines import Site
+from suites.guides.shells import FAILURES
+from suites.guides.witness import etcd_program
 
 CLIENT = r"""#!/bin/bash
 request=$(mktemp -dp /run)

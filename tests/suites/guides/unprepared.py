@@ -5,11 +5,11 @@ import gzip
 import re
 import time
 
-from applying import Cluster
-from deploying import new_machine
-from machines import Machine, Site
-from pages import RECOVER
-from suite import until
+from suites.common.suite import until
+from suites.guides.applying import Cluster
+from suites.guides.deploying import new_machine
+from suites.guides.machines import Machine, Site
+from suites.guides.pages import RECOVER
 
 # ostree's /usr/local, RHEL's path for sudo, an audit log, and another language.
 REARRANGE = """

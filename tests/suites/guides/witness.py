@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Iterable
 from typing import Any
 
-from machines import Machine
-from shells import Shell
+from suites.guides.machines import Machine
+from suites.guides.shells import Shell
 
 
 def etcd_program(name: str, variable: str = "CAIRN_ETCD_BIN_DIR") -> str:

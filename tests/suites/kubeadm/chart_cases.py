@@ -10,8 +10,8 @@ import time
 import uuid
 from collections.abc import Iterator
 
-from kube_nodes import Node, block, resource
-from suite import HUNG, expect, until
+from suites.common.suite import HUNG, expect, until
+from suites.kubeadm.kube_nodes import Node, block, resource
 
 CHART = "cairn scripts/kubernetes/cairn"
 # For the cases without a DNS cache.

@@ -17,11 +17,10 @@ import time
 import uuid
 from typing import Any
 
-from node_images import image_of
-from suite import HUNG, eventually, until
+from suites.common.suite import HUNG, ROOT, eventually, until
+from suites.kubeadm.node_images import image_of
 
 HERE = pathlib.Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
 FIRST_ID = 1_900_000_000
 COMPONENTS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 

@@ -1,10 +1,9 @@
-#!/usr/bin/env python3
 """Follows the guides for kubeadm and Helm on nodes with real kubeadm, kubelets and containerd. Needs Linux and root.
 
   scripts/test/kubeadm --binary target/release/cairn               all cases
   scripts/test/kubeadm --binary target/release/cairn tls restore   these, after the first case of their cluster
 
-Two clusters run side by side. One begins with `migrate`, and the other with `init`. The cases are in tests/kubeadm.
+Two clusters run side by side. One begins with `migrate`, and the other with `init`. The cases are in tests/suites/kubeadm.
 """
 
 import argparse
@@ -19,13 +18,10 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "tests/kubeadm"))
-import chart_cases
-import kubeadm_cases
-from kube_nodes import ROOT, Node, Site, host
-from operator_case import operator
-from suite import finish, skip
+from suites.common.suite import ROOT, THIS_COMMAND, finish, skip
+from suites.kubeadm import chart_cases, kubeadm_cases
+from suites.kubeadm.kube_nodes import Node, Site, host
+from suites.kubeadm.operator_case import operator
 
 Case = Callable[[Node], None]
 # By the release of Kubernetes with which they begin.
@@ -68,7 +64,7 @@ def in_namespaces(logs: pathlib.Path) -> bool:
     tools = host(ROOT / "scripts/install/kubeadm")
     before = {path: path.read_text() for name in GLOBAL.split() if (path := pathlib.Path("/proc/sys", name)).exists()}
     with tempfile.TemporaryDirectory(prefix="cairn-kubeadm-") as folder:
-        ran = subprocess.run([*UNSHARE, sys.executable, *sys.argv, "--inside", folder, tools], check=False)
+        ran = subprocess.run([*UNSHARE, *THIS_COMMAND, "--inside", folder, tools], check=False)
         for node in pathlib.Path(folder).glob("node-*"):
             shutil.make_archive(str(logs / pathlib.Path(folder).name / node.name), "tar", node / "var/log")
     print(f"The logs of the nodes are in {logs / pathlib.Path(folder).name}.")
@@ -98,7 +94,3 @@ def run_case(case: Case, node: Node) -> bool:
         return False
     print(f"{case.__name__}: passed in {time.monotonic() - began:.0f} s", flush=True)
     return True
-
-
-if __name__ == "__main__":
-    main()

@@ -4,8 +4,8 @@ import collections
 import json
 import re
 
-from kube_nodes import IMAGE, SETTINGS, Node, block
-from suite import HUNG, eventually, expect, until
+from suites.common.suite import HUNG, eventually, expect, until
+from suites.kubeadm.kube_nodes import IMAGE, SETTINGS, Node, block
 
 KEYS = "/etc/kubernetes/pki/etcd"
 CERTIFICATES = ("server", "peer", "healthcheck-client")

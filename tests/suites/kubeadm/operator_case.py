@@ -5,9 +5,9 @@ They follow etcd-operator 0.3 (github.com/etcd-io/etcd-operator, internal/contro
 
 import json
 
-from chart_cases import namespace
-from kube_nodes import IMAGE, Node, resource
-from suite import expect
+from suites.common.suite import expect
+from suites.kubeadm.chart_cases import namespace
+from suites.kubeadm.kube_nodes import IMAGE, Node, resource
 
 ETCDCTL = "kubectl exec e-0 -- etcdctl --dial-timeout=30s --command-timeout=30s"
 URL = "http://e-{}.e.operator.svc.cluster.local"

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from holdings import HOLDINGS, NO_DATA, SECRET, SOURCE, Place
-from sandbox import QUICK, mount, variables
+from suites.layouts.holdings import HOLDINGS, NO_DATA, SECRET, SOURCE, Place
+from suites.layouts.sandbox import QUICK, mount, variables
 
 CAIRNS = Path("/var/lib/cairn")
 # Each text of the data directory: what it means today, and what it has meant to etcd or to an earlier release.

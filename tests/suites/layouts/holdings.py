@@ -16,8 +16,8 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from sandbox import ETCD, QUICK, RELEASED, WORK, Server, copy, put, run, started, variables
-from suite import member_flags
+from suites.common.suite import member_flags
+from suites.layouts.sandbox import ETCD, QUICK, RELEASED, WORK, Server, copy, put, run, started, variables
 
 ORIGINALS = WORK / "originals"
 # The key that tells a member from the others begins with this.

@@ -1,6 +1,6 @@
 """Starts the last release and this one on the same generated data directories, and compares which member each serves.
 
-  scripts/test/layouts                  cases with every pair of the factors in tests/layouts/cases.py
+  scripts/test/layouts                  cases with every pair of the factors in tests/suites/layouts/cases.py
   scripts/test/layouts --cases 2000     fewer cases, or further random ones
   scripts/test/layouts --case '[...]'   one case, as a report prints it
   scripts/test/layouts --keep DIR       keeps the original directories and the results of the last release for the next run
@@ -25,8 +25,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from cases import Case, choose
-from holdings import (
+from suites.common.suite import ROOT, finish, skip
+from suites.layouts.cases import Case, choose
+from suites.layouts.holdings import (
     AWAITS_REPAIR,
     HOLDINGS,
     MARK,
@@ -40,8 +41,7 @@ from holdings import (
     source,
     unpack_fixtures,
 )
-from sandbox import ETCD, NEW, READY, RELEASED, WORK, Server, copy, enter, keys, put, run, started, variables
-from suite import finish, skip
+from suites.layouts.sandbox import ETCD, NEW, READY, RELEASED, WORK, Server, copy, enter, keys, put, run, started, variables
 
 Result = TypeVar("Result")
 HERE = Path(__file__).resolve().parent
@@ -269,7 +269,7 @@ def prepare(work: Path, programs: Mapping[Path, Path]) -> bool:
     if not is_current:
         results.unlink(missing_ok=True)
         shutil.rmtree(work / ORIGINALS.name, ignore_errors=True)
-        unpack_fixtures(HERE.parents[1], work / ORIGINALS.name)
+        unpack_fixtures(ROOT, work / ORIGINALS.name)
         stamp.write_text(digest.hexdigest())
     return is_current
 
@@ -345,7 +345,3 @@ def main() -> None:
         is_current = prepare(work, {NEW: options.binary, RELEASED: options.released, ETCD: options.etcd})
         failures = compare(work, cases, options.jobs, is_current)
     finish(failures > 0)
-
-
-if __name__ == "__main__":
-    main()

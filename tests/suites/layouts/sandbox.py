@@ -19,7 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from suite import PATIENCE
+from suites.common.suite import PATIENCE
 
 # The suite's working directory within a sandbox, and the programs in it.
 WORK = Path("/suite")

@@ -18,9 +18,9 @@ import threading
 import time
 from typing import NamedTuple
 
-from control_plane import ControlPlane
-from servers import NOISE, Servers, address
-from suite import HUNG, Process, finish, isolate
+from suites.common.control_plane import ControlPlane
+from suites.common.suite import HUNG, Process, finish, isolate
+from suites.day.routes import NOISE, Servers, address
 
 CREDENTIALS = ["none", "passwords", "certificates"]
 # The seconds of load after each step. The Go client updates its endpoints in this time.
@@ -234,7 +234,3 @@ def main() -> None:
         isolate()
     results = [run(one, options) for one in (["none"] if options.kubernetes else options.credentials or CREDENTIALS)]
     finish(failed=not all(results))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,6 @@
 """Runs a command as an old server would: in a root directory with its libraries, and with the system calls of Linux 3.10.
 
-  old_server.py ROOT COMMAND ...
+  tests/launch old-server ROOT COMMAND ...
 
 A seccomp filter refuses what that kernel lacks. Files in /proc and /sys stay those of this kernel. Needs root.
 """
@@ -80,7 +80,3 @@ def main() -> None:
     code = ctypes.create_string_buffer(b"".join(lines))
     check(libc.prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, struct.pack("HP", len(lines), ctypes.addressof(code))))
     os.execv(command[0], command)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs Cairn with glibc 2.17 and the system calls of Linux 3.10, as CentOS 7 has them.
 
   scripts/test/old-servers                  builds a binary against that glibc, without optimisation
@@ -18,14 +17,25 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import threading
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from suite import HUNG, PATIENCE, Process, eventually, expect, finish, free_port, isolate, member_flags, output, skip
-from table import ROOT, TARGET
+from suites.common.suite import (
+    HUNG,
+    LAUNCH,
+    PATIENCE,
+    ROOT,
+    TARGET,
+    Process,
+    eventually,
+    expect,
+    finish,
+    free_port,
+    isolate,
+    member_flags,
+    output,
+    skip,
+)
 
 # The newest symbol versions of CentOS 7's libraries.
 NEWEST = {"GLIBC": (2, 17), "GCC": (4, 8)}
@@ -91,7 +101,7 @@ class Server:
         (root / "etc/hosts").write_text(f"127.0.0.1 localhost {NAMES[0]}\n")
         (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
         (root / "etc/nsswitch.conf").write_text("hosts: files dns\n")
-        self.cairn = [sys.executable, "-B", str(ROOT / "scripts/test/old_server.py"), str(root), "/cairn"]
+        self.cairn = [*LAUNCH, "old-server", str(root), "/cairn"]
 
     def start(self, name: str, *flags: str, program: str = "") -> Process:
         process = Process([*([program] if program else self.cairn), *flags], self.root / f"{name}.log")
@@ -154,7 +164,3 @@ def test_conversion(server: Server) -> None:
     etcd.stop()
     server.start("converted", *flags, "--data-dir=/converted").wait_until_ready()
     return expect(server.has_value(url), "a directory of etcd is converted")
-
-
-if __name__ == "__main__":
-    main()

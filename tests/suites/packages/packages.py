@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Installs each package in a place of its own, and uses it: version, put, get, stop, and data that was there before.
 
   scripts/test/packages                                 of a build that takes its time
@@ -32,15 +31,10 @@ import time
 import tomllib
 from collections.abc import Iterator, Sequence
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-import broken_share
-import containers
-import namespaces
-from suite import finish, skip
+from suites.common import namespaces
+from suites.common.suite import CACHE, ROOT, THIS_COMMAND, finish, skip
+from suites.packages import broken_share, containers
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache")) / "cairn"
 # The tree of scripts/install/machine.
 DEBIAN = "debian-machine"
 FROM_GIT = CACHE / "from-git"
@@ -70,7 +64,7 @@ def main() -> None:
             # From elsewhere, so that the checkout's .cargo/config.toml does not apply.
             install = ["cargo", "install", "--locked", "--force", f"--git={ROOT.as_uri()}", f"--root={FROM_GIT}"]
             run(*install, cwd=pathlib.Path("/"), timeout=None)
-        os.execvp(spaces[0], [*spaces, sys.executable, *sys.argv, "--inside"])
+        os.execvp(spaces[0], [*spaces, *THIS_COMMAND, "--inside"])
     run("ip", "link", "set", "lo", "up")
     with tempfile.TemporaryDirectory(prefix="cairn-packages-") as folder:
         top = pathlib.Path(folder)
@@ -583,7 +577,3 @@ def test_service(root: pathlib.Path) -> None:
                     shell("until cairn backup now; do sleep 1; done")
                 wait_for_backup(folder, fault)
                 print(f"the service while {folder} is {fault}: ok", flush=True)
-
-
-if __name__ == "__main__":
-    main()

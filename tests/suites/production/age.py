@@ -4,8 +4,8 @@ import struct
 import time
 from typing import NamedTuple
 
-from control_plane import Processes
-from deployment import MEMBERS, Deployment, endpoint
+from suites.common.control_plane import Processes
+from suites.production.deployment import MEMBERS, Deployment, endpoint
 
 HOUR = 3600
 DAY = 24 * HOUR

@@ -8,12 +8,12 @@ import re
 import secrets
 import ssl
 
-from control_plane import ControlPlane, Processes
-from namespaces import ip
-from servers import Servers, is_healthy
-from suite import Process
+from suites.common.control_plane import ControlPlane, Processes
+from suites.common.namespaces import ip
+from suites.common.suite import ROOT, Process
+from suites.day.routes import Servers, is_healthy
 
-PAGE = (pathlib.Path(__file__).resolve().parents[2] / "docs/by-hand.md").read_text()
+PAGE = (ROOT / "docs/by-hand.md").read_text()
 # The later sections have alternatives to these settings.
 MANUAL = PAGE[: PAGE.index("## Use a configuration file")]
 MIB = 1 << 20

@@ -11,9 +11,9 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-import heap
-from deployment import HOSTS, MEMBERS, MIB, Deployment
-from leaks import Sample
+from suites.production import heap
+from suites.production.deployment import HOSTS, MEMBERS, MIB, Deployment
+from suites.production.leaks import Sample
 
 JOBS = ["flush", "compaction", "hash", "scrub", "defragmentation", "snapshot", "backup", "drill", "pruning"]
 REVISION = "etcd_debugging_mvcc_current_revision"

@@ -12,8 +12,9 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-from deployment import HOSTS, MEMBERS, SUBNET
-from namespaces import Fault, Network
+from suites.common.namespaces import Fault, Network
+from suites.common.suite import LAUNCH
+from suites.production.deployment import HOSTS, MEMBERS, SUBNET
 
 # Round trips, in seconds.
 BETWEEN_ZONES = 0.002
@@ -25,7 +26,7 @@ def apart() -> Iterator[dict[str, list[str]]]:
     """Yields, by server, the words that run a command in its namespace."""
     # The switch exits when its input is closed, also if the suite is killed. Ctrl-C does not reach it.
     with subprocess.Popen(
-        [sys.executable, "-B", __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+        [*LAUNCH, "network"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
     ) as switch:
         if not (line := switch.stdout and switch.stdout.readline()):
             raise RuntimeError("the network between the servers does not start")
@@ -43,7 +44,3 @@ def main() -> None:
             network.between(places[one], [places[other]], Fault(delay=round_trip / 2))
         print(json.dumps({name: network.inside(place) for name, place in places.items()}), flush=True)
         sys.stdin.read()
-
-
-if __name__ == "__main__":
-    main()

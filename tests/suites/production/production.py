@@ -30,16 +30,14 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-import age
-import leaks
-import network
-from deployment import CONTAINER, HOSTS, MEMBERS, MIB, Deployment
-from monitor import JOBS, REVISION, SAVED, Monitor
-from runbooks import Runbooks
-from servers import NOISE
-from suite import NOT_YET, finish, isolate, skip, until
-from tour import Steps, Tour
-from traffic import Controller, GoClients
+from suites.common.suite import NOT_YET, finish, isolate, skip, until
+from suites.day.routes import NOISE
+from suites.production import age, leaks, network
+from suites.production.deployment import CONTAINER, HOSTS, MEMBERS, MIB, Deployment
+from suites.production.monitor import JOBS, REVISION, SAVED, Monitor
+from suites.production.runbooks import Runbooks
+from suites.production.tour import Steps, Tour
+from suites.production.traffic import Controller, GoClients
 
 CLIENTS = 100
 COMPRESSED = ["m1", "m2"]
@@ -589,7 +587,3 @@ def last_warnings(folder: pathlib.Path) -> list[str]:
         lines = log.read_text(errors="replace").splitlines()
         warnings += [f"--- {log}", *[line[:300] for line in lines if not NOISE.search(line)][-8:]]
     return warnings
-
-
-if __name__ == "__main__":
-    main()

@@ -11,10 +11,10 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from deployment import HOSTS, MEMBERS, Deployment
-from monitor import SAVED
-from suite import until
-from traffic import GoClients
+from suites.common.suite import until
+from suites.production.deployment import HOSTS, MEMBERS, Deployment
+from suites.production.monitor import SAVED
+from suites.production.traffic import GoClients
 
 # The seconds after which a step counts as hung, and the TTL of the sessions in applications.go.
 HUNG = 600

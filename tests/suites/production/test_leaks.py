@@ -3,7 +3,7 @@
 import unittest
 from collections.abc import Callable
 
-import leaks
+from suites.production import leaks
 
 
 def samples(size: Callable[[int], int], requests: int = 100_000) -> list[leaks.Sample]:

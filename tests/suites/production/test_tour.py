@@ -1,12 +1,11 @@
 """Compares tour.py with the generated reference of the commands, and with the source of the console."""
 
-import pathlib
 import re
 import unittest
 
-import tour
+from suites.common.suite import ROOT
+from suites.production import tour
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 CONSOLE = ROOT / "crates/member/web/console"
 
 

@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from age import AGES, HOUR, Note
-from deployment import HOSTS, PASSWORD, Deployment
-from suite import Process
+from suites.common.suite import Process
+from suites.production.age import AGES, HOUR, Note
+from suites.production.deployment import HOSTS, PASSWORD, Deployment
 
 LEASE = 7
 # The suite repeats these under load.

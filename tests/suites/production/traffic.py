@@ -8,9 +8,9 @@ import subprocess
 import threading
 from typing import Any
 
-from control_plane import ControlPlane
-from deployment import MEMBERS, PASSWORD, Deployment, endpoint
-from monitor import Monitor
+from suites.common.control_plane import ControlPlane
+from suites.production.deployment import MEMBERS, PASSWORD, Deployment, endpoint
+from suites.production.monitor import Monitor
 
 NAMESPACE = "/api/v1/namespaces/shop"
 PODS = f"{NAMESPACE}/pods"

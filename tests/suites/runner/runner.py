@@ -10,10 +10,10 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NoReturn
 
-import children
-import rust_tests
-from step_run import Run
-from table import ALONE, ROOT, RUST, TOOLS, Step, Tests
+from suites.common.suite import ROOT
+from suites.runner import children, rust_tests
+from suites.runner.step_run import Run
+from suites.runner.table import ALONE, RUST, TOOLS, Step, Tests
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:

@@ -13,9 +13,10 @@ import tomllib
 from collections.abc import Sequence
 from typing import Any
 
-import children
-from step_run import Run
-from table import NEEDS, OPTIMISED, ROOT, TOOLS, Step, Tests
+from suites.common.suite import ROOT
+from suites.runner import children
+from suites.runner.step_run import Run
+from suites.runner.table import NEEDS, OPTIMISED, TOOLS, Step, Tests
 
 # The targets of tests/Cargo.toml with `test = false`, and whether they use Rust's test harness.
 TARGETS: dict[str, bool] = {

@@ -1,8 +1,9 @@
-#!/usr/bin/env python3
-"""Tests the table of suites and its budgets, the runner, the rotation, and the launcher."""
+"""Tests the table of suites and its budgets, the runner, the rotation, the package, and the start of servers."""
 
+import importlib
 import os
 import pathlib
+import pkgutil
 import re
 import shutil
 import subprocess
@@ -10,13 +11,11 @@ import sys
 import tempfile
 import unittest
 
-sys.dont_write_bytecode = True
-import runner
-import table
-from runner import next_step
-from rust_tests import TARGETS
-from suite import Process, eventually, until
-from table import ALONE, LIGHT, ROOT, TOOLS, Step, Tests, steps
+from suites.common.suite import ROOT, Process, eventually, until
+from suites.runner import runner, table
+from suites.runner.runner import next_step
+from suites.runner.rust_tests import TARGETS
+from suites.runner.table import ALONE, LIGHT, TOOLS, Step, Tests, steps
 
 SHORT = steps(are_long=False)
 STEPS = [*SHORT, *steps(are_long=True)]
@@ -109,6 +108,31 @@ class Table(unittest.TestCase):
         self.assertLessEqual(ci + runner.minutes([step for step in STEPS if step.release]), table.RELEASE_BUDGET)
 
 
+class Package(unittest.TestCase):
+    def test_no_file_edits_the_search_path_of_modules(self) -> None:
+        # The brackets keep this line from matching.
+        search = ["git", "grep", "--untracked", "-nIE", r"sys[.]path|PYTHON[P]ATH|addsite[d]ir", "--", ":!*.md"]
+        done = subprocess.run(search, cwd=ROOT, capture_output=True, text=True, check=False)
+        self.assertEqual((done.stdout, done.returncode), ("", 1), "make it a command of the package: see tests/launch")
+
+    def test_each_module_can_be_imported(self) -> None:
+        names = {module.name for module in pkgutil.walk_packages([str(ROOT / "tests/suites")], "suites.")}
+        # These need the client libraries in the virtual environment of scripts/test/day.
+        for name in sorted(names - {"suites.day.day", "suites.day.libraries"}):
+            with self.subTest(name):
+                importlib.import_module(name)
+
+    def test_each_link_starts_its_command_from_any_directory(self) -> None:
+        links = [
+            file for file in FILES if (ROOT / file).is_symlink() and (ROOT / file).resolve() == ROOT / "tests/launch"
+        ]
+        self.assertIn("scripts/test/selftest", links)
+        for link in links:
+            done = subprocess.run([ROOT / link, "--help"], cwd="/", capture_output=True, text=True, check=False)
+            self.assertIn(pathlib.Path(link).name, done.stdout + done.stderr, link)
+            self.assertNotRegex(done.stderr, "Traceback|tests/launch NAME", link)
+
+
 class Order(unittest.TestCase):
     def test_the_longest_step_that_fits_is_next(self) -> None:
         light, heavy = Step("", 1, LIGHT), Step("", 5)
@@ -139,11 +163,11 @@ SUITES = {
 
     def setUp(self) -> None:
         self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
-        shutil.copytree(ROOT / "scripts/test", self.root / "scripts/test")
-        (self.root / "tests").mkdir()
-        for name in ("scripts/soak", "tests/Cargo.toml", ".gitignore"):
-            shutil.copy(ROOT / name, self.root / name)
-        with (self.root / "scripts/test/table.py").open("a") as file:
+        for name in ("scripts/test", "tests/suites/common", "tests/suites/runner"):
+            shutil.copytree(ROOT / name, self.root / name, symlinks=True)
+        for name in ("scripts/soak", "tests/launch", "tests/suites/__init__.py", "tests/Cargo.toml", ".gitignore"):
+            shutil.copy(ROOT / name, self.root / name, follow_symlinks=False)
+        with (self.root / "tests/suites/runner/table.py").open("a") as file:
             file.write(self.TABLE)
         self.commit()
 
@@ -259,5 +283,5 @@ class Launcher(unittest.TestCase):
         self.assertRaisesRegex(RuntimeError, "it rains", until, "it rains", lambda: False, 0)
 
 
-if __name__ == "__main__":
-    unittest.main()
+def main() -> None:
+    unittest.main(__name__)

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Runs the rotation: the steps of scripts/test/table.py that .ci/run leaves out. Needs what that needs, rustup, and 35 GB
+"""Runs the rotation: the steps of tests/suites/runner/table.py that .ci/run leaves out. Needs what that needs, rustup, and 35 GB
 in TMPDIR.
 
   scripts/soak 60                  for about 60 minutes plus the builds, oldest result first; the oldest runs even if it is longer
@@ -18,7 +17,6 @@ import dataclasses
 import hashlib
 import json
 import os
-import pathlib
 import re
 import subprocess
 import sys
@@ -26,15 +24,12 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent / "test"))
-import runner
-import rust_tests
-import table
-from step_run import Run, counts
-from table import ROOT, Step
+from suites.common.suite import ROOT, TARGET
+from suites.runner import runner, rust_tests, table
+from suites.runner.step_run import Run, counts
+from suites.runner.table import Step
 
-LOGS = table.TARGET / "soak"
+LOGS = TARGET / "soak"
 STEPS = sorted([*table.steps(are_long=False), *table.steps(are_long=True)], key=lambda step: step.name)
 # This follows a commit if the files differed from it.
 CHANGED = "+changes"
@@ -56,7 +51,7 @@ class Record:
     subject: str = ""
 
 
-def main() -> int:
+def run_steps() -> int:
     options = parse_arguments()
     steps = [step for step in STEPS if (names_of(step) & set(options.names) if options.names else not step.ci)]
     steps = [
@@ -209,11 +204,11 @@ def endure(directory: str, *options: str) -> NoReturn:
     os.chdir(ROOT)
     if status := subprocess.call(["cargo", "build", "--release", "--locked", "--quiet"]):
         sys.exit(status)
-    os.environ.setdefault("CAIRN_BIN", str(table.TARGET / "release/cairn"))
+    os.environ.setdefault("CAIRN_BIN", str(TARGET / "release/cairn"))
     os.execv("scripts/test/production", ["production", "--data", directory, *options])
 
 
-if __name__ == "__main__":
+def main() -> None:
     if sys.argv[1:2] == ["--data"] and sys.argv[2:]:
         endure(*sys.argv[2:])
-    runner.exit_with(main)
+    runner.exit_with(run_steps)

@@ -8,9 +8,9 @@ import sys
 import time
 from collections.abc import Sequence
 
-import children
-from suite import SKIPPED
-from table import CACHE, TARGET, Step
+from suites.common.suite import CACHE, SKIPPED, TARGET
+from suites.runner import children
+from suites.runner.table import Step
 
 IS_CI = os.environ.get("CI") == "true"
 # A command counts as hung after this many seconds beyond three times its usual time.

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs the system tests against an optimised binary: every test that `cargo test --workspace` leaves out, except for the long
 ones of scripts/soak. It first installs the tools that they need, and builds the binary and the tests.
 
@@ -10,28 +9,23 @@ ones of scripts/soak. It first installs the tools that they need, and builds the
 
 A test that lacks a tool or a privilege is reported as skipped, or as failed with CI=true. A Rust test declares them with
 #[ignore = "needs etcd, root"]; the needs are btrfs, etcd, prometheus, root, strace, and time, which is always met. A script exits with 77.
-The suites are the rows of scripts/test/table.py. The output of each is kept in target/system.
+The suites are the rows of tests/suites/runner/table.py. The output of each is kept in target/system.
 """
 
 import argparse
 import dataclasses
-import pathlib
 import subprocess
-import sys
 
-sys.dont_write_bytecode = True
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-import runner
-import rust_tests
-import table
-from step_run import IS_CI, counts
+from suites.common.suite import TARGET
+from suites.runner import runner, rust_tests, table
+from suites.runner.step_run import IS_CI, counts
 
-LOGS = table.TARGET / "system"
+LOGS = TARGET / "system"
 STEPS = table.steps(are_long=False)
 SUITES = sorted({step.suite for step in STEPS})
 
 
-def main() -> int:
+def run_steps() -> int:
     options = parse_arguments()
     steps = select(options)
     if options.list or (options.changed is not None and not steps):
@@ -94,5 +88,5 @@ def parse_arguments() -> argparse.Namespace:
     return options
 
 
-if __name__ == "__main__":
-    runner.exit_with(main)
+def main() -> None:
+    runner.exit_with(run_steps)

@@ -1,18 +1,15 @@
 """Every suite, with its tools, its short form, its long form and its paths, and the budgets of the checks that select from them.
 
-A new script in this folder, a new target in tests/Cargo.toml and a new long Rust test each need a row: `selftest` checks that.
+A new command in scripts/test, a new target in tests/Cargo.toml and a new long Rust test each need a row: `selftest` checks that.
 """
 
 import dataclasses
-import os
 import pathlib
 import shutil
 import tomllib
 from collections.abc import Mapping, Sequence
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
-CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache") / "cairn"
+from suites.common.suite import CACHE, ROOT, TARGET
 
 # All minutes are those of two cores of a 2 GHz Xeon, with the tools installed. `selftest` enforces these budgets, so a new
 # step takes its minutes from another, or goes into the rotation. That of a push holds for a change of any one file.
@@ -78,7 +75,7 @@ class Suite:
     short: Sequence[Step] = ()
     long: Sequence[Step] = ()
     # The short form runs before a push that changes a crate which names the suite in its `package.metadata.suites`,
-    # scripts/test/NAME, tests/NAME/, or a path with one of these prefixes.
+    # one of its `sources`, or a path with one of these prefixes.
     paths: str = ""
 
 
@@ -272,15 +269,15 @@ SUITES = {
     ], [
         Step(f"scripts/test/guides {BINARY} --part docker && scripts/test/guides {BINARY} --part rest", 5, tools=["machine", "release"]),
         Step(f"scripts/test/guides {BINARY} --part apply", 10, ALONE, "apply", tools=["machine", "release"],
-             gate=f"{SERVER} crates/cli/ tests/manual/guides/ scripts/package scripts/debian/ scripts/systemd/"),
-    ], paths="""docs/ tests/manual/guides/ crates/cairn/src/ scripts/package scripts/debian/ scripts/systemd/
+             gate=f"{SERVER} crates/cli/ scripts/package scripts/debian/ scripts/systemd/"),
+    ], paths="""docs/ crates/cairn/src/ scripts/package scripts/debian/ scripts/systemd/
         scripts/container/ scripts/install/machine"""),
     "histories": Suite([], [Step('scripts/test/linearizability "$LOGS/histories"', 1.4, 1, "mistakes", ci=True)], [
         Step(HISTORIES.format(""), 6, LIGHT, "members", release=True),
         Step(HISTORIES.format("--replicas"), 6, 1, "replicas", release=True),
         Step(HISTORIES.format("--members 5 --rate 300"), 6, 1, "five"),
         Step('scripts/test/linearizability "$LOGS/histories" "$BUILT/planted/debug/cairn"', 3.5, 1, "bugs", tools=["planted"]),
-    ], paths="scripts/test/linearizability tests/history/ Cargo."),
+    ], paths="tests/suites/linearizability.py tests/history/ Cargo."),
     "kubeadm": Suite(["kubeadm"], long=[
         Step(f"{KUBEADM} scale restore", 4, 1, "helm", release=True),
         Step(f"{KUBEADM} --except scale restore", 11, ALONE, "rest"),
@@ -303,7 +300,7 @@ SUITES = {
              tools=[f"etcd-{version}" for version in HISTORY_ETCDS], gate=SERVER),
     ]),
     "manual": Suite(RUST, [Step(Tests("manual"), 0.4, LIGHT, ci=True)],
-                    paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md"),
+                    paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md tests/suites/guides/pages.py"),
     "memory": Suite(["production"], long=[
         Step("scripts/test/production --memory", 5, 1, "bounded"),
         Step("scripts/test/production --memory --planted", 5, 1, "planted"),
@@ -312,12 +309,12 @@ SUITES = {
     "move": Suite(["move"], [Step("scripts/test/move --credentials passwords", 0.9)], [
         Step("scripts/test/move", 2, 1, "clients"),
         Step(f"scripts/test/move {KUBERNETES}", 2, 1, "kubernetes", tools=["kubernetes"]),
-    ], paths="crates/member/server/src/replicas tests/day/servers.py"),
+    ], paths="crates/member/server/src/replicas tests/suites/day/routes.py"),
     "old-servers": Suite(["etcd"], long=[Step("scripts/test/old-servers", 6, 2, gate=f"{PRODUCT} scripts/install/sysroot")]),
     "packages": Suite(["etcd"], [Step(f"scripts/test/packages {BINARY} --offline", 1.2, LIGHT)], [
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN"', 4, 1, "upgrade", tools=["machine", "release"], release=True),
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN" --git --offline', 12, 2, "git", tools=["release"]),
-    ], paths="scripts/package scripts/notices scripts/debian/ scripts/systemd/ scripts/container/ scripts/test/containers.py Cargo."),
+    ], paths="scripts/package scripts/notices scripts/debian/ scripts/systemd/ scripts/container/ Cargo."),
     "planted": Suite(["optimised"], long=[
         Step(f"{SIM} planted --seconds 300", 5, 2, "clusters", gate=f"{MEMBER} crates/testing/sim/"),
         Step(f"{SIM} core planted --for 300", 2, 1, "raft", gate=f"{STATE} crates/member/engine/ crates/testing/sim/"),
@@ -332,7 +329,7 @@ SUITES = {
         Step("scripts/test/production --minutes 5 --upgrade --runbooks", 14, ALONE, "runbooks", tools=["release"], release=True),
         Step(KEPT_DATA, 5, 1, "data"),
         Step("scripts/test/production --long", 75, ALONE, tools=["release"]),
-    ], paths="docs/by-hand.md scripts/test/control_plane.py tests/day/servers.py"),
+    ], paths="docs/by-hand.md tests/suites/common/control_plane.py tests/suites/day/routes.py"),
     "proxy": Suite(RUST, [Step(Tests("proxy"), 0.9)], paths="crates/cairn/src/proxies.rs"),
     # The Raft crates as strangers get them.
     "publish": Suite(long=[
@@ -358,8 +355,8 @@ SUITES = {
     "site": Suite(["mdbook"], [Step("scripts/test/site-links", 0.1, LIGHT, ci=True)],
                   paths="README.md ARCHITECTURE.md docs/ scripts/site scripts/mdbook/ scripts/install/mdbook scripts/package"),
     # That the production suite has every command and console screen.
-    "tour": Suite([], [Step("PYTHONPATH=scripts/test:tests/day:tests/production python3 -B -m unittest test_tour", 0.01, LIGHT, ci=True)],
-                  paths="docs/reference/commands.md crates/member/web/console/ tests/production/"),
+    "tour": Suite([], [Step("cd tests && python3 -B -m unittest suites.production.test_tour", 0.01, LIGHT, ci=True)],
+                  paths="docs/reference/commands.md crates/member/web/console/ tests/suites/production/"),
     "workflows": Suite(["actionlint"], [Step('scripts/test/workflows "$(scripts/install/actionlint)"', 0.1, LIGHT, ci=True)],
                        paths=".github/ docs/CHANGELOG.md scripts/release scripts/dev/advisories"),
     "wrappers": Suite([], [Step("scripts/test/wrappers", 0.9, LIGHT)],
@@ -392,16 +389,19 @@ def steps(are_long: bool) -> list[Step]:
     return found
 
 
+def sources(suite: str) -> tuple[str, ...]:
+    """The prefixes of the paths of a suite's own code."""
+    return f"scripts/test/{suite}", f"tests/{suite}/", f"tests/suites/{suite.replace('-', '_')}"
+
+
 def subject(step: Step) -> tuple[str, ...]:
     """The prefixes of the paths that a step tests. Its pass counts for a release until one of those files changes."""
     paths = step.gate or f"{PRODUCT} {SUITES[step.suite].paths}"
-    return (f"scripts/test/{step.suite}", f"tests/{step.suite}/", *paths.split())
+    return (*sources(step.suite), *paths.split())
 
 
 def affected(path: str) -> frozenset[str]:
     """The suites that run before a change of this file is pushed."""
     return frozenset(
-        name
-        for name, suite in SUITES.items()
-        if path.startswith((f"scripts/test/{name}", f"tests/{name}/", *suite.paths.split()))
+        name for name, suite in SUITES.items() if path.startswith((*sources(name), *suite.paths.split()))
     ).union(*(suites for folder, suites in CRATES.items() if path.startswith(folder)))

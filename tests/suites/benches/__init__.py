@@ -1,0 +1,1 @@
+"""The benchmarks that benches/README.md describes."""

@@ -1,0 +1,1 @@
+"""Other client libraries, and Patroni."""

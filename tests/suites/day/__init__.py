@@ -1,0 +1,1 @@
+"""An ordinary day: no limit stops an honest client."""

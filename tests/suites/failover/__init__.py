@@ -1,0 +1,1 @@
+"""Commands and the gRPC proxy while a member fails."""

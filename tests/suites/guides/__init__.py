@@ -1,0 +1,1 @@
+"""The guides that need several machines or a service."""

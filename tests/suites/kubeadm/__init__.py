@@ -1,0 +1,1 @@
+"""The guides for kubeadm and Helm."""

@@ -1,0 +1,1 @@
+"""Which member a start serves, whatever the directories hold."""

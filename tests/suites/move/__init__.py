@@ -1,0 +1,1 @@
+"""A move to three replicas and back."""

@@ -1,0 +1,1 @@
+"""Cairn on an old Linux."""

@@ -1,0 +1,1 @@
+"""The archive, the image, the wheel and the .debs."""
