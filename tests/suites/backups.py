@@ -30,11 +30,12 @@ import threading
 import time
 import traceback
 import urllib.parse
-import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from suites.common.suite import ROOT, THIS_COMMAND, Process, finish, free_port, member_flags, skip, until
+from suites.common.members import Cluster, Member, request
+from suites.common.processes import Processes
+from suites.common.suite import ROOT, THIS_COMMAND, finish, free_port, output, skip, until
 
 # s3rver knows no others.
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "S3RVER", "AWS_SECRET_ACCESS_KEY": "S3RVER"}
@@ -100,65 +101,20 @@ def main() -> None:
     finish(any(test.exception() for test in tests.values()))
 
 
-class Member:
-    """A lone member that writes backups."""
+class Writer(Member):
+    """A lone member that writes backups, and the commands on them."""
 
-    def __init__(
-        self,
-        binary: pathlib.Path,
-        folder: pathlib.Path,
-        url: str,
-        variables: dict[str, str] = CREDENTIALS,
-        schedule: str = "1m",
-    ) -> None:
-        self.binary, self.folder, self.url = binary, folder, url
-        self.environment = environment() | variables
-        self.client = free_port()
-        flags = member_flags("default", folder / "data", f"http://127.0.0.1:{self.client}")
-        flags += [f"--backup-url={url}", f"--backup-schedule={schedule}"]
-        is_ready = functools.partial(self.ask, "/health")
-        self.process = Process([binary, *flags], folder / "log", is_ready, environment=self.environment)
-        self.process.wait_until_ready()
+    def __init__(self, cluster: Cluster, url: str) -> None:
+        super().__init__(cluster)
+        self.url, self.is_ready = url, self.is_healthy
 
-    def start(self) -> None:
-        self.process.start()
-        self.process.wait_until_ready()
-
-    def close(self) -> None:
-        self.process.kill()
-
-    def ask(self, path: str) -> str:
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.client}{path}", timeout=10) as answer:
-            text: str = answer.read().decode()
-        return text
-
-    def log(self) -> str:
-        return (self.folder / "log").read_text()
-
-    def ctl(self, *words: str, value: bytes = b"") -> Any:
-        line = [
-            str(self.binary),
-            "ctl",
-            f"--endpoints=http://127.0.0.1:{self.client}",
-            "--write-out=json",
-            "--command-timeout=1m",
-            *words,
-        ]
-        done = subprocess.run(line, input=value, capture_output=True, check=True, env=environment())
-        return json.loads(done.stdout)
-
-    def put(self, key: str, value: bytes) -> int:
+    def put(self, key: str, value: str) -> int:
         """Returns the revision."""
-        return int(self.ctl("put", key, value=value)["header"]["revision"])
+        return int(json.loads(self.cairn("ctl", "put", key, "--write-out=json", stdin=value))["header"]["revision"])
 
     def put_large(self, count: int) -> int:
         """So many MiB, of which ten make an increment."""
-        return max(self.put(f"large{number}", os.urandom(MIB // 2).hex().encode()) for number in range(count))
-
-    def hash(self) -> tuple[int, int]:
-        """The current revision, and the hash up to there."""
-        [answer] = self.ctl("endpoint", "hashkv")
-        return int(answer["HashKV"]["hash_revision"]), int(answer["HashKV"]["hash"])
+        return max(self.put(f"large{number}", os.urandom(MIB // 2).hex()) for number in range(count))
 
     def refusal(self, **changed: str) -> str:
         """The error of `backup list` with other variables."""
@@ -170,8 +126,9 @@ class Member:
 
     def backup(self, *words: str, **changed: str) -> str:
         """Runs a command on the backups."""
-        line = [str(self.binary), "backup", *words, f"--backup-url={self.url}"]
-        done = subprocess.run(line, capture_output=True, text=True, check=False, env=self.environment | changed)
+        line = [self.cluster.binary, "backup", *words, f"--backup-url={self.url}"]
+        variables = {**(self.environment or {}), **changed}
+        done = subprocess.run(line, capture_output=True, text=True, check=False, env=variables)
         if done.returncode != 0:
             raise RuntimeError(f"{' '.join(words)}: {done.stderr}")
         return done.stdout
@@ -191,14 +148,20 @@ class Member:
 
     def check(self, revision: int, expected: int) -> None:
         """Restores a revision, and compares its hash."""
-        file = self.folder / f"{revision}.db"
+        file = self.cluster.folder / f"{revision}.db"
         file.unlink(missing_ok=True)
         self.backup("save", str(file), f"--at={revision}")
-        done = subprocess.run(
-            [str(self.binary), "hashkv", str(file), "--write-out=json"], capture_output=True, check=True
-        )
-        found = json.loads(done.stdout)
+        found = json.loads(output(self.cluster.binary, "hashkv", file, "--write-out=json"))
         assert (found["hashRevision"], found["hash"]) == (revision, expected), found
+
+
+@contextlib.contextmanager
+def writing(
+    binary: pathlib.Path, folder: pathlib.Path, url: str, variables: dict[str, str] = CREDENTIALS, schedule: str = "1m"
+) -> Iterator[Writer]:
+    with Cluster(folder, binary, environment=environment() | variables) as cluster:
+        cluster.client_flags = ["--command-timeout=1m"]
+        yield Writer(cluster, url).serve(f"--backup-url={url}", f"--backup-schedule={schedule}")
 
 
 class Proxy(http.server.ThreadingHTTPServer):
@@ -296,18 +259,10 @@ SERVERS: dict[str, Callable[[int, pathlib.Path], list[str]]] = {
 
 @contextlib.contextmanager
 def running(folder: pathlib.Path, port: int, *command: str | pathlib.Path, **variables: str) -> Iterator[None]:
-    """A store that responds at a port. If the test fails, the ends of the logs are printed."""
-    responds = functools.partial(http_status, port, "GET", "/")
-    store = Process(command, folder / "store.log", responds, cwd=folder, environment=environment() | variables)
-    try:
-        store.wait_until_ready()
+    """A store that responds at a port."""
+    with Processes(folder, environment=environment() | variables) as store:
+        store.start("store", *command, is_ready=lambda: http_status(port, "GET", "/")).wait_until_ready()
         yield
-    except BaseException:
-        for file in folder.glob("*log"):
-            print(f"{folder.name} failed; {file.name} ends:\n{file.read_text(errors='replace')[-3000:]}", flush=True)
-        raise
-    finally:
-        store.kill()
 
 
 @contextlib.contextmanager
@@ -325,7 +280,7 @@ def through_proxy(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Pa
     with s3_server(server, folder) as port:
         proxy = Proxy(port)
         url = f"s3://{BUCKET}/a/folder?endpoint=http://127.0.0.1:{proxy.server_port}&region=us-east-1"
-        with contextlib.closing(Member(binary, folder, url)) as member:
+        with writing(binary, folder, url) as member:
             if server.name == "moto_server":
                 proxy.paging = "&max-keys=2"
             result = spoil(member, proxy)
@@ -335,18 +290,17 @@ def through_proxy(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Pa
             return result
 
 
-def round_trip(member: Member, large: int = 9) -> str:
+def round_trip(member: Writer, large: int = 9) -> str:
     """Writes full backups of so many MiB (several parts by default), restores two moments, and prunes."""
     member.wait_for_backup_of(1)
-    member.put("greeting", b"hello")
+    member.put("greeting", "hello")
     moments = [member.hash()]
     member.put_large(large)
     moments.append(member.hash())
-    member.process.command.append(f"--backup-schedule={EACH_SECOND}")
-    member.process.stop()
-    member.start()
+    member.command.append(f"--backup-schedule={EACH_SECOND}")
+    member.restart()
     until("a full backup", lambda: any(one["full"]["revision"] >= moments[1][0] for one in member.listed()))
-    member.process.stop()
+    member.stop()
     for moment in moments:
         member.check(*moment)
     member.backup("verify")
@@ -370,12 +324,12 @@ def object_lock(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Path
     put += ["-Hx-amz-content-sha256: UNSIGNED-PAYLOAD"]
     with running(folder, port, server, *flags, f"--versioning-dir={folder}/versions", data):
         endpoint, md5 = f"http://127.0.0.1:{port}", base64.b64encode(hashlib.md5(lock.encode()).digest()).decode()
-        for request in (
+        for arguments in (
             ["-Hx-amz-bucket-object-lock-enabled: true", f"{endpoint}/{BUCKET}"],
             [f"-HContent-MD5: {md5}", "-d", lock, f"{endpoint}/{BUCKET}?object-lock="],
         ):
-            subprocess.run(put + request, check=True, env=environment())
-        with contextlib.closing(Member(binary, folder, f"s3://{BUCKET}/a/folder?endpoint={endpoint}")) as member:
+            subprocess.run(put + arguments, check=True, env=environment())
+        with writing(binary, folder, f"s3://{BUCKET}/a/folder?endpoint={endpoint}") as member:
             return round_trip(member)
 
 
@@ -393,7 +347,7 @@ def seaweedfs(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Path) 
     with running(folder, ports["s3.port"], server, "server", *flags):
         assert http_status(ports["filer.port"], "POST", f"/buckets/{BUCKET}/") < 300
         url = f"s3://{BUCKET}/a/folder?endpoint=http://127.0.0.1:{ports['s3.port']}"
-        with contextlib.closing(Member(binary, folder, url)) as member:
+        with writing(binary, folder, url) as member:
             assert "SignatureDoesNotMatch" in member.refusal(AWS_SECRET_ACCESS_KEY="wrong")
             return round_trip(member)
 
@@ -410,7 +364,7 @@ def azure(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Path) -> s
         headers["Authorization"] = f"SharedKey cairn:{signature}"
         assert http_status(port, "PUT", f"/cairn/{BUCKET}?restype=container", headers) == 201
         url = f"az://{BUCKET}/a/folder?account_name=cairn&endpoint=http://127.0.0.1:{port}/cairn"
-        with contextlib.closing(Member(binary, folder, url, {"AZURE_STORAGE_ACCOUNT_KEY": key})) as member:
+        with writing(binary, folder, url, {"AZURE_STORAGE_ACCOUNT_KEY": key}) as member:
             assert "403" in member.refusal(AZURE_STORAGE_ACCOUNT_KEY=base64.b64encode(b"wrong").decode())
             return round_trip(member)
 
@@ -423,7 +377,7 @@ def google(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Path) -> 
     variables = {"GOOGLE_APPLICATION_CREDENTIALS": str(folder / "account.json")}
     with s3_server(server, folder) as port:
         url = f"gs://{BUCKET}/a/folder?endpoint=http://127.0.0.1:{port}"
-        with contextlib.closing(Member(binary, folder, url, variables)) as member:
+        with writing(binary, folder, url, variables) as member:
             return round_trip(member)
 
 
@@ -474,7 +428,7 @@ def company_network(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.
         through = f"http://ann:{urllib.parse.quote('p@ss')}@{address}"
         variables = {"AWS_CONFIG_FILE": str(folder / "config"), "AWS_PROFILE": "team"}
         variables |= {"AWS_CA_BUNDLE": str(certificate), "HTTPS_PROXY": through}
-        with contextlib.closing(Member(binary, folder, f"s3://{BUCKET}", variables)) as member:
+        with writing(binary, folder, f"s3://{BUCKET}", variables) as member:
             result = round_trip(member, large=1)
             assert member.backup("list", AWS_ENDPOINT_URL=f"http://{STORE}", http_proxy=through)
             for changed, cause in (
@@ -486,9 +440,9 @@ def company_network(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.
             return result
 
 
-def spoil(member: Member, proxy: Proxy) -> str:
+def spoil(member: Writer, proxy: Proxy) -> str:
     member.wait_for_backup_of(1)
-    member.put("greeting", b"hello")
+    member.put("greeting", "hello")
     member.put_large(12)
     moments = [member.hash()]
     member.wait_for_backup_of(moments[0][0])
@@ -497,12 +451,13 @@ def spoil(member: Member, proxy: Proxy) -> str:
     proxy.mode = "hold"
     proxy.parts.clear()
     until("an upload in parts", lambda: proxy.parts)
-    member.process.kill()
+    member.kill()
     proxy.released.set()
     proxy.mode = "errors"
     member.start()
-    member.put("greeting", b"changed")
-    member.ctl("del", "greeting")
+    member.wait_until_ready()
+    member.put("greeting", "changed")
+    member.cairn("ctl", "del", "greeting")
     until("the upload of the dead leader is ended", lambda: proxy.ended)
     for mode in ("errors", "half", "slow", "pass"):
         proxy.mode = mode
@@ -510,9 +465,8 @@ def spoil(member: Member, proxy: Proxy) -> str:
         moments.append(member.hash())
     member.wait_for_backup_of(moments[-1][0])
     # After that death the scheduled full backup waits, but a requested one does not.
-    until("the wait is logged", lambda: "crashed during an earlier attempt" in member.log())
-    now = [str(member.binary), "backup", "now", f"--endpoints=http://127.0.0.1:{member.client}"]
-    subprocess.run(now, capture_output=True, check=True, env=environment())
+    until("the wait is logged", lambda: "crashed during an earlier attempt" in member.log.read_text())
+    member.cairn("backup", "now")
     assert len(member.listed()) > 1
 
     # A store that refuses deletes keeps all backups.
@@ -547,40 +501,35 @@ def full_disk(binary: pathlib.Path, folder: pathlib.Path) -> str:
     disk = folder / "disk"
     disk.mkdir(parents=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=20m", "tmpfs", disk], check=True)
-    # A full backup that becomes due meanwhile would log its own failure.
-    member = Member(binary, folder, f"file://{disk}/backups", schedule="1h")
-    try:
+    with contextlib.ExitStack() as stack:
+        stack.callback(lambda: subprocess.call(["umount", disk]))
+        # A full backup that becomes due meanwhile would log its own failure.
+        member = stack.enter_context(writing(binary, folder, f"file://{disk}/backups", schedule="1h"))
         member.wait_for_backup_of(1)
         member.put_large(12)
         good = member.hash()
         member.wait_for_backup_of(good[0])
         member.put_large(12)
         lost = member.hash()
-        until("the disk is full", lambda: "[-]backup failed" in member.ask("/readyz?verbose"))
-        assert "cairn_backup_failures 0" not in member.ask("/metrics")
+        until("the disk is full", lambda: "[-]backup failed" in member.get("/readyz?verbose"))
+        assert "cairn_backup_failures 0" not in member.get("/metrics")
         # Nothing torn is listed, and what was there can be restored.
         assert member.newest() < lost[0]
         member.check(*good)
         until("it is tried again", lambda: failures(member) > 2)
-        told = member.log().count("cannot write a backup")
+        told = member.log.read_text().count("cannot write a backup")
         assert told == 1, f"told {told} times"
         subprocess.run(["mount", "-o", "remount,size=500m", disk], check=True)
         member.wait_for_backup_of(lost[0])
         member.check(*lost)
-        until("it goes on", lambda: "[+]backup ok" in member.ask("/readyz?verbose"))
+        until("it goes on", lambda: "[+]backup ok" in member.get("/readyz?verbose"))
         torn = [file for file in disk.rglob("*") if "#" in file.name]
         assert not torn, torn
         return "told once, and written again when there was room"
-    except BaseException:
-        print(f"the folder failed; the member's log ends:\n{member.log()[-3000:]}", flush=True)
-        raise
-    finally:
-        member.process.kill()
-        subprocess.run(["umount", disk], check=False)
 
 
-def failures(member: Member) -> float:
-    lines = member.ask("/metrics").splitlines()
+def failures(member: Writer) -> float:
+    lines = member.get("/metrics").splitlines()
     return max((float(line.split()[1]) for line in lines if line.startswith("cairn_backup_failures ")), default=0)
 
 
@@ -590,8 +539,4 @@ def environment() -> dict[str, str]:
 
 
 def http_status(port: int, method: str, path: str, headers: dict[str, str] | None = None) -> int:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
-    connection.request(method, path, headers=headers or {})
-    status = connection.getresponse().status
-    connection.close()
-    return status
+    return request(method, f"http://127.0.0.1:{port}", path, headers=headers, seconds=10)[0]

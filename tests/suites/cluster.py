@@ -20,10 +20,10 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 
 from suites.common import namespaces
-from suites.common.suite import ROOT, Process, member_flags
+from suites.common.members import Cluster, Member, initial_cluster
+from suites.common.suite import ROOT, until
 
 HELP = """\
 status                  what each member is doing
@@ -43,15 +43,15 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     signal.signal(signal.SIGHUP, lambda *_: sys.exit(129))
     network = None
-    cluster = None
+    console = None
     try:
         binary = options.binary or build()
         if options.namespaces:
             network = namespaces.Network(options.members)
-        cluster = Cluster(options, binary, network)
-        cluster.start_all()
-        cluster.introduce()
-        cluster.obey(options.driven)
+        console = Console(options, binary, network)
+        console.start_all()
+        console.introduce()
+        console.obey(options.driven)
     except KeyboardInterrupt:
         print()
     except (OSError, RuntimeError, subprocess.CalledProcessError) as error:
@@ -60,8 +60,8 @@ def main() -> None:
     finally:
         # A second Ctrl-C must not leave anything behind.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        if cluster:
-            cluster.end_all()
+        if console:
+            console.end_all()
         if network:
             network.close()
 
@@ -93,79 +93,36 @@ def build() -> pathlib.Path:
     return ROOT / "target/release/cairn"
 
 
-class Member:
-    def __init__(self, number: int, host: str, ports: tuple[int, int], directory: pathlib.Path) -> None:
-        self.number = number
-        self.name = f"m{number}"
-        self.client = f"http://{host}:{ports[0]}"
-        self.peer = f"http://{host}:{ports[1]}"
-        self.directory = directory / self.name
-        self.log = directory / f"{self.name}.log"
-        self.process: Process | None = None
-        self.paused = False
-        # Its own end was asked for.
-        self.expected = False
+class Console:
+    """Obeys the commands of `HELP`."""
 
-    def runs(self) -> bool:
-        return self.process is not None and self.process.runs()
-
-    def signal(self, number: signal.Signals) -> None:
-        if self.process:
-            self.process.child.send_signal(number)
-
-    def wait(self, seconds: float) -> None:
-        if self.process:
-            self.process.child.wait(timeout=seconds)
-
-
-class Cluster:
     def __init__(self, options: argparse.Namespace, binary: pathlib.Path, network: namespaces.Network | None) -> None:
-        self.binary, self.network, self.flags = binary.resolve(), network, options.flags
-        if not self.binary.is_file():
+        if not binary.is_file():
             raise RuntimeError(f"{binary} does not exist")
-        self.directory: pathlib.Path = options.data_dir
-        self.directory.mkdir(parents=True, exist_ok=True)
+        # So that no member outlives this script, however that ends.
+        inside = ["setpriv", "--pdeathsig", "KILL", "--"] if shutil.which("setpriv") else []
+        flags = ["--initial-cluster-token=cairn-local", "--initial-cluster-state=new"]
+        self.cluster = Cluster(options.data_dir, binary.resolve(), *flags, inside=inside, cwd=pathlib.Path.cwd())
+        self.network, self.flags = network, options.flags
         self.members: list[Member] = []
+        self.paused: set[Member] = set()
         for number in range(1, options.members + 1):
-            first = options.port if network else options.port + 2 * (number - 1)
-            host = network.address(number) if network else "127.0.0.1"
-            self.members.append(Member(number, host, (first, first + 1), self.directory))
-
-    def start(self, member: Member) -> Process:
-        if member.runs():
-            raise RuntimeError(f"{member.name} runs already")
-        command = [
-            str(self.binary),
-            *member_flags(member.name, member.directory, member.client, member.peer),
-            "--initial-cluster",
-            ",".join(f"{other.name}={other.peer}" for other in self.members),
-            "--initial-cluster-token",
-            "cairn-local",
-            "--initial-cluster-state",
-            "new",
-            *self.flags,
-        ]
-        if self.network:
-            command = self.network.inside(member.number) + command
-        if shutil.which("setpriv"):
-            # So that no member outlives this script, however that ends.
-            command = ["setpriv", "--pdeathsig", "KILL", "--"] + command
-        # A session of its own: Ctrl-C is for this script, which then asks each member to end.
-        member.process = Process(command, member.log, has_own_session=True)
-        member.paused = member.expected = False
-        return member.process
+            port = options.port if network else options.port + 2 * (number - 1)
+            host, inside = (network.address(number), network.inside(number)) if network else ("127.0.0.1", [])
+            member = Member(self.cluster, f"m{number}", f"http://{host}:{port}", f"http://{host}:{port + 1}", inside)
+            # Ctrl-C is for this script, which then asks each member to end.
+            member.has_own_session = True
+            self.members.append(member)
 
     def start_all(self) -> None:
-        for process in [self.start(member) for member in self.members]:
-            process.wait_until_ready(60)
+        for member in [member.launch(initial_cluster(self.members), *self.flags) for member in self.members]:
+            member.wait_until_ready(60)
 
     def introduce(self) -> None:
         endpoints = ",".join(member.client for member in self.members)
-        print(f"{len(self.members)} members of {self.binary}; data and logs are in {self.directory}\n")
+        print(f"{len(self.members)} members of {self.cluster.binary}; data and logs are in {self.cluster.folder}\n")
         for member in self.members:
-            print(
-                f"  {member.name}  clients {member.client}  members {member.peer}  pid {member.process and member.process.child.pid}"
-            )
+            print(f"  {member.name}  clients {member.client}  members {member.peer}  pid {member.child.pid}")
         print(
             f"""
 In another shell:
@@ -204,8 +161,8 @@ Here: `kill 1`, `start 1`, `pause 2`, `continue 2`; `help` lists all. Ctrl-C sto
 
     def tell_of_ended(self) -> None:
         for member in self.members:
-            if not member.runs() and not member.expected:
-                member.expected = True
+            if member.has_crashed():
+                member.kill()
                 print(f"{member.name} has ended:\n{tail(member.log)}", flush=True)
 
     def command(self, words: list[str]) -> str | None:
@@ -219,19 +176,20 @@ Here: `kill 1`, `start 1`, `pause 2`, `continue 2`; `help` lists all. Ctrl-C sto
             print(HELP)
         elif verb == "status":
             for member in self.members:
-                state = "paused" if member.paused else "runs"
+                state = "paused" if member in self.paused else "runs"
                 print(f"{member.name} {state if member.runs() else 'does not run'}")
         elif verb == "start":
-            self.start(self.member(rest[0]))
+            member = self.member(rest[0])
+            if member.runs():
+                raise RuntimeError(f"{member.name} runs already")
+            self.paused.discard(member)
+            member.start()
         elif verb in ("kill", "stop"):
-            member = self.running(rest[0])
-            member.expected = True
-            member.signal(signal.SIGKILL if verb == "kill" else signal.SIGTERM)
-            member.wait(30)
+            self.running(rest[0]).stop(signal.SIGKILL if verb == "kill" else signal.SIGTERM, 30)
         elif verb in signals:
             member = self.running(rest[0])
-            member.signal(signals[verb])
-            member.paused = verb == "pause"
+            member.child.send_signal(signals[verb])
+            (self.paused.add if verb == "pause" else self.paused.discard)(member)
         elif verb in namespaces.COMMANDS:
             if not self.network:
                 raise RuntimeError("that needs --namespaces")
@@ -252,17 +210,11 @@ Here: `kill 1`, `start 1`, `pause 2`, `continue 2`; `help` lists all. Ctrl-C sto
         return member
 
     def end_all(self) -> None:
-        running = [member for member in self.members if member.runs()]
-        for member in running:
-            member.signal(signal.SIGCONT)
-            member.signal(signal.SIGTERM)
-        limit = time.monotonic() + 10
-        for member in running:
-            try:
-                member.wait(max(0, limit - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                member.signal(signal.SIGKILL)
-                member.wait(30)
+        with self.cluster, contextlib.suppress(RuntimeError):
+            for member in self.cluster.started:
+                member.child.send_signal(signal.SIGCONT)
+                member.child.terminate()
+            until("all have exited", lambda: not any(member.runs() for member in self.cluster.started), 10)
 
 
 def read(lines: "queue.Queue[str | None]") -> None:

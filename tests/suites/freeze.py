@@ -11,20 +11,20 @@ import argparse
 import base64
 import contextlib
 import functools
-import http.client
+import http
 import json
 import pathlib
 import random
 import re
 import shutil
-import socket
 import string
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from suites.common.suite import PATIENCE, ROOT, Process, eventually, output, until
+from suites.common.members import Cluster, Member, request
+from suites.common.suite import ROOT, eventually, output, until
 
 Json = dict[str, Any]
 STORED = ROOT / "crates/cairn/tests/stored"
@@ -52,55 +52,35 @@ def prefix(name: str) -> Json:
     return {"key": encoded(f"/{name}/"), "range_end": encoded(f"/{name}0")}
 
 
-class Release:
+class Release(Cluster):
     """A binary, which runs in the working directory."""
 
     def __init__(self, binary: pathlib.Path, logs: pathlib.Path) -> None:
-        self.binary, self.logs = binary, logs
+        super().__init__(logs, binary, cwd=pathlib.Path(), environment=ENVIRONMENT)
         (self.version,) = re.findall(r"Cairn Version: (\S+)", output(binary, "--version"))
-        self.servers: list[Server] = []
 
     def is_at_least(self, version: str) -> bool:
         return list(map(int, self.version.split("."))) >= list(map(int, version.split(".")))
 
-    def run(self, line: str) -> str:
-        return output(self.binary, *line.split())
-
-    @contextlib.contextmanager
-    def working_in(self, folder: pathlib.Path) -> Iterator[None]:
-        with contextlib.chdir(folder):
-            try:
-                yield
-            finally:
-                self.kill_all()
-
-    def kill_all(self) -> None:
-        while self.servers:
-            self.servers.pop().kill()
+    def tool(self, line: str) -> str:
+        return self.run(self.binary, *line.split())
 
 
-class Server(Process):
+class Server(Member):
+    """It is launched at once, on sockets in the working directory."""
+
     def __init__(self, release: Release, name: str, directory: str, *flags: str) -> None:
-        self.release, self.name = release, name
-        client, peer = f"unix://{name}.client", f"unix://{name}.peer"
-        own = [f"--name={name}", f"--data-dir={directory}"]
-        own += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
-        own += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
-        super().__init__([release.binary, *own, *flags], release.logs / f"{name}.log", environment=ENVIRONMENT)
-        release.servers.append(self)
+        super().__init__(release, name, f"unix://{name}.client", f"unix://{name}.peer")
+        self.release, self.data = release, pathlib.Path(directory)
+        self.launch(*flags)
 
-    def exchange(self, path: str, request: Json, user: str = "") -> tuple[int, Json]:
+    def exchange(self, path: str, fields: Json, user: str = "") -> tuple[int, Json]:
         """The status and the body of a response. Reads may use the kept history."""
         headers = {"Grpc-Metadata-Cairn-Kept-History": "true"}
         if user:
             headers["Authorization"] = self.call("auth/authenticate", name=user, password=PASSWORD)["token"]
-        with contextlib.closing(http.client.HTTPConnection("localhost")) as connection:
-            connection.sock = socket.socket(socket.AF_UNIX)
-            connection.sock.settimeout(PATIENCE)
-            connection.sock.connect(f"{self.name}.client")
-            connection.request("POST", f"/v3/{path}", json.dumps(request), headers)
-            response = connection.getresponse()
-            return response.status, json.loads(response.read())
+        status, text = request("POST", self.client, f"/v3/{path}", fields, headers)
+        return status, json.loads(text)
 
     def call(self, path: str, login: str = "", /, **request: object) -> Json:
         status, response = self.exchange(path, request, login)
@@ -113,9 +93,9 @@ class Server(Process):
         return int(response["header"]["revision"])
 
     def run(self, line: str) -> str:
-        return eventually(lambda: self.release.run(f"{line} --endpoints=unix://{self.name}.client"))
+        return eventually(lambda: self.cairn(*line.split()))
 
-    def leads(self, login: str) -> bool:
+    def leads(self, login: str = "") -> bool:
         status = self.call("maintenance/status", login)
         return bool(status.get("leader") == status["header"]["member_id"])
 
@@ -157,7 +137,7 @@ def enable_authentication(server: Server) -> None:
 
 
 def wait_for_backup(release: Release, key: str, options: str) -> None:
-    until(f"{key} is in the backups", lambda: key in release.run(f"backup get {key} {options}"))
+    until(f"{key} is in the backups", lambda: key in release.tool(f"backup get {key} {options}"))
 
 
 def write_lone_member(release: Release) -> dict[str, str]:
@@ -194,8 +174,8 @@ def write_lone_member(release: Release) -> dict[str, str]:
     if flags and DICTIONARY not in pathlib.Path("member/member/cairn.redb").read_bytes():
         raise RuntimeError("the member has trained no dictionary")
 
-    release.run("migrate export --data-dir=member --to=for-etcd")
-    release.run(f"restore {url} --data-dir=restored {NEW}")
+    release.tool("migrate export --data-dir=member --to=for-etcd")
+    release.tool(f"restore {url} --data-dir=restored {NEW}")
     output("cp", "-a", "member", "killed")
     killed = Server(release, "a", "killed", *flags)
     killed.wait_until_ready()
@@ -339,12 +319,12 @@ def run_cases(release: Release, variables: Mapping[str, str]) -> dict[str, list[
         servers, reports[name] = {}, []
         for verb, *words in lines:
             if verb == "cairn":
-                release.run(" ".join(words))
+                release.tool(" ".join(words))
             elif verb == "serve":
                 servers[words[0]] = Server(release, *words)
             else:
                 reports[name].append(eventually(functools.partial(report, servers[words[0]], words[1])))
-        release.kill_all()
+        release.close()
     return reports
 
 
@@ -356,7 +336,7 @@ def main() -> None:
     print(f"{top} has the data and the server logs, and stays after a failure", flush=True)
     release, written, sparse, archive = Release(binary, top), top / "written", top / "sparse", top / "stored.tar"
     written.mkdir()
-    with release.working_in(written):
+    with contextlib.chdir(written), release:
         variables = write_lone_member(release)
         write_cluster(release)
     for path in list(written.rglob("*")):
@@ -369,7 +349,7 @@ def main() -> None:
     tar = ["tar", f"--file={archive}", f"--directory={sparse}", "--format=gnu", "--sparse", "--sort=name"]
     tar += ["--owner=0", "--group=0", "--numeric-owner"]
     output(*tar, "--create", ".")
-    with release.working_in(written):
+    with contextlib.chdir(written), release:
         cases = run_cases(release, variables)
     (sparse / "report.json").write_text(json.dumps({"variables": variables, "cases": cases}))
     output(*tar, "--append", "./report.json")

@@ -13,8 +13,9 @@ import re
 import shutil
 import tempfile
 
-from suites.common.control_plane import ControlPlane, Processes
-from suites.common.suite import ROOT, eventually, expect, free_port, isolate, member_flags, until
+from suites.common.control_plane import ControlPlane
+from suites.common.members import Cluster, Member, initial_cluster
+from suites.common.suite import ROOT, eventually, expect, isolate, until
 
 MEMBERS = ("m1", "m2", "m3")
 STANDBY = "standby"
@@ -22,36 +23,33 @@ CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 PREFIX = "/registry/configmaps/default/"
 
 
-class Machines(Processes):
+class Machines(Cluster):
     """The members and the standby."""
 
     def __init__(self, folder: pathlib.Path, cairn: pathlib.Path) -> None:
-        super().__init__(folder)
-        self.cairn, self.backups = cairn.resolve(), f"file://{folder}/backups"
-        self.clients = {name: f"http://127.0.0.1:{free_port()}" for name in (*MEMBERS, STANDBY)}
-        self.peers = {name: f"http://127.0.0.1:{free_port()}" for name in self.clients}
-        self.founders = "--initial-cluster=" + ",".join(f"{name}={self.peers[name]}" for name in MEMBERS)
+        self.backups = f"file://{folder}/backups"
+        super().__init__(folder, cairn, f"--backup-url={self.backups}")
+        self.founders = initial_cluster([Member(self, name) for name in MEMBERS])
+        Member(self, STANDBY)
 
     def boot(self, name: str, *flags: str) -> None:
-        own = member_flags(name, self.folder / name, self.clients[name], self.peers[name])
-        self.start(name, self.cairn, *own, f"--backup-url={self.backups}", *flags)
+        self.members[name].launch(*flags)
 
     def boot_standby(self) -> None:
-        self.boot(STANDBY, "--replica-of=" + ",".join(self.peers[name] for name in MEMBERS))
+        self.boot(STANDBY, "--replica-of=" + ",".join(self.members[name].peer for name in MEMBERS))
 
     def lose(self, *names: str) -> None:
         for name in names:
-            self.processes[name].kill()
+            self.members[name].kill()
         for name in names:
             shutil.rmtree(self.folder / name)
 
     def command(self, names: tuple[str, ...], *arguments: str) -> str:
         """Repeats a command of `cairn` at these machines until it succeeds."""
-        endpoints = "--endpoints=" + ",".join(self.clients[name] for name in names)
-        return eventually(lambda: self.run(self.cairn, *arguments, endpoints))
+        return eventually(lambda: self.cairn(*arguments, at=[self.members[name] for name in names]))
 
-    def add(self, name: str, to: str) -> None:
-        printed = self.command((to,), "member", "add", name, f"--peer-urls={self.peers[name]}")
+    def join(self, name: str, to: str) -> None:
+        printed = self.command((to,), "member", "add", name, f"--peer-urls={self.members[name].peer}")
         members = re.findall(r'ETCD_INITIAL_CLUSTER="(.*)"', printed)[0]
         self.boot(name, f"--initial-cluster={members}", "--initial-cluster-state=existing")
         self.command((to,), "endpoint", "health", "--cluster")
@@ -77,7 +75,7 @@ def main() -> None:
             machines.boot(name, machines.founders)
         machines.boot_standby()
         machines.command((STANDBY,), "endpoint", "health")
-        endpoints = list(machines.clients.values())
+        endpoints = [member.client for member in machines.members.values()]
         with ControlPlane(machines.folder / "plane", options.kubernetes, options.binary, (), endpoints) as plane:
             for recover in (lose_most_machines, lose_region, lose_all_disks):
                 member, survived = recover(machines, plane)
@@ -117,24 +115,24 @@ def lose_most_machines(machines: Machines, plane: ControlPlane) -> tuple[str, se
     lost = tuple(name for name in MEMBERS if name != survivor)
     machines.command(MEMBERS, "backup", "now")
     until("the survivor knows the standby", (machines.folder / survivor / "member/standbys").exists)
-    machines.processes[survivor].kill()
+    machines.members[survivor].kill()
     create(plane, "in-the-backups")
     machines.command(lost, "backup", "now")
     create(plane, "on-the-standby")
     survived = machines.stored(STANDBY)
-    machines.processes[STANDBY].stop()
+    machines.members[STANDBY].stop()
     create(plane, "lost-with-the-majority")
     machines.lose(*lost)
     machines.boot_standby()
     machines.command((STANDBY,), "ctl", "get", "key", "--consistency=s")
 
     machines.boot(survivor, machines.founders, "--force-new-cluster")
-    machines.processes[survivor].wait_until_ready()
-    machines.processes[survivor].stop()
+    machines.members[survivor].wait_until_ready()
+    machines.members[survivor].stop()
     machines.boot(survivor, machines.founders)
     machines.lose(STANDBY)
     for name in lost:
-        machines.add(name, survivor)
+        machines.join(name, survivor)
     machines.boot_standby()
     return survivor, survived
 
@@ -143,7 +141,7 @@ def lose_region(machines: Machines, plane: ControlPlane) -> tuple[str, set[str]]
     """The standby was down for the last writes, of which the backups have some."""
     machines.command(MEMBERS, "backup", "now")
     machines.stored(STANDBY)
-    machines.processes[STANDBY].stop()
+    machines.members[STANDBY].stop()
     create(plane, "saved-from-the-region")
     machines.command(MEMBERS, "backup", "now")
     survived = machines.stored(MEMBERS[0])
@@ -153,7 +151,7 @@ def lose_region(machines: Machines, plane: ControlPlane) -> tuple[str, set[str]]
 
     machines.command((STANDBY,), "replica", "promote", "--failover")
     for name in MEMBERS:
-        machines.add(name, STANDBY)
+        machines.join(name, STANDBY)
     machines.command(MEMBERS, "member", "remove", STANDBY)
     return MEMBERS[0], survived
 
@@ -169,13 +167,13 @@ def lose_all_disks(machines: Machines, plane: ControlPlane) -> tuple[str, set[st
     until("all wait for a restore", lambda: all("cairn restore" in machines.log(name) for name in MEMBERS))
 
     for name in MEMBERS:
-        machines.processes[name].stop()
+        machines.members[name].stop()
     first = MEMBERS[0]
-    own = [f"--data-dir={first}", f"--name={first}", f"--initial-advertise-peer-urls={machines.peers[first]}"]
-    restore = f"'{machines.cairn}' restore {machines.backups} {' '.join(own)} {machines.founders} 2>&1"
+    own = [f"--data-dir={first}", f"--name={first}", f"--initial-advertise-peer-urls={machines.members[first].peer}"]
+    restore = f"'{machines.binary}' restore {machines.backups} {' '.join(own)} {machines.founders} 2>&1"
     printed = re.findall(r"# on (\w+)\n\s*cairn (.*)", machines.run("sh", "-c", restore))
     for name, arguments in printed:
-        machines.run("sh", "-c", f"'{machines.cairn}' {arguments} --data-dir={name}")
+        machines.run("sh", "-c", f"'{machines.binary}' {arguments} --data-dir={name}")
     for name in MEMBERS:
         machines.boot(name, machines.founders)
     return first, survived

@@ -23,7 +23,8 @@ import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from suites.common.control_plane import ControlPlane, Processes
+from suites.common.control_plane import ControlPlane
+from suites.common.members import Cluster
 from suites.common.suite import PATIENCE, ROOT, eventually, expect, free_port, isolate
 
 # The seconds between the compactions of each tenant. A page token expires after one or two intervals.
@@ -36,11 +37,15 @@ STORE = "/api/v1/namespaces/store"
 NO_SPACE = "database space exceeded"
 
 
-class Members(Processes):
+def login(user: str) -> list[str]:
+    return ["--cacert=ca.crt", f"--cert={user}.crt", f"--key={user}.key"]
+
+
+class Tenants(Cluster):
     def __init__(self, folder: pathlib.Path, cairn: pathlib.Path, etcd: pathlib.Path) -> None:
-        super().__init__(folder)
-        self.cairn, self.etcd = cairn.resolve(), etcd.resolve()
-        self.endpoints = [f"https://127.0.0.1:{free_port()}" for _ in range(3)]
+        super().__init__(folder, cairn)
+        self.etcd, self.client_flags = etcd.resolve(), login("root")
+        self.endpoints = [member.client for member in self.add(3, "https")]
 
     def start_all(self) -> None:
         new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
@@ -48,29 +53,18 @@ class Members(Processes):
         for name in ("ca", "member", "root", *INTERVALS):
             line = f"{new} -subj /CN={name} -out {name}.crt -keyout {name}.key {'' if name == 'ca' else signed}"
             self.run(*line.split())
-        peers = {f"m{number}": f"https://127.0.0.1:{free_port()}" for number in (1, 2, 3)}
         tls = ("cert-file=member.crt", "key-file=member.key", "trusted-ca-file=ca.crt", "client-cert-auth")
-        for (name, peer), client in zip(peers.items(), self.endpoints, strict=True):
-            # The long timeout keeps a busy machine from causing an election.
-            flags = f"""--name={name} --keep-history=1h --election-timeout=5000
-                --listen-client-urls={client} --advertise-client-urls={client}
-                --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}
-                --initial-cluster={",".join(map("=".join, peers.items()))}"""
-            self.start(name, self.cairn, *flags.split(), *(side + flag for side in ("--", "--peer-") for flag in tls))
+        flags = [side + flag for side in ("--", "--peer-") for flag in tls]
+        # The long timeout keeps a busy machine from causing an election.
+        self.found(list(self.members.values()), "--keep-history=1h", "--election-timeout=5000", *flags)
         eventually(lambda: self.etcdctl("endpoint", "health"))
         for command in ("user add root --no-password", "user grant-role root root", "auth enable"):
             self.etcdctl(*command.split())
         for name, quota in QUOTAS.items():
-            self.command("tenant", "set", name, f"--prefix=/{name}", f"--quota={quota}", f"--user={name}")
-
-    def login(self, user: str) -> list[str]:
-        return [f"--endpoints={','.join(self.endpoints)}", "--cacert=ca.crt", f"--cert={user}.crt", f"--key={user}.key"]
-
-    def command(self, *arguments: str) -> str:
-        return self.run(self.cairn, *arguments, *self.login("root"))
+            self.cairn("tenant", "set", name, f"--prefix=/{name}", f"--quota={quota}", f"--user={name}")
 
     def etcdctl(self, *arguments: str, user: str = "root") -> str:
-        return self.run(self.etcd / "etcdctl", *arguments, *self.login(user))
+        return self.run(self.etcd / "etcdctl", *arguments, f"--endpoints={','.join(self.endpoints)}", *login(user))
 
     def revision(self) -> int:
         return int(json.loads(self.etcdctl("get", "a", "-wjson"))["header"]["revision"])
@@ -88,7 +82,7 @@ class Members(Processes):
         flags = f"""--etcd-prefix=/{name} --etcd-compaction-interval={INTERVALS[name]}s
             --etcd-cafile=../ca.crt --etcd-certfile=../{name}.crt --etcd-keyfile=../{name}.key"""
         return ControlPlane(
-            self.folder / name, kubernetes, self.cairn, endpoints=self.endpoints, port=free_port(), flags=flags.split()
+            self.folder / name, kubernetes, self.binary, endpoints=self.endpoints, port=free_port(), flags=flags.split()
         )
 
 
@@ -104,7 +98,7 @@ def main() -> None:
     etcd = pathlib.Path(os.environ["CAIRN_ETCD_BIN_DIR"])
     with (
         tempfile.TemporaryDirectory(prefix="cairn-tenants-") as folder,
-        Members(options.keep or pathlib.Path(folder), options.binary, etcd) as members,
+        Tenants(options.keep or pathlib.Path(folder), options.binary, etcd) as members,
     ):
         members.start_all()
         with contextlib.ExitStack() as stack:
@@ -115,11 +109,11 @@ def main() -> None:
             undo(members, planes["shop"], objects, revision)
             check_health(members, planes)
             change_counters(members, planes["shop"])
-            print(members.command("tenant", "export", "shop", "shop.db"), flush=True)
+            print(members.cairn("tenant", "export", "shop", "shop.db"), flush=True)
         start_on_etcd(members, options.kubernetes, objects)
 
 
-def delete_namespace(members: Members, plane: ControlPlane) -> tuple[dict[str, object], int]:
+def delete_namespace(members: Tenants, plane: ControlPlane) -> tuple[dict[str, object], int]:
     """Returns the objects of the namespace, and the revision after its deletion."""
     flags = "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --controllers=namespace-controller"
     plane.start("manager", plane.programs / "kube-controller-manager", *flags.split())
@@ -166,7 +160,7 @@ def has_expired(plane: ControlPlane, page: str) -> bool:
     return status == http.HTTPStatus.GONE
 
 
-def fill_quota(members: Members, planes: dict[str, ControlPlane]) -> None:
+def fill_quota(members: Tenants, planes: dict[str, ControlPlane]) -> None:
     plane, others, is_done = planes["reports"], [planes["shop"], planes["archive"]], threading.Event()
     with ThreadPoolExecutor() as pool:
         writers = [pool.submit(write_until, other, is_done) for other in others]
@@ -174,7 +168,7 @@ def fill_quota(members: Members, planes: dict[str, ControlPlane]) -> None:
             # The small objects leave less room than the deletions need.
             names = fill(plane, "large", 100_000) + fill(plane, "small", 0)
             expect(len(names) > 10, f"reports gets '{NO_SPACE}' after {len(names)} objects")
-            print(members.command("tenant", "list"), flush=True)
+            print(members.cairn("tenant", "list"), flush=True)
             for other in others:
                 create(other, "beside-a-full-tenant", 100_000)
             expect(not members.etcdctl("alarm", "list"), "there is no alarm")
@@ -214,17 +208,17 @@ def write_until(plane: ControlPlane, is_done: threading.Event) -> int:
     return writes
 
 
-def undo(members: Members, plane: ControlPlane, objects: dict[str, object], revision: int) -> None:
+def undo(members: Tenants, plane: ControlPlane, objects: dict[str, object], revision: int) -> None:
     # Once all clients have compacted, only --keep-history keeps the namespace.
     members.etcdctl("compact", str(members.revision()))
     is_compacted = all(members.is_compacted(user, revision) for user in ("root", *INTERVALS))
     expect(is_compacted, "all clients have compacted the deletion of the namespace")
-    print(members.command("undo", "/shop/", "--namespace=store", "--yes"), flush=True)
+    print(members.cairn("undo", "/shop/", "--namespace=store", "--yes"), flush=True)
     expect(identities(plane) == objects, "the API server serves the namespace's objects again")
     expect(plane.call("GET", STORE)["status"]["phase"] == "Active", "the namespace is active")
 
 
-def check_health(members: Members, planes: dict[str, ControlPlane]) -> None:
+def check_health(members: Tenants, planes: dict[str, ControlPlane]) -> None:
     for name, plane in planes.items():
         expect(plane.request("GET", "/readyz") == (http.HTTPStatus.OK, "ok"), f"{name} is ready")
         # An API server gets this from `Status`, which returns the size of the caller's tenant.
@@ -235,7 +229,7 @@ def check_health(members: Members, planes: dict[str, ControlPlane]) -> None:
     expect(not members.etcdctl("alarm", "list"), "there is still no alarm")
 
 
-def change_counters(members: Members, plane: ControlPlane) -> None:
+def change_counters(members: Tenants, plane: ControlPlane) -> None:
     """An API server panics if `compact_rev_key` vanishes, and each of these steps gives that name another meaning."""
     store = "tenant set store --prefix=/shop/ --quota=100MiB"
     steps = [
@@ -247,7 +241,7 @@ def change_counters(members: Members, plane: ControlPlane) -> None:
     ]
     for number, (commands, counter) in enumerate(steps):
         for command in commands:
-            members.command(*command.split())
+            members.cairn(*command.split())
         revision = members.revision()
         deadline = time.monotonic() + PATIENCE
         while int(members.etcdctl("get", counter, "--print-value-only").strip() or 0) < revision:
@@ -257,13 +251,13 @@ def change_counters(members: Members, plane: ControlPlane) -> None:
         expect(bool(create(plane, f"after-step-{number}")), f"it compacts and writes after `{commands[-1]}`")
 
 
-def start_on_etcd(members: Members, kubernetes: pathlib.Path, objects: dict[str, object]) -> None:
+def start_on_etcd(members: Tenants, kubernetes: pathlib.Path, objects: dict[str, object]) -> None:
     members.run(members.etcd / "etcdutl", "snapshot", "restore", "shop.db", "--data-dir=restored")
     members.start("etcd", members.etcd / "etcd", "--data-dir=restored")
     keys = eventually(lambda: members.run(members.etcd / "etcdctl", "get", "/", "--prefix", "--keys-only")).split()
     expect(bool(keys) and all(key.startswith("/shop/") for key in keys), f"etcd has {len(keys)} keys, all of shop")
     folder, endpoints = members.folder / "on-etcd", ["http://127.0.0.1:2379"]
-    with ControlPlane(folder, kubernetes, members.cairn, endpoints=endpoints, flags=["--etcd-prefix=/shop"]) as plane:
+    with ControlPlane(folder, kubernetes, members.binary, endpoints=endpoints, flags=["--etcd-prefix=/shop"]) as plane:
         expect(identities(plane) == objects, "an API server on etcd serves the objects of shop")
         expect(bool(create(plane, "on-etcd")), "it can write")
 

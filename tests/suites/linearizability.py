@@ -15,7 +15,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from suites.common.suite import ROOT, Process, expect, finish, free_port, member_flags, skip, until
+from suites.common.members import Cluster, Member, local_url
+from suites.common.suite import ROOT, expect, finish, skip, until
 
 CAIRN = os.environ.setdefault("CAIRN_BIN", str(ROOT / "target/debug/cairn"))
 CHECK = [CAIRN, "check", "linearizability"]
@@ -119,17 +120,16 @@ def planted_bugs(top: Path, server: str) -> None:
 
 def cluster_of_the_user(top: Path) -> None:
     """A member with TLS and a user who owns one prefix, on which another client writes and compacts."""
-    url = f"https://127.0.0.1:{free_port()}"
-    flags = [*member_flags("default", top / "member", url), "--auto-tls", "--bcrypt-cost=4"]
-    reach = [f"--endpoints={url}", "--insecure-skip-tls-verify"]
+    with Cluster(top, CAIRN) as cluster:
+        member = Member(cluster, "member", local_url("https"))
+        cluster.callback(shutil.rmtree, member.data, ignore_errors=True)
+        member.serve("--auto-tls", "--bcrypt-cost=4")
+        reach = [f"--endpoints={member.client}", "--insecure-skip-tls-verify"]
+        cluster.client_flags = [reach[1], "--dial-timeout=60s", "--command-timeout=60s", "--user=root:secret"]
 
-    def ctl(line: str) -> str:
-        patient = ["--dial-timeout=60s", "--command-timeout=60s"]
-        command = [CAIRN, "ctl", *reach, *patient, "--user=root:secret", *line.split()]
-        return subprocess.check_output(command, input="secret\n", text=True)
+        def ctl(line: str) -> str:
+            return member.cairn("ctl", *line.split(), stdin="secret\n")
 
-    member = Process([CAIRN, *flags], top / "member.log")
-    try:
         for name in ["root", "ann"]:
             ctl(f"user add {name}:secret")
             ctl(f"role add {name}")
@@ -159,9 +159,6 @@ def cluster_of_the_user(top: Path) -> None:
             until("the run has begun", (top / "interrupted/set").exists)
             running.send_signal(signal.SIGINT)
         expect(ctl("get ann --prefix --keys-only").split() == ["ann/other"], "runs remove their keys, and no others")
-    finally:
-        member.kill()
-        shutil.rmtree(top / "member", ignore_errors=True)
 
 
 def is_alive(pid: int) -> bool:

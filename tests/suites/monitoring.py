@@ -5,19 +5,17 @@
 An alert counts once it is pending. scripts/test/alerts tests how long each one waits.
 """
 
-import contextlib
 import json
 import pathlib
 import re
 import secrets
-import subprocess
 import sys
 import tempfile
 import urllib.parse
-import urllib.request
 from typing import Any
 
-from suites.common.suite import ROOT, Process, eventually, expect, free_port, member_flags, until
+from suites.common.members import Cluster, Member, absolute, fetch, local_url
+from suites.common.suite import ROOT, eventually, expect, free_port, until
 
 REFERENCE = ROOT / "docs/reference"
 # These depend on the machine and its load.
@@ -26,8 +24,7 @@ ADDRESS = f"127.0.0.1:{free_port()}"
 
 
 def ask(path: str) -> Any:
-    with urllib.request.urlopen(f"http://{ADDRESS}/api/v1/{path}", timeout=60) as response:
-        return json.load(response)["data"]
+    return json.loads(fetch(f"http://{ADDRESS}", f"/api/v1/{path}"))["data"]
 
 
 def wait_for_data(query: str) -> None:
@@ -46,32 +43,22 @@ def wait_for_alerts(*names: str) -> None:
     expect(not errors, f"no rule fails {errors}")
 
 
-def check(cairn: str, prometheus: str, folder: pathlib.Path, stack: contextlib.ExitStack) -> None:
-    def start(name: str, *command: str) -> Process:
-        process = Process(command, folder / f"{name}.log")
-        stack.callback(process.kill)
-        return process
-
-    def member(at: int, *flags: str) -> Process:
-        flags += (f"--cluster-secret-file={folder}/secret",)
-        return start(f"m{at}", cairn, *member_flags(f"m{at}", folder / f"m{at}", clients[at], peers[at]), *flags)
-
+def check(cluster: Cluster, prometheus: str) -> None:
     def run(*words: str) -> None:
-        eventually(lambda: subprocess.run([cairn, *words, f"--endpoints={clients[0]}"], check=True))
+        eventually(lambda: members[0].cairn(*words))
 
+    folder = cluster.folder
     (folder / "secret").write_text(secrets.token_hex())
-    clients, peers = ([f"http://127.0.0.1:{free_port()}" for _ in range(4)] for _ in range(2))
-    cluster = ",".join(f"m{at}={peers[at]}" for at in range(3))
-    members = [member(at, f"--initial-cluster={cluster}", f"--backup-url=file://{folder}/backups") for at in range(3)]
+    members = cluster.found(cluster.add(3), f"--backup-url=file://{folder}/backups")
     run("tenant", "set", "shop", "--prefix=/shop/", "--quota=1MiB")
     # Only a server with TLS and a revocation list exports the metrics of certificates.
-    subprocess.run([cairn, "init", "10.0.0.1", f"--dir={folder}/init"], check=True, stdout=subprocess.DEVNULL)
+    cluster.run(cluster.client, "init", "10.0.0.1", f"--dir={folder}/init")
     names = {"cert": "server.crt", "key": "server.key", "trusted-ca": "ca.crt", "client-crl": "ca.crl"}
     tls = [f"--{flag}-file={folder}/init/10.0.0.1/{name}" for flag, name in names.items()]
-    tls.append(f"--listen-client-urls={clients[3]},https://127.0.0.1:{free_port()}")
-    replica = member(3, f"--replica-of={','.join(peers[:3])}", *tls)
-    replica.wait_until_ready()
-    targets = [{"targets": [url.removeprefix("http://") for url in clients]}]
+    replica = Member(cluster, "replica")
+    tls.append(f"--listen-client-urls={replica.client},{local_url('https')}")
+    replica.launch(f"--replica-of={','.join(member.peer for member in members)}", *tls).wait_until_ready()
+    targets = [{"targets": [member.address for member in cluster.members.values()]}]
     config = {
         "global": {"scrape_interval": "3s", "evaluation_interval": "3s"},
         "rule_files": [str(REFERENCE / "alerts.yml")],
@@ -79,7 +66,7 @@ def check(cairn: str, prometheus: str, folder: pathlib.Path, stack: contextlib.E
     }
     (folder / "config").write_text(json.dumps(config))
     files = [f"--config.file={folder}/config", f"--storage.tsdb.path={folder}/series"]
-    start("prometheus", prometheus, *files, f"--web.listen-address={ADDRESS}")
+    cluster.start("prometheus", absolute(prometheus), *files, f"--web.listen-address={ADDRESS}")
     rules = (REFERENCE / "alerts.yml").read_text()
     for selector in ["sum(up) == 4", *set(re.findall(r"\b(?:cairn|etcd)_\w+(?:{.*?})?", rules))]:
         wait_for_data(selector)
@@ -106,5 +93,8 @@ def check(cairn: str, prometheus: str, folder: pathlib.Path, stack: contextlib.E
 def main() -> None:
     if len(sys.argv) != 3:
         sys.exit(__doc__)
-    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as processes:
-        check(sys.argv[1], sys.argv[2], pathlib.Path(directory), processes)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Cluster(pathlib.Path(folder), sys.argv[1], f"--cluster-secret-file={folder}/secret") as cluster,
+    ):
+        check(cluster, sys.argv[2])

@@ -31,8 +31,10 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from suites.common.members import member_flags
 from suites.common.namespaces import ip
-from suites.common.suite import HUNG, ROOT, Process, finish, isolate, member_flags
+from suites.common.processes import Process
+from suites.common.suite import HUNG, ROOT, finish, isolate
 
 HOST, GUEST, GUEST_MAC, SHELL_PORT = "10.0.0.1", "10.0.0.2", "02:00:00:00:00:02", 23
 SECTOR, DISK_BYTES = 4096, 512 << 20
@@ -125,7 +127,7 @@ class Disk:
         return f"{len(lost)} of {len(self.durable)} cached sectors dropped"
 
 
-class Member:
+class Guest:
     """A member in the guest, its client, and the phases that it has left."""
 
     def __init__(self, number: int, system: str, compression: str, at: pathlib.Path, options: argparse.Namespace):
@@ -314,9 +316,9 @@ class Member:
             await self.start()
         if not self.phases:
             return
-        if self.phase.run == Member.snapshot and not self.peers:
+        if self.phase.run == Guest.snapshot and not self.peers:
             await self.join_peers()
-        await (self.kill() if self.phase.run == Member.first_start else self.fill())
+        await (self.kill() if self.phase.run == Guest.first_start else self.fill())
         repeating = asyncio.create_task(self.repeat_phase())
         await until(lambda: self.disk.has_stopped or repeating.done())
         if repeating.done():
@@ -337,7 +339,7 @@ class Member:
 
 @dataclasses.dataclass(frozen=True)
 class Phase:
-    run: Callable[[Member], Awaitable[None]]
+    run: Callable[[Guest], Awaitable[None]]
     # The disk stops after at most this many. With too few, no cut reaches the end of the phase.
     flushes: int
     # What the member logs at its beginning and its end.
@@ -346,11 +348,11 @@ class Phase:
 
 
 PHASES = {
-    "first-start": Phase(Member.first_start, 50, "", READY),
-    "writes": Phase(Member.writes, 60, "", EXITED),
-    "compaction": Phase(Member.compaction, 60, "", "finished scheduled compaction"),
-    "defragmentation": Phase(Member.defragmentation, 100, "starting defragment", "finished defragment"),
-    "snapshot": Phase(Member.snapshot, 35, "receiving database snapshot", "applied snapshot"),
+    "first-start": Phase(Guest.first_start, 50, "", READY),
+    "writes": Phase(Guest.writes, 60, "", EXITED),
+    "compaction": Phase(Guest.compaction, 60, "", "finished scheduled compaction"),
+    "defragmentation": Phase(Guest.defragmentation, 100, "starting defragment", "finished defragment"),
+    "snapshot": Phase(Guest.snapshot, 35, "receiving database snapshot", "applied snapshot"),
 }
 
 
@@ -369,7 +371,7 @@ def build_guest(installed: str, binary: pathlib.Path, at: pathlib.Path) -> None:
     subprocess.run("find . | bin/busybox cpio -o -H newc > ../initramfs", shell=True, cwd=root, check=True)
 
 
-async def boot(members: list[Member], at: pathlib.Path) -> list[str]:
+async def boot(members: list[Guest], at: pathlib.Path) -> list[str]:
     """Runs the guest until each member has failed, is done, or has a stopped disk. Returns the failures."""
     console = at / "console.log"
     console.write_text("")
@@ -400,7 +402,7 @@ async def boot(members: list[Member], at: pathlib.Path) -> list[str]:
     return [f"{member.name}: {str(error) or repr(error)}" for member, error in zip(members, errors) if error]
 
 
-def cut_all_phases(members: list[Member], at: pathlib.Path) -> list[str]:
+def cut_all_phases(members: list[Guest], at: pathlib.Path) -> list[str]:
     # A cut that has missed its phase is checked too, and repeated.
     for _ in range(2 * len(members[0].phases) + 5):
         is_last = not any(member.phases for member in members)
@@ -428,7 +430,7 @@ def main() -> None:
     at = pathlib.Path(tempfile.mkdtemp(prefix="cairn-power-cuts-"))
     build_guest(installed, options.binary, at)
     kinds = itertools.product(["ext4", "xfs"], ["none", "zstd"])
-    members = [Member(number, *kind, at, options) for number, kind in enumerate(kinds)]
+    members = [Guest(number, *kind, at, options) for number, kind in enumerate(kinds)]
     try:
         failures = cut_all_phases(members, at)
     finally:

@@ -24,7 +24,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-from suites.common.suite import CACHE, PATIENCE, ROOT, Process, finish, free_port, member_flags, skip, until
+from suites.common.members import Cluster, Member, absolute
+from suites.common.processes import Process
+from suites.common.suite import CACHE, PATIENCE, ROOT, finish, free_port, skip, until
 
 RECIPES = ROOT / "docs" / "recipes"
 INSTALLED = CACHE / "recipes"
@@ -81,20 +83,18 @@ def install() -> dict[str, list[str]]:
     return programs
 
 
-class Server:
+class Server(Member):
     """A member that dies once, when all recipes are in the middle of something, and comes back behind a compaction."""
 
-    def __init__(self, cairn: str, binary: str, directory: pathlib.Path, recipes: int) -> None:
-        self.cairn, self.directory = cairn, directory
-        self.address = f"127.0.0.1:{free_port()}"
-        flags = member_flags("default", directory / "data", f"http://{self.address}")
-        self.process = Process([binary, *flags], directory / "server.log", lambda: self.ctl("get", "x") is not None)
+    def __init__(self, cluster: Cluster, recipes: int) -> None:
+        super().__init__(cluster)
+        self.is_ready = lambda: self.ctl("get", "x") is not None
         # What is changed before the compaction.
         self.meanwhile: list[Callable[[], object]] = []
         self.outage = threading.Barrier(recipes, self.die_and_return, PATIENCE)
 
     def die_and_return(self) -> None:
-        self.process.restart(signal.SIGKILL)
+        self.restart(signal.SIGKILL)
         for change in self.meanwhile:
             change()
         revision = json.loads(self.ctl("put", "x", "", "--write-out=json") or "{}")["header"]["revision"]
@@ -102,11 +102,11 @@ class Server:
 
     def ctl(self, *words: str) -> str | None:
         """What etcdctl prints; None if it fails."""
-        command = [self.cairn, "ctl", "--endpoints", self.address, *words]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
-        return done.stdout if done.returncode == 0 else None
+        with contextlib.suppress(RuntimeError):
+            return self.cairn("ctl", *words)
+        return None
 
-    def get(self, key: str) -> str:
+    def value(self, key: str) -> str:
         return (self.ctl("get", "--print-value-only", key) or "").strip()
 
 
@@ -133,7 +133,7 @@ class Recipe:
 
     def __init__(self, server: Server, name: str, command: list[str]) -> None:
         self.server, self.command = server, command
-        self.directory = server.directory / name
+        self.directory = server.cluster.folder / name
         self.directory.mkdir()
         self.processes: list[Program] = []
 
@@ -197,7 +197,7 @@ def lock(recipe: Recipe) -> None:
         recipe.server.outage.wait()
         second.wait_for("written with token")
     first.wait_for("refused")
-    assert recipe.server.get("data/accounts") == "second"
+    assert recipe.server.value("data/accounts") == "second"
     recipe.start("accounts", "third", "0s").wait_for("written with token")
 
 
@@ -220,7 +220,7 @@ def lock_by_curl(recipe: Recipe) -> None:
     recipe.server.ctl("lease", "revoke", key.removeprefix("late/"))
     (recipe.directory / "lost").touch()
     late.wait_for("the lock is lost")
-    assert recipe.server.get("late") == ""
+    assert recipe.server.value("late") == ""
 
 
 def election(recipe: Recipe) -> None:
@@ -229,8 +229,8 @@ def election(recipe: Recipe) -> None:
 
     def leader(without: str = "") -> str:
         """Who has had the last turn, once that is another one."""
-        until("somebody leads", lambda: server.get("turns/office") not in ("", without))
-        return server.get("turns/office")
+        until("somebody leads", lambda: server.value("turns/office") not in ("", without))
+        return server.value("turns/office")
 
     first = leader()
     with candidates[first].paused():
@@ -238,7 +238,7 @@ def election(recipe: Recipe) -> None:
         second = leader(first)
     # It goes on, finds that it leads no more, and has no further turn.
     candidates[first].wait_for("standing again")
-    assert server.get("turns/office") == second
+    assert server.value("turns/office") == second
     candidates[second].child.terminate()
     assert leader(second) != second
 
@@ -298,15 +298,15 @@ RECIPES_BY_NAME: dict[str, Callable[[Recipe], None]] = {
 def try_all(cairn: str, binary: str, programs: dict[str, list[str]]) -> bool:
     """Whether all kept their promises on this server."""
     kind = pathlib.Path(binary).name
-    with tempfile.TemporaryDirectory(prefix="cairn-recipes-") as directory:
-        server = Server(cairn, binary, pathlib.Path(directory), len(programs))
-        try:
-            server.process.wait_until_ready()
-            with concurrent.futures.ThreadPoolExecutor(len(programs)) as pool:
-                tries = [pool.submit(try_one, kind, server, name, command) for name, command in programs.items()]
-                return all(one.result() for one in tries)
-        finally:
-            server.process.kill()
+    with (
+        tempfile.TemporaryDirectory(prefix="cairn-recipes-") as folder,
+        Cluster(pathlib.Path(folder), binary) as cluster,
+    ):
+        cluster.client = absolute(cairn)
+        server = Server(cluster, len(programs)).serve()
+        with concurrent.futures.ThreadPoolExecutor(len(programs)) as pool:
+            tries = [pool.submit(try_one, kind, server, name, command) for name, command in programs.items()]
+            return all(one.result() for one in tries)
 
 
 def try_one(kind: str, server: Server, name: str, command: list[str]) -> bool:

@@ -28,8 +28,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from suites.benches import kubeadm_member
 from suites.benches.applications import WORDS, application, container, status
-from suites.common.control_plane import TOKEN, ControlPlane, Processes
-from suites.common.suite import HUNG, NOT_YET, ROOT, free_port, isolate, member_flags
+from suites.common.control_plane import TOKEN, ControlPlane
+from suites.common.members import Cluster, initial_cluster, local_url
+from suites.common.suite import HUNG, NOT_YET, ROOT, isolate
 
 # The method, the path and the body.
 Request = tuple[str, str, object]
@@ -165,23 +166,19 @@ class Client:
         raise RuntimeError(f"a watcher of {pods} pods received {types}")
 
 
-def start_members(members: Processes, binary: pathlib.Path, *, separate_http: bool) -> list[str]:
+def start_members(cluster: Cluster, *, separate_http: bool) -> list[str]:
     """Starts three with kubeadm's flags and certificates, and returns their endpoints."""
-    kubeadm_member.make_keys(members.folder / "keys")
-    clients, peers = ({f"m{number}": f"https://127.0.0.1:{free_port()}" for number in range(3)} for _ in range(2))
-    for name in clients:
-        flags = [*kubeadm_member.FLAGS, *member_flags(name, members.folder / name, clients[name], peers[name])]
-        flags.append(f"--initial-cluster={','.join(map('='.join, peers.items()))}")
-        flags.append(f"--listen-metrics-urls=http://127.0.0.1:{free_port()}")
-        if separate_http:
-            flags.append(f"--listen-client-http-urls=https://127.0.0.1:{free_port()}")
-        members.start(name, binary.resolve(), *flags)
-    for member in members.processes.values():
+    kubeadm_member.make_keys(cluster.folder / "keys")
+    members = cluster.add(3, "https")
+    for member in members:
+        flags = [*kubeadm_member.FLAGS, initial_cluster(members), f"--listen-metrics-urls={local_url()}"]
+        member.launch(*flags, *([f"--listen-client-http-urls={local_url('https')}"] if separate_http else []))
+    for member in members:
         member.wait_until_ready()
-    return list(clients.values())
+    return [member.client for member in members]
 
 
-def usage(members: Processes) -> tuple[float, int]:
+def usage(members: Cluster) -> tuple[float, int]:
     """Their CPU seconds, and the bytes that they have written to disk."""
     ticks = written = 0
     for name, member in members.processes.items():
@@ -194,7 +191,7 @@ def usage(members: Processes) -> tuple[float, int]:
 
 
 @contextlib.contextmanager
-def phase(name: str, members: Processes, figures: Figures) -> Iterator[None]:
+def phase(name: str, members: Cluster, figures: Figures) -> Iterator[None]:
     began, before = time.monotonic(), usage(members)
     yield
     seconds, written = (now - then for now, then in zip(usage(members), before, strict=True))
@@ -212,8 +209,8 @@ def measure(store: str, options: argparse.Namespace) -> Figures:
         # It is left last, since a watcher may wait until the API server exits.
         pool = stack.enter_context(ThreadPoolExecutor(len(NODES) + 2))
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cairn-kubernetes-")))
-        members = stack.enter_context(Processes(folder))
-        urls = start_members(members, vars(options)[store], separate_http=options.separate_http and store == "etcd")
+        members = stack.enter_context(Cluster(folder, vars(options)[store]))
+        urls = start_members(members, separate_http=options.separate_http and store == "etcd")
         flags = ["--etcd-cafile=keys/ca.crt", "--etcd-certfile=keys/client.crt", "--etcd-keyfile=keys/client.key"]
         flags.append("--etcd-compaction-interval=0")
         # The API server shares the cores with the store, so it collects its garbage less often.

@@ -19,11 +19,12 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from suites.common.members import Cluster, Member
 from suites.common.namespaces import Network, ip
-from suites.common.suite import NOT_YET, ROOT, Process, isolate, member_flags
+from suites.common.suite import NOT_YET, ROOT, isolate
 
 # Puts, and as many gets, per member and second.
 RATE = 5
@@ -170,22 +171,16 @@ class Links(Network):
         return Request(self.letters[place], method, sent - self.begun, time.monotonic() - self.begun, is_ok)
 
 
-def start(stack: contextlib.ExitStack, binary: pathlib.Path, links: Links) -> list[Process]:
+def start(stack: contextlib.ExitStack, binary: pathlib.Path, links: Links) -> Sequence[Member]:
     folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cairn-links-")))
-    cluster = ",".join(f"m{place}=http://{links.address(place)}:2380" for place in links.members())
-    members = []
+    cluster = stack.enter_context(Cluster(folder, binary, environment={"PATH": os.environ["PATH"]}))
     for place in links.members():
         # The effect of a loss depends on the congestion control, and machines differ in their default.
         route = ip("-n", links.name(place), "route").split()[:3]
         ip("-n", links.name(place), "route", "replace", *route, "congctl", "cubic")
-        name, host = f"m{place}", f"http://{links.address(place)}"
-        flags = [*member_flags(name, folder / name, f"{host}:2379", f"{host}:2380"), f"--initial-cluster={cluster}"]
-        command = [*links.inside(place), str(binary), *flags]
-        members.append(Process(command, folder / f"{name}.log", environment={"PATH": os.environ["PATH"]}))
-        stack.callback(members[-1].kill)
-    for member in members:
-        member.wait_until_ready()
-    return members
+        host = f"http://{links.address(place)}"
+        Member(cluster, f"m{place}", f"{host}:2379", f"{host}:2380", links.inside(place))
+    return cluster.found(list(cluster.members.values()))
 
 
 def run(binary: pathlib.Path, size: int, row: Row) -> list[Request]:

@@ -23,7 +23,8 @@ import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from suites.common.suite import NOT_YET, ROOT, Process, free_port, member_flags
+from suites.common.members import Cluster, Member, initial_cluster
+from suites.common.suite import NOT_YET, ROOT
 
 FLAGS = ["--quota-backend-bytes=-1", "--max-txn-ops=500", "--election-timeout=100", "--heartbeat-interval=10"]
 ETCD, SNAPSHOT, RESTORE, GET = (
@@ -90,15 +91,13 @@ def run(*command: str) -> int:
 class Site:
     """A member with its snapshot and its backups."""
 
-    def __init__(self, folder: pathlib.Path, shape: Shape) -> None:
-        self.folder, self.shape, self.port, self.draw = folder, shape, free_port(), random.Random(1)
-        self.data, self.snapshot, self.backups = folder / "data", str(folder / "snapshot.db"), folder / "backups"
-        self.flags = member_flags("a", self.data, f"http://127.0.0.1:{self.port}")
-        self.new_member = [flag for flag in self.flags if flag.startswith(("--name", "--data-dir", "--initial"))]
+    def __init__(self, cluster: Cluster, shape: Shape) -> None:
+        self.folder, self.shape, self.member, self.draw = cluster.folder, shape, Member(cluster, "a"), random.Random(1)
+        self.snapshot, self.backups = str(self.folder / "snapshot.db"), self.folder / "backups"
         self.backups.mkdir()
 
     def connect(self) -> http.client.HTTPConnection:
-        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE)
+        return http.client.HTTPConnection(self.member.address, timeout=PATIENCE)
 
     def call(self, method: str, request: object) -> Any:
         with contextlib.closing(self.connect()) as connection:
@@ -106,8 +105,8 @@ class Site:
             return response(connection)
 
     @contextlib.contextmanager
-    def serving(self, binary: str, keys: int, *flags: str) -> Iterator[Process]:
-        server = Process([binary, *FLAGS, *self.flags, *flags], self.folder / "log")
+    def serving(self, binary: str, keys: int, *flags: str) -> Iterator[Member]:
+        server = self.member.launch(initial_cluster([self.member]), *flags, binary=binary)
         count, began = {"key": encoded("/"), "range_end": encoded("0"), "count_only": True}, time.monotonic()
         try:
             found = None
@@ -139,7 +138,7 @@ class Site:
 
     def fill(self, cairn: str) -> None:
         keys, batch = self.shape.keys, min(500, 1_000_000 // self.shape.value_bytes)
-        client = [cairn, f"--endpoints=127.0.0.1:{self.port}", "--command-timeout=30m"]
+        client = [cairn, f"--endpoints={self.member.address}", "--command-timeout=30m"]
         with self.serving(cairn, 0, "--unsafe-no-fsync") as server:
             for first in range(0, keys, batch):
                 puts = [{"request_put": self.put(number)} for number in range(first, min(first + batch, keys))]
@@ -151,7 +150,7 @@ class Site:
             self.update()
             run(*client, "snapshot", "save", self.snapshot)
             server.stop()
-        shutil.rmtree(self.data)
+        shutil.rmtree(self.member.data)
 
     def evict(self) -> None:
         """Drops the snapshot and the backups from the page cache."""
@@ -164,11 +163,11 @@ class Site:
         if is_cold:
             self.evict()
         before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
-        peak = run(*command, *(self.new_member if server else []))
+        peak = run(*command, *(self.member.restore_flags() if server else []))
         with self.serving(server, self.shape.keys) if server else contextlib.nullcontext():
             seconds = time.monotonic() - began
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        shutil.rmtree(self.data, ignore_errors=True)
+        shutil.rmtree(self.member.data, ignore_errors=True)
         (self.folder / "copy").unlink(missing_ok=True)
         cpu = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
         return Cost(seconds, cpu, (after.ru_oublock - before.ru_oublock) * 512, peak)
@@ -218,9 +217,12 @@ def main() -> None:
     for name in options.shapes:
         keys, value_bytes, updates, targets = SHAPES[name]
         shape = Shape(int(keys * options.scale), value_bytes, max(1, int(updates * options.scale)), targets)
-        with tempfile.TemporaryDirectory(prefix="cairn-restore-") as folder:
+        with (
+            tempfile.TemporaryDirectory(prefix="cairn-restore-") as folder,
+            Cluster(pathlib.Path(folder), options.cairn, *FLAGS) as cluster,
+        ):
             print(f"\n{name}: ", end="", flush=True)
-            site = Site(pathlib.Path(folder), shape)
+            site = Site(cluster, shape)
             site.fill(options.cairn)
             missed += [f"{name}: {target}" for target in compare(site, options)]
     sys.exit("\n".join(missed) or 0)

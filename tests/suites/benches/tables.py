@@ -23,7 +23,8 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 
-from suites.common.suite import ROOT, Process, free_port, member_flags
+from suites.common.members import Cluster, Member
+from suites.common.suite import ROOT
 
 PAGE = ROOT / "docs/benchmarks.md"
 SERVERS = ["etcd", "cairn"]
@@ -262,12 +263,9 @@ def defragment(options: argparse.Namespace, _: str) -> list[Result]:
         keys = [{"key": f"object/{number:05}", "value": value} for number, value in enumerate(values)]
         (folder / "keys.json").write_text(json.dumps({"keys": keys}))
         for name, binary in binaries.items():
-            url = f"http://127.0.0.1:{free_port()}"
-            member = Process([binary, *member_flags(name, folder / name, url)], folder / f"{name}.log")
-            try:
-                member.wait_until_ready()
-                run(options.cairn, f"--endpoints={url}", "import", "--yes", folder / "keys.json")
-            finally:
+            with Cluster(folder, binary) as cluster:
+                member = Member(cluster, name).serve()
+                run(options.cairn, f"--endpoints={member.client}", "import", "--yes", folder / "keys.json")
                 member.stop()
         for name in turns(list(binaries), options.rounds):
             run("sync", "-f", folder)

@@ -18,7 +18,8 @@ import subprocess
 import tempfile
 from collections.abc import Callable
 
-from suites.common.suite import CACHE, ROOT, Process, finish, free_port, member_flags, skip
+from suites.common.members import Cluster, Member
+from suites.common.suite import CACHE, ROOT, finish, skip
 
 SOURCES = ROOT / "tests" / "clients"
 INSTALLED = CACHE / "clients"
@@ -43,22 +44,15 @@ def main() -> None:
     if options.install is not None:
         finish()
     failed = False
-    with tempfile.TemporaryDirectory() as directory:
-        folder = pathlib.Path(directory)
-        path = folder / "socket"
-        tcp, unix = f"127.0.0.1:{free_port()}", f"unix://{path}"
-        flags = member_flags("default", folder / "data", f"http://{tcp}")
-        server = Process([options.binary, *flags, f"--listen-client-urls=http://{tcp},{unix}"], folder / "server.log")
-        try:
-            server.wait_until_ready()
-            endpoints = {name: [tcp, f"http://{tcp}", unix] for name in GO}
-            endpoints |= {"python": [tcp, f"unix:{path}"], "node": [f"http://{tcp}"]}
-            # This one starts a member of its own.
-            endpoints["patroni"] = [options.binary] if options.binary == default else []
-            for name, command in commands.items():
-                failed |= try_client(name, command, endpoints[name])
-        finally:
-            server.kill()
+    with tempfile.TemporaryDirectory() as folder, Cluster(pathlib.Path(folder), options.binary) as cluster:
+        member, path = Member(cluster), f"{folder}/socket"
+        member.serve(f"--listen-client-urls={member.client},unix://{path}")
+        endpoints = {name: [member.address, member.client, f"unix://{path}"] for name in GO}
+        endpoints |= {"python": [member.address, f"unix:{path}"], "node": [member.client]}
+        # This one starts a member of its own.
+        endpoints["patroni"] = [options.binary] if options.binary == default else []
+        for name, command in commands.items():
+            failed |= try_client(name, command, endpoints[name])
     finish(failed)
 
 

@@ -1,15 +1,14 @@
 """Patroni logs in with only a certificate, starts two PostgreSQL servers, and switches over. The argument is Cairn."""
 
-import contextlib
 import json
 import os
 import pathlib
-import subprocess
 import sys
 import tempfile
-import urllib.request
 
-from suites.common.suite import Process, expect, free_port, member_flags, until
+from suites.common.members import Cluster, Member, fetch, local_url
+from suites.common.processes import Process
+from suites.common.suite import expect, free_port, until
 
 PROGRAMS = pathlib.Path(sys.executable).parent
 # PostgreSQL refuses to run as root.
@@ -22,10 +21,6 @@ USERS = [
     "user grant-role patroni patroni",
     "auth enable",
 ]
-
-
-def run(*command: str | pathlib.Path) -> str:
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
 
 
 class Node:
@@ -55,49 +50,36 @@ class Node:
         self.process = Process([*UNPRIVILEGED, PROGRAMS / "patroni", self.file], folder / f"{name}.log")
 
     def becomes(self, role: str) -> None:
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        until(f"{self.file.stem} is the {role}", lambda: opener.open(f"http://{self.api}/{role}").read(), 60)
+        until(f"{self.file.stem} is the {role}", lambda: fetch(f"http://{self.api}", f"/{role}"), 60)
 
 
-def switch_over(cairn: str, stack: contextlib.ExitStack) -> None:
-    folder, address = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory())), f"127.0.0.1:{free_port()}"
+def switch_over(cluster: Cluster) -> None:
+    folder = cluster.folder
     for words in ("server", "client root", "client patroni"):
-        run(cairn, "cert", *words.split(), f"--dir={folder}")
-    flags = [*member_flags("default", folder / "data", f"https://{address}"), "--client-cert-auth"]
-    flags += [
-        f"--cert-file={folder}/server.crt",
-        f"--key-file={folder}/server.key",
-        f"--trusted-ca-file={folder}/ca.crt",
-    ]
-    member = Process([cairn, *flags], folder / "cairn.log")
-    stack.callback(member.kill)
-    member.wait_until_ready()
-    root = [
-        f"--endpoints=https://{address}",
-        f"--cacert={folder}/ca.crt",
-        f"--cert={folder}/root.crt",
-        f"--key={folder}/root.key",
-    ]
+        cluster.run(cluster.client, "cert", *words.split(), f"--dir={folder}")
+    member = Member(cluster, client=local_url("https"))
+    member.serve("--client-cert-auth", "--cert-file=server.crt", "--key-file=server.key", "--trusted-ca-file=ca.crt")
+    cluster.client_flags = ["--cacert=ca.crt", "--cert=root.crt", "--key=root.key"]
     for line in USERS:
-        run(cairn, *line.split(), *root)
+        member.cairn(*line.split())
 
-    first = Node("first", folder, address)
-    stack.callback(first.process.stop)
+    first = Node("first", folder, member.address)
+    cluster.callback(first.process.stop)
     until("Patroni is refused without the flag", lambda: "CommonName" in first.process.output(), 60)
     member.command.append("--json-cert-users=patroni")
     member.restart()
     first.becomes("primary")
-    second = Node("second", folder, address)
-    stack.callback(second.process.stop)
+    second = Node("second", folder, member.address)
+    cluster.callback(second.process.stop)
     second.becomes("replica")
-    until("the replica streams", lambda: "streaming" in run(cairn, "get", "/service/shop/members/second", *root), 60)
-    run(PROGRAMS / "patronictl", "-c", first.file, "switchover", "--candidate=second", "--force")
+    until("the replica streams", lambda: "streaming" in member.cairn("get", "/service/shop/members/second"), 60)
+    cluster.run(PROGRAMS / "patronictl", "-c", first.file, "switchover", "--candidate=second", "--force")
     second.becomes("primary")
     first.becomes("replica")
-    leader = run(cairn, "get", "/service/shop/leader", "--print-value-only", *root)
+    leader = member.cairn("get", "/service/shop/leader", "--print-value-only").strip()
     expect(leader == "second", "Patroni has switched over with only a certificate")
 
 
 def main() -> None:
-    with contextlib.ExitStack() as cleanup:
-        switch_over(sys.argv[1], cleanup)
+    with tempfile.TemporaryDirectory() as folder, Cluster(pathlib.Path(folder), sys.argv[1]) as cluster:
+        switch_over(cluster)

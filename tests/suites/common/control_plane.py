@@ -1,18 +1,15 @@
 """A real Kubernetes API server, with a member of Cairn as its etcd. Both use default ports, so they need a network namespace."""
 
-import contextlib
 import functools
-import http.client
+import http
 import json
 import pathlib
 import ssl
-import subprocess
-import sys
-from collections.abc import Callable, Sequence
-from types import TracebackType
+from collections.abc import Sequence
 from typing import Any, Self
 
-from suites.common.suite import PATIENCE, Process
+from suites.common.members import absolute, request
+from suites.common.processes import Processes
 
 TOKEN = "made-up"
 KUBECONFIG = """
@@ -29,40 +26,6 @@ API_SERVER = """--cert-dir=certs --token-auth-file=tokens.csv
     --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key"""
 
 
-class Processes:
-    """Processes that run in `folder`, with `inside` before their command lines, until the `with` block is left."""
-
-    def __init__(self, folder: pathlib.Path, inside: Sequence[str] = ()) -> None:
-        self.folder, self.inside = folder, inside
-        self.processes: dict[str, Process] = {}
-
-    def __enter__(self) -> Self:
-        self.folder.mkdir(exist_ok=True)
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
-        for name, process in self.processes.items():
-            process.kill()
-            if kind is RuntimeError:
-                print(f"--- {name}", *self.log(name).splitlines()[-10:], sep="\n", file=sys.stderr)
-
-    def start(self, name: str, *command: str | pathlib.Path, is_ready: Callable[[], object] | None = None) -> Process:
-        self.processes[name] = Process([*self.inside, *command], self.folder / f"{name}.log", is_ready, cwd=self.folder)
-        return self.processes[name]
-
-    def log(self, name: str) -> str:
-        return self.processes[name].output()
-
-    def run(self, *command: str | pathlib.Path, stdin: str = "") -> str:
-        line = [*self.inside, *map(str, command)]
-        ran = subprocess.run(
-            line, cwd=self.folder, input=stdin, capture_output=True, text=True, timeout=4 * PATIENCE, check=False
-        )
-        if ran.returncode != 0:
-            raise RuntimeError(f"{' '.join(line)}: {ran.stdout}{ran.stderr}")
-        return ran.stdout
-
-
 class ControlPlane(Processes):
     """`programs` has those of Kubernetes."""
 
@@ -70,7 +33,7 @@ class ControlPlane(Processes):
         self,
         folder: pathlib.Path,
         programs: pathlib.Path,
-        cairn: pathlib.Path,
+        cairn: str | pathlib.Path,
         inside: Sequence[str] = (),
         endpoints: Sequence[str] = (),
         *,
@@ -79,7 +42,7 @@ class ControlPlane(Processes):
     ) -> None:
         """With `endpoints`, it uses those and starts no member. `port` and `flags` are for the API server."""
         super().__init__(folder, inside)
-        self.programs, self.cairn = programs.resolve(), cairn.resolve()
+        self.programs, self.cairn = programs.resolve(), absolute(cairn)
         self.endpoints, self.port, self.flags = endpoints, port, flags
 
     def __enter__(self) -> Self:
@@ -121,9 +84,4 @@ class ControlPlane(Processes):
         tls = ssl.create_default_context(cafile=self.folder / "certs/apiserver.crt")
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": kind}
-        with contextlib.closing(
-            http.client.HTTPSConnection("127.0.0.1", self.port, timeout=PATIENCE, context=tls)
-        ) as to:
-            to.request(method, path, None if body is None else json.dumps(body), headers)
-            response = to.getresponse()
-            return response.status, response.read().decode()
+        return request(method, f"https://127.0.0.1:{self.port}", path, body, headers, tls=tls)

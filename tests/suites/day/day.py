@@ -21,9 +21,10 @@ import tempfile
 import time
 from typing import NamedTuple
 
-from suites.common.suite import finish
-from suites.day import libraries
-from suites.day.routes import REVERSE_PROXIES, Servers
+from suites.common.members import Cluster
+from suites.common.suite import HUNG, finish
+from suites.day import libraries, routes
+from suites.day.routes import REVERSE_PROXIES
 from suites.day.workloads import WORKLOADS, Client, Day
 
 DIMENSIONS = {
@@ -97,24 +98,31 @@ def run(case: Case, is_cairn: bool, options: argparse.Namespace) -> Outcome:
         if has_replica := is_cairn and case.route == "replica":
             (directory / "secret").write_text("the-secret-of-an-ordinary-day")
             flags.append(f"--cluster-secret-file={directory}/secret")
-        servers = Servers(stack, options.binary if is_cairn else options.etcd, directory, tls)
-        servers.start_members(3 if case.workload == "restart" else 1, flags)
+        binary = options.binary if is_cairn else options.etcd
+        cluster = stack.enter_context(Cluster(directory, binary, *tls, *routes.UNHURRIED, *flags))
+        count = 3 if case.workload == "restart" else 1
+        members = cluster.found([routes.add(cluster, f"m{at}", bool(tls)) for at in range(count)])
+        endpoints = [member.address for member in members]
         if has_replica:
-            servers.start_replica(flags)
+            replica, sources = routes.add(cluster, "replica", bool(tls)), ",".join(member.peer for member in members)
+            replica.launch(f"--replica-of={sources}", f"--replica-max-lag={HUNG}s").wait_until_ready()
+            endpoints = [replica.address]
         if case.route == "proxy":
-            servers.start_proxy("gateway" if case.encoding == "json" else "grpc-proxy")
+            endpoints = [
+                routes.start_proxy(cluster, "gateway" if case.encoding == "json" else "grpc-proxy", members, tls)
+            ]
         if case.route in REVERSE_PROXIES:
-            servers.start_reverse_proxy(options.proxies.resolve() / case.route)
+            endpoints = [routes.start_reverse_proxy(cluster, options.proxies.resolve() / case.route, members[0])]
         if case.link == "slow":
-            servers.slow_down(SLOW_BYTES_PER_SECOND)
-        clients = [connect(case, servers.endpoints, directory / "ca.crt", options) for _ in range(5)]
+            endpoints = list(routes.slow_down(cluster, endpoints, SLOW_BYTES_PER_SECOND))
+        clients = [connect(case, endpoints, directory / "ca.crt", options) for _ in range(5)]
         for client in clients:
             stack.callback(client.close)
-        restarts = [member.restart for member in servers.members]
+        restarts = [member.restart for member in members]
         day = Day(clients, restarts, case.link == "slow", options.seed, options.patience)
         day.attempt(lambda: WORKLOADS[case.workload](day))
         # Calls that still wait fail once the clients are closed, which is not the server's fault.
-        return Outcome(dict(day.errors), list(day.wrong), servers.usage())
+        return Outcome(dict(day.errors), list(day.wrong), cluster.usage())
 
 
 def connect(case: Case, endpoints: list[str], ca: pathlib.Path, options: argparse.Namespace) -> Client:

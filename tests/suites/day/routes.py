@@ -1,18 +1,18 @@
-"""The servers of one case, and the link to them."""
+"""The servers of one case, and the routes to them. Each function that adds a route returns the address for clients."""
 
 import contextlib
-import http.client
 import pathlib
-import re
 import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 
-from suites.common.suite import HUNG, Process, free_port, member_flags
+from suites.common.members import Cluster, Member, local_url
+from suites.common.processes import Processes
+from suites.common.suite import free_port
 
-# The lines of a server log that explain no failure.
-NOISE = re.compile('"level":"info"|took too long|request stats|invalid auth token|secret file is world-readable')
+# A busy machine must cause no election and no timeout.
+UNHURRIED = ["--unsafe-no-fsync", "--election-timeout=5000"]
 # The arguments and the configuration of each reverse proxy. Their buffers and windows have the default sizes.
 REVERSE_PROXIES = {
     "caddy": (
@@ -44,92 +44,52 @@ def connect(to: str) -> socket.socket:
     return socket.create_connection(("127.0.0.1", int(to.split(":")[1])))
 
 
-def is_healthy(at: str) -> bool:
-    with contextlib.closing(http.client.HTTPConnection(at, timeout=HUNG)) as connection:
-        connection.request("GET", "/health")
-        return connection.getresponse().status == http.HTTPStatus.OK
-
-
 def is_listening(at: str) -> bool:
     connect(at).close()
     return True
 
 
-class Servers:
-    """Members, and what clients reach them through. They end with `stack`."""
+def add(cluster: Cluster, name: str, has_tls: bool) -> Member:
+    """A member that is ready while it is healthy. Proxies reach it without TLS."""
+    member = Member(cluster, name)
+    member.is_ready = member.is_healthy
+    if has_tls:
+        member.client = local_url("https")
+    return member
 
-    def __init__(self, stack: contextlib.ExitStack, binary: str, directory: pathlib.Path, tls: list[str]) -> None:
-        """`tls` has the flags for a certificate, if clients use TLS."""
-        self.stack, self.binary, self.directory, self.tls = stack, binary, directory, tls
-        self.processes: list[Process] = []
-        self.members: list[Process] = []
-        # The addresses of the members for peers and for a proxy, and those that the clients use.
-        self.peers: list[str] = []
-        self.plain: list[str] = []
-        self.endpoints: list[str] = []
 
-    def run(self, name: str, arguments: list[str], is_ready: Callable[[], bool], inside: Sequence[str] = ()) -> Process:
-        process = Process([*inside, self.binary, *arguments], self.directory / f"{name}.log", is_ready)
-        self.stack.callback(process.kill)
-        self.processes.append(process)
-        return process
+def start_proxy(cluster: Cluster, command: str, members: Sequence[Member], tls: list[str]) -> str:
+    listen = address()
+    flags = [
+        f"--listen-addr={listen}",
+        f"--endpoints={','.join(member.plain.removeprefix('http://') for member in members)}",
+    ]
+    if command == "grpc-proxy":
+        flags += [f"--advertise-client-url={listen}", f"--data-dir={cluster.folder / 'proxy'}", *tls]
+    cluster.start(
+        "proxy", cluster.binary, command, "start", *flags, is_ready=lambda: is_listening(listen)
+    ).wait_until_ready()
+    return listen
 
-    def usage(self) -> str:
-        """The CPU time and the peak memory of all processes together. Call it once, at the end."""
-        for process in self.processes:
-            process.account()
-        cpu = sum(process.cpu_seconds for process in self.processes)
-        return f"CPU {cpu:5.2f} s, {sum(process.peak_megabytes for process in self.processes):4.0f} MB"
 
-    def serve(self, name: str, peer: str, flags: list[str]) -> Process:
-        plain, secure = address(), address()
-        urls = f"http://{plain},https://{secure}" if self.tls else f"http://{plain}"
-        self.plain.append(plain)
-        self.endpoints.append(secure if self.tls else plain)
-        common = [*member_flags(name, self.directory / name, urls, peer), *self.tls]
-        # A busy machine must cause no election and no timeout.
-        common += ["--unsafe-no-fsync", "--election-timeout=5000"]
-        return self.run(name, common + flags, lambda: is_healthy(plain))
+def start_reverse_proxy(cluster: Cluster, program: pathlib.Path, member: Member) -> str:
+    listen, (arguments, config) = address(), REVERSE_PROXIES[program.name]
+    (cluster.folder / "config").write_text(config.replace("LISTEN", listen).replace("MEMBER", member.address))
+    environment = {"HOME": str(cluster.folder), "LD_LIBRARY_PATH": str(program.parent)}
+    proxy = cluster.enter_context(Processes(cluster.folder, environment=environment))
+    proxy.start("proxy", program, *arguments.split(), is_ready=lambda: is_listening(listen)).wait_until_ready()
+    return listen
 
-    def start_members(self, count: int, flags: list[str]) -> None:
-        self.peers = [f"http://{address()}" for _ in range(count)]
-        cluster = "--initial-cluster=" + ",".join(f"m{at}={peer}" for at, peer in enumerate(self.peers))
-        self.members = [self.serve(f"m{at}", peer, [cluster, *flags]) for at, peer in enumerate(self.peers)]
-        for member in self.members:
-            member.wait_until_ready()
 
-    def start_replica(self, flags: list[str]) -> None:
-        self.endpoints = []
-        sources = [f"--replica-of={','.join(self.peers)}", f"--replica-max-lag={HUNG}s"]
-        self.serve("replica", f"http://{address()}", sources + flags).wait_until_ready()
-
-    def start_proxy(self, command: str) -> None:
-        listen = address()
-        flags = [f"--listen-addr={listen}", f"--endpoints={','.join(self.plain)}"]
-        if command == "grpc-proxy":
-            flags += [f"--advertise-client-url={listen}", f"--data-dir={self.directory / 'proxy'}", *self.tls]
-        self.run("proxy", [command, "start", *flags], lambda: is_listening(listen)).wait_until_ready()
-        self.endpoints = [listen]
-
-    def start_reverse_proxy(self, program: pathlib.Path) -> None:
-        listen, (arguments, config) = address(), REVERSE_PROXIES[program.name]
-        (self.directory / "config").write_text(config.replace("LISTEN", listen).replace("MEMBER", self.plain[0]))
-        environment = {"HOME": str(self.directory), "LD_LIBRARY_PATH": str(program.parent)}
-        command, log = [str(program), *arguments.split()], self.directory / "proxy.log"
-        proxy = Process(command, log, lambda: is_listening(listen), cwd=self.directory, environment=environment)
-        self.stack.callback(proxy.kill)
-        proxy.wait_until_ready()
-        self.endpoints = [listen]
-
-    def slow_down(self, bytes_per_second: int) -> None:
-        """Puts one link between the clients and all endpoints."""
-        up, down = Direction(bytes_per_second), Direction(bytes_per_second)
-        for at, endpoint in enumerate(self.endpoints):
-            listener = self.stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1_024))
-            # This ends a blocked `accept`.
-            self.stack.callback(listener.shutdown, socket.SHUT_RDWR)
-            threading.Thread(target=relay, args=(listener, endpoint, up, down), daemon=True).start()
-            self.endpoints[at] = f"127.0.0.1:{listener.getsockname()[1]}"
+def slow_down(cluster: Cluster, endpoints: list[str], bytes_per_second: int) -> Iterator[str]:
+    """Puts one link between the clients and all endpoints."""
+    up, down = Direction(bytes_per_second), Direction(bytes_per_second)
+    for endpoint in endpoints:
+        listener = cluster.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1_024))
+        # This ends a blocked `accept`.
+        cluster.callback(listener.shutdown, socket.SHUT_RDWR)
+        threading.Thread(target=relay, args=(listener, endpoint, up, down), daemon=True).start()
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 class Direction:

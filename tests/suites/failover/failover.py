@@ -18,10 +18,11 @@ import threading
 import time
 from collections.abc import Iterator
 
+from suites.common.members import absolute
 from suites.common.namespaces import Network
 from suites.common.suite import NOT_YET, finish, free_port, isolate, until
 from suites.failover import trials
-from suites.failover.failing_cluster import FAULTS, SILENT, Cluster, ask, put
+from suites.failover.failing_cluster import FAULTS, SILENT, FailingCluster, ask, put
 from suites.failover.trials import EVENTS, PHASES, Trial
 
 ROUTES = {
@@ -41,12 +42,12 @@ SILENCE = 63
 LANES = 3
 
 
-def start_proxy(cluster: Cluster, system: str, server: str) -> str:
+def start_proxy(cluster: FailingCluster, system: str, server: str) -> str:
     listen = f"127.0.0.1:{free_port()}"
     flags = [f"--listen-addr={listen}", f"--endpoints={','.join(cluster.endpoints)}"]
     flags += [f"--advertise-client-url={listen}", f"--data-dir={cluster.folder / system}"]
     flags += ["--dial-keepalive-time=10s", "--dial-keepalive-timeout=6s"]
-    cluster.run(f"{system}-proxy", [server, "grpc-proxy", "start", *flags])
+    cluster.start(f"{system}-proxy", absolute(server), "grpc-proxy", "start", *flags)
     return listen
 
 
@@ -72,7 +73,7 @@ def events(endpoint: str) -> Iterator[None]:
 
 
 def run_case(
-    cluster: Cluster, programs: dict[str, tuple[str, str]], fault: str, role: str, chance: random.Random
+    cluster: FailingCluster, programs: dict[str, tuple[str, str]], fault: str, role: str, chance: random.Random
 ) -> dict[str, str]:
     """Returns the error of each trial, which is empty after a success."""
     until("there is a leader", lambda: any(map(cluster.leads, range(3))))
@@ -160,10 +161,9 @@ def main() -> None:
     def run(case: tuple[str, str]) -> bool:
         (fault, role), places = case, lanes.get()
         folder, title = root / f"{fault}-{role}", f"{role} {fault}, seed {options.seed}"
-        folder.mkdir()
         try:
-            with contextlib.ExitStack() as stack:
-                cluster = Cluster(stack, binary, folder, network, places)
+            with FailingCluster(binary, folder, network, places) as cluster:
+                cluster.start_all()
                 return judge(title, fault, run_case(cluster, programs, fault, role, random.Random(title)))
         except NOT_YET as error:
             print(f"FAILED: {title}: {error}", flush=True)

@@ -21,7 +21,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 
 from suites.common.suite import eventually, until
-from suites.failover.failing_cluster import Cluster, ask, keys, put
+from suites.failover.failing_cluster import FailingCluster, ask, keys, put
 
 PHASES = 6
 EVENTS = "/events/"
@@ -32,13 +32,13 @@ LIMIT = 30
 class Command:
     """A running etcdctl with its output. It ends with the cluster, and so does its job."""
 
-    def __init__(self, cluster: Cluster, name: str, words: list[str]) -> None:
+    def __init__(self, cluster: FailingCluster, name: str, words: list[str]) -> None:
         self.output, self.errors = (cluster.folder / f"{name}.{kind}" for kind in ("out", "err"))
         with self.output.open("wb") as output, self.errors.open("wb") as errors:
             self.child = subprocess.Popen(
                 words, stdin=subprocess.PIPE, stdout=output, stderr=errors, text=True, start_new_session=True
             )
-        cluster.stack.callback(self.kill)
+        cluster.callback(self.kill)
 
     def kill(self) -> None:
         if self.child.poll() is None:
@@ -62,7 +62,7 @@ class Command:
 
 @dataclasses.dataclass
 class Trial:
-    cluster: Cluster
+    cluster: FailingCluster
     # The names of its keys and files begin with it.
     name: str
     program: str
@@ -83,7 +83,7 @@ class Trial:
 
 
 def lock(trial: Trial) -> Iterator[None]:
-    gate = trial.cluster.stack.enter_context((trial.cluster.folder / trial.name).open("w"))
+    gate = trial.cluster.enter_context((trial.cluster.folder / trial.name).open("w"))
     fcntl.flock(gate, fcntl.LOCK_EX)
     holder = trial.start("lock", f"--ttl={trial.ttl}", trial.name, "flock", gate.name, "true")
     holder.require("it holds the lock", trial.keys)

@@ -3,7 +3,7 @@
 import re
 
 from suites.common.suite import until
-from suites.guides.applying import Cluster, environment
+from suites.guides.applying import Fleet, environment
 from suites.guides.deploying import SETTINGS
 from suites.guides.machines import Machine, Site
 from suites.guides.pages import RECOVER
@@ -12,7 +12,7 @@ HOSTILE = "sesame'; touch /pwned; $(touch /pwned) `touch /pwned` @ok@"
 
 
 def accidents(site: Site) -> None:
-    cluster, operator = Cluster(site), site.operator
+    cluster, operator = Fleet(site), site.operator
     members = cluster.create("--backup-url file:///srv/backups")
     bad_settings(cluster)
     members[0].run(f"echo ETCD_LOG_LEVEL=warn >> {SETTINGS}")
@@ -53,7 +53,7 @@ def return_old_machines(operator: Machine, old: list[Machine], member: Machine) 
     assert "would restore" in member.run(f"{command} --dry-run")
 
 
-def bad_settings(cluster: Cluster) -> None:
+def bad_settings(cluster: Fleet) -> None:
     for line, reason in (
         ("ETCD_ELECTION_TIMEOUT=soon", "cluster.env, line"),
         ("ETCD_QUOTA_BACKEND_BYTES=8", "in use"),
@@ -71,7 +71,7 @@ def bad_settings(cluster: Cluster) -> None:
     cluster.undo()
 
 
-def interrupt(cluster: Cluster) -> None:
+def interrupt(cluster: Fleet) -> None:
     operator, stale = cluster.operator, cluster.copy_folder()
     operator.run("openssl rand -hex 32 > cairn-cluster/backup.key")
     cluster.set("export ETCD_BACKUP_KEY_FILE=/etc/cairn/backup.key")

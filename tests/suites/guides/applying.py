@@ -45,7 +45,7 @@ def printed(output: str) -> Block:
     return Block("the output of cairn", "", "".join(re.findall(r"^    (.*\n)", output, re.MULTILINE)))
 
 
-class Cluster:
+class Fleet:
     def __init__(self, site: Site) -> None:
         self.site, self.operator = site, site.operator
         link_package(site, self.operator)

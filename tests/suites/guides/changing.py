@@ -4,7 +4,7 @@ import os
 import re
 
 from suites.common.suite import until
-from suites.guides.applying import PASSWORD, Cluster, environment, printed
+from suites.guides.applying import PASSWORD, Fleet, environment, printed
 from suites.guides.deploying import SETTINGS, SETTINGS_BLOCK
 from suites.guides.machines import Machine, Site
 from suites.guides.pages import BY_HAND, CHANGE, PRODUCTION, RECOVER, REPLICAS, WITH_INIT
@@ -12,7 +12,7 @@ from suites.guides.witness import etcd_program
 
 
 def production(site: Site) -> None:
-    cluster, operator, machines = Cluster(site), site.operator, site.machines
+    cluster, operator, machines = Fleet(site), site.operator, site.machines
     for _ in range(3):
         site.add().require_sudo_password(PASSWORD)
     steps = printed(operator.execute(PRODUCTION.block("Init")))
@@ -82,7 +82,7 @@ def check_access(operator: Machine) -> None:
         assert operator.attempt(f"curl -sSk {login} https://10.0.0.1:{port}/version")[0] != 0, f"{port} is open"
 
 
-def renew(cluster: Cluster) -> None:
+def renew(cluster: Fleet) -> None:
     operator, before, earlier = cluster.operator, cluster.states(), cluster.copy_folder()
     operator.execute(CHANGE.block("Issue new"))
     assert cluster.states() == before, "a member has restarted, or has other settings"
@@ -96,7 +96,7 @@ def renew(cluster: Cluster) -> None:
 
 def standbys(site: Site) -> None:
     """The cluster moves to its standbys, which are then lost."""
-    cluster, operator = Cluster(site), site.operator
+    cluster, operator = Fleet(site), site.operator
     first, second = cluster.create(), [site.add() for _ in range(3)]
     operator.execute(REPLICAS.block(WITH_INIT, "--standby"))
     stale = cluster.copy_folder()
@@ -130,7 +130,7 @@ def standbys(site: Site) -> None:
 
 def archives(site: Site) -> None:
     """One member with a DNS name and its own directories, which is upgraded, moved and rolled back."""
-    cluster, operator = Cluster(site), site.operator
+    cluster, operator = Fleet(site), site.operator
     first, second, folder = site.add(), site.add(), "--dir 'my cluster'"
     for machine in site.machines:
         machine.run("mkdir /share /disk && mount --bind /srv/backups /share")

@@ -3,7 +3,7 @@
 import re
 
 from suites.common.suite import until
-from suites.guides.applying import Cluster
+from suites.guides.applying import Fleet
 from suites.guides.machines import Machine, Site, at_once
 from suites.guides.operating import DEFAULT_CLUSTER
 from suites.guides.pages import BACKUP, ERASE, INSPECT, SECURITY, TENANTS, TROUBLESHOOTING, UNDO, WITH_INIT, Block
@@ -13,7 +13,7 @@ LEAKED = "hunter2-leaked"
 
 
 def daily(site: Site) -> None:
-    cluster, operator = Cluster(site), site.operator
+    cluster, operator = Fleet(site), site.operator
     compress = Block("one member compresses", "", "echo ETCD_COMPRESSION=zstd >> cairn-cluster/10.0.0.1/cairn.env")
     members = cluster.create_idle(TENANTS.block(WITH_INIT), compress)
     cluster.lead(members[0])

@@ -2,7 +2,7 @@
 
 import re
 
-from suites.guides.applying import Cluster
+from suites.guides.applying import Fleet
 from suites.guides.deploying import SECRET, SETTINGS, START, new_machine
 from suites.guides.machines import Machine, Site, at_once
 from suites.guides.operating import RESCUE, SET_ASIDE, require_passwords, start_cluster
@@ -28,7 +28,7 @@ def follow(blocks: list[Block], operator: Machine, members: list[Machine]) -> No
 
 def recover(site: Site) -> None:
     """The cluster of `cairn init`, with encrypted backups, goes through one recovery after another on the same machines."""
-    cluster, operator = Cluster(site), site.operator
+    cluster, operator = Fleet(site), site.operator
     members = first, second, third = cluster.create_idle(BACKUP.block(WITH_INIT, "backup.key"))
     witness = Witness(operator)
     witness.check(*endpoints([third, second, first], "https"))

@@ -23,7 +23,7 @@ READY = "curl -sS --fail-with-body 127.0.0.1:2381/readyz"
 MEMBER, PROXY = "10.0.0.1:2379", "127.0.0.1:23790"
 
 
-class Cluster(applying.Cluster):
+class Fleet(applying.Fleet):
     def admit_users(self, members: list[Machine]) -> None:
         self.members = members
         self.operator.execute(PRODUCTION.block("Connect"))
@@ -63,7 +63,7 @@ class Cluster(applying.Cluster):
 
 
 def revoke(site: Site) -> None:
-    cluster, operator = Cluster(site), site.operator
+    cluster, operator = Fleet(site), site.operator
     # `apply` continues what was begun by hand.
     members = [install(site, how) for how in ("apt install", "apt install", "tar -xf")]
     operator.run("cairn init 10.0.0.1 10.0.0.2 10.0.0.3")
@@ -96,7 +96,7 @@ def revoke(site: Site) -> None:
     cluster.finish()
 
 
-def lose_a_key(cluster: Cluster) -> None:
+def lose_a_key(cluster: Fleet) -> None:
     operator, own = cluster.operator, "cairn-cluster/10.0.0.1"
     tls = f"--cert-file {own}/server.crt --key-file {own}/server.key --trusted-ca-file {own}/ca.crt"
     tls += f" --client-crl-file {own}/ca.crl"
@@ -139,7 +139,7 @@ def check_with_openssl(operator: Machine, ca: str, valid: str, revoked: str) -> 
     assert "certificate revoked" in operator.attempt(f"{verify} {revoked}.crt")[1]
 
 
-def lose_the_leader(site: Site, cluster: Cluster) -> None:
+def lose_the_leader(site: Site, cluster: Fleet) -> None:
     """It goes on running, and never gets the lists."""
     operator, lost = cluster.operator, cluster.members.pop()
     cluster.lead(lost)
@@ -163,7 +163,7 @@ def lose_the_leader(site: Site, cluster: Cluster) -> None:
 
 def adopt(site: Site) -> None:
     """A cluster with a standby, set up by hand. With CAIRN_RELEASED_BIN, that release writes the folder and runs it."""
-    cluster, operator, released = Cluster(site), site.operator, os.environ.get("CAIRN_RELEASED_BIN")
+    cluster, operator, released = Fleet(site), site.operator, os.environ.get("CAIRN_RELEASED_BIN")
     members = [install(site, "apt install", "earlier") for _ in range(3)]
     for machine in members:
         machine.execute(BY_HAND.block("Install", "/srv/backups"))
@@ -205,7 +205,7 @@ def start_standby(operator: Machine, standby: Machine, files: str) -> None:
     standby.run(f"{READY} # repeat until it is current")
 
 
-def start_without_list(cluster: Cluster, path: str, flag: str) -> None:
+def start_without_list(cluster: Fleet, path: str, flag: str) -> None:
     first = cluster.members[0]
     first.run(f"mv {path} /etc/cairn/good && echo 1234 > {path}")
     restart = in_background(

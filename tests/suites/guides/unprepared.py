@@ -6,7 +6,7 @@ import re
 import time
 
 from suites.common.suite import until
-from suites.guides.applying import Cluster
+from suites.guides.applying import Fleet
 from suites.guides.deploying import new_machine
 from suites.guides.machines import Machine, Site
 from suites.guides.pages import RECOVER
@@ -31,7 +31,7 @@ IS_FREE = "flock -n /run/cairn-apply.lock true"
 
 
 def unprepared(site: Site) -> None:
-    cluster, operator = Cluster(site), site.operator
+    cluster, operator = Fleet(site), site.operator
     members = [site.add() for _ in range(3)]
     for machine in members:
         machine.run(REARRANGE)
@@ -60,7 +60,7 @@ def unprepared(site: Site) -> None:
         assert b"MainPID" in output and b"sesame" not in output and secret.encode() not in output
 
 
-def refuse_unfit_machines(cluster: Cluster, members: list[Machine]) -> None:
+def refuse_unfit_machines(cluster: Fleet, members: list[Machine]) -> None:
     operator, (first, second, third) = cluster.operator, members
     first.run("systemd-run -q --unit other --socket-property ListenStream=2379 sleep infinity")
     second.run("echo 'nfs.test:/cairn /srv nfs nofail 0 0' > /etc/fstab")
@@ -78,7 +78,7 @@ def refuse_unfit_machines(cluster: Cluster, members: list[Machine]) -> None:
     operator.run("sed -i '$d' cairn-cluster/10.0.0.3/cairn.env")
 
 
-def create_despite_accidents(cluster: Cluster, victim: Machine) -> None:
+def create_despite_accidents(cluster: Fleet, victim: Machine) -> None:
     """The victim is the last of the members."""
 
     def suffer(accident: str, flags: str) -> str:
@@ -110,7 +110,7 @@ def create_despite_accidents(cluster: Cluster, victim: Machine) -> None:
     assert "restart with the installed files" in cluster.apply()
 
 
-def revoke_beside_a_full_disk(cluster: Cluster, members: list[Machine]) -> None:
+def revoke_beside_a_full_disk(cluster: Fleet, members: list[Machine]) -> None:
     cluster.operator.run("cairn cert client shop --dir cairn-cluster/certs && cairn cert revoke shop")
     members[0].run("mount --bind -o ro /etc/cairn /etc/cairn")
     cluster.fail("The revoked certificates of users are still accepted by 10.0.0.1.")
@@ -125,7 +125,7 @@ def revoke_beside_a_full_disk(cluster: Cluster, members: list[Machine]) -> None:
 
 def lost_connection(site: Site) -> None:
     """A run keeps its lock at the prompt, and loses it with its network."""
-    cluster, operator, machine = Cluster(site), site.operator, new_machine(site)
+    cluster, operator, machine = Fleet(site), site.operator, new_machine(site)
     operator.run("cairn init 10.0.0.1; mkfifo keys; touch screen")
     operator.run("script -qfec '/usr/bin/cairn apply --create' /dev/null <> keys > screen & first=$!")
     until("it asks", lambda: "this plan?" in operator.run("cat screen"))
@@ -142,7 +142,7 @@ def lost_connection(site: Site) -> None:
 
 def returning(site: Site) -> None:
     """A member is off while it is replaced, and boots with an empty disk. Then its address goes to a machine with a name."""
-    cluster, operator = Cluster(site), site.operator
+    cluster, operator = Fleet(site), site.operator
     machines = [new_machine(site) for _ in range(4)]
     operator.run("cairn init 10.0.0.1 10.0.0.2 10.0.0.3; . cairn-cluster/client.env")
     cluster.apply("--create")

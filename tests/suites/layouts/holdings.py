@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from suites.common.suite import member_flags
+from suites.common.members import member_flags
 from suites.layouts.sandbox import ETCD, QUICK, RELEASED, WORK, Server, copy, put, run, started, variables
 
 ORIGINALS = WORK / "originals"

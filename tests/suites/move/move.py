@@ -19,8 +19,9 @@ import time
 from typing import NamedTuple
 
 from suites.common.control_plane import ControlPlane
-from suites.common.suite import HUNG, Process, finish, isolate
-from suites.day.routes import NOISE, Servers, address
+from suites.common.members import NOISE, Cluster
+from suites.common.suite import HUNG, finish, isolate, output
+from suites.day import routes
 
 CREDENTIALS = ["none", "passwords", "certificates"]
 # The seconds of load after each step. The Go client updates its endpoints in this time.
@@ -45,66 +46,50 @@ class Regions:
     """The old members, and then their replicas."""
 
     def __init__(self, stack: contextlib.ExitStack, binary: str, credentials: str) -> None:
-        self.binary = binary
         self.directory = at = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cairn-move-")))
         (at / "secret").write_text("the-secret-of-a-moving-cluster")
         flags, tls = [f"--cluster-secret-file={at}/secret"], []
-        # The flags of the Go client, and those of commands.
+        # The flags of the Go client.
         self.client: list[str] = []
-        self.admin: list[str] = []
         if credentials == "certificates":
-            self.cairn("cert", "server", "localhost", "127.0.0.1", f"--dir={at}")
-            self.cairn("cert", "client", "root", f"--dir={at}")
+            output(binary, "cert", "server", "localhost", "127.0.0.1", f"--dir={at}")
+            output(binary, "cert", "client", "root", f"--dir={at}")
             tls = [f"--cert-file={at}/server.crt", f"--key-file={at}/server.key"]
             tls += [f"--trusted-ca-file={at}/ca.crt", "--client-cert-auth"]
-            self.client = self.admin = [f"--cacert={at}/ca.crt", f"--cert={at}/root.crt", f"--key={at}/root.key"]
-        servers = Servers(stack, binary, at, tls)
-        servers.start_members(3, flags)
-        self.processes, self.peers = list(servers.members), list(servers.peers)
-        for number in range(3):
-            self.peers.append(f"http://{address()}")
-            sources = f"--replica-of={','.join(servers.peers)}"
-            self.processes.append(servers.serve(f"r{number}", self.peers[-1], [sources, *flags]))
-            self.processes[-1].wait_until_ready()
-        self.endpoints = [f"{'https' if tls else 'http'}://{endpoint}" for endpoint in servers.endpoints]
+            self.client = [f"--cacert={at}/ca.crt", f"--cert={at}/root.crt", f"--key={at}/root.key"]
+        cluster = stack.enter_context(Cluster(at, binary, *tls, *routes.UNHURRIED, *flags))
+        cluster.client_flags = self.client
+        self.members = [routes.add(cluster, name, bool(tls)) for name in ("m0", "m1", "m2", "r0", "r1", "r2")]
+        self.endpoints, self.peers = [one.client for one in self.members], [one.peer for one in self.members]
+        cluster.found(self.members[:3])
+        for replica in self.members[3:]:
+            replica.launch(f"--replica-of={','.join(self.peers[:3])}").wait_until_ready()
         if credentials != "none":
             for words in ("user add root:made-up", "user grant-role root root", "auth enable"):
-                self.at(0, "ctl", *words.split())
+                self.members[0].cairn("ctl", *words.split())
         if credentials == "passwords":
-            self.client, self.admin = ["--user=root", "--password=made-up"], ["--user=root:made-up"]
-
-    def cairn(self, *words: str) -> str:
-        ran = subprocess.run([self.binary, *words], capture_output=True, text=True, check=False)
-        if ran.returncode != 0:
-            raise RuntimeError(f"cairn {' '.join(words)}: {ran.stdout}{ran.stderr}")
-        return ran.stdout
-
-    def at(self, number: int, *words: str) -> str:
-        return self.cairn(*words, f"--endpoints={self.endpoints[number]}", *self.admin)
+            self.client, cluster.client_flags = ["--user=root", "--password=made-up"], ["--user=root:made-up"]
 
     def promote(self, number: int) -> None:
-        self.at(number, "replica", "promote", "--planned")
-        for process in self.processes:
-            process.wait_until_ready()
+        self.members[number].cairn("replica", "promote", "--planned")
+        for member in self.members:
+            member.wait_until_ready()
 
     def join(self, promoted: int) -> None:
         """Makes members of the two other machines in the region of the promoted one."""
         for number in (promoted + 1, promoted + 2):
-            process = self.processes[number]
-            process.command = [
-                word for word in process.command if not word.startswith(("--replica-of", "--initial-cluster"))
-            ]
-            process.command.append(f"--join={','.join(self.peers[promoted : promoted + 3])}")
-            process.restart()
+            member = self.members[number]
+            member.stop()
+            member.launch(f"--join={','.join(self.peers[promoted : promoted + 3])}").wait_until_ready()
             deadline = time.monotonic() + HUNG
             while self.voters(promoted) != number - promoted + 1:
                 if time.monotonic() > deadline:
-                    raise RuntimeError(f"{process.log.stem} gets no vote: {process.log.read_text()[-2_000:]}")
+                    raise RuntimeError(f"{member.name} gets no vote: {member.output()[-2_000:]}")
                 time.sleep(0.05)
-            process.wait_until_ready()
+            member.wait_until_ready()
 
     def voters(self, number: int) -> int:
-        members = json.loads(self.at(number, "ctl", "member", "list", "-wjson"))["members"]
+        members = json.loads(self.members[number].cairn("ctl", "member", "list", "-wjson"))["members"]
         return sum(not member.get("isLearner") for member in members)
 
     def move_and_return(self) -> list[Step]:
@@ -122,11 +107,7 @@ class Regions:
         return steps
 
     def transfers(self) -> int:
-        return sum(snapshots_sent(process) for process in self.processes)
-
-
-def snapshots_sent(process: Process) -> int:
-    return process.log.read_text().count("sending database snapshot")
+        return sum(member.log.read_text().count("sending database snapshot") for member in self.members)
 
 
 class GoClient:
@@ -216,9 +197,9 @@ def run(credentials: str, options: argparse.Namespace) -> bool:
             wrong += [f"{name}: {what}" for what in found + judge(name, requests, steps, options.longest_pause)]
         for what in wrong:
             print(f"WRONG: {what}")
-        for process in regions.processes if wrong else []:
-            warnings = [line for line in process.log.read_text().splitlines() if not NOISE.search(line)]
-            print(f"--- {process.log.stem}", *warnings[-20:], sep="\n")
+        for member in regions.members if wrong else []:
+            warnings = [line for line in member.log.read_text().splitlines() if not NOISE.search(line)]
+            print(f"--- {member.name}", *warnings[-20:], sep="\n")
         return not wrong
 
 

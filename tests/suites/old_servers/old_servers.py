@@ -8,7 +8,6 @@ With CAIRN_ETCD_BIN_DIR, a directory of etcd is converted too. Needs root, and w
 """
 
 import argparse
-import contextlib
 import os
 import pathlib
 import platform
@@ -20,19 +19,18 @@ import subprocess
 import tempfile
 import threading
 
+from suites.common.members import Cluster, Member, initial_cluster
 from suites.common.suite import (
     HUNG,
     LAUNCH,
     PATIENCE,
     ROOT,
     TARGET,
-    Process,
     eventually,
     expect,
     finish,
     free_port,
     isolate,
-    member_flags,
     output,
     skip,
 )
@@ -56,8 +54,7 @@ def main() -> None:
         needed = max((int(major), int(minor)) for major, minor in versions)
         expect(needed <= newest, f"the newest symbol of {library} has the version {needed}, at most {newest}")
     threading.Thread(target=serve_names, daemon=True).start()
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        server = Server(pathlib.Path(folder), sysroot, binary, stack)
+    with tempfile.TemporaryDirectory() as folder, old_server(pathlib.Path(folder), sysroot, binary) as server:
         test_memory(server)
         test_cluster(server)
         test_conversion(server)
@@ -86,81 +83,75 @@ def serve_names() -> None:
             server.sendto(header + name + b"\0" + rest[:4] + address, client)
 
 
-class Server:
-    """A root directory with nothing but the old libraries and the binary."""
-
-    def __init__(
-        self, root: pathlib.Path, sysroot: pathlib.Path, binary: pathlib.Path, stack: contextlib.ExitStack
-    ) -> None:
-        self.root, self.stack = root, stack
-        shutil.copytree(sysroot / "lib64", root / "lib64", symlinks=True)
-        (root / "lib").symlink_to("lib64")
-        shutil.copy(binary, root / "cairn")
-        for directory in ("etc", "tmp", "backups"):
-            (root / directory).mkdir()
-        (root / "etc/hosts").write_text(f"127.0.0.1 localhost {NAMES[0]}\n")
-        (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
-        (root / "etc/nsswitch.conf").write_text("hosts: files dns\n")
-        self.cairn = [*LAUNCH, "old-server", str(root), "/cairn"]
-
-    def start(self, name: str, *flags: str, program: str = "") -> Process:
-        process = Process([*([program] if program else self.cairn), *flags], self.root / f"{name}.log")
-        self.stack.callback(process.kill)
-        return process
-
-    def ctl(self, url: str, *words: str) -> str:
-        flags = [f"--endpoints={url}", f"--command-timeout={PATIENCE}s"]
-        return eventually(lambda: output(*self.cairn, "ctl", *flags, *words))
-
-    def has_value(self, url: str) -> bool:
-        return self.ctl(url, "get", "key", "--print-value-only") == "value\n"
+def old_server(root: pathlib.Path, sysroot: pathlib.Path, binary: pathlib.Path) -> Cluster:
+    """Its members and commands have a root directory with nothing but the old libraries and the binary."""
+    shutil.copytree(sysroot / "lib64", root / "lib64", symlinks=True)
+    (root / "lib").symlink_to("lib64")
+    shutil.copy(binary, root / "cairn")
+    for directory in ("etc", "tmp", "backups"):
+        (root / directory).mkdir()
+    (root / "etc/hosts").write_text(f"127.0.0.1 localhost {NAMES[0]}\n")
+    (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
+    (root / "etc/nsswitch.conf").write_text("hosts: files dns\n")
+    server = Cluster(root, "/cairn", inside=[*LAUNCH, "old-server", str(root)])
+    server.client_flags = [f"--command-timeout={PATIENCE}s"]
+    return server
 
 
-def test_memory(server: Server) -> None:
-    flags = member_flags("locked", pathlib.Path("/locked"), f"http://127.0.0.1:{free_port()}")
-    command = ["env", "MIMALLOC_VERBOSE=1", *server.cairn, *flags, "--memory-mlock"]
-    log = subprocess.run(command, capture_output=True, text=True, timeout=HUNG, check=False).stderr
+def add(server: Cluster, name: str, peer: str = "") -> Member:
+    member = Member(server, name, peer=peer)
+    member.data = pathlib.Path("/", name)
+    return member
+
+
+def ctl(member: Member, *words: str) -> str:
+    return eventually(lambda: member.cairn("ctl", *words))
+
+
+def has_value(member: Member) -> bool:
+    return ctl(member, "get", "key", "--print-value-only") == "value\n"
+
+
+def test_memory(server: Cluster) -> None:
+    locked = add(server, "locked")
+    command = ["env", "MIMALLOC_VERBOSE=1", *server.inside, server.binary, *locked.flags(), initial_cluster([locked])]
+    log = subprocess.run([*command, "--memory-mlock"], capture_output=True, text=True, timeout=HUNG, check=False).stderr
     expect("mimalloc" in log, "the allocator is mimalloc")
     expect("use Linux 4.4 or later" in log, "--memory-mlock is refused with the version that it needs")
 
 
-def test_cluster(server: Server) -> None:
-    peers = {name: free_port() for name in NAMES}
-    urls = [f"http://127.0.0.1:{free_port()}" for _ in NAMES]
-    common = ["--initial-cluster=" + ",".join(f"{name}=https://{name}:{port}" for name, port in peers.items())]
-    common += ["--peer-auto-tls", "--compression=zstd", "--backup-url=file:///backups"]
-    members = []
-    for (name, port), url in zip(peers.items(), urls, strict=True):
-        own = member_flags(name, pathlib.Path("/", name), url, f"https://{name}:{port}")
-        members.append(server.start(name, *own, f"--listen-peer-urls=https://127.0.0.1:{port}", *common))
+def test_cluster(server: Cluster) -> None:
+    members = [add(server, name, f"https://{name}:{free_port()}") for name in NAMES]
+    flags = [initial_cluster(members), "--peer-auto-tls", "--compression=zstd", "--backup-url=file:///backups"]
+    for member in members:
+        member.launch(*flags, f"--listen-peer-urls={member.peer.replace(member.name, '127.0.0.1')}")
     for member in members:
         member.wait_until_ready()
-    server.ctl(urls[0], "put", "key", "value")
-    expect(all(map(server.has_value, urls)), "members find each other by /etc/hosts and by DNS")
-    expect(server.has_value(urls[0].replace("127.0.0.1", NAMES[1])), "so does the client")
+    first = members[0]
+    ctl(first, "put", "key", "value")
+    expect(all(map(has_value, members)), "members find each other by /etc/hosts and by DNS")
+    by_name = f"--endpoints={first.client.replace('127.0.0.1', NAMES[1])}"
+    expect("value" in eventually(lambda: server.run(server.client, "ctl", "get", "key", by_name)), "so does the client")
 
-    members[0].restart(signal.SIGKILL)
-    server.ctl(urls[0], "defrag")
-    expect(server.has_value(urls[0]), "a member survives a crash and a defragmentation")
+    first.restart(signal.SIGKILL)
+    ctl(first, "defrag")
+    expect(has_value(first), "a member survives a crash and a defragmentation")
 
-    eventually(lambda: output(*server.cairn, "backup", "now", f"--endpoints={','.join(urls)}"))
+    eventually(lambda: server.cairn("backup", "now", at=members))
     for member in members:
         member.stop()
-    flags = member_flags("restored", pathlib.Path("/restored"), urls[0])
-    of_restore = [flag for flag in flags if flag.startswith(("--name", "--data-dir", "--initial"))]
-    output(*server.cairn, "restore", "file:///backups", *of_restore)
-    server.start("restored", *flags).wait_until_ready()
-    expect(server.has_value(urls[0]), "a backup is restored")
+    restored = add(server, "restored")
+    server.run(server.client, "restore", "file:///backups", *restored.restore_flags())
+    expect(has_value(restored.serve()), "a backup is restored")
 
 
-def test_conversion(server: Server) -> None:
+def test_conversion(server: Cluster) -> None:
     """Linux 3.10 cannot exchange two directories in one step."""
     if "CAIRN_ETCD_BIN_DIR" not in os.environ:
         return skip("a conversion needs etcd, in CAIRN_ETCD_BIN_DIR")
-    url = f"http://127.0.0.1:{free_port()}"
-    flags = member_flags("converted", server.root / "converted", url)
-    etcd = server.start("etcd", *flags, program=f"{os.environ['CAIRN_ETCD_BIN_DIR']}/etcd")
-    server.ctl(url, "put", "key", "value")
-    etcd.stop()
-    server.start("converted", *flags, "--data-dir=/converted").wait_until_ready()
-    return expect(server.has_value(url), "a directory of etcd is converted")
+    member = add(server, "converted")
+    with Cluster(server.folder, f"{os.environ['CAIRN_ETCD_BIN_DIR']}/etcd") as outside:
+        etcd = Member(outside, member.name, member.client, member.peer).serve()
+        etcd.call("kv/put", key=b"key", value=b"value")
+        etcd.stop()
+    return expect(has_value(member.serve()), "a directory of etcd is converted")

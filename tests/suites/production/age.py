@@ -4,7 +4,6 @@ import struct
 import time
 from typing import NamedTuple
 
-from suites.common.control_plane import Processes
 from suites.production.deployment import MEMBERS, Deployment, endpoint
 
 HOUR = 3600
@@ -39,7 +38,7 @@ def write_year(deployment: Deployment, go: str) -> list[Note]:
     # Backups would record the real times, and a busy machine would log each request as slow.
     deployment.start(MEMBERS, {"backup-url": "", "log-level": "error", "election-timeout": "5000"})
     periods = "".join(f"{period.entries} {period.changes_keys}\n" for period in YEAR)
-    ends = Processes(deployment.folder).run(go, "--past", f"--certs={deployment.certs}", endpoint("m1"), stdin=periods)
+    ends = deployment.servers.run(go, "--past", f"--certs={deployment.certs}", endpoint("m1"), stdin=periods)
     for name in MEMBERS:
         # A linearizable read waits for all entries.
         deployment.command("get", "/past/0", at=name)

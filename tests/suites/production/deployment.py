@@ -2,16 +2,17 @@
 
 import contextlib
 import functools
-import http.client
+import http
 import pathlib
 import re
 import secrets
 import ssl
 
-from suites.common.control_plane import ControlPlane, Processes
+from suites.common.control_plane import ControlPlane
+from suites.common.members import fetch, request
 from suites.common.namespaces import ip
-from suites.common.suite import ROOT, Process
-from suites.day.routes import Servers, is_healthy
+from suites.common.processes import Process, Processes
+from suites.common.suite import ROOT
 
 PAGE = (ROOT / "docs/by-hand.md").read_text()
 # The later sections have alternatives to these settings.
@@ -46,7 +47,9 @@ class Deployment:
         self.container, self.memory_limit = container, container * 9 // 10
         self.inside = inside or {}
         self.stack, self.binary, self.folder = stack, binary, folder
-        self.servers = Servers(stack, str(binary), folder, [])
+        self.servers = stack.enter_context(Processes(folder))
+        # That of the servers, which a rollout changes.
+        self.server_binary = binary
         self.processes: dict[str, Process] = {}
         # What a server has beside the settings of all.
         self.own_settings: dict[str, dict[str, str]] = {name: {} for name in HOSTS}
@@ -88,14 +91,16 @@ class Deployment:
 
     def run_alone(self, name: str) -> None:
         """Runs a machine once without settings, as a package does."""
-        process = self.servers.run(name, [f"--data-dir={self.data / name}"], lambda: is_healthy("127.0.0.1:2379"))
+        is_ready = functools.partial(fetch, "http://127.0.0.1:2379", "/health")
+        process = self.servers.start(name, self.server_binary, f"--data-dir={self.data / name}", is_ready=is_ready)
         process.wait_until_ready()
         process.kill()
 
     def launch(self, name: str, more: dict[str, str]) -> None:
         flags = [f"--{flag}={value}" for flag, value in (self.settings(name) | more).items()]
         is_ready = functools.partial(self.is_ready, name)
-        self.processes[name] = self.servers.run(name, flags, is_ready, self.inside.get(name, []))
+        inside = self.inside.get(name, [])
+        self.processes[name] = self.servers.start(name, *inside, self.server_binary, *flags, is_ready=is_ready)
 
     def start(self, names: list[str], more: dict[str, str]) -> None:
         for name in names:
@@ -107,10 +112,10 @@ class Deployment:
         """Restarts one server after the other with this binary, the standby first, and writes through each."""
         for name in reversed(HOSTS):
             process = self.processes[name]
-            process.command[process.command.index(self.servers.binary)] = str(binary)
+            process.command[process.command.index(str(self.server_binary))] = str(binary)
             process.restart()
             self.command("ctl", "put", f"/rollout/{name}", "", at=name)
-        self.servers.binary = str(binary)
+        self.server_binary = binary
 
     def add_tenants(self, quota: int) -> None:
         """Enables authentication, and divides the quota of the database. Only Kubernetes has no password."""
@@ -133,7 +138,7 @@ class Deployment:
         return self.stack.enter_context(plane)
 
     def cairn(self, *words: str) -> str:
-        return Processes(self.folder).run(self.binary, *words)
+        return self.servers.run(self.binary, *words)
 
     def command(self, *words: str, at: str = "m1") -> str:
         """Runs a client command as root."""
@@ -144,10 +149,7 @@ class Deployment:
         return [f"--endpoints={endpoint(at)}", *certificates, "--dial-timeout=30s", "--command-timeout=7m"]
 
     def get(self, name: str, path: str) -> tuple[int, str]:
-        with contextlib.closing(http.client.HTTPSConnection(HOSTS[name], 2379, timeout=30, context=self.tls)) as to:
-            to.request("GET", path)
-            response = to.getresponse()
-            return response.status, response.read().decode()
+        return request("GET", endpoint(name), path, tls=self.tls, seconds=30)
 
     def is_ready(self, name: str) -> bool:
         return self.get(name, "/readyz")[0] == http.HTTPStatus.OK

@@ -30,8 +30,8 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+from suites.common.members import NOISE
 from suites.common.suite import NOT_YET, finish, isolate, skip, until
-from suites.day.routes import NOISE
 from suites.production import age, leaks, network
 from suites.production.deployment import CONTAINER, HOSTS, MEMBERS, MIB, Deployment
 from suites.production.monitor import JOBS, REVISION, SAVED, Monitor
@@ -178,7 +178,7 @@ class Run:
 
     def set_up(self, go: str, kubernetes: pathlib.Path, released: pathlib.Path | None) -> None:
         deployment, form, monitor = self.deployment, self.form, self.monitor
-        deployment.servers.binary = str(released or deployment.binary)
+        deployment.server_binary = released or deployment.binary
         for name in COMPRESSED:
             deployment.own_settings[name]["compression"] = "zstd"
         for name in HOSTS if form.burst else []:

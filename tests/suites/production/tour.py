@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from suites.common.suite import Process
+from suites.common.processes import Process
 from suites.production.age import AGES, HOUR, Note
 from suites.production.deployment import HOSTS, PASSWORD, Deployment
 

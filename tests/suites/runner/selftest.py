@@ -1,6 +1,8 @@
 """Tests the table of suites and its budgets, the runner, the rotation, the package, and the start of servers."""
 
+import contextlib
 import importlib
+import io
 import os
 import pathlib
 import pkgutil
@@ -11,7 +13,9 @@ import sys
 import tempfile
 import unittest
 
-from suites.common.suite import ROOT, Process, eventually, until
+from suites.common.members import Cluster
+from suites.common.processes import Process
+from suites.common.suite import ROOT, eventually, until
 from suites.runner import runner, table
 from suites.runner.runner import next_step
 from suites.runner.rust_tests import TARGETS
@@ -272,6 +276,23 @@ class Launcher(unittest.TestCase):
         server.command = ["echo", "no such flag"]
         with self.assertRaisesRegex(RuntimeError, "server does not start:\nno such flag"):
             server.restart()
+
+    def test_a_cluster_ends_its_members_and_prints_their_logs_after_an_error(self) -> None:
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        inside = ["sh", "-c", 'echo "$@" ready to serve client requests; exec sleep 600', "sh"]
+        with (
+            contextlib.redirect_stderr(io.StringIO()) as printed,
+            self.assertRaises(KeyError),
+            Cluster(folder, "/cairn", "--shared", inside=inside) as cluster,
+        ):
+            first, second = cluster.found(cluster.add(2), "--first-launch")
+            self.assertIn(f"--shared --initial-cluster=m1={first.peer},m2={second.peer} ", second.output())
+            second.stop()
+            second.launch("--second-launch").wait_until_ready()
+            raise KeyError
+        self.assertEqual([first.runs(), second.runs()], [False, False])
+        launches = re.findall(r"--- (m\d)\n/cairn --name=\1 .* --(\w+)-launch", printed.getvalue())
+        self.assertCountEqual(launches, [("m1", "first"), ("m2", "second")])
 
     def test_only_the_expected_error_is_retried(self) -> None:
         errors = ["later", "later", "never"]

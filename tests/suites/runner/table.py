@@ -309,7 +309,7 @@ SUITES = {
     "move": Suite(["move"], [Step("scripts/test/move --credentials passwords", 0.9)], [
         Step("scripts/test/move", 2, 1, "clients"),
         Step(f"scripts/test/move {KUBERNETES}", 2, 1, "kubernetes", tools=["kubernetes"]),
-    ], paths="crates/member/server/src/replicas tests/suites/day/routes.py"),
+    ], paths="crates/member/server/src/replicas tests/suites/common/ tests/suites/day/routes.py"),
     "old-servers": Suite(["etcd"], long=[Step("scripts/test/old-servers", 6, 2, gate=f"{PRODUCT} scripts/install/sysroot")]),
     "packages": Suite(["etcd"], [Step(f"scripts/test/packages {BINARY} --offline", 1.2, LIGHT)], [
         Step(f'scripts/test/packages {BINARY} --before "$CAIRN_RELEASED_BIN"', 4, 1, "upgrade", tools=["machine", "release"], release=True),
@@ -329,7 +329,7 @@ SUITES = {
         Step("scripts/test/production --minutes 5 --upgrade --runbooks", 14, ALONE, "runbooks", tools=["release"], release=True),
         Step(KEPT_DATA, 5, 1, "data"),
         Step("scripts/test/production --long", 75, ALONE, tools=["release"]),
-    ], paths="docs/by-hand.md tests/suites/common/control_plane.py tests/suites/day/routes.py"),
+    ], paths="docs/by-hand.md tests/suites/common/control_plane.py"),
     "proxy": Suite(RUST, [Step(Tests("proxy"), 0.9)], paths="crates/cairn/src/proxies.rs"),
     # The Raft crates as strangers get them.
     "publish": Suite(long=[
