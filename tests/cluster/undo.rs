@@ -366,7 +366,7 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let link = elsewhere.path().join("-----BEGIN-hidden");
     std::os::unix::fs::symlink(url.trim_start_matches("file://"), &link)?;
     let with_password = |line: &str| run(&format!("ETCD_BACKUP_URL=file://{} {line}", link.display()));
-    let shown = with_password(&undo.replace(&url, "--dry-run"))?;
+    let shown = with_password(&undo.replace(&format!("--backup-url {url}"), "--from-backup --dry-run"))?;
     ensure!(!format!("{shown:?}").contains("hidden"), "{shown:?}");
     let again =
         with_password(&printed_after(&shown.ok()?, "To write it: ")?.replace(" --yes", " --dry-run"))?
