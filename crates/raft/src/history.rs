@@ -6,7 +6,7 @@
 //! in all logs that have them.
 //!
 //! The leader appends its history to the context of its heartbeats, until the follower has echoed the current version.
-//! A follower whose own history contradicts it stops: see [`crate::Recovery::Diverged`]. etcd and earlier versions echo
+//! A follower whose own history contradicts it stops: see [`crate::Recovery::Diverged`]. etcd echoes
 //! the context unread.
 
 use crate::types::{Entry, Index, Term};

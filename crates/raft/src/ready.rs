@@ -17,10 +17,6 @@ pub struct Ready {
     pub persist: Option<Persist>,
     /// To be sent to other members. They may be lost and may overtake each other.
     pub messages: Vec<Message>,
-    /// Always empty: raft keeps votes and acknowledgements until their writes are durable, and then returns them in
-    /// `messages`.
-    #[deprecated = "always empty: `messages` has them, once they may leave"]
-    pub promises: Vec<Message>,
     /// A snapshot that replaces the state machine's state before `committed` is applied. It is on this member's disk.
     /// Call [`crate::Raft::applied`] with its index when it is installed.
     pub install: Option<Snapshot>,

@@ -10,7 +10,7 @@
 //! 2. It follows the leader, and acknowledges what is on its disk. It neither votes nor campaigns until the log is
 //!    committed and durable here up to the read index.
 //!
-//! To etcd and to earlier versions the request is an ordinary read. They respond, but do not send the entries again.
+//! To etcd the request is an ordinary read. It responds, but does not send the entries again.
 //!
 //! If so many members recover that the rest are no quorum, no leader can be confirmed. So a member also *surveys* the other
 //! voters, each of which reports the end of its log while it has no leader. Once all have reported, the newest of these logs
@@ -46,7 +46,7 @@ const DISPUTE_TIMEOUTS: u64 = 10;
 pub enum Recovery {
     /// It waits for a leader that a quorum of the other members confirms, or for all voters, or is catching up.
     InProgress,
-    /// The leader does not send the entries again: it is an etcd member or of an earlier version. Stop this member,
+    /// The leader does not send the entries again: it is an etcd member. Stop this member,
     /// and either replace it, or start it again once another member leads.
     Unsupported,
     /// The log of a leader that a quorum confirms conflicts with entries that are committed here. This member follows no

@@ -1,6 +1,6 @@
 //! Two shortcuts for a follower that forms a quorum with its leader. "One round trip" in [`crate::guide`] shows why they are safe.
 //!
-//! Both travel in contexts that are opaque to etcd and earlier versions, so those members take the ordinary path.
+//! Both travel in contexts that are opaque to etcd, so its members take the ordinary path.
 
 use crate::codec::{Beat, Read};
 use crate::message::{Body, Context};
