@@ -14,7 +14,7 @@ import tempfile
 import urllib.parse
 from typing import Any
 
-from suites.common.members import Cluster, Member, absolute, fetch, local_url
+from suites.common.members import Cluster, Member, absolute, fetch, initial_cluster, local_url
 from suites.common.suite import ROOT, eventually, expect, free_port, until
 
 REFERENCE = ROOT / "docs/reference"
@@ -49,15 +49,21 @@ def check(cluster: Cluster, prometheus: str) -> None:
 
     folder = cluster.folder
     (folder / "secret").write_text(secrets.token_hex())
-    members = cluster.found(cluster.add(3), f"--backup-url=file://{folder}/backups")
-    run("tenant", "set", "shop", "--prefix=/shop/", "--quota=1MiB")
-    # Only a server with TLS and a revocation list exports the metrics of certificates.
+    # Only a server with TLS and a revocation list exports the metrics of certificates. Such a server also shows a digest in
+    # place of each tenant's name, so the rules can compare tenants only if all servers have these flags.
     cluster.run(cluster.client, "init", "10.0.0.1", f"--dir={folder}/init")
     names = {"cert": "server.crt", "key": "server.key", "trusted-ca": "ca.crt", "client-crl": "ca.crl"}
     tls = [f"--{flag}-file={folder}/init/10.0.0.1/{name}" for flag, name in names.items()]
-    replica = Member(cluster, "replica")
-    tls.append(f"--listen-client-urls={replica.client},{local_url('https')}")
-    replica.launch(f"--replica-of={','.join(member.peer for member in members)}", *tls).wait_until_ready()
+
+    def launch(member: Member, *flags: str) -> Member:
+        return member.launch(*flags, *tls, f"--listen-client-urls={member.client},{local_url('https')}")
+
+    members = cluster.add(3)
+    for member in members:
+        launch(member, initial_cluster(members), f"--backup-url=file://{folder}/backups")
+    run("tenant", "set", "shop", "--prefix=/shop/", "--quota=1MiB")
+    replica = launch(Member(cluster, "replica"), f"--replica-of={','.join(member.peer for member in members)}")
+    replica.wait_until_ready()
     targets = [{"targets": [member.address for member in cluster.members.values()]}]
     config = {
         "global": {"scrape_interval": "3s", "evaluation_interval": "3s"},
