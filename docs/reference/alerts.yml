@@ -1,4 +1,4 @@
-# All Prometheus rules for Cairn, one for each problem in docs/monitoring.md. Load this file instead of the `*-alerts.yml`.
+# All Prometheus rules for Cairn, one for each problem in docs/monitoring.md.
 # The members and replicas of a cluster must be in a job of their own, whose name contains "cairn" or "etcd".
 groups:
 - name: cairn-availability
