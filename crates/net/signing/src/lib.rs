@@ -10,6 +10,7 @@
 //! | `pem` | parses PEM, and recognizes other formats |
 //! | `private` | private keys, and signing |
 //! | `public` | public keys, and verification |
+//! | `verified` | remembers valid signatures |
 //! | `ecdsa` | converts ECDSA signatures |
 //! | `der` | parses DER |
 //!
@@ -21,6 +22,8 @@ pub mod ecdsa;
 pub mod pem;
 mod private;
 mod public;
+mod verified;
 
 pub use private::{Locked, PrivateKey};
 pub use public::{Algorithm, Hash, Kind, PublicKey, algorithm_name};
+pub use verified::VerifiedSignatures;

@@ -308,7 +308,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::PrivateKey;
+    use crate::{PrivateKey, VerifiedSignatures};
 
     const ALL: [Algorithm; 10] = [
         Algorithm::RsaPkcs1(Hash::Sha256),
@@ -333,7 +333,7 @@ mod tests {
     fn a_signature_is_valid_for_one_message_key_and_algorithm() {
         let keys =
             ["rsa-1024", "rsa-2048", "rsa-5120", "rsa-e3", "leaf", "p-384", "p-521", "ed25519"].map(key);
-        let mut signed = 0;
+        let (mut signed, verified) = (0, VerifiedSignatures::default());
         for key in &keys {
             for algorithm in ALL {
                 let Some(signature) = key.sign(algorithm, b"message") else {
@@ -342,10 +342,13 @@ mod tests {
                 };
                 signed += 1;
                 let good = |public: &PublicKey, algorithm, message: &[u8], signature: &[u8]| {
-                    public.has_signed(algorithm, message, signature)
+                    let is_valid = public.has_signed(algorithm, message, signature);
+                    assert_eq!(verified.has_signed(public, algorithm, message, signature), is_valid);
+                    is_valid
                 };
                 assert!(good(key.public(), algorithm, b"message", &signature), "{key:?} {algorithm:?}");
                 assert!(!good(key.public(), algorithm, b"massage", &signature));
+                assert!(!good(key.public(), algorithm, b"messag", &[b"e", &signature[..]].concat()));
                 for other in ALL.into_iter().filter(|other| *other != algorithm) {
                     assert!(
                         !good(key.public(), other, b"message", &signature),

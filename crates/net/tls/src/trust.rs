@@ -10,6 +10,7 @@ use std::fmt;
 
 use rustls::{CertificateError, DistinguishedName, Error};
 use rustls_pki_types::{CertificateDer, UnixTime};
+use signing::VerifiedSignatures;
 
 use crate::certificate::Certificate;
 use crate::extensions::{CaFlag, Use};
@@ -22,6 +23,7 @@ const MOST_SIGNATURES: usize = 100;
 #[derive(Debug)]
 pub(crate) struct Trust {
     pub(crate) roots: Vec<Certificate>,
+    verified: VerifiedSignatures,
 }
 
 /// Why a certificate is refused. The texts are Go's if it has one.
@@ -125,7 +127,7 @@ impl From<&Refusal> for Error {
 
 impl Trust {
     pub(crate) fn new(roots: Vec<Certificate>) -> Trust {
-        Trust { roots }
+        Trust { roots, verified: VerifiedSignatures::default() }
     }
 
     /// The subjects of all trusted certificates, by which clients choose their own.
@@ -151,6 +153,7 @@ impl Trust {
         let others: Vec<Certificate> = others.iter().filter_map(|der| Certificate::read(der).ok()).collect();
         let mut search = Search {
             roots: &self.roots,
+            verified: &self.verified,
             others: &others,
             use_,
             now,
@@ -171,6 +174,7 @@ impl Trust {
 
 struct Search<'a> {
     roots: &'a [Certificate],
+    verified: &'a VerifiedSignatures,
     others: &'a [Certificate],
     use_: Use,
     now: i64,
@@ -197,8 +201,9 @@ impl<'a> Search<'a> {
                 return false;
             }
             self.signatures += 1;
-            if let Err(why) =
-                parent.may_follow(chain, is_root, self.now).and_then(|()| child.is_signed_by(parent))
+            if let Err(why) = parent
+                .may_follow(chain, is_root, self.now)
+                .and_then(|()| child.check_signature(parent, self.verified))
             {
                 self.hint.get_or_insert(why);
                 continue;
@@ -269,9 +274,13 @@ impl Certificate {
     }
 
     pub(crate) fn is_signed_by(&self, parent: &Certificate) -> Result<(), Refusal> {
+        self.check_signature(parent, &VerifiedSignatures::default())
+    }
+
+    fn check_signature(&self, parent: &Certificate, verified: &VerifiedSignatures) -> Result<(), Refusal> {
         let signed = &self.signed;
         let algorithm = signed.algorithm.ok_or_else(|| Refusal::Unsafe(signed.by.clone()))?;
-        let is_signed = parent.key.has_signed(algorithm, &signed.message, &signed.signature);
+        let is_signed = verified.has_signed(&parent.key, algorithm, &signed.message, &signed.signature);
         if is_signed { Ok(()) } else { Err(Refusal::Forged) }
     }
 }

@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use ring::hmac::{HMAC_SHA256, HMAC_SHA384, HMAC_SHA512};
 use serde_json::Value;
-use signing::{Algorithm, Hash, Kind, PrivateKey, PublicKey, ecdsa};
+use signing::{Algorithm, Hash, Kind, PrivateKey, PublicKey, VerifiedSignatures, ecdsa};
 
 use crate::caller::Caller;
 use crate::error::Error;
@@ -81,7 +81,7 @@ enum Signer {
 
 enum Verifier {
     Hmac(ring::hmac::Key),
-    Pair(PublicKey, Algorithm),
+    Pair(PublicKey, Algorithm, VerifiedSignatures),
 }
 
 impl Jwt {
@@ -137,7 +137,8 @@ impl Jwt {
         }
         let known = private.as_ref().map(|private| private.public().clone()).or(public).ok_or(MISSING)?;
         let signer = private.map(|private| Signer::Pair(private, algorithm));
-        Ok(Jwt(Arc::new(Inner { method, signer, verifier: Verifier::Pair(known, algorithm), ttl })))
+        let verifier = Verifier::Pair(known, algorithm, VerifiedSignatures::default());
+        Ok(Jwt(Arc::new(Inner { method, signer, verifier, ttl })))
     }
 
     /// What speaks against the key that signs, if anything does.
@@ -230,12 +231,14 @@ impl Verifier {
     fn verify(&self, message: &[u8], signature: &[u8]) -> Option<()> {
         match self {
             Verifier::Hmac(key) => ring::hmac::verify(key, message, signature).ok(),
-            Verifier::Pair(key, algorithm) => {
+            Verifier::Pair(key, algorithm, verified) => {
                 let der = match algorithm {
                     Algorithm::Ecdsa(_) => Some(ecdsa::to_der(key.kind, signature)?),
                     _ => None,
                 };
-                key.has_signed(*algorithm, message, der.as_deref().unwrap_or(signature)).then_some(())
+                verified
+                    .has_signed(key, *algorithm, message, der.as_deref().unwrap_or(signature))
+                    .then_some(())
             }
         }
     }
