@@ -1,7 +1,7 @@
 //! Encodes the frames of a watch stream in pieces, within the memory budget.
 //!
-//! Short frames are gathered into one piece, and a long one is split. While the stream keeps up, each response of a piece begins an
-//! HTTP/2 frame, since some clients read only one response from a frame. New events are in memory already, so only each piece
+//! Short frames are gathered into one piece, and a long one is split. Each response of a piece begins an HTTP/2 frame, since some
+//! clients read only one response from a frame, unless the stream is behind or crowded. New events are in memory already, so only each piece
 //! is reserved. A step through history reads more, so a stream reserves it first: a long step if the budget has memory to spare,
 //! and otherwise a short one. A step that would wait for the disk is read on another thread. So is a revision that is too long for a
 //! step, which reserves its own size. A stream
@@ -31,6 +31,10 @@ const STEP_SHARE: usize = 2;
 
 /// The capacity for the starts of frames that an idle stream keeps.
 const MAX_IDLE_STARTS: usize = 16;
+
+/// A stream with more watchers and waiting responses is crowded. Rust's h2 closes a connection on which about ten thousand short
+/// frames are unread, and one burst on such a stream can make that many.
+const CROWDED: usize = 1_024;
 
 /// A piece that fills an HTTP/2 frame takes no further response, since growing it would copy it.
 const FULL_PIECE: usize = 16 << 10;
@@ -126,10 +130,18 @@ impl Encoder {
                 self.frames.hub(|hub, stream| hub.set_behind(stream, true));
             }
             self.fill().await?;
+            if !self.starts.is_empty() && self.shares_frames() {
+                self.starts.clear();
+            }
             self.taken = 0;
             self.lag.given();
         }
         Ok(self.take_ready())
+    }
+
+    fn shares_frames(&self) -> bool {
+        self.lag.is_behind()
+            || self.frames.hub(|hub, stream| hub.watchers(stream) + hub.waiting(stream)) > CROWDED
     }
 
     /// Makes the next piece, and reserves its memory.
@@ -320,7 +332,7 @@ impl Encoder {
                     self.pause = Some(Pause::ForFrame(Box::new(frame)));
                 }
                 Next::Frame(frame) => {
-                    if !piece.is_empty() && !self.lag.is_behind() {
+                    if !piece.is_empty() {
                         self.starts.push_back(piece.len());
                     }
                     if self.flow.wants_previews && !is_short(&frame, limit) {

@@ -67,6 +67,11 @@ impl Hub {
         self.subs.streams.get(stream.0).map_or(0, |open| open.waiting)
     }
 
+    /// The number of the stream's watchers.
+    pub fn watchers(&self, stream: StreamId) -> usize {
+        self.subs.streams.get(stream.0).map_or(0, |open| open.active)
+    }
+
     /// Sets whether the client takes responses too slowly, and so gets batches. Only its connection can tell.
     pub fn set_behind(&mut self, stream: StreamId, is_behind: bool) {
         if let Some(open) = self.subs.streams.get_mut(stream.0) {
