@@ -9,7 +9,7 @@
 //! | server | its own pair; a client's certificate against the authorities, the allowed names, the remote address (peers only) and the list of revoked ones |
 //! | client | its own pair; a server's certificate against the authorities, the name in the URL, the allowed names and the list of revoked ones |
 //!
-//! Sessions are not resumed, so each connection is checked. Connections live long enough for that. They end when their
+//! A server resumes sessions, and checks their certificates like those of any connection (`tickets`). Open connections end when their
 //! certificate is revoked (`revocation`).
 //!
 //! As in etcd 3.7, the versions are TLS 1.2 and 1.3. Certificates, keys and files that work with etcd work here: the rules are
@@ -31,6 +31,7 @@
 //! | `key_exchange` | X25519MLKEM768 |
 //! | `trust` | whether a certificate is trusted |
 //! | `verify` | the checks during a handshake, for rustls |
+//! | `tickets` | resumed sessions |
 //! | `address` | whether a peer connects from an address in its certificate |
 //! | `server`, `client` | the two sides |
 //! | `connection_limit` | the most open connections, which leaves files for the log and the store |
@@ -69,6 +70,7 @@ mod self_signed;
 mod server;
 mod settings;
 mod stream;
+mod tickets;
 mod trust;
 mod verify;
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use rustls::crypto::CryptoProvider;
-use rustls::server::NoServerSessionStorage;
+use rustls::crypto::ring::Ticketer;
+use rustls::server::{NoServerSessionStorage, ProducesTickets};
 use rustls::sign::SingleCertAndKey;
 use rustls::{NamedGroup, ServerConfig, SupportedProtocolVersion};
 use rustls_pki_types::CertificateDer;
@@ -22,6 +23,7 @@ use crate::certificate::Certificate;
 use crate::material::{self, Revoked};
 use crate::reload::Reloading;
 use crate::revocation::List;
+use crate::tickets::Tickets;
 use crate::verify::{Clients, Rules, Why};
 use crate::{CertificateFiles, Client, Error, Expiry, Settings, Socket, Stream, key_exchange};
 
@@ -260,6 +262,8 @@ struct Ready {
     pair: Arc<SingleCertAndKey>,
     /// None if clients need no certificate.
     rules: Option<Arc<Rules>>,
+    /// They change every six hours.
+    ticket_keys: Arc<dyn ProducesTickets>,
 }
 
 impl Ready {
@@ -281,6 +285,7 @@ impl Ready {
             protocols: protocols.to_vec(),
             pair: Arc::new(SingleCertAndKey::from(pair)),
             rules: rules.map(Arc::new),
+            ticket_keys: Ticketer::new().map_err(|error| Error::Settings(error.to_string()))?,
         };
         ready.config(&[], Why::default()).map_err(|error| Error::Settings(error.to_string()))?;
         Ok(ready)
@@ -292,16 +297,16 @@ impl Ready {
         let provider = CryptoProvider { kx_groups, ..CryptoProvider::clone(&self.provider) };
         let builder =
             ServerConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&self.versions)?;
-        let builder = match &self.rules {
-            Some(rules) => {
-                builder.with_client_cert_verifier(Arc::new(Clients { rules: Arc::clone(rules), why }))
-            }
+        let clients = self.rules.clone().map(|rules| Arc::new(Clients::new(rules, why)));
+        let builder = match clients.clone() {
+            Some(clients) => builder.with_client_cert_verifier(clients),
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(Arc::clone(&self.pair) as _);
         config.alpn_protocols.clone_from(&self.protocols);
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
+        config.ticketer = Arc::new(Tickets { keys: Arc::clone(&self.ticket_keys), clients });
+        config.send_tls13_tickets = 1;
         Ok(config)
     }
 }

@@ -152,11 +152,36 @@ fn verify(
     Err(CertificateError::BadSignature.into())
 }
 
-/// Verifies clients' certificates.
+/// Verifies the certificates of one connection's client.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    pub(crate) rules: Arc<Rules>,
-    pub(crate) why: Why,
+    rules: Arc<Rules>,
+    why: Why,
+    accepted: Mutex<Vec<CertificateDer<'static>>>,
+}
+
+impl Clients {
+    pub(crate) fn new(rules: Arc<Rules>, why: Why) -> Clients {
+        Clients { rules, why, accepted: Mutex::default() }
+    }
+
+    /// Checks a chain from a handshake or from a ticket.
+    pub(crate) fn accept(
+        &self,
+        shown: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Refusal> {
+        self.rules.check(shown, others, Use::Client, None, now)?;
+        *self.accepted.lock() =
+            [shown].into_iter().chain(others).map(|der| der.clone().into_owned()).collect();
+        Ok(())
+    }
+
+    /// The chain that was accepted last. Once the handshake is complete, it is that of the session.
+    pub(crate) fn accepted(&self) -> Vec<CertificateDer<'static>> {
+        self.accepted.lock().clone()
+    }
 }
 
 /// What both traits ask of signatures.
@@ -197,7 +222,7 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.why.note(self.rules.check(end_entity, intermediates, Use::Client, None, now))?;
+        self.why.note(self.accept(end_entity, intermediates, now))?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod openssl;
+mod resumption;
 mod revocation;
 mod trust;
 

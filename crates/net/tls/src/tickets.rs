@@ -1,0 +1,61 @@
+//! Session tickets, with which a client resumes a session without the signatures of a full handshake.
+//!
+//! rustls does not check a client's certificates when it resumes a session. So a ticket has them before rustls's own state, and
+//! counts only if they pass the checks of a full handshake at that moment. Otherwise a full handshake follows, which names the reason.
+//! The keys of tickets belong to one version of one server's files, and are never stored.
+
+use std::sync::Arc;
+
+use rustls::server::ProducesTickets;
+use rustls_pki_types::{CertificateDer, UnixTime};
+
+use crate::verify::Clients;
+
+/// A session with more bytes gets no ticket, since that must fit into the client's first message.
+const MAX_SESSION: usize = 16 << 10;
+
+/// Makes and opens the tickets of one connection.
+#[derive(Debug)]
+pub(crate) struct Tickets {
+    pub(crate) keys: Arc<dyn ProducesTickets>,
+    /// None if clients need no certificate.
+    pub(crate) clients: Option<Arc<Clients>>,
+}
+
+impl ProducesTickets for Tickets {
+    fn enabled(&self) -> bool {
+        true
+    }
+
+    fn lifetime(&self) -> u32 {
+        self.keys.lifetime()
+    }
+
+    fn encrypt(&self, state: &[u8]) -> Option<Vec<u8>> {
+        let chain = self.clients.as_ref().map(|clients| clients.accepted()).unwrap_or_default();
+        let mut session = vec![u8::try_from(chain.len()).ok()?];
+        for certificate in chain {
+            session.extend(u16::try_from(certificate.len()).ok()?.to_be_bytes());
+            session.extend_from_slice(&certificate);
+        }
+        session.extend_from_slice(state);
+        if session.len() > MAX_SESSION { None } else { self.keys.encrypt(&session) }
+    }
+
+    fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
+        let session = self.keys.decrypt(ticket)?;
+        let (count, mut rest) = session.split_first()?;
+        let mut chain = Vec::new();
+        for _ in 0..*count {
+            let (length, after) = rest.split_first_chunk()?;
+            let (certificate, after) = after.split_at_checked(u16::from_be_bytes(*length).into())?;
+            chain.push(CertificateDer::from(certificate));
+            rest = after;
+        }
+        if let Some(clients) = &self.clients {
+            let (shown, others) = chain.split_first()?;
+            clients.accept(shown, others, UnixTime::now()).ok()?;
+        }
+        Some(rest.to_vec())
+    }
+}
