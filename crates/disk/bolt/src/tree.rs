@@ -53,9 +53,14 @@ impl Tree {
     }
 
     fn write_leaf<F: Write>(&mut self, pages: &mut Pages<F>) -> Result<(), Error> {
-        let leaf = std::mem::take(&mut self.leaf);
+        let mut leaf = std::mem::take(&mut self.leaf);
         let page = leaf.write(pages)?;
-        self.add_child(pages, 0, leaf.first_key(), page)
+        self.add_child(pages, 0, leaf.first_key(), page)?;
+        // The next leaf would otherwise grow in steps, each with a copy.
+        leaf.elements.clear();
+        leaf.data.clear();
+        self.leaf = leaf;
+        Ok(())
     }
 
     /// Adds a page to the branch level `level`. If this completes a branch page, writes it and adds it to the

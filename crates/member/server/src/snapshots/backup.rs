@@ -21,13 +21,15 @@ use tokio::sync::mpsc;
 
 use crate::jobs::Job;
 use crate::member::Member;
-use crate::snapshots::pieces::Pieces;
+use crate::snapshots::pieces::{BATCH, Pieces};
 use crate::spawn;
 
 /// The bytes of a piece, as in etcd.
 const PIECE: usize = 32 * 1024;
 /// Pieces read ahead of the client.
 const AHEAD: usize = 8;
+/// Batches of pieces that wait to be hashed.
+const UNHASHED: usize = 3;
 
 /// The pieces of a backup, in order.
 pub type Backup = mpsc::Receiver<Result<Piece, BackupError>>;
@@ -103,32 +105,47 @@ pub(crate) fn begin_backup(
 
 /// A thread that computes a digest, at the pace of the one that has started it.
 struct Hasher {
-    pieces: SyncSender<Bytes>,
+    batch: Vec<Bytes>,
+    batches: SyncSender<Vec<Bytes>>,
     thread: JoinHandle<[u8; digest::LENGTH]>,
 }
 
 impl Hasher {
     fn start() -> io::Result<Hasher> {
-        let (pieces, received) = sync_channel::<Bytes>(4 * AHEAD);
+        let (batches, received) = sync_channel::<Vec<Bytes>>(UNHASHED);
         let pace = Pace::current();
         let hash = move || {
             let _giving_way = pace.enter();
             let mut digest = Digest::default();
-            for piece in received {
+            for piece in received.into_iter().flatten() {
                 digest.update(&piece);
                 pace::worked(piece.len());
             }
             digest.finish()
         };
-        Ok(Hasher { pieces, thread: Builder::new().name("backup-hash".to_owned()).spawn(hash)? })
+        Ok(Hasher {
+            batch: Vec::new(),
+            batches,
+            thread: Builder::new().name("backup-hash".to_owned()).spawn(hash)?,
+        })
     }
 
-    fn update(&self, piece: Bytes) {
-        self.pieces.send(piece).expect("the thread runs until its channel is closed");
+    fn update(&mut self, piece: Bytes) {
+        self.batch.push(piece);
+        if self.batch.len() == BATCH / PIECE {
+            self.send_batch();
+        }
     }
 
-    fn finish(self) -> [u8; digest::LENGTH] {
-        drop(self.pieces);
+    fn send_batch(&mut self) {
+        self.batches
+            .send(std::mem::take(&mut self.batch))
+            .expect("the thread runs until its channel is closed");
+    }
+
+    fn finish(mut self) -> [u8; digest::LENGTH] {
+        self.send_batch();
+        drop(self.batches);
         self.thread.join().expect("hashing does not panic")
     }
 }
@@ -145,14 +162,15 @@ fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(B
     let layout = taken.measure(format).map_err(|error| words(&error))?;
     let size = layout.size();
     let revision = taken.revision().map_err(|error| words(&error))?;
-    let digest = (format == Format::Bolt).then(Hasher::start).transpose().map_err(|error| words(&error))?;
+    let mut digest =
+        (format == Format::Bolt).then(Hasher::start).transpose().map_err(|error| words(&error))?;
     let bytes = size + digest.as_ref().map_or(0, |_| digest::LENGTH as u64);
     begun(Begun { meta: taken.meta().clone(), revision, bytes, live_bytes: taken.live_bytes() });
     tracing::info!("total-bytes" = size, "storage-version" = version, "sending database snapshot to client");
     let mut remaining = size;
     let piece = |bytes: Bytes, remaining| Ok(Piece { bytes, remaining, version: version.clone() });
     let wrap = |bytes: Bytes| {
-        if let Some(digest) = &digest {
+        if let Some(digest) = &mut digest {
             digest.update(bytes.clone());
         }
         remaining = remaining.saturating_sub(bytes.len() as u64);

@@ -10,6 +10,9 @@ use tokio::sync::mpsc;
 /// The longest time that a receiver may take for a piece. The state that is being read holds disk space.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Pieces are passed on together once they have so many bytes. Waking another thread costs more than copying a short piece.
+pub(super) const BATCH: usize = 256 << 10;
+
 /// A channel to a receiver that may have stopped reading.
 pub(super) struct Channel<'a, T> {
     to: &'a mpsc::Sender<T>,
@@ -35,13 +38,16 @@ pub(super) struct Pieces<'a, T, Wrap: FnMut(Bytes) -> T> {
     wrap: Wrap,
     /// The bytes of a piece.
     size: usize,
-    piece: BytesMut,
+    /// The bytes of the next pieces, and of a whole batch.
+    batch: BytesMut,
+    batch_size: usize,
 }
 
 impl<'a, T, Wrap: FnMut(Bytes) -> T> Pieces<'a, T, Wrap> {
     pub(super) fn new(to: &'a mpsc::Sender<T>, size: usize, wrap: Wrap) -> io::Result<Self> {
         let channel = Channel { to, runtime: Builder::new_current_thread().enable_time().build()? };
-        Ok(Pieces { channel, wrap, size, piece: BytesMut::with_capacity(size) })
+        let batch_size = BATCH.next_multiple_of(size);
+        Ok(Pieces { channel, wrap, size, batch: BytesMut::with_capacity(batch_size), batch_size })
     }
 
     /// Sends the rest, and returns the channel for what follows.
@@ -49,24 +55,22 @@ impl<'a, T, Wrap: FnMut(Bytes) -> T> Pieces<'a, T, Wrap> {
         self.flush()?;
         Ok(self.channel)
     }
-
-    fn send_piece(&mut self) -> io::Result<()> {
-        let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(self.size));
-        self.channel.send((self.wrap)(piece.freeze()))
-    }
 }
 
 impl<T, Wrap: FnMut(Bytes) -> T> Write for Pieces<'_, T, Wrap> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(self.size - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..taken]);
-        if self.piece.len() == self.size {
-            self.send_piece()?;
+        let taken = bytes.len().min(self.batch_size - self.batch.len());
+        self.batch.extend_from_slice(&bytes[..taken]);
+        if self.batch.len() == self.batch_size {
+            self.flush()?;
         }
         Ok(taken)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.piece.is_empty() { Ok(()) } else { self.send_piece() }
+        let batch = std::mem::replace(&mut self.batch, BytesMut::with_capacity(self.batch_size)).freeze();
+        let messages: Vec<T> =
+            batch.chunks(self.size).map(|piece| (self.wrap)(batch.slice_ref(piece))).collect();
+        messages.into_iter().try_for_each(|message| self.channel.send(message))
     }
 }
