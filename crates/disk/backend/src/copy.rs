@@ -42,9 +42,9 @@ const ROUNDS: usize = 16;
 /// Minimum free space that justifies a copy.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 
-/// The most live bytes of a copy that is compacted. For that redb reads all pages in one step, with memory for
-/// each, and the unused end of a file occupies no blocks anyway.
-const MAX_TRUNCATED: u64 = 64 << 20;
+/// The most live bytes of a copy that is compacted. For that redb reads all pages several times, which costs as
+/// much as the copy. It frees only a few pages, since the unused end of a file occupies no blocks anyway.
+const MAX_TRUNCATED: u64 = 8 << 20;
 
 /// Free space that counts as none.
 const MIN_GAIN: u64 = 1 << 20;
