@@ -12,6 +12,7 @@ use bytes::Bytes;
 use crate::chunks::Chunks;
 use crate::error::ReadError;
 use crate::fetch::Fetch;
+use crate::index::common_length;
 use crate::query::RangeQuery;
 use crate::record::{self, Header, Record};
 use crate::select::{Pick, Stored};
@@ -31,7 +32,7 @@ struct Rank {
 
 impl Rank {
     fn of(value: &[u8], pivot: &[u8]) -> Rank {
-        let common = value.iter().zip(pivot).take_while(|(own, other)| own == other).count();
+        let common = common_length(value, pivot);
         let side = value.get(common).cmp(&pivot.get(common));
         let rest = &value[common..value.len().min(common + BYTES)];
         let mut next = [0; BYTES];

@@ -33,6 +33,7 @@ use api::key_range::KeyRange;
 use planted::work;
 
 pub(crate) use self::build::Builder;
+pub(crate) use self::keys::common_length;
 use self::keys::{Keys, Sorted};
 use self::node::{Child, Inner, Node};
 use crate::history::{History, Left, Version};
