@@ -25,41 +25,98 @@ use std::time::Duration;
 
 /// Quotes a string as `%q` does.
 pub fn quote(bytes: &[u8]) -> String {
-    let mut text = String::from("\"");
-    for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
-                '"' => text.push_str("\\\""),
-                '\\' => text.push_str("\\\\"),
-                '\x07' => text.push_str("\\a"),
-                '\x08' => text.push_str("\\b"),
-                '\x0c' => text.push_str("\\f"),
-                '\n' => text.push_str("\\n"),
-                '\r' => text.push_str("\\r"),
-                '\t' => text.push_str("\\t"),
-                '\x0b' => text.push_str("\\v"),
-                _ if is_printable(letter) => text.push(letter),
-                _ => {
-                    let code = u32::from(letter);
-                    let _ = match code {
-                        0..0x80 => write!(text, "\\x{code:02x}"),
-                        0x80..0x10000 => write!(text, "\\u{code:04x}"),
-                        _ => write!(text, "\\U{code:08x}"),
-                    };
-                }
-            }
+    let mut text = Vec::new();
+    write_quoted(bytes, &mut text);
+    String::from_utf8(text).expect("invalid bytes are escaped")
+}
+
+/// Appends the result of [`quote`].
+pub fn write_quoted(bytes: &[u8], out: &mut Vec<u8>) {
+    out.push(b'"');
+    let start = out.len();
+    // No byte needs more than four.
+    out.resize(start + 4 * bytes.len(), 0);
+    let room = &mut out[start..];
+    let (mut read, mut written) = (0, 0);
+    while let Some(&byte) = bytes.get(read) {
+        let next = bytes.get(read + 1).copied().unwrap_or(0);
+        // One condition without a branch, which binary values would make unpredictable.
+        if (byte >= 0xc2) & (next & 0xc0 == 0x80)
+            && let Some(letter) = first_letter(&bytes[read..])
+        {
+            written += write_letter(letter, &mut room[written..]);
+            read += letter.len_utf8();
+            continue;
         }
-        for byte in chunk.invalid() {
-            let _ = write!(text, "\\x{byte:02x}");
-        }
+        let (text, length) = QUOTED_BYTES[usize::from(byte)];
+        room[written..written + 4].copy_from_slice(&text);
+        (read, written) = (read + 1, written + usize::from(length));
     }
-    text + "\""
+    out.truncate(start + written);
+    out.push(b'"');
+}
+
+/// Appends `\x` and two digits for each byte.
+pub fn write_hex_escapes(bytes: &[u8], out: &mut Vec<u8>) {
+    let start = out.len();
+    out.resize(start + 4 * bytes.len(), 0);
+    for (text, byte) in out[start..].as_chunks_mut().0.iter_mut().zip(bytes) {
+        *text = HEX_ESCAPES[usize::from(*byte)];
+    }
+}
+
+const DIGITS: &[u8; 16] = b"0123456789abcdef";
+
+static HEX_ESCAPES: [[u8; 4]; 256] = {
+    let (mut table, mut byte) = ([[0; 4]; 256], 0);
+    while byte < 256 {
+        table[byte] = [b'\\', b'x', DIGITS[byte >> 4], DIGITS[byte & 15]];
+        byte += 1;
+    }
+    table
+};
+
+/// The text of each byte that is not part of a longer character, with its length.
+static QUOTED_BYTES: [([u8; 4], u8); 256] = {
+    let (mut table, mut byte) = ([([0; 4], 0); 256], 0);
+    while byte < 256 {
+        table[byte] = match byte as u8 {
+            letter @ (b'"' | b'\\') => ([b'\\', letter, 0, 0], 2),
+            7..=13 => ([b'\\', b"abtnvfr"[byte - 7], 0, 0], 2),
+            letter @ b' '..=b'~' => ([letter, 0, 0, 0], 1),
+            _ => (HEX_ESCAPES[byte], 4),
+        };
+        byte += 1;
+    }
+    table
+};
+
+/// The character that these bytes begin with, if they begin with a valid one of several bytes.
+fn first_letter(bytes: &[u8]) -> Option<char> {
+    let length = bytes.first()?.leading_ones() as usize;
+    str::from_utf8(bytes.get(..length)?).ok()?.chars().next()
+}
+
+/// Writes a character other than ASCII, or its escape. Returns the number of bytes.
+fn write_letter(letter: char, room: &mut [u8]) -> usize {
+    if is_printable(letter) {
+        return letter.encode_utf8(room).len();
+    }
+    let (mark, digits) = if letter <= '\u{ffff}' { (b"\\u", 4) } else { (b"\\U", 8) };
+    room[..2].copy_from_slice(mark);
+    for (place, digit) in room[2..2 + digits].iter_mut().rev().enumerate() {
+        *digit = DIGITS[(u32::from(letter) >> (4 * place)) as usize & 15];
+    }
+    2 + digits
 }
 
 /// True unless Go escapes the character. Rust escapes the same ones, except at the beginning of a string.
 fn is_printable(letter: char) -> bool {
-    let pair: String = ['a', letter].iter().collect();
-    matches!(letter, '\'') || pair.escape_debug().count() == 2
+    let mut pair = [b'a'; 5];
+    let length = 1 + letter.encode_utf8(&mut pair[1..]).len();
+    // The first test is much quicker, and enough for most text.
+    letter.is_alphabetic()
+        || str::from_utf8(&pair[..length]).is_ok_and(|pair| pair.escape_debug().count() == 2)
 }
 
 /// Parses the output of [`quote`] at the start of `text`. Returns the string and the rest of the text.
@@ -67,12 +124,14 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     let mut rest = text.strip_prefix('"')?;
     let mut bytes = Vec::new();
     loop {
-        let letter = rest.chars().next()?;
-        rest = &rest[letter.len_utf8()..];
-        match letter {
-            '"' => return Some((bytes, rest)),
-            '\n' => return None,
-            '\\' => {
+        let plain = rest.bytes().position(|byte| matches!(byte, b'"' | b'\n' | b'\\'))?;
+        crate::text::write_bytes(&rest[..plain], &mut bytes);
+        let end = rest.as_bytes()[plain];
+        rest = &rest[plain + 1..];
+        match end {
+            b'"' => return Some((bytes, rest)),
+            b'\n' => return None,
+            _ => {
                 let kind = rest.chars().next()?;
                 rest = &rest[kind.len_utf8()..];
                 let (digits, radix) = match kind {
@@ -109,7 +168,6 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
                     _ => return None,
                 });
             }
-            letter => bytes.extend(crate::text::bytes(letter.encode_utf8(&mut [0; 4]))),
         }
     }
 }
@@ -217,6 +275,42 @@ mod tests {
         assert_eq!(unquote(r#""open"#), None);
         assert_eq!(unquote(r#""\q""#), None);
         assert_eq!(json_string("<a>&\"\u{2028}\u{1}"), r#""\u003ca\u003e\u0026\"\u2028\u0001""#);
+    }
+
+    /// The rules of [`quote`], one character at a time.
+    fn quoted_slowly(bytes: &[u8]) -> String {
+        let letter = |letter: char| match ("\"\\\x07\x08\x0c\n\r\t\x0b".find(letter), u32::from(letter)) {
+            (Some(at), _) => format!("\\{}", &"\"\\abfnrtv"[at..=at]),
+            _ if letter == '\'' || format!("a{letter}").escape_debug().count() == 2 => letter.to_string(),
+            (_, code @ 0..0x80) => format!("\\x{code:02x}"),
+            (_, code @ 0x80..0x10000) => format!("\\u{code:04x}"),
+            (_, code) => format!("\\U{code:08x}"),
+        };
+        let mut text = String::new();
+        for chunk in bytes.utf8_chunks() {
+            text.extend(chunk.valid().chars().map(letter));
+            text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
+        }
+        format!("\"{text}\"")
+    }
+
+    #[test]
+    fn characters_and_their_fragments_are_quoted_by_the_rules() {
+        let letters = ('\0'..'\u{4000}')
+            .chain(('\u{4000}'..=char::MAX).step_by(61))
+            .map(|one| one.to_string().into_bytes());
+        let edges =
+            [0, b'"', 0x7f, 0x80, 0x8f, 0x90, 0xa0, 0xbf, 0xc1, 0xc2, 0xe0, 0xed, 0xf0, 0xf4, 0xf5, 0xff];
+        let fragments =
+            (0..=u16::MAX).map(|n| [0, 4, 8, 12].map(|shift| edges[usize::from(n >> shift & 15)]).to_vec());
+        for bytes in letters.chain(fragments) {
+            let text = quote(&bytes);
+            assert_eq!(text, quoted_slowly(&bytes));
+            assert_eq!(unquote(&text).unwrap(), (bytes, ""));
+        }
+        let mut text = b"-".to_vec();
+        write_hex_escapes(b"\0a\xff", &mut text);
+        assert_eq!(text, br"-\x00\x61\xff");
     }
 
     #[test]

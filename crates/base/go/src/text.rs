@@ -7,9 +7,16 @@ use bytes::Bytes;
 
 /// The character for byte 0.
 const FIRST: u32 = 0x10_ff00;
+/// In UTF-8, each of the 256 characters begins with this byte.
+const FIRST_BYTE: u8 = 0xf4;
 
 /// Converts bytes to a string.
 pub fn of(bytes: &[u8]) -> String {
+    if let Ok(text) = str::from_utf8(bytes)
+        && !bytes.contains(&FIRST_BYTE)
+    {
+        return text.to_owned();
+    }
     let mut text = String::new();
     let stand_in = |byte: &u8| char::from_u32(FIRST + u32::from(*byte));
     for chunk in bytes.utf8_chunks() {
@@ -28,13 +35,28 @@ pub fn of(bytes: &[u8]) -> String {
 /// Converts a string from [`of`] back to bytes.
 pub fn bytes(text: &str) -> Bytes {
     let mut bytes = Vec::with_capacity(text.len());
+    write_bytes(text, &mut bytes);
+    bytes.into()
+}
+
+/// Appends the result of [`bytes`].
+pub(crate) fn write_bytes(text: &str, bytes: &mut Vec<u8>) {
+    if !text.as_bytes().contains(&FIRST_BYTE) {
+        return bytes.extend_from_slice(text.as_bytes());
+    }
     for letter in text.chars() {
         match u32::from(letter).checked_sub(FIRST).and_then(|byte| u8::try_from(byte).ok()) {
             Some(byte) => bytes.push(byte),
             None => bytes.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
-    bytes.into()
+}
+
+/// Whether all bytes are visible ASCII characters or spaces.
+#[inline(never)]
+pub fn is_printable_ascii(bytes: &[u8]) -> bool {
+    // Without an early exit, this crate's level of optimisation gives vector instructions.
+    bytes.iter().fold(true, |all, byte| all & (b' '..=b'~').contains(byte))
 }
 
 #[cfg(test)]
