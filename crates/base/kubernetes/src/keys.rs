@@ -75,10 +75,12 @@ impl<'a> Path<'a> {
         if given.is_some_and(|path| !path.name.contains('/')) {
             return given;
         }
+        let mut from_the_end = key.rsplitn(4, |byte| *byte == b'/');
+        let parts: [Option<&[u8]>; 3] = std::array::from_fn(|_| from_the_end.next());
         let by_its_end = |(resource, following): &(&str, usize)| {
-            let mut parts = key.rsplitn(following + 2, |byte| *byte == b'/');
-            let (folder, above) = (parts.nth(*following)?, parts.next()?);
-            let path = Path::parse(&key[..=above.len()], key).filter(|_| folder == resource.as_bytes())?;
+            parts[*following].filter(|folder| *folder == resource.as_bytes())?;
+            let above = key.rsplitn(following + 2, |byte| *byte == b'/').nth(following + 1)?;
+            let path = Path::parse(&key[..=above.len()], key)?;
             let version = match Stored::parse(value)? {
                 Stored::Object(object) => object.get("apiVersion").and_then(Value::as_str).map(str::to_owned),
                 Stored::Encrypted(_) | Stored::Damaged(_) => None,

@@ -130,6 +130,11 @@ pub fn metadata(value: &[u8]) -> Option<Metadata> {
     })
 }
 
+/// Whether [`render`] gives a text when it hides secrets.
+pub fn can_render(value: &[u8]) -> bool {
+    Stored::parse(value).is_some()
+}
+
 /// Renders a stored value. None if it is not a Kubernetes object, or a damaged one whose secrets are to be shown.
 pub fn render(value: &[u8], show: Show) -> Option<Rendered> {
     Stored::parse(value)?.render(None, show)
@@ -210,7 +215,8 @@ impl<'a> Stored<'a> {
     fn parse_plain(value: &'a [u8]) -> Option<Self> {
         let object = match value.strip_prefix(decode::MAGIC) {
             Some(envelope) => decode::object(envelope),
-            None => serde_json::from_slice(value).ok(),
+            None if value.trim_ascii_start().starts_with(b"{") => serde_json::from_slice(value).ok(),
+            None => None,
         };
         let Some(object) = object else { return mask::may_be_secret(value).then_some(Self::Damaged(value)) };
         let has = |name, is: fn(&Value) -> bool| object.get(name).is_some_and(is);

@@ -16,7 +16,8 @@ pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
 
 /// Whether a value that cannot be decoded may be the remains of a Secret. Its kind can be in the part that is lost.
 pub(crate) fn may_be_secret(value: &[u8]) -> bool {
-    let has = |text: &[u8]| value.windows(text.len()).any(|window| window == text);
+    let has =
+        |text: &[u8]| value.contains(&text[0]) && value.windows(text.len()).any(|window| window == text);
     let is_protobuf = value.starts_with(crate::decode::MAGIC) || has(b"\x12\x06Secret");
     let has_data = || has(b"\"data\"") || has(b"\"stringData\"") || has(LAST_APPLIED.as_bytes());
     is_protobuf || (has(b"\"apiVersion\"") || has(b"\"Secret\"")) && has_data()
