@@ -54,6 +54,13 @@ impl Desk {
         let line = printed_after(&page, "grpc_server_started_total{grpc_method=\"Range\",")?;
         Ok(printed_after(&line, "} ")?.parse()?)
     }
+
+    /// The RPCs of all kinds so far.
+    fn requests(&self) -> Result<usize> {
+        let page = get(self.server.client_port(), "/metrics")?.body;
+        let lines = page.lines().filter(|line| line.starts_with("grpc_server_started_total{"));
+        lines.map(|line| Ok(printed_after(line, "} ")?.parse::<usize>()?)).sum()
+    }
 }
 
 /// The keys without their prefix, and their values.
@@ -266,6 +273,41 @@ async fn ls_shows_one_level_and_does_not_read_the_keys_below() -> Result<()> {
     assert_eq!(desk.ok("ls")?, "/big/\n/mix/\na:b\na:c\n");
     let long = "NAME  SIZE  TTL  VALUE\na:b    3 B    -  x\\n\\x1b\na:c   83 B    -  (Kubernetes object)\n";
     assert_eq!(desk.ok("ls -l a --separator :")?, long);
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_requests_for_the_same_keys_do_not_grow_with_their_folders() -> Result<()> {
+    const KEYS: usize = 4_000;
+    let desk = Desk::new(&[])?;
+    let mut first = None;
+    for folders in [1, 40, 200, KEYS] {
+        let prefix = format!("/{folders:04}/");
+        desk.file(&Vec::from_iter((0..KEYS).map(|n| format!("{prefix}{:04}/{n:04}", n % folders))), "")?;
+        let revision = put(&mut desk.server.client().await?, "other", "").await?;
+        let mut counts = Vec::new();
+        for command in [
+            "import f --yes".to_owned(),
+            format!("export {prefix}"),
+            format!("diff {prefix} --from {revision}"),
+            format!("undo {prefix} --to {revision} --dry-run"),
+        ] {
+            let before = desk.requests()?;
+            desk.ok(&command)?;
+            counts.push(desk.requests()? - before);
+        }
+        // The size of a write depends on how long the last one took.
+        ensure!(counts.remove(0) < 2 * KEYS / 127 + 20, "import of {folders} folders");
+        assert_eq!(first.get_or_insert(counts.clone()), &counts, "{folders} folders");
+        for command in ["ls", "ls -l"] {
+            let before = desk.range_requests()?;
+            let listed = desk.ok(&format!("{command} {prefix}"))?;
+            assert_eq!(listed.lines().filter(|line| line.starts_with(&prefix)).count(), folders);
+            // Pages double from 16 keys.
+            let requests = desk.range_requests()? - before;
+            ensure!(requests <= 9, "`{command}` needs {requests} requests for {folders} folders");
+        }
+    }
     Ok(())
 }
 

@@ -209,8 +209,20 @@ impl Client {
         question: Q,
         until: Option<Instant>,
     ) -> Result<Q::Response, Error> {
-        let answer =
-            self.ask_encoded(Q::METHOD, question.encode_to_vec(), Repeat::of(Q::METHOD), until).await?;
+        self.ask_bytes(Q::METHOD, question.encode_to_vec().into(), until).await
+    }
+
+    /// As [`Client::ask`], for a request that is already encoded.
+    ///
+    /// # Errors
+    /// As those of [`Client::ask`].
+    pub async fn ask_bytes<A: Message + Default>(
+        &self,
+        method: Method,
+        question: Bytes,
+        until: Option<Instant>,
+    ) -> Result<A, Error> {
+        let answer = self.ask_encoded(method, question, Repeat::of(method), until).await?;
         decode(answer.into_inner()).map_err(Error::Refused)
     }
 
@@ -220,8 +232,9 @@ impl Client {
     /// # Errors
     /// As those of [`Client::ask`].
     pub async fn ask_idempotent<Q: UnaryRequest>(&self, question: Q) -> Result<Q::Response, Error> {
-        let answer =
-            self.ask_encoded(Q::METHOD, question.encode_to_vec(), Repeat::OncePerEndpoint, None).await?;
+        let answer = self
+            .ask_encoded(Q::METHOD, question.encode_to_vec().into(), Repeat::OncePerEndpoint, None)
+            .await?;
         decode(answer.into_inner()).map_err(Error::Refused)
     }
 
@@ -235,7 +248,7 @@ impl Client {
         until: Option<Instant>,
     ) -> Result<Response<Q::Response>, Error> {
         let (metadata, answer, extensions) = self
-            .ask_encoded(Q::METHOD, question.encode_to_vec(), Repeat::of(Q::METHOD), until)
+            .ask_encoded(Q::METHOD, question.encode_to_vec().into(), Repeat::of(Q::METHOD), until)
             .await?
             .into_parts();
         let answer = decode(answer).map_err(Error::Refused)?;
@@ -245,12 +258,11 @@ impl Client {
     fn ask_encoded(
         &self,
         method: Method,
-        question: Vec<u8>,
+        question: Bytes,
         repeat: Repeat,
         until: Option<Instant>,
     ) -> BoxFuture<'_, Result<Response<Bytes>, Error>> {
         const NEED_LOGIN: [api::Error; 2] = [api::Error::InvalidAuthToken, api::Error::UserEmpty];
-        let question = Bytes::from(question);
         Box::pin(async move {
             let mut attempts = Attempts::new(self, method, repeat, until);
             let mut retries = 1..ATTEMPTS;

@@ -3,6 +3,8 @@
 mod answer;
 mod fields;
 mod json;
+mod pieces;
+mod printer;
 mod simple;
 mod table;
 
@@ -15,7 +17,9 @@ use prost::Message as _;
 use super::failure::{BAD_FEATURE, Failure, NO_READER};
 
 pub(crate) use answer::{Health, Printable};
-pub(crate) use json::message;
+pub(crate) use json::{Json, message};
+use pieces::Pieces;
+pub(crate) use printer::Printer;
 pub use table::table;
 
 /// An output format.
@@ -63,26 +67,39 @@ impl Output {
     /// # Errors
     /// The format does not support this result, or standard output is closed.
     pub(crate) fn show(&self, answer: &Printable<'_>) -> Result<(), Failure> {
-        let text = match self.format {
-            Format::Simple => Some(simple::show(answer, self.hex, self.value_only)),
-            Format::Fields => fields::show(answer, self.hex),
-            Format::Json => Some(json::show(answer, self.hex).into_bytes()),
-            Format::Protobuf => protobuf(answer)?,
-            Format::Table => table::show(answer).map(String::into_bytes),
+        let out = &mut Printer::new();
+        let printed = match self.format {
+            Format::Simple => {
+                simple::show(answer, self.hex, self.value_only, out);
+                Some(())
+            }
+            Format::Fields => fields::show(answer, self.hex, out),
+            Format::Json => {
+                json::show(answer, self.hex, out);
+                Some(())
+            }
+            Format::Protobuf => protobuf(answer, out)?,
+            Format::Table => table::show(answer).map(|table| out.text(&table).end_record()),
         };
-        let format = format!("{:?}", self.format).to_lowercase();
-        let none = || Failure::new(BAD_FEATURE, format!("{format} not supported as output format"));
-        bytes(&text.ok_or_else(none)?)
+        printed.ok_or_else(|| {
+            let format = format!("{:?}", self.format).to_lowercase();
+            Failure::new(BAD_FEATURE, format!("{format} not supported as output format"))
+        })?;
+        out.flush()
     }
 }
 
-/// The encoded message. For leases, as in etcdctl, it is the header alone.
-fn protobuf(answer: &Printable<'_>) -> Result<Option<Vec<u8>>, Failure> {
+/// Prints the encoded message. For leases, as in etcdctl, it is the header alone. None if etcdctl does not support the result.
+fn protobuf(answer: &Printable<'_>, out: &mut Printer) -> Result<Option<()>, Failure> {
     let header = |header: &Option<ResponseHeader>| header.unwrap_or_default().encode_to_vec();
-    Ok(Some(match answer {
-        Printable::Get(answer) => answer.encode_to_vec(),
+    let mut in_pieces = |pieces: Pieces<'_>| {
+        pieces.for_each(|piece| out.bytes(piece).end_record());
+        Ok(Some(()))
+    };
+    let encoded = match answer {
+        Printable::Get(answer) => return in_pieces(Pieces::of_range(answer)),
         Printable::Put(answer) => answer.encode_to_vec(),
-        Printable::Del(answer) => answer.encode_to_vec(),
+        Printable::Del(answer) => return in_pieces(Pieces::of_deletion(answer)),
         Printable::Txn(answer) => answer.encode_to_vec(),
         Printable::Watch(notice) => WatchResponse {
             header: Some(notice.header),
@@ -123,7 +140,9 @@ fn protobuf(answer: &Printable<'_>) -> Result<Option<Vec<u8>>, Failure> {
         Printable::Health(_) | Printable::Status(_) | Printable::HashKv(_) => return Ok(None),
         Printable::MoveLeader(_, _, answer) => answer.encode_to_vec(),
         Printable::Downgrade(_, answer) => answer.encode_to_vec(),
-    }))
+    };
+    out.bytes(&encoded);
+    Ok(Some(()))
 }
 
 /// Writes bytes to standard output, and flushes.

@@ -1,11 +1,13 @@
 //! Tables for people, and how keys, sizes and times are written in them.
 
+use std::borrow::Cow;
+
 use chrono::{DateTime, Local};
 use go::quote;
 pub(crate) use tty::{one_line as name, printable};
 
 use super::failure::{BAD_FEATURE, Failure};
-use super::output::{Format, Output, line, table, text};
+use super::output::{Format, Output, Printer, line, table, text};
 use super::terminal;
 
 /// The spaces between columns.
@@ -34,6 +36,16 @@ impl Sheet {
         )
     }
 
+    /// Prints the result of [`Sheet::plain`], without holding all of it for a pipe.
+    pub(crate) fn print(&self) -> Result<(), Failure> {
+        if let Some(width) = terminal::width() {
+            return text(&self.fitted(width));
+        }
+        let mut out = Printer::new();
+        self.lines(&Vec::from_iter(0..self.heads.len()), usize::MAX, |line| out.text(line).end_line());
+        out.flush()
+    }
+
     /// Leaves out empty columns. What still does not fit continues in another table, with the first column again.
     pub(crate) fn fitted(&self, width: usize) -> String {
         let is_used = |at: &usize| self.rows.is_empty() || self.rows.iter().any(|row| !row[*at].is_empty());
@@ -60,24 +72,33 @@ impl Sheet {
 
     /// A table of some columns. Cells of the last one lose their middle if the line would be wider than `most`.
     fn columns(&self, columns: &[usize], most: usize) -> String {
+        let mut text = String::new();
+        self.lines(columns, most, |line| text.extend([line, "\n"]));
+        text
+    }
+
+    /// Visits the lines of [`Sheet::columns`].
+    fn lines(&self, columns: &[usize], most: usize, mut visit: impl FnMut(&str)) {
         let heads: Vec<String> = self.heads.iter().map(|head| head.trim_start().to_uppercase()).collect();
         let mut widths: Vec<usize> = columns.iter().map(|at| self.width(*at)).collect();
         if let Some((last, before)) = widths.split_last_mut() {
             *last =
                 most.saturating_sub(before.iter().map(|width| width + GAP).sum()).max(SHORTEST).min(*last);
         }
-        let mut text = String::new();
+        let (mut line, spaces) = (String::new(), " ".repeat(widths.iter().max().unwrap_or(&0) + GAP));
         for row in std::iter::once(&heads).chain(&self.rows) {
-            let cells = columns.iter().zip(&widths).map(|(&at, &width)| {
+            line.clear();
+            // The spaces after a cell are added only if another one follows.
+            let mut owed = 0;
+            for (&at, &width) in columns.iter().zip(&widths) {
                 let cell = shortened(&row[at], width);
-                // `format!` panics at widths above 65,535.
-                let padding = " ".repeat(width - terminal::columns(&cell));
-                if self.heads[at].starts_with(' ') { cell + &padding } else { padding + &cell }
-            });
-            text += cells.collect::<Vec<_>>().join("  ").trim_end();
-            text.push('\n');
+                let padding = width - terminal::columns(&cell);
+                let before = if self.heads[at].starts_with(' ') { 0 } else { padding };
+                line.extend([&spaces[..owed], &spaces[..before], &cell]);
+                owed = padding - before + GAP;
+            }
+            visit(line.trim_end());
         }
-        text
     }
 
     /// Prints the rows as the flag `--write-out` says; `json` is the document for machines.
@@ -86,7 +107,7 @@ impl Sheet {
     /// There is no such format here, or standard output is closed.
     pub(crate) fn show(&self, output: &Output, json: impl FnOnce() -> String) -> Result<(), Failure> {
         match output.format {
-            Format::Simple => text(&self.plain()),
+            Format::Simple => self.print(),
             Format::Table => {
                 text(&table(&self.heads.iter().map(|head| head.trim_start()).collect::<Vec<_>>(), &self.rows))
             }
@@ -97,9 +118,9 @@ impl Sheet {
 }
 
 /// Replaces the middle of a text by `…`, so that it occupies at most `width` columns.
-pub(crate) fn shortened(text: &str, width: usize) -> String {
+pub(crate) fn shortened(text: &str, width: usize) -> Cow<'_, str> {
     if terminal::columns(text) <= width {
-        return text.to_owned();
+        return text.into();
     }
     // The bytes of the first letters that fit into `most` columns.
     let fitting = |letters: &mut dyn Iterator<Item = char>, most: usize| -> usize {
@@ -112,7 +133,7 @@ pub(crate) fn shortened(text: &str, width: usize) -> String {
     };
     let (start, end) =
         (fitting(&mut text.chars(), (width - 1) / 2), fitting(&mut text.chars().rev(), width / 2));
-    format!("{}…{}", &text[..start], &text[text.len() - end..])
+    format!("{}…{}", &text[..start], &text[text.len() - end..]).into()
 }
 
 /// Whether a command that prints no table is to print JSON.
@@ -139,6 +160,9 @@ pub(crate) fn unsupported() -> Failure {
 
 /// A key as it is, or quoted if it would not look like itself.
 pub(crate) fn key(key: &[u8]) -> String {
+    if is_plain(key) {
+        return String::from_utf8_lossy(key).into_owned();
+    }
     let quoted = quote(key);
     match std::str::from_utf8(key) {
         Ok(plain) if !plain.is_empty() && !plain.contains(' ') && quoted[1..quoted.len() - 1] == *plain => {
@@ -146,6 +170,16 @@ pub(crate) fn key(key: &[u8]) -> String {
         }
         _ => quoted,
     }
+}
+
+/// Adds the result of [`key`].
+pub(crate) fn print_key<'a>(key: &[u8], out: &'a mut Printer) -> &'a mut Printer {
+    if is_plain(key) { out.bytes(key) } else { out.text(&self::key(key)) }
+}
+
+/// Whether a key is ASCII that needs no quotes, as nearly all are.
+fn is_plain(key: &[u8]) -> bool {
+    !key.is_empty() && key.iter().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\'))
 }
 
 /// Bytes, for people.

@@ -36,5 +36,8 @@ impl Drop for ModesOff {
 
 /// The columns that a text occupies on a terminal: two for a Chinese character, and none for a combining accent.
 pub(crate) fn columns(text: &str) -> usize {
+    if text.is_ascii() {
+        return text.len();
+    }
     text.chars().map(|letter| unicode_width::UnicodeWidthChar::width(letter).unwrap_or(1)).sum()
 }

@@ -158,19 +158,20 @@ impl Cluster {
     }
 
     /// Sends a request that is safe to repeat. If the member fails, it is sent once more over a new connection.
-    pub(crate) async fn ask<Q: UnaryRequest + Clone>(&self, request: Q) -> Result<Q::Response, Error> {
-        self.ask_among(1, request).await
+    pub(crate) async fn ask<Q: UnaryRequest>(&self, request: Q) -> Result<Q::Response, Error> {
+        self.ask_among(1, Q::METHOD, request.encode_to_vec().into()).await
     }
 
-    /// As [`Cluster::ask`], for one of `count` requests that share the link, and so get the sum of their timeouts.
-    pub(crate) async fn ask_among<Q: UnaryRequest + Clone>(
+    /// As [`Cluster::ask`], for one of `count` encoded requests that share the link, and so get the sum of their timeouts.
+    pub(crate) async fn ask_among<A: prost::Message + Default>(
         &self,
         count: usize,
-        request: Q,
-    ) -> Result<Q::Response, Error> {
+        method: api::Method,
+        request: bytes::Bytes,
+    ) -> Result<A, Error> {
         let ask = |request| async move {
             let link = self.link();
-            link.client.ask(request, Some(Instant::now() + link.timeout * count as u32)).await
+            link.client.ask_bytes(method, request, Some(Instant::now() + link.timeout * count as u32)).await
         };
         let error = match ask(request.clone()).await {
             Ok(response) => return Ok(response),

@@ -14,7 +14,7 @@ use crate::connection::cluster::Cluster;
 use crate::connection::differences;
 
 /// The keys in the first page. Later ones double, up to [`MOST_KEYS`] or about [`PAGE_BYTES`].
-pub(crate) const FIRST_KEYS: i64 = 16;
+const FIRST_KEYS: i64 = 16;
 /// etcd counts all remaining keys for each page, so pages must be long.
 const MOST_KEYS: i64 = 10_000;
 const PAGE_BYTES: i64 = 2 << 20;
@@ -35,6 +35,8 @@ pub(crate) struct Pages<'a> {
     /// The request for the next page.
     pub(crate) request: RangeRequest,
     has_more: bool,
+    /// Whether the next page has twice the keys of the last.
+    is_growing: bool,
 }
 
 impl<'a> Pages<'a> {
@@ -43,7 +45,7 @@ impl<'a> Pages<'a> {
         // A learner refuses linearizable reads, but it has just confirmed with a quorum that it is up to date.
         let serializable = cluster.link().is_learner();
         let request = RangeRequest { key, range_end, limit: FIRST_KEYS, serializable, ..Default::default() };
-        Pages { cluster, prefix: prefix.clone(), request, has_more: true }
+        Pages { cluster, prefix: prefix.clone(), request, has_more: true, is_growing: true }
     }
 
     /// The next page. The first one may be empty.
@@ -66,7 +68,9 @@ impl<'a> Pages<'a> {
             let bytes: usize = page.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
             let fitting = next_bytes(bytes, began.elapsed(), self.cluster.timeout) * page.kvs.len() as i64
                 / bytes.max(1) as i64;
-            self.request.limit = fitting.min(2 * self.request.limit).clamp(1, MOST_KEYS);
+            let doubled = 2 * self.request.limit;
+            self.request.limit = fitting.min(doubled).clamp(1, MOST_KEYS);
+            self.is_growing = self.request.limit == doubled;
             self.request.key = [&last.key[..], b"\0"].concat().into();
         }
         Ok(Some(page))
@@ -76,6 +80,13 @@ impl<'a> Pages<'a> {
     pub(crate) fn skip(&mut self, folder: &[u8]) {
         self.request.key = prefix_end(folder);
         self.has_more &= self.request.key != self.request.range_end;
+    }
+
+    /// Starts with small pages again, if they have reached their full size.
+    pub(crate) fn shrink_if_grown(&mut self) {
+        if !self.is_growing {
+            self.request.limit = self.request.limit.min(FIRST_KEYS);
+        }
     }
 
     /// Explains an error of [`Pages::read`].

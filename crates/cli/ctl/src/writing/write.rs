@@ -21,6 +21,8 @@ use api::etcdserverpb::{
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use go::flags::Flags;
+use prost::Message as _;
+use prost::encoding::{self, WireType};
 
 use super::plan::{Action, Rules, Step};
 use super::quota;
@@ -222,17 +224,17 @@ fn is_too_large(error: &Error) -> bool {
         || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
 }
 
-/// Sends one of `in_flight` writes. None if it is too large for the members, or for the command's own `--max-request-bytes`.
-pub(crate) async fn send<Q: UnaryRequest + Clone>(
+/// Sends one of `in_flight` encoded writes. None if it is too large for the members, or for the command's own `--max-request-bytes`.
+pub(crate) async fn send<Q: UnaryRequest>(
     cluster: &Cluster,
     in_flight: usize,
-    request: Q,
+    request: Vec<u8>,
 ) -> Result<Option<Q::Response>, Error> {
-    if request.encoded_len() > cluster.settings.max_request_bytes {
+    if request.len() > cluster.settings.max_request_bytes {
         return Ok(None);
     }
     cluster
-        .ask_among(in_flight, request)
+        .ask_among(in_flight, Q::METHOD, request.into())
         .await
         .map(Some)
         .or_else(|error| if is_too_large(&error) { Ok(None) } else { Err(error) })
@@ -253,7 +255,7 @@ pub(crate) async fn write_batch(
 /// A value can fit into a put, but not into a transaction. A put compares nothing, so the key must be named by `--overwrite`.
 async fn write_too_large(cluster: &Cluster, step: &mut Step, rules: &Rules) -> Result<Option<i64>, Failure> {
     if let Some(wanted) = step.wanted.as_ref().filter(|_| rules.named.contains(&step.key)) {
-        match send(cluster, 1, put(wanted)).await {
+        match send::<PutRequest>(cluster, 1, put(wanted).encode_to_vec()).await {
             Ok(Some(response)) => return Ok(response.header.map(|header| header.revision)),
             Ok(None) => {}
             Err(error) => return Err(quota::explain(cluster, std::slice::from_ref(step), error).await),
@@ -269,11 +271,11 @@ async fn write_compared(
     rules: &mut Rules,
 ) -> Result<Written, Failure> {
     for _ in 0..ATTEMPTS {
-        let each: Vec<TxnRequest> = steps.iter().filter(|step| step.action.writes()).map(request).collect();
+        let each: Vec<&Step> = steps.iter().filter(|step| step.action.writes()).collect();
         if each.is_empty() {
             return Ok(Written::Done(None));
         }
-        let response = match send(cluster, 1, grouped(each)).await {
+        let response = match send::<TxnRequest>(cluster, 1, grouped(&each)).await {
             Ok(Some(response)) => response,
             Ok(None) => return Ok(Written::TooLarge),
             Err(error) if error.is(api::Error::LeaseNotFound) => {
@@ -286,8 +288,9 @@ async fn write_compared(
             }
             Err(error) => return Err(quota::explain(cluster, steps, error).await),
         };
-        let mut revision = None;
-        for (step, txn) in steps.iter_mut().filter(|step| step.action.writes()).zip(results(&response)) {
+        let (mut revision, mut results) = (None, Vec::with_capacity(each.len()));
+        add_results(&response, &mut results);
+        for (step, txn) in steps.iter_mut().filter(|step| step.action.writes()).zip(results) {
             match txn.responses.first().and_then(|first| first.response.as_ref()) {
                 Some(Response::ResponseRange(found)) => step.overtaken_by(found.kvs.first()),
                 _ => revision = response.header.map(|header| header.revision),
@@ -301,29 +304,43 @@ async fn write_compared(
     ))
 }
 
-/// One transaction that runs these in their order. `--max-txn-ops` limits the sum of the lengths of nested lists, so there are as
-/// many groups as each has transactions.
-fn grouped(each: Vec<TxnRequest>) -> TxnRequest {
-    // A single one is not nested, so that it fits any `--max-txn-ops`.
-    let nest = |each: Vec<TxnRequest>| match <[TxnRequest; 1]>::try_from(each) {
-        Ok([one]) => one,
-        Err(each) => {
-            let success = each.into_iter().map(Request::RequestTxn).map(operation).collect();
-            TxnRequest { success, ..TxnRequest::default() }
-        }
-    };
-    let (count, mut each) = (each.len(), each.into_iter());
-    let length = count.isqrt().max(1);
-    nest((0..count.div_ceil(length)).map(|_| nest(each.by_ref().take(length).collect())).collect())
+/// The encoding of one transaction that runs these steps in their order. `--max-txn-ops` limits the sum of the lengths of nested
+/// lists, so there are as many groups as each has transactions.
+fn grouped(steps: &[&Step]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(steps.iter().map(|step| request_bytes(step)).sum());
+    nest(steps.chunks(steps.len().isqrt().max(1)), &mut encoded, |group, out| {
+        nest(group.iter(), out, |step, out| request(step).encode_raw(out));
+    });
+    encoded
 }
 
-/// The responses to the transactions that were [`grouped`].
-fn results(response: &TxnResponse) -> Vec<&TxnResponse> {
-    let nested = response.responses.iter().flat_map(|result| match &result.response {
-        Some(Response::ResponseTxn(txn)) => results(txn),
-        _ => vec![response],
-    });
-    nested.collect()
+/// Encodes a transaction that runs others, which `encode` writes. prost would measure each of them again at every level above it.
+fn nest<T>(each: impl ExactSizeIterator<Item = T>, out: &mut Vec<u8>, encode: impl Fn(T, &mut Vec<u8>)) {
+    /// The numbers of `TxnRequest.success` and `RequestOp.request_txn`.
+    const SUCCESS: u32 = 2;
+    const REQUEST_TXN: u32 = 4;
+    // A single one is not nested, so that it fits any `--max-txn-ops`.
+    if each.len() == 1 {
+        return each.for_each(|one| encode(one, out));
+    }
+    let mut txn = Vec::new();
+    for one in each {
+        txn.clear();
+        encode(one, &mut txn);
+        encoding::encode_key(SUCCESS, WireType::LengthDelimited, out);
+        encoding::encode_varint(encoding::bytes::encoded_len(REQUEST_TXN, &txn) as u64, out);
+        encoding::bytes::encode(REQUEST_TXN, &txn, out);
+    }
+}
+
+/// Adds the responses to the transactions that were [`grouped`].
+fn add_results<'a>(response: &'a TxnResponse, results: &mut Vec<&'a TxnResponse>) {
+    for result in &response.responses {
+        match &result.response {
+            Some(Response::ResponseTxn(txn)) => add_results(txn, results),
+            _ => results.push(response),
+        }
+    }
 }
 
 /// The transaction for one key. It only reads the key if that is no longer what was seen.
@@ -377,7 +394,8 @@ mod tests {
         for batch in 1..20 {
             for steps in (1..=RequestSize::new(batch, TIMEOUT).accepted).map(steps) {
                 let mut keys = Vec::new();
-                let operations = needed(&grouped(steps.iter().map(request).collect()), &mut keys);
+                let txn = TxnRequest::decode(&grouped(&Vec::from_iter(&steps))[..]).expect("a transaction");
+                let operations = needed(&txn, &mut keys);
                 assert!(operations <= batch + 1, "{} steps need {operations}", steps.len());
                 assert!(keys.iter().eq(steps.iter().map(|step| &step.key)));
             }

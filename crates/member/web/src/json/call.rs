@@ -19,7 +19,7 @@ use http::header::{ACCEPT, AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use http_body::Body as _;
 use ports::LongChunk;
-use prost_reflect::MessageDescriptor;
+use protojson::Kind;
 use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
@@ -164,7 +164,7 @@ struct Measurement {
 
 /// The responses of a call as JSON. Dropping this cancels the call.
 pub(super) struct JsonResponses {
-    kind: MessageDescriptor,
+    kind: Kind,
     /// For a long response that has begun.
     converter: Option<Converter>,
     pub(super) chunk: Option<LongChunk>,
@@ -193,7 +193,7 @@ pub(super) struct JsonResponses {
 
 impl JsonResponses {
     fn empty(route: &Route, budget: &Budget, request: &Request<()>) -> Self {
-        let (kind, buffer) = (route.output.clone(), BytesMut::new());
+        let (kind, buffer) = (route.output, BytesMut::new());
         Self {
             kind,
             converter: None,
@@ -340,8 +340,8 @@ impl JsonResponses {
                 self.measurement = Some(Box::new(Measurement { text: 0, start }));
             }
             match length <= LONG {
-                true => text = translate::to_json(&self.kind, self.buffer.split_to(length).freeze())?,
-                false => self.converter = Some(Converter::begin(self.kind.clone(), length, &mut text)),
+                true => text = translate::to_json(self.kind, &self.buffer.split_to(length))?,
+                false => self.converter = Some(Converter::begin(self.kind, length, &mut text)),
             }
         }
         if let Some(converter) = &mut self.converter

@@ -1,17 +1,11 @@
 //! Converts a long message to JSON piece by piece, while it arrives.
 //!
-//! A long message is a list of short ones, perhaps inside others. So this writes the brackets and names around fields that
-//! are messages, and leaves each short message, and the fields between them, to [`translate`]. It also writes long and repeated
-//! fields of bytes, so that no value is ever whole in memory. It relies on our encoders to write the elements of a repeated
-//! field one after the other.
+//! A long message is a list of short ones, perhaps inside others. So a short field is written once it is complete, and a long
+//! message or value as far as it has arrived. No value is ever whole in memory.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BytesMut};
-use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use protojson::{Content, Kind, Malformed, Object, Style};
 use tonic::Status;
-
-use crate::json::translate;
 
 /// A message of more bytes is converted in pieces.
 pub(super) const LONG: usize = 4 << 10;
@@ -20,16 +14,11 @@ pub(super) const LONG: usize = 4 << 10;
 pub(super) struct Converter(Vec<Open>);
 
 struct Open {
-    kind: MessageDescriptor,
+    object: Object,
     /// The bytes that are still to come, without those of an open field.
     left: usize,
-    /// The last fields, which are no messages and were not written yet.
-    scalars: Vec<u8>,
-    /// The number of the repeated field whose list is open.
-    list: Option<u32>,
     /// The bytes that are still to come of the field of bytes whose string is open.
     string: Option<usize>,
-    has_fields: bool,
 }
 
 /// The start of an encoded field: its number, the bytes of its tag and length, and those of its value.
@@ -39,7 +28,7 @@ struct Field {
     length: usize,
 }
 
-fn malformed() -> Status {
+pub(super) fn malformed() -> Status {
     Status::internal("a response is malformed")
 }
 
@@ -66,51 +55,40 @@ impl Field {
 
 impl Converter {
     /// Begins a message of `length` bytes.
-    pub(super) fn begin(kind: MessageDescriptor, length: usize, out: &mut Vec<u8>) -> Converter {
+    pub(super) fn begin(kind: Kind, length: usize, out: &mut Vec<u8>) -> Converter {
         Converter(vec![Open::begin(kind, length, out)])
     }
 
     /// Converts and removes the complete fields in `input`. True once the message has ended.
     pub(super) fn convert(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Result<bool, Status> {
+        out.reserve(2 * input.len());
         while let Some(open) = self.0.last_mut() {
             if !open.continue_string(input, out) {
                 return Ok(false);
             }
             if open.left == 0 {
-                open.end(out)?;
+                open.object.end(out);
                 self.0.pop();
                 continue;
             }
             let Some(Field { number, head, length }) = Field::read(input)? else { return Ok(false) };
             let left = open.left.checked_sub(head.saturating_add(length)).ok_or_else(malformed)?;
-            let field = open.kind.get_field(number);
-            let is_string =
-                |field: &&FieldDescriptor| field.kind() == Kind::Bytes && (field.is_list() || length > LONG);
-            if let Some(field) = field.as_ref().filter(is_string) {
-                open.begin_field(field, out)?;
-                out.push(b'"');
-                input.advance(head);
-                (open.left, open.string) = (left, Some(length));
-                continue;
-            }
-            let message = field.and_then(|field| match field.kind() {
-                Kind::Message(kind) if !field.is_map() => Some((field, kind)),
-                _ => None,
-            });
-            let is_long = message.is_some() && length > LONG;
-            if !is_long && input.len() < head + length {
-                return Ok(false);
-            }
-            open.left = left;
-            let Some((field, kind)) = message else {
-                open.scalars.extend_from_slice(&input.split_to(head + length));
+            let content = if length > LONG { open.object.begin_field(number, out) } else { None };
+            let Some(content) = content else {
+                let Some(field) = input.get(..head + length) else { return Ok(false) };
+                open.object.write_fields(field, out).map_err(|Malformed| malformed())?;
+                open.left = left;
+                input.advance(head + length);
                 continue;
             };
-            open.begin_field(&field, out)?;
+            open.left = left;
             input.advance(head);
-            match is_long {
-                true => self.0.push(Open::begin(kind, length, out)),
-                false => out.extend(translate::to_json(&kind, input.split_to(length).freeze())?),
+            match content {
+                Content::Message(kind) => self.0.push(Open::begin(kind, length, out)),
+                Content::Bytes => {
+                    out.push(b'"');
+                    open.string = Some(length);
+                }
             }
         }
         Ok(true)
@@ -118,9 +96,8 @@ impl Converter {
 }
 
 impl Open {
-    fn begin(kind: MessageDescriptor, left: usize, out: &mut Vec<u8>) -> Open {
-        out.push(b'{');
-        Open { kind, left, scalars: Vec::new(), list: None, string: None, has_fields: false }
+    fn begin(kind: Kind, left: usize, out: &mut Vec<u8>) -> Open {
+        Open { object: Object::begin(kind, Style::Protobuf, out), left, string: None }
     }
 
     /// Writes what has arrived of an open string. False if more is needed.
@@ -128,54 +105,11 @@ impl Open {
         let Some(left) = self.string else { return true };
         // Base64 pads a group of fewer than three bytes, which only the last one may be.
         let length = if left <= input.len() { left } else { input.len() / 3 * 3 };
-        out.extend_from_slice(STANDARD.encode(&input[..length]).as_bytes());
+        protojson::write_base64(&input[..length], out);
         input.advance(length);
         self.string = Some(left - length).filter(|&left| left > 0);
         out.extend(self.string.is_none().then_some(b'"'));
         self.string.is_none()
-    }
-
-    /// Writes what comes before the value of a field that is a message or bytes.
-    fn begin_field(&mut self, field: &FieldDescriptor, out: &mut Vec<u8>) -> Result<(), Status> {
-        self.write_scalars(out)?;
-        if self.list == Some(field.number()) {
-            out.push(b',');
-            return Ok(());
-        }
-        self.separate(out);
-        out.extend_from_slice(format!("\"{}\":", field.name()).as_bytes());
-        if field.is_list() {
-            out.push(b'[');
-            self.list = Some(field.number());
-        }
-        Ok(())
-    }
-
-    fn end(&mut self, out: &mut Vec<u8>) -> Result<(), Status> {
-        self.write_scalars(out)?;
-        out.extend(self.list.take().map(|_| b']'));
-        out.push(b'}');
-        Ok(())
-    }
-
-    /// Ends the last field.
-    fn separate(&mut self, out: &mut Vec<u8>) {
-        out.extend(self.list.take().map(|_| b']'));
-        out.extend(std::mem::replace(&mut self.has_fields, true).then_some(b','));
-    }
-
-    fn write_scalars(&mut self, out: &mut Vec<u8>) -> Result<(), Status> {
-        if self.scalars.is_empty() {
-            return Ok(());
-        }
-        let object = translate::to_json(&self.kind, std::mem::take(&mut self.scalars).into())?;
-        if let [b'{', fields @ .., b'}'] = &object[..]
-            && !fields.is_empty()
-        {
-            self.separate(out);
-            out.extend_from_slice(fields);
-        }
-        Ok(())
     }
 }
 
@@ -188,10 +122,10 @@ mod tests {
         LeaseTimeToLiveResponse, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
     };
     use api::mvccpb::KeyValue;
-    use prost_reflect::DescriptorPool;
-    use prost_reflect::prost::Message as _;
+    use prost::Message as _;
 
     use super::*;
+    use crate::json::translate;
 
     #[test]
     fn pieces_of_any_size_give_the_json_of_the_whole_message() {
@@ -220,11 +154,11 @@ mod tests {
 
     /// Also checks that no long value is kept until it is complete.
     fn assert_same_json(name: &str, message: &[u8]) {
-        let kind = DescriptorPool::decode(api::DESCRIPTORS).unwrap().get_message_by_name(name).unwrap();
-        let expected = translate::to_json(&kind, message.to_vec().into()).unwrap();
+        let kind = Kind::named(name);
+        let expected = translate::to_json(kind, message).unwrap();
         for size in [1, 7, 1_000, message.len()] {
             let (mut input, mut text) = (BytesMut::new(), Vec::new());
-            let mut converter = Converter::begin(kind.clone(), message.len(), &mut text);
+            let mut converter = Converter::begin(kind, message.len(), &mut text);
             let ends = message.chunks(size).map(|piece| {
                 assert!(input.len() <= LONG, "{} bytes wait", input.len());
                 input.extend_from_slice(piece);

@@ -12,8 +12,8 @@
 //!   -> translate: {"header": {"cluster_id": "…", …}, "kvs": [{"key": "Zm9v", …}], "count": "1"}
 //! ```
 //!
-//! `prost-reflect` does the conversion. `split` and `lenient` are ours, since it takes one value at a time, and is stricter than
-//! etcd. `pbjson` would generate code for each message, and could not leave out fields of later versions.
+//! `prost-reflect` reads requests, and `protojson` writes responses. `split` and `lenient` are ours, since the library takes one
+//! value at a time, and is stricter than etcd.
 //!
 //! Errors have the form `{"error", "code", "message"}`, with the HTTP status of the gRPC code. That is the form of etcd 3.5.
 //! Versions 3.6 and 3.7 leave `error` out, and their clients ignore it.
@@ -238,6 +238,6 @@ impl<'a> Reading<'a> {
 
     /// A request as JSON.
     pub(crate) fn written(&self, message: &Bytes) -> Result<Vec<u8>, Status> {
-        translate::to_json(&self.route.input, message.clone())
+        translate::to_json(protojson::Kind::named(self.route.input.full_name()), message)
     }
 }

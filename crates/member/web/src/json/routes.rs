@@ -4,9 +4,8 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use api::Method;
-use prost_reflect::prost::Message as _;
-use prost_reflect::prost_types::FileDescriptorSet;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
+use protojson::Kind;
 
 /// Every path below `/v3/`, with its method.
 fn paths() -> impl Iterator<Item = (&'static str, Method)> {
@@ -19,7 +18,7 @@ pub(super) struct Route {
     /// The type of its requests.
     pub(super) input: MessageDescriptor,
     /// The type of its answers.
-    pub(super) output: MessageDescriptor,
+    pub(super) output: Kind,
 }
 
 /// Built by the first JSON request, because decoding the descriptors would slow down every start.
@@ -31,13 +30,14 @@ pub(super) struct Routes(HashMap<&'static str, Route>);
 impl Routes {
     /// The routes of the method table.
     fn new() -> Self {
-        let pool = descriptors();
+        let pool =
+            DescriptorPool::decode(api::DESCRIPTORS).expect("descriptors as the build has written them");
         let route = |method: Method| {
             let found = pool
                 .get_service_by_name(method.service())?
                 .methods()
                 .find(|one| one.name() == method.name())?;
-            Some(Route { method, input: found.input(), output: found.output() })
+            Some(Route { method, input: found.input(), output: Kind::named(found.output().full_name()) })
         };
         Self(paths().map(|(path, method)| (path, route(method).expect("a method of `proto/`"))).collect())
     }
@@ -52,18 +52,6 @@ impl Routes {
     pub(super) fn find(&self, path: &str) -> Option<&Route> {
         self.0.get(path)
     }
-}
-
-/// The messages of the version that Cairn says it is. Readers of JSON refuse fields that they do not know, unlike those of
-/// protobuf, so `leader_id` of etcd 3.8 is not there.
-fn descriptors() -> DescriptorPool {
-    const WRITTEN: &str = "descriptors as the build has written them";
-    let mut files = FileDescriptorSet::decode(api::DESCRIPTORS).expect(WRITTEN);
-    let messages = files.file.iter_mut().flat_map(|file| &mut file.message_type);
-    for header in messages.filter(|message| message.name() == "ResponseHeader") {
-        header.field.retain(|field| field.name() != "leader_id");
-    }
-    DescriptorPool::from_file_descriptor_set(files).expect(WRITTEN)
 }
 
 #[cfg(test)]

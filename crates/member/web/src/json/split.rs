@@ -92,7 +92,12 @@ impl Splitter {
                 State::String => match byte {
                     b'"' => self.state = State::Inside,
                     b'\\' => self.state = State::Escape,
-                    _ => {}
+                    _ => {
+                        let rest = &self.buffer[self.seen..];
+                        self.seen +=
+                            rest.iter().position(|byte| matches!(byte, b'"' | b'\\')).unwrap_or(rest.len());
+                        continue;
+                    }
                 },
                 State::Escape => self.state = State::String,
                 State::Bare if byte.is_ascii_whitespace() => return Ok(Some(self.take())),

@@ -4,16 +4,17 @@
 
 use hyper::body::Bytes;
 use prost_reflect::prost::Message as _;
-use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
-use serde_json::{Deserializer, Serializer, Value};
+use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor};
+use protojson::{Kind, Malformed, Style};
+use serde_json::{Deserializer, Value};
 use serde_path_to_error::{Segment, Track};
 use tonic::Status;
 
 use crate::json::lenient;
+use crate::json::long::malformed;
 
 /// Unknown fields and names of enums are ignored: they may be from a later version.
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
-const WRITE: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);
 
 /// The encoded message of a JSON value. `serde_json` limits its depth.
 ///
@@ -80,13 +81,9 @@ fn reread(kind: &MessageDescriptor, text: &[u8]) -> Option<Result<DynamicMessage
 ///
 /// # Errors
 /// `Internal` if it is malformed.
-pub(super) fn to_json(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-    let message = DynamicMessage::decode(kind.clone(), message)
-        .map_err(|error| Status::internal(format!("cannot decode the response: {error}")))?;
-    let mut text = Vec::with_capacity(2 * message.encoded_len());
-    message
-        .serialize_with_options(&mut Serializer::new(&mut text), &WRITE)
-        .map_err(|error| Status::internal(format!("cannot encode the response as JSON: {error}")))?;
+pub(super) fn to_json(kind: Kind, message: &[u8]) -> Result<Vec<u8>, Status> {
+    let mut text = Vec::with_capacity(4 * message.len());
+    protojson::write(kind, Style::Protobuf, message, &mut text).map_err(|Malformed| malformed())?;
     Ok(text)
 }
 
@@ -108,7 +105,7 @@ mod tests {
     /// There and back.
     fn round(name: &str, text: &str) -> Value {
         let message = from_json(&kind(name), text.as_bytes()).unwrap();
-        let text = to_json(&kind(name), message.encode_to_vec().into()).unwrap();
+        let text = to_json(Kind::named(kind(name).full_name()), &message.encode_to_vec()).unwrap();
         serde_json::from_slice(&text).unwrap()
     }
 

@@ -1,7 +1,5 @@
 //! The format `fields`: lines with `"Name" : value`.
 
-use std::fmt::Write as _;
-
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{
     AlarmResponse, AlarmType, AuthRoleGetResponse, DeleteRangeResponse, HashKvResponse, MemberListResponse,
@@ -10,12 +8,13 @@ use api::etcdserverpb::{
 use api::mvccpb::KeyValue;
 use go::quote;
 
+use super::Printer;
 use super::answer::{Health, Printable};
 use crate::base::client::watch::Notice;
 
-/// Formats a response; None if etcdctl does not support it.
-pub(super) fn show(answer: &Printable<'_>, hex: bool) -> Option<Vec<u8>> {
-    let mut page = Page { text: String::new(), hex };
+/// Prints a response; None if etcdctl does not support it.
+pub(super) fn show(answer: &Printable<'_>, hex: bool, out: &mut Printer) -> Option<()> {
+    let mut page = Page { out, hex };
     match answer {
         Printable::Get(answer) => page.get(answer),
         Printable::Put(answer) => page.put(answer),
@@ -54,7 +53,7 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool) -> Option<Vec<u8>> {
             page.header(&answer.header);
             let roles: String =
                 answer.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
-            let _ = writeln!(page.text, "\"Roles\" :{roles}");
+            writeln!(page.out, "\"Roles\" :{roles}");
         }
         Printable::RoleAdd(_, answer) => page.header(&answer.header),
         Printable::RoleDelete(_, answer) => page.header(&answer.header),
@@ -75,17 +74,17 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool) -> Option<Vec<u8>> {
         | Printable::UserList(_)
         | Printable::AuthStatus(_) => return None,
     }
-    Some(page.text.into_bytes())
+    Some(())
 }
 
-struct Page {
-    text: String,
+struct Page<'a> {
+    out: &'a mut Printer,
     hex: bool,
 }
 
-impl Page {
+impl Page<'_> {
     fn line(&mut self, name: &str, value: impl std::fmt::Display) {
-        let _ = writeln!(self.text, "\"{name}\" : {value}");
+        writeln!(self.out, "\"{name}\" : {value}");
     }
 
     fn quoted(&mut self, name: &str, value: &str) {
@@ -94,7 +93,7 @@ impl Page {
 
     /// A blank line between rows.
     fn end(&mut self) {
-        self.text.push('\n');
+        self.out.end_line();
     }
 
     fn id(&mut self, name: &str, id: u64) {
@@ -116,13 +115,19 @@ impl Page {
     }
 
     fn key(&mut self, before: &str, kv: &KeyValue) {
-        self.line(&format!("{before}Key"), quote(&kv.key));
-        self.line(&format!("{before}CreateRevision"), kv.create_revision);
-        self.line(&format!("{before}ModRevision"), kv.mod_revision);
-        self.line(&format!("{before}Version"), kv.version);
-        self.line(&format!("{before}Value"), quote(&kv.value));
-        let lease = if self.hex { format!("{:016x}", kv.lease) } else { kv.lease.to_string() };
-        self.line(&format!("{before}Lease"), lease);
+        let out = &mut *self.out;
+        go::write_quoted(&kv.key, &mut out.text("\"").text(before).text("Key\" : ").buffer);
+        out.text("\n\"").text(before).text("CreateRevision\" : ").number(kv.create_revision);
+        out.text("\n\"").text(before).text("ModRevision\" : ").number(kv.mod_revision);
+        out.text("\n\"").text(before).text("Version\" : ").number(kv.version);
+        go::write_quoted(&kv.value, &mut out.text("\n\"").text(before).text("Value\" : ").buffer);
+        out.text("\n\"").text(before).text("Lease\" : ");
+        if self.hex {
+            write!(out, "{:016x}", kv.lease);
+        } else {
+            out.number(kv.lease);
+        }
+        out.end_line();
     }
 
     fn get(&mut self, answer: &RangeResponse) {
@@ -166,7 +171,7 @@ impl Page {
             if let Some(before) = &event.prev_kv {
                 self.key("Prev", before);
             }
-            self.key("", &event.kv.clone().unwrap_or_default());
+            self.key("", event.kv.as_ref().unwrap_or(&KeyValue::default()));
         }
     }
 

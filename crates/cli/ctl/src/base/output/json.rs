@@ -1,40 +1,34 @@
 //! The format `json`, as Go's `encoding/json` writes etcd's messages: fields in the order of their declaration,
-//! without empty ones, enums as numbers, and bytes in base64. `prost-reflect` has the messages; its own JSON is protobuf's, where
-//! long numbers are strings and enums are names.
-
-use std::sync::OnceLock;
+//! without empty ones, enums as numbers, and bytes in base64. `protojson` writes the messages, and this file the types that only
+//! etcd's client has.
 
 use api::etcdserverpb::response_op::Response;
-use api::etcdserverpb::{ResponseHeader, TxnResponse};
+use api::etcdserverpb::{DeleteRangeResponse, RangeResponse, ResponseHeader, TxnResponse};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use go::json_string;
 use prost::Message;
-use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, ReflectMessage as _, Value};
+use protojson::{Kind, Object, Style};
 
 use super::answer::Printable;
+use super::{Pieces, Printer};
+use crate::base::client::watch::Notice;
 
-/// Formats a response, with a newline.
-pub(super) fn show(answer: &Printable<'_>, hex: bool) -> String {
+const ENCODED: &str = "the message was encoded here, and has this type";
+
+/// Prints a response, with a newline.
+pub(super) fn show(answer: &Printable<'_>, hex: bool, out: &mut Printer) {
+    print(answer, hex, out);
+    out.end_line();
+}
+
+fn print(answer: &Printable<'_>, hex: bool, out: &mut Printer) {
     let text = match answer {
-        Printable::Get(answer) => message("etcdserverpb.RangeResponse", *answer),
+        Printable::Get(answer) => return range(answer, out),
         Printable::Put(answer) => message("etcdserverpb.PutResponse", *answer),
-        Printable::Del(answer) => message("etcdserverpb.DeleteRangeResponse", *answer),
-        Printable::Txn(answer) => txn(answer),
-        Printable::Watch(notice) => {
-            let events: Vec<String> =
-                notice.events.iter().map(|event| message("mvccpb.Event", event)).collect();
-            let events =
-                if events.is_empty() { "null".to_owned() } else { format!("[{}]", events.join(",")) };
-            format!(
-                "{{\"Header\":{},\"Events\":{events},\"CompactRevision\":{},\"Canceled\":{},\"Created\":false,\
-                 \"CancelReason\":{}}}",
-                header(&notice.header),
-                notice.compact_revision,
-                notice.canceled,
-                json_string(&notice.cancel_reason)
-            )
-        }
+        Printable::Del(answer) => return deletion(answer, out),
+        Printable::Txn(answer) => return txn(answer, out),
+        Printable::Watch(notice) => return watch(notice, out),
         Printable::Grant(answer) => {
             let (id, ttl, error) = (answer.id, answer.ttl, json_string(&answer.error));
             with_header(&answer.header, &format!("\"ID\":{id},\"TTL\":{ttl},\"Error\":{error}"))
@@ -97,7 +91,7 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool) -> String {
         Printable::UserDelete(_, answer) => message("etcdserverpb.AuthUserDeleteResponse", *answer),
         Printable::AuthStatus(answer) => message("etcdserverpb.AuthStatusResponse", *answer),
     };
-    text + "\n"
+    out.text(&text);
 }
 
 fn list(rows: impl Iterator<Item = String>) -> String {
@@ -118,40 +112,66 @@ fn with_header(header: &Option<ResponseHeader>, fields: &str) -> String {
     }
 }
 
-fn txn(answer: &TxnResponse) -> String {
+fn range(answer: &RangeResponse, out: &mut Printer) {
+    in_pieces("etcdserverpb.RangeResponse", Pieces::of_range(answer), out);
+}
+
+fn deletion(answer: &DeleteRangeResponse, out: &mut Printer) {
+    in_pieces("etcdserverpb.DeleteRangeResponse", Pieces::of_deletion(answer), out);
+}
+
+fn in_pieces(name: &str, pieces: Pieces<'_>, out: &mut Printer) {
+    let mut object = Object::begin(Kind::named(name), Style::Go, &mut out.buffer);
+    pieces.for_each(|piece| {
+        object.write_fields(piece, &mut out.buffer).expect(ENCODED);
+        out.end_record();
+    });
+    object.end(&mut out.buffer);
+}
+
+fn watch(notice: &Notice, out: &mut Printer) {
+    Json::of("etcdserverpb.ResponseHeader").write(&notice.header, &mut out.text("{\"Header\":").buffer);
+    out.text(",\"Events\":");
+    let mut json = Json::of("mvccpb.Event");
+    for (at, event) in notice.events.iter().enumerate() {
+        json.write(event, &mut out.text(if at == 0 { "[" } else { "," }).buffer);
+        out.end_record();
+    }
+    out.text(if notice.events.is_empty() { "null" } else { "]" });
+    out.text(",\"CompactRevision\":").number(notice.compact_revision);
+    let reason = json_string(&notice.cancel_reason);
+    write!(out, ",\"Canceled\":{},\"Created\":false,\"CancelReason\":{reason}}}", notice.canceled);
+}
+
+fn txn(answer: &TxnResponse, out: &mut Printer) {
     let mut fields = Vec::new();
     fields.extend(answer.header.as_ref().map(|header| format!("\"header\":{}", self::header(header))));
     fields.extend(answer.succeeded.then(|| "\"succeeded\":true".to_owned()));
-    let responses: Vec<String> = answer
-        .responses
-        .iter()
-        .map(|response| {
-            let response = match &response.response {
-                Some(Response::ResponseRange(answer)) => {
-                    format!("\"response_range\":{}", message("etcdserverpb.RangeResponse", answer))
-                }
-                Some(Response::ResponsePut(answer)) => {
-                    format!("\"response_put\":{}", message("etcdserverpb.PutResponse", answer))
-                }
-                Some(Response::ResponseDeleteRange(answer)) => {
-                    let answer = message("etcdserverpb.DeleteRangeResponse", answer);
-                    format!("\"response_delete_range\":{answer}")
-                }
-                Some(Response::ResponseTxn(answer)) => format!("\"response_txn\":{}", txn(answer)),
-                None => String::new(),
-            };
-            format!("{{\"Response\":{{{response}}}}}")
-        })
-        .collect();
-    if !responses.is_empty() {
-        fields.push(format!("\"responses\":[{}]", responses.join(",")));
+    fields.extend((!answer.responses.is_empty()).then(|| "\"responses\":[".to_owned()));
+    out.text("{").text(&fields.join(","));
+    for (at, response) in answer.responses.iter().enumerate() {
+        out.text(if at == 0 { "" } else { "," }).text("{\"Response\":{");
+        match &response.response {
+            Some(Response::ResponseRange(answer)) => range(answer, out.text("\"response_range\":")),
+            Some(Response::ResponsePut(answer)) => {
+                Json::of("etcdserverpb.PutResponse").write(answer, &mut out.text("\"response_put\":").buffer);
+            }
+            Some(Response::ResponseDeleteRange(answer)) => {
+                deletion(answer, out.text("\"response_delete_range\":"))
+            }
+            Some(Response::ResponseTxn(answer)) => txn(answer, out.text("\"response_txn\":")),
+            None => {}
+        }
+        out.text("}}").end_record();
     }
-    format!("{{{}}}", fields.join(","))
+    out.text(if answer.responses.is_empty() { "}" } else { "]}" });
 }
 
 /// Formats a message. With `hex`, ids are hexadecimal strings.
 fn members<M: Message>(name: &str, answer: &M, hex: bool) -> String {
-    dynamic(name, answer).map_or_else(String::new, |answer| object(&answer, hex))
+    let (style, mut text) = (if hex { Style::GoWithHexIds } else { Style::Go }, Vec::new());
+    Json { style, ..Json::of(name) }.write(answer, &mut text);
+    String::from_utf8(text).expect("JSON is UTF-8")
 }
 
 /// Formats a message with this full name.
@@ -159,51 +179,22 @@ pub(crate) fn message<M: Message>(name: &str, message: &M) -> String {
     members(name, message, false)
 }
 
-/// The message with its descriptor.
-fn dynamic<M: Message>(name: &str, message: &M) -> Option<DynamicMessage> {
-    static POOL: OnceLock<DescriptorPool> = OnceLock::new();
-    let pool = POOL.get_or_init(|| {
-        DescriptorPool::decode(api::DESCRIPTORS)
-            .expect("the descriptors are those that the messages are made of")
-    });
-    DynamicMessage::decode(pool.get_message_by_name(name)?, &message.encode_to_vec()[..]).ok()
+/// Writes messages of one type.
+pub(crate) struct Json {
+    kind: Kind,
+    style: Style,
+    encoded: Vec<u8>,
 }
 
-/// Fields that servers send and that this version of etcdctl does not know.
-const NEWER: [&str; 1] = ["leader_id"];
+impl Json {
+    /// For the type with this full name.
+    pub(crate) fn of(name: &str) -> Json {
+        Json { kind: Kind::named(name), style: Style::Go, encoded: Vec::with_capacity(256) }
+    }
 
-fn object(message: &DynamicMessage, hex: bool) -> String {
-    let fields = message.descriptor();
-    let is_known = |field: &FieldDescriptor| !NEWER.contains(&field.name()) && message.has_field(field);
-    let fields = fields.fields().filter(is_known).map(|field| {
-        let value = message.get_field(&field);
-        let is_id = hex && ["cluster_id", "member_id", "ID"].contains(&field.name());
-        let value = match &*value {
-            Value::U64(id) if is_id => format!("\"{id:x}\""),
-            value => self::value(value, hex),
-        };
-        format!("{}:{value}", json_string(field.name()))
-    });
-    format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
-}
-
-fn value(value: &Value, hex: bool) -> String {
-    match value {
-        Value::Bool(value) => value.to_string(),
-        Value::I32(value) | Value::EnumNumber(value) => value.to_string(),
-        Value::I64(value) => value.to_string(),
-        Value::U32(value) => value.to_string(),
-        Value::U64(value) => value.to_string(),
-        Value::F32(value) => value.to_string(),
-        Value::F64(value) => value.to_string(),
-        Value::String(value) => json_string(value),
-        Value::Bytes(value) => format!("\"{}\"", STANDARD.encode(value)),
-        Value::Message(value) => object(value, hex),
-        Value::List(values) => {
-            let values: Vec<String> = values.iter().map(|value| self::value(value, hex)).collect();
-            format!("[{}]", values.join(","))
-        }
-        // No response has a map.
-        Value::Map(_) => "{}".to_owned(),
+    pub(crate) fn write(&mut self, message: &impl Message, out: &mut Vec<u8>) {
+        self.encoded.clear();
+        message.encode_raw(&mut self.encoded);
+        protojson::write(self.kind, self.style, &self.encoded, out).expect(ENCODED);
     }
 }

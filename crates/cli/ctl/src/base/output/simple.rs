@@ -11,11 +11,11 @@ use api::key_range::prefix_end;
 use api::mvccpb::KeyValue;
 
 use super::answer::Printable;
-use super::table;
+use super::{Printer, table};
 
-/// Formats a response. Errors of endpoints go to standard error.
-pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool) -> Vec<u8> {
-    let mut page = Page { bytes: Vec::new(), hex, value_only };
+/// Prints a response. Errors of endpoints go to standard error.
+pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool, out: &mut Printer) {
+    let mut page = Page { out, hex, value_only };
     match answer {
         Printable::Get(answer) => page.get(answer),
         Printable::Put(answer) => page.put(answer),
@@ -25,7 +25,7 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool) -> Vec<u
             for event in &notice.events {
                 page.line(event.r#type().as_str_name());
                 event.prev_kv.iter().for_each(|before| page.key(before));
-                page.key(&event.kv.clone().unwrap_or_default());
+                page.key(event.kv.as_ref().unwrap_or(&KeyValue::default()));
             }
         }
         Printable::Grant(answer) => {
@@ -107,7 +107,6 @@ pub(super) fn show(answer: &Printable<'_>, hex: bool, value_only: bool) -> Vec<u
             answer.enabled, answer.auth_revision
         )),
     }
-    page.bytes
 }
 
 /// The text format of Go's protobuf library.
@@ -117,15 +116,15 @@ fn alarm(alarm: &AlarmMember) -> String {
     format!("memberID:{} alarm:{kind}", alarm.member_id)
 }
 
-struct Page {
-    bytes: Vec<u8>,
+struct Page<'a> {
+    out: &'a mut Printer,
     hex: bool,
     value_only: bool,
 }
 
-impl Page {
+impl Page<'_> {
     fn add(&mut self, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
+        self.out.bytes(bytes);
     }
 
     fn text(&mut self, text: &str) {
@@ -145,12 +144,11 @@ impl Page {
         let both: &[&[u8]] = if self.value_only { &[&kv.value] } else { &[&kv.key, &kv.value] };
         for bytes in both {
             if self.hex {
-                let hex: String = bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect();
-                self.text(&hex);
+                go::write_hex_escapes(bytes, &mut self.out.buffer);
             } else {
                 self.add(bytes);
             }
-            self.text("\n");
+            self.out.end_line();
         }
     }
 

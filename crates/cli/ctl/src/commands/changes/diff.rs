@@ -2,10 +2,11 @@
 
 use api::cairnpb::{DiffRequest, Difference};
 use go::quote;
+use kubernetes::Show;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;
-use crate::base::output::{self, line};
+use crate::base::output::{Json, Printer};
 use crate::base::sheet;
 use crate::connection::cluster::Cluster;
 use crate::connection::differences::is_same;
@@ -31,12 +32,18 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     let from_revision = typed("from").revision(&cluster).await?;
     let to_revision = if typed("to").text.is_empty() { 0 } else { typed("to").revision(&cluster).await? };
     let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: false };
-    moment::differences(&cluster, request, |mut part| {
-        part.retain(|difference| scope.has(difference));
-        match is_json {
-            true => part.iter().try_for_each(|one| line(&output::message("cairnpb.Difference", one))),
-            false => output::text(&shown(&part, &call)),
+    let (out, mut json) = (&mut Printer::new(), is_json.then(|| Json::of("cairnpb.Difference")));
+    let (has_values, objects) = (call.flags.is_set("values"), objects(&call));
+    moment::differences(&cluster, request, |part| {
+        for difference in part.iter().filter(|difference| scope.has(difference)) {
+            if let Some(json) = &mut json {
+                json.write(difference, &mut out.buffer);
+                out.end_line();
+            } else if print_key(difference, out) && has_values {
+                print_values(difference, objects, out);
+            }
         }
+        out.flush()
     })
     .await?;
     // Two past revisions are the same on every undamaged member that has them.
@@ -44,58 +51,64 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     if is_fixed && cluster.link().doubt() == Some(Doubt::NoQuorum) { Ok(()) } else { cluster.finish() }
 }
 
-fn shown(differences: &[Difference], call: &Call) -> String {
-    let mut text = String::new();
-    for Difference { before, after } in differences {
-        let (sign, pair) = match (before, after) {
-            (Some(before), Some(after)) if is_same(before, after) => continue,
-            (Some(_), Some(after)) => ('~', after),
-            (None, Some(after)) => ('+', after),
-            (Some(before), None) => ('-', before),
-            (None, None) => continue,
-        };
-        text += &format!("{sign} {}\n", sheet::key(&pair.key));
-        if !call.flags.is_set("values") {
-            continue;
-        }
-        if let (Some(before), Some(after)) = (before, after)
-            && before.lease != after.lease
-        {
-            let [old, new] = [before.lease, after.lease]
-                .map(|lease| if lease == 0 { "no lease".to_owned() } else { format!("lease {lease:016x}") });
-            text += &format!("    - ({old})\n    + ({new})\n");
-            if before.value == after.value {
-                continue;
-            }
-        }
-        let [old, new] = [before, after].map(|side| side.as_ref().map_or(&[][..], |pair| &pair.value));
-        match object_diff(old, new, call) {
-            Some(lines) => text += &lines,
-            None => {
-                for (sign, side) in [('-', before), ('+', after)] {
-                    text.extend(side.iter().map(|pair| format!("    {sign} {}\n", value(&pair.value, call))));
-                }
-            }
+/// Prints the line of a key. False if it has none, because only its revisions differ.
+fn print_key(Difference { before, after }: &Difference, out: &mut Printer) -> bool {
+    let (sign, pair) = match (before, after) {
+        (Some(before), Some(after)) if is_same(before, after) => return false,
+        (Some(_), Some(after)) => ("~ ", after),
+        (None, Some(after)) => ("+ ", after),
+        (Some(before), None) => ("- ", before),
+        (None, None) => return false,
+    };
+    sheet::print_key(&pair.key, out.text(sign)).end_line();
+    true
+}
+
+fn print_values(Difference { before, after }: &Difference, objects: Option<Show>, out: &mut Printer) {
+    if let (Some(before), Some(after)) = (before, after)
+        && before.lease != after.lease
+    {
+        let [old, new] = [before.lease, after.lease]
+            .map(|lease| if lease == 0 { "no lease".to_owned() } else { format!("lease {lease:016x}") });
+        writeln!(out, "    - ({old})\n    + ({new})");
+        if before.value == after.value {
+            return;
         }
     }
-    text
+    let [old, new] = [before, after].map(|side| side.as_ref().map_or(&[][..], |pair| &pair.value));
+    if let Some(lines) = indented_diff(old, new, objects) {
+        return out.text(&lines).end_record();
+    }
+    for (sign, side) in [("    - ", before), ("    + ", after)] {
+        if let Some(pair) = side {
+            out.text(sign).text(&one_line(&pair.value, objects)).end_line();
+        }
+    }
 }
 
 /// How Kubernetes objects are to be shown; none for `--raw`.
-fn objects(call: &Call) -> Option<kubernetes::Show> {
-    let show = kubernetes::Show { secrets: call.flags.is_set("show-secrets"), managed_fields: false };
+fn objects(call: &Call) -> Option<Show> {
+    let show = Show { secrets: call.flags.is_set("show-secrets"), managed_fields: false };
     (!call.flags.is_set("raw")).then_some(show)
 }
 
 /// The indented line diff of two versions of a Kubernetes object. An empty value means that the key did not exist.
 pub(super) fn object_diff(before: &[u8], after: &[u8], call: &Call) -> Option<String> {
-    let lines = kubernetes::diff(before, after, objects(call)?)
-        .filter(|_| !before.is_empty() || !after.is_empty())?;
+    indented_diff(before, after, objects(call))
+}
+
+fn indented_diff(before: &[u8], after: &[u8], objects: Option<Show>) -> Option<String> {
+    let lines =
+        kubernetes::diff(before, after, objects?).filter(|_| !before.is_empty() || !after.is_empty())?;
     Some(lines.lines().map(|line| format!("    {line}\n")).collect())
 }
 
 /// A value on one line. An object is only named, because its bytes can contain secrets.
 pub(super) fn value(value: &[u8], call: &Call) -> String {
-    let is_object = objects(call).is_some_and(|show| kubernetes::render(value, show).is_some());
+    one_line(value, objects(call))
+}
+
+fn one_line(value: &[u8], objects: Option<Show>) -> String {
+    let is_object = objects.is_some_and(|show| kubernetes::render(value, show).is_some());
     if is_object { "(Kubernetes object)".to_owned() } else { quote(value) }
 }

@@ -28,7 +28,8 @@ use kubernetes::Container;
 use self::backup::Backup;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::{output, sheet, shell};
+use crate::base::output::Printer;
+use crate::base::{sheet, shell};
 use crate::connection::cluster::Cluster;
 use crate::connection::landmark::{self, Landmark};
 use crate::connection::link::failure;
@@ -276,15 +277,17 @@ impl<'a> Undo<'a> {
         .await
     }
 
-    /// Plans the selected keys that pass the filter.
+    /// Plans the selected keys that pass the filter. `sum` must be empty.
     async fn read_steps(&mut self, filter: impl Fn(&Difference) -> bool) -> Result<(), Failure> {
         let request = self.request(self.seen, self.to);
-        // The landmark covers the whole range, and the plan only the selected keys.
-        let mut whole = PlanSum::default();
+        // The landmark covers the whole range, and the plan only the selected keys. Up to the first other key, their sums are equal.
+        let mut whole = None;
         let mut add = |difference: Difference| {
-            landmark::add_difference(&mut whole, &difference);
             if !self.scope.has(&difference) {
-                return;
+                return landmark::add_difference(whole.get_or_insert(self.sum), &difference);
+            }
+            if let Some(whole) = &mut whole {
+                landmark::add_difference(whole, &difference);
             }
             landmark::add_difference(&mut self.sum, &difference);
             if !filter(&difference) {
@@ -307,7 +310,7 @@ impl<'a> Undo<'a> {
                 Ok(())
             })
             .await?;
-            self.cluster.remember(Landmark::Differences(request, whole));
+            self.cluster.remember(Landmark::Differences(request, whole.unwrap_or(self.sum)));
         }
         Ok(())
     }
@@ -433,15 +436,16 @@ impl<'a> Undo<'a> {
     /// Prints these steps. For people, Leases and Events are only counted.
     fn list<'s>(&self, steps: impl Iterator<Item = &'s Step>) -> Result<(), Failure> {
         let common = format!("\"cluster_id\":{},\"to\":{},\"seen\":{}", self.cluster.id, self.to, self.seen);
+        let mut out = Printer::new();
         for step in steps {
             match step.action {
                 Action::AlreadyDone => {}
-                _ if self.is_json => output::text(&report::json(step, &self.obstacles, &common))?,
+                _ if self.is_json => report::json(step, &self.obstacles, &common, &mut out),
                 Action::Spared => {}
-                _ => output::text(&report::plain(step, &self.obstacles))?,
+                _ => report::plain(step, &self.obstacles, &mut out),
             }
         }
-        Ok(())
+        out.flush()
     }
 
     /// The flags that select the keys and their values, and `--written`.

@@ -193,8 +193,8 @@ fn shorten_names(asked: &mut [Row], width: usize) {
     const BESIDE: usize = 65;
     let most = width.max(80) - BESIDE;
     let short = |Row { name, .. }: &Row| match name.split_once('.') {
-        Some((host, _)) if terminal::columns(name) > most => sheet::shortened(host, most),
-        _ => sheet::shortened(name, most),
+        Some((host, _)) if terminal::columns(name) > most => sheet::shortened(host, most).into_owned(),
+        _ => sheet::shortened(name, most).into_owned(),
     };
     if asked.iter().map(short).collect::<BTreeSet<_>>().len() == asked.len() {
         asked.iter_mut().for_each(|one| one.name = short(one));

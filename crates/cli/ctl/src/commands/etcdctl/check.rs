@@ -174,10 +174,11 @@ pub(crate) async fn perf(mut call: Call) -> Result<(), Failure> {
     let writes = Writes { prefix: prefix.clone(), key: 256, value: 1024 };
     let start = Instant::now();
     let sending = async move {
-        let (mut sent, mut seconds) = (0, 0);
+        let (mut sent, mut seconds) = (0_u32, 0);
         while start.elapsed() < DURATION {
-            if sent as f64 >= start.elapsed().as_secs_f64() * load.rate as f64 {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+            let due = start + Duration::from_secs_f64(f64::from(sent) / load.rate as f64);
+            if due > Instant::now() {
+                tokio::time::sleep_until(due.into()).await;
                 continue;
             }
             if start.elapsed().as_secs() > seconds {

@@ -15,7 +15,7 @@ pub(crate) fn split_words(line: &str) -> Result<Vec<String>, String> {
             '"' => double_quoted_length(rest),
             '\'' => rest[1..].find('\'').map(|inside| inside + 2),
             _ if first.is_ascii_whitespace() => None,
-            _ => Some(rest.find(|letter: char| letter.is_ascii_whitespace()).unwrap_or(rest.len())),
+            _ => Some(rest.bytes().position(|byte| byte.is_ascii_whitespace()).unwrap_or(rest.len())),
         };
         let Some(length) = length else {
             rest = &rest[1..];

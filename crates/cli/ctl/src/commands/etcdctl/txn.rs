@@ -47,14 +47,17 @@ pub(crate) async fn txn(mut call: Call) -> Result<(), Failure> {
 struct Lines(Arc<Mutex<BufReader<io::Stdin>>>);
 
 impl Lines {
-    /// The next line of a list; None at its end. Another thread reads it, so that the client meanwhile notices a member that stops.
+    /// The next line of a list; None at its end. If it has not arrived, another thread waits for it, so that the client meanwhile
+    /// notices a member that stops.
     async fn next(&self) -> Result<Option<String>, Failure> {
+        let has_arrived = self.0.lock().unwrap_or_else(PoisonError::into_inner).buffer().contains(&b'\n');
         let input = Arc::clone(&self.0);
-        let read = spawn_blocking(move || {
+        let read = move || {
             let mut line = Vec::new();
             input.lock().unwrap_or_else(PoisonError::into_inner).read_until(b'\n', &mut line).map(|_| line)
-        });
-        let mut line = read.await.map_err(io::Error::other)??;
+        };
+        let mut line =
+            if has_arrived { read()? } else { spawn_blocking(read).await.map_err(io::Error::other)?? };
         if line.pop() != Some(b'\n') {
             return Err(Failure::new(INVALID_INPUT, "EOF"));
         }

@@ -3,14 +3,12 @@
 //! The brackets are closed last, so the output of an export that fails is no valid file.
 
 use api::mvccpb::KeyValue;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
 
 use super::meter::Meter;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
-use crate::base::{output, sheet};
+use crate::base::output::Printer;
+use crate::base::sheet;
 use crate::connection::cluster::Cluster;
 use crate::reading::moment::Typed;
 use crate::reading::pages::Pages;
@@ -31,7 +29,7 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
     }
     let mut meter = Meter::new("Exporting");
     let mut total = None;
-    let mut done = 0;
+    let (out, mut done) = (&mut Printer::new(), 0);
     loop {
         let page = match pages.read().await {
             Ok(Some(page)) => page,
@@ -41,39 +39,46 @@ pub(super) async fn export(mut call: Call) -> Result<(), Failure> {
         if pages.request.revision == 0 {
             pages.request.revision = page.header.unwrap_or_default().revision;
         }
-        let mut text = String::new();
         if total.is_none() {
             total = Some(page.count as usize);
-            let revision = pages.request.revision;
-            text = format!("{{\n  {},\n  \"revision\": {revision},\n  \"keys\": [", field("prefix", &prefix));
+            field("prefix", &prefix, out.text("{\n  "));
+            out.text(",\n  \"revision\": ").number(pages.request.revision).text(",\n  \"keys\": [");
         }
         for pair in &page.kvs {
-            text += if done == 0 { "\n    " } else { ",\n    " };
-            text += &entry(pair);
+            entry(pair, out.text(if done == 0 { "\n    " } else { ",\n    " }));
+            out.end_record();
             done += 1;
         }
-        output::text(&text)?;
+        out.flush()?;
         if !tty::stdout().is_terminal() {
             meter.show(done, total);
         }
     }
-    output::text("\n  ]\n}\n")?;
+    out.text("\n  ]\n}\n").flush()?;
     if done == 0 {
         eprintln!("No key begins with {}.", sheet::key(&prefix));
     }
     Ok(())
 }
 
-pub(super) fn entry(pair: &KeyValue) -> String {
-    let lease = if pair.lease == 0 { String::new() } else { format!(", \"lease\": \"{:016x}\"", pair.lease) };
-    format!("{{{}, {}{lease}}}", field("key", &pair.key), field("value", &pair.value))
+pub(super) fn entry(pair: &KeyValue, out: &mut Printer) {
+    field("key", &pair.key, out.text("{"));
+    field("value", &pair.value, out.text(", "));
+    if pair.lease != 0 {
+        write!(out, ", \"lease\": \"{:016x}\"", pair.lease);
+    }
+    out.text("}");
 }
 
 /// `"name": "text"`, or `"name_base64": "…"` for bytes that are not text.
-fn field(name: &str, bytes: &[u8]) -> String {
+fn field(name: &str, bytes: &[u8], out: &mut Printer) {
     let is_binary = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\r' | '\t');
+    out.text("\"").text(name);
     match std::str::from_utf8(bytes) {
-        Ok(text) if !text.contains(is_binary) => format!("\"{name}\": {}", Value::from(text)),
-        _ => format!("\"{name}_base64\": \"{}\"", STANDARD.encode(bytes)),
+        Ok(text) if go::text::is_printable_ascii(bytes) || !text.contains(is_binary) => {
+            // A vector accepts all bytes.
+            let _ = serde_json::to_writer(&mut out.text("\": ").buffer, text);
+        }
+        _ => _ = out.text("_base64\": ").base64(bytes),
     }
 }

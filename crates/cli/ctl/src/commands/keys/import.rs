@@ -26,7 +26,8 @@ use crate::base::client::lease::Session;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::flags::ttl;
-use crate::base::{output, sheet, shell};
+use crate::base::output::Printer;
+use crate::base::{sheet, shell};
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
 use crate::writing::consent::{self, Consent, Plan};
@@ -195,12 +196,13 @@ impl<'a> Import<'a> {
         if !self.decisions.iter().any(is_listed) {
             return Ok(());
         }
-        let mut decisions = self.decisions.iter();
+        let (mut decisions, mut out) = (self.decisions.iter(), Printer::new());
         for part in self.source.parts() {
             let listed = part?.into_iter().zip(&mut decisions).filter(|(_, decision)| is_listed(decision));
-            let lines =
-                listed.map(|(entry, decision)| report::line(&entry.key, decision.action, self.is_json));
-            output::text(&String::from_iter(lines))?;
+            listed.for_each(|(entry, decision)| {
+                report::line(&entry.key, decision.action, self.is_json, &mut out)
+            });
+            out.flush()?;
         }
         Ok(())
     }

@@ -1,24 +1,23 @@
 //! `ls`: one level of folders and keys.
 //!
-//! A page that ends inside a folder is followed by one that begins after it, so each entry costs at most one request.
+//! A page that ends inside a folder is followed by one that begins after it. Pages grow as for any list, so one request covers many
+//! small folders. Once a page of the full size lies within one folder, they start small again, so large folders are hardly read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::etcdserverpb::LeaseTimeToLiveRequest;
 use api::mvccpb::KeyValue;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use go::text;
 
 use crate::base::command::Call;
 use crate::base::failure::Failure;
-use crate::base::output;
+use crate::base::output::Printer;
 use crate::base::sheet::{self, Sheet};
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
-use crate::reading::pages::{FIRST_KEYS, Pages};
+use crate::reading::pages::Pages;
 
 /// The leases whose TTL is requested at once.
 const CONCURRENT: usize = 64;
@@ -61,7 +60,7 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
         response = pages.read().await;
     }
     let mut table = Sheet::new(&[" name", "size", "ttl", " value"]);
-    let mut is_empty = true;
+    let (mut out, mut is_empty) = (Printer::new(), true);
     loop {
         let entries = match response {
             Ok(Some(page)) => entries(page.kvs, &prefix, &separator),
@@ -72,32 +71,37 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
         if let Some(Entry::Folder(folder)) = entries.last() {
             pages.skip(folder);
         }
-        pages.request.limit = pages.request.limit.min(FIRST_KEYS * entries.len() as i64);
-        let ttls = if is_long { Some(ttls(&cluster, &entries).await?) } else { None };
-        let all = entries.iter();
-        match ttls.as_ref() {
-            ttls if is_json => output::text(&String::from_iter(all.map(|entry| entry.json(ttls))))?,
-            Some(ttls) => table.rows.extend(all.map(|entry| entry.row(ttls))),
-            None => output::text(&String::from_iter(all.map(|entry| entry.name() + "\n")))?,
+        if let [Entry::Folder(_)] = entries[..] {
+            pages.shrink_if_grown();
         }
+        let ttls = if is_long { Some(ttls(&cluster, &entries).await?) } else { None };
+        for entry in &entries {
+            match ttls.as_ref() {
+                ttls if is_json => entry.print_json(ttls, &mut out),
+                Some(ttls) => table.rows.push(entry.row(ttls)),
+                None => sheet::print_key(entry.name(), &mut out).end_line(),
+            }
+        }
+        out.flush()?;
         response = pages.read().await;
     }
     if is_empty {
         eprintln!("No key begins with {}.", sheet::key(&prefix));
     }
-    if table.rows.is_empty() { Ok(()) } else { output::text(&table.plain()) }
+    if table.rows.is_empty() { Ok(()) } else { table.print() }
 }
 
 /// The entries of a page. A separator that the prefix lacks is no level, so `/app` lists the contents of `/app/`.
 fn entries(pairs: Vec<KeyValue>, prefix: &[u8], separator: &[u8]) -> Vec<Entry> {
     let start = prefix.len() + usize::from(!prefix.ends_with(separator));
-    let mut entries = Vec::new();
+    let mut entries = Vec::with_capacity(pairs.len());
     for pair in pairs {
         if matches!(entries.last(), Some(Entry::Folder(folder)) if pair.key.starts_with(folder)) {
             continue;
         }
         let rest = pair.key.get(start..).unwrap_or_default();
-        let found = rest.windows(separator.len()).position(|window| window == separator);
+        let found =
+            rest.windows(separator.len()).position(|window| window[0] == separator[0] && window == separator);
         entries.push(match found {
             Some(at) => Entry::Folder(pair.key.slice(..start + at + separator.len())),
             None => Entry::Key(pair),
@@ -121,42 +125,42 @@ async fn ttls(cluster: &Cluster, entries: &[Entry]) -> Result<Ttls, Failure> {
 }
 
 impl Entry {
-    fn name(&self) -> String {
+    fn name(&self) -> &[u8] {
         let (Entry::Folder(key) | Entry::Key(KeyValue { key, .. })) = self;
-        sheet::key(key)
+        key
     }
 
     fn row(&self, ttls: &Ttls) -> Vec<String> {
-        let Entry::Key(pair) = self else { return vec![self.name(), "-".into(), "-".into(), String::new()] };
+        let name = sheet::key(self.name());
+        let Entry::Key(pair) = self else { return vec![name, "-".into(), "-".into(), String::new()] };
         let ttl = ttls.get(&pair.lease).map(|ttl| go::duration::show(ttl.saturating_mul(1_000_000_000)));
         let size = sheet::size(pair.value.len() as i64);
-        vec![self.name(), size, ttl.unwrap_or_else(|| "-".to_owned()), one_line(&pair.value)]
+        vec![name, size, ttl.unwrap_or_else(|| "-".to_owned()), one_line(&pair.value)]
     }
 
-    /// A line of JSON. Keys and values are in base64, as from the other commands.
-    fn json(&self, ttls: Option<&Ttls>) -> String {
-        let fields = match (self, ttls) {
-            (Entry::Folder(name), _) => format!("\"folder\":\"{}\"", STANDARD.encode(name)),
-            (Entry::Key(pair), None) => format!("\"key\":\"{}\"", STANDARD.encode(&pair.key)),
-            (Entry::Key(pair), Some(ttls)) => {
-                let [key, value] = [&pair.key, &pair.value].map(|bytes| STANDARD.encode(bytes));
-                let ttl = ttls.get(&pair.lease).map(|ttl| format!(",\"ttl\":{ttl}")).unwrap_or_default();
-                format!("\"key\":\"{key}\",\"value\":\"{value}\",\"size\":{}{ttl}", pair.value.len())
+    /// Prints a line of JSON. Keys and values are in base64, as from the other commands.
+    fn print_json(&self, ttls: Option<&Ttls>, out: &mut Printer) {
+        out.text(if matches!(self, Entry::Folder(_)) { "{\"folder\":" } else { "{\"key\":" })
+            .base64(self.name());
+        if let (Entry::Key(pair), Some(ttls)) = (self, ttls) {
+            out.text(",\"value\":").base64(&pair.value).text(",\"size\":").number(pair.value.len() as i64);
+            if let Some(ttl) = ttls.get(&pair.lease) {
+                out.text(",\"ttl\":").number(*ttl);
             }
-        };
-        format!("{{{fields}}}\n")
+        }
+        out.text("}").end_line();
     }
 }
 
 /// The beginning of a value. That of a Kubernetes object could show a Secret.
 fn one_line(value: &[u8]) -> String {
-    if kubernetes::render(value, kubernetes::Show::default()).is_some() {
+    if kubernetes::can_render(value) {
         return "(Kubernetes object)".to_owned();
     }
     // A character has at most four bytes.
     let head = &value[..value.len().min(4 * (VALUE_WIDTH + 1))];
     let line = sheet::name(&sheet::printable(head));
-    match line.char_indices().nth(VALUE_WIDTH) {
+    match (line.len() > VALUE_WIDTH).then(|| line.char_indices().nth(VALUE_WIDTH)).flatten() {
         Some((end, _)) => format!("{}…", &line[..end]),
         None => line,
     }

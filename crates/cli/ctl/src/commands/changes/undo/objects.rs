@@ -28,27 +28,29 @@ pub(super) async fn skip_terminating_versions(
     steps: &mut [Step],
     rules: &Rules,
 ) -> Result<(), Failure> {
-    let lookups =
-        steps.iter_mut().filter(|step| step.action.writes() && step.revives).map(|step| async move {
-            let Some(wanted) = step.wanted.as_mut().filter(|wanted| is_terminating(&wanted.value)) else {
-                return Ok(());
-            };
-            let mut unmarked = None;
-            if let Some(cluster) = history
-                && let Deletion::Began(mark) =
-                    beginning::of_object(cluster, &step.key, wanted.mod_revision).await?
-            {
-                unmarked = roots::newest(cluster, &step.key, mark).await?;
+    let revives_terminating = |step: &&mut Step| {
+        step.action.writes()
+            && step.revives
+            && step.wanted.as_ref().is_some_and(|wanted| is_terminating(&wanted.value))
+    };
+    let lookups = steps.iter_mut().filter(revives_terminating).map(|step| async move {
+        let Some(wanted) = step.wanted.as_mut() else { return Ok(()) };
+        let mut unmarked = None;
+        if let Some(cluster) = history
+            && let Deletion::Began(mark) =
+                beginning::of_object(cluster, &step.key, wanted.mod_revision).await?
+        {
+            unmarked = roots::newest(cluster, &step.key, mark).await?;
+        }
+        match unmarked {
+            Some(version) => {
+                (wanted.value, step.earlier) = (version.value, Some(version.revision));
             }
-            match unmarked {
-                Some(version) => {
-                    (wanted.value, step.earlier) = (version.value, Some(version.revision));
-                }
-                _ if rules.named.contains(&step.key) => {}
-                _ => step.action = Action::Terminating,
-            }
-            Ok(())
-        });
+            _ if rules.named.contains(&step.key) => {}
+            _ => step.action = Action::Terminating,
+        }
+        Ok(())
+    });
     stream::iter(lookups).buffer_unordered(CONCURRENT).try_collect().await
 }
 
@@ -61,15 +63,15 @@ pub(super) async fn skip_terminating_versions(
 pub(super) fn order(steps: &mut [Step], scope: &Scope) {
     let metadata = |step: &Step| {
         let wanted = step.wanted.as_ref().filter(|_| step.action.writes());
-        wanted.and_then(|wanted| kubernetes::metadata(&wanted.value))
+        wanted.and_then(|wanted| kubernetes::metadata(&wanted.value)).map(Box::new)
     };
-    let objects: Vec<Option<Metadata>> = steps.iter().map(metadata).collect();
+    let objects: Vec<Option<Box<Metadata>>> = steps.iter().map(metadata).collect();
     let by_uid: BTreeMap<&str, &Metadata> =
-        objects.iter().flatten().map(|one| (one.uid.as_str(), one)).collect();
+        objects.iter().flatten().map(|one| (one.uid.as_str(), &**one)).collect();
     for (step, object) in steps.iter_mut().zip(&objects) {
-        let mut generation = Vec::from_iter(object);
+        let mut generation = Vec::from_iter(object.as_deref());
         step.stage = 1;
-        while step.stage < MAX_DEPTH {
+        while step.stage < MAX_DEPTH && !generation.is_empty() {
             let owners = generation.iter().flat_map(|one| &one.owners);
             let owners: BTreeMap<_, _> =
                 owners.filter_map(|owner| by_uid.get_key_value(owner.uid.as_str())).collect();

@@ -1,10 +1,10 @@
 //! What `undo` prints about its steps.
 
-use api::mvccpb::KeyValue;
 use go::json_string;
 
 use super::obstacles::Obstacles;
-use crate::base::{output, sheet};
+use crate::base::output::Printer;
+use crate::base::sheet;
 use crate::writing::plan::{Action, Step};
 
 fn verb(action: Action) -> &'static str {
@@ -45,19 +45,19 @@ fn reason(step: &Step, obstacles: &Obstacles) -> Option<String> {
     })
 }
 
-/// The line of a step.
-pub(super) fn plain(step: &Step, obstacles: &Obstacles) -> String {
-    let why = reason(step, obstacles).map(|why| format!("  ({why})")).unwrap_or_default();
-    format!("{:<11}  {}{why}\n", verb(step.action), sheet::key(&step.key))
+/// Prints the line of a step.
+pub(super) fn plain(step: &Step, obstacles: &Obstacles, out: &mut Printer) {
+    write!(out, "{:<11}  ", verb(step.action));
+    sheet::print_key(&step.key, out);
+    reason(step, obstacles).inspect(|why| write!(out, "  ({why})"));
+    out.end_line();
 }
 
-/// The JSON line of a step. `common` has the fields that all lines share.
-pub(super) fn json(step: &Step, obstacles: &Obstacles, common: &str) -> String {
-    let key = output::message("mvccpb.KeyValue", &KeyValue { key: step.key.clone(), ..KeyValue::default() });
-    let key = key.trim_start_matches('{').trim_end_matches('}');
-    let why =
-        reason(step, obstacles).map(|why| format!(",\"reason\":{}", json_string(&why))).unwrap_or_default();
-    format!("{{\"action\":{},{key}{why},{common}}}\n", json_string(verb(step.action)))
+/// Prints the JSON line of a step. `common` has the fields that all lines share.
+pub(super) fn json(step: &Step, obstacles: &Obstacles, common: &str, out: &mut Printer) {
+    out.text("{\"action\":\"").text(verb(step.action)).text("\",\"key\":").base64(&step.key);
+    reason(step, obstacles).inspect(|why| write!(out, ",\"reason\":{}", json_string(why)));
+    out.text(",").text(common).text("}").end_line();
 }
 
 fn count(steps: &[Step], action: Action) -> usize {

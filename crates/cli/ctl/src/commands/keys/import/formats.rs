@@ -25,6 +25,8 @@ const AMBIGUOUS: &str = r#"cannot determine which fields of this list are base64
 /// The flags by which Consul's clients mark the keys of locks and of semaphores.
 const CONSUL_LOCKS: [i128; 2] = [0x2ddc_cbc0_58a5_0c18, 0xe0f6_9a2b_aa41_4de0];
 
+const PREFIX: [&str; 2] = ["prefix", "prefix_base64"];
+
 /// A key in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
@@ -152,7 +154,7 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw
                     _ => Err(scanner.flaw(format!("unknown field {name:?}; {EXPECTED}"))),
                 };
                 outer.insert(name.to_owned(), value?);
-                either(&outer, "prefix").map(drop).map_err(|why| scanner.flaw(why))
+                either(&outer, PREFIX).map(drop).map_err(|why| scanner.flaw(why))
             })?;
             if !["keys", "kvs", "header"].into_iter().any(|name| outer.contains_key(name)) {
                 return Err(scanner.flaw(EXPECTED));
@@ -174,7 +176,7 @@ pub(super) fn read(input: &mut dyn Read, visit: Visit<'_>) -> Result<About, Flaw
     }
     about.is_partial =
         outer.get("more") == Some(&Value::Bool(true)) || integer(outer.get("count")) > Some(listed);
-    about.prefix = either(&outer, "prefix").ok().flatten().unwrap_or_default();
+    about.prefix = either(&outer, PREFIX).ok().flatten().unwrap_or_default();
     about.revision = outer.get("revision").and_then(Value::as_i64);
     Ok(about)
 }
@@ -200,7 +202,7 @@ fn entry(fields: &Fields, format: Format, line: u64, about: &mut About) -> Resul
     }
     let is_null = fields.get("value").is_some_and(Value::is_null);
     let (key, value) = match format {
-        Format::Cairn => (either(fields, "key")?, either(fields, "value")?),
+        Format::Cairn => (either(fields, ["key", "key_base64"])?, either(fields, ["value", "value_base64"])?),
         Format::Etcdctl if is_null => (decoded(fields, "key")?, None),
         Format::Etcdctl => (decoded(fields, "key")?, decoded(fields, "value")?),
         Format::Consul if is_null => (text(fields, "key")?, Some(Bytes::new())),
@@ -215,9 +217,10 @@ fn entry(fields: &Fields, format: Format, line: u64, about: &mut About) -> Resul
     };
     let lease = lease.ok_or("the field \"lease\" is not a valid lease ID")?;
     let flags = integer(fields.get("flags"));
-    let is_lock = names_lease(&key, lease)
+    let is_lock = lease != 0 && names_lease(&key, lease)
         || fields.get("session").and_then(Value::as_str).is_some_and(|session| !session.is_empty())
-        || flags.is_some_and(|flags| CONSUL_LOCKS.iter().any(|exact| stands_for(flags, *exact)));
+        || flags
+            .is_some_and(|flags| flags != 0 && CONSUL_LOCKS.iter().any(|exact| stands_for(flags, *exact)));
     if flags != Some(0) && !is_lock {
         about.notes.insert("Consul's flags are not imported");
     }
@@ -246,24 +249,28 @@ fn names_lease(key: &[u8], lease: i64) -> bool {
     named.is_some_and(|named| stands_for(lease.into(), named.into()) && api::undo::is_lock(key, named))
 }
 
-fn text(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
+fn string<'a>(fields: &'a Fields, name: &str) -> Result<Option<&'a str>, String> {
     match fields.get(name) {
         None => Ok(None),
-        Some(Value::String(text)) => Ok(Some(Bytes::from(text.clone()))),
+        Some(Value::String(text)) => Ok(Some(text)),
         Some(_) => Err(format!("the field {name:?} must be a string in quotes")),
     }
 }
 
+fn text(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
+    Ok(string(fields, name)?.map(|text| Bytes::copy_from_slice(text.as_bytes())))
+}
+
 fn decoded(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
-    let bytes = text(fields, name)?.map(|text| STANDARD.decode(text).map(Bytes::from));
+    let bytes = string(fields, name)?.map(|text| STANDARD.decode(text).map(Bytes::from));
     bytes.transpose().map_err(|_| format!("the field {name:?} is not base64"))
 }
 
-/// The field `name` or `name_base64`.
-fn either(fields: &Fields, name: &str) -> Result<Option<Bytes>, String> {
-    match (text(fields, name)?, decoded(fields, &format!("{name}_base64"))?) {
+/// A field that is either text, or base64 under another name.
+fn either(fields: &Fields, [plain, encoded]: [&str; 2]) -> Result<Option<Bytes>, String> {
+    match (text(fields, plain)?, decoded(fields, encoded)?) {
         (Some(_), Some(_)) => {
-            Err(format!("both \"{name}\" and \"{name}_base64\" are given; remove one of the two fields"))
+            Err(format!("both \"{plain}\" and \"{encoded}\" are given; remove one of the two fields"))
         }
         (text, decoded) => Ok(text.or(decoded)),
     }
@@ -276,6 +283,7 @@ mod tests {
     use api::mvccpb::KeyValue;
 
     use super::*;
+    use crate::base::output::Printer;
     use crate::commands::keys::export;
 
     fn entries(mut file: &[u8]) -> Result<Vec<Entry>, Flaw> {
@@ -296,7 +304,9 @@ mod tests {
         let mut file = "{\"keys\": [\r\n".to_owned();
         for (key, line) in samples.into_iter().zip(2..) {
             let pair = KeyValue { key: key.clone(), value: key, lease: -7, ..KeyValue::default() };
-            file += &format!("{},\r\n", export::entry(&pair));
+            let mut out = Printer::new();
+            export::entry(&pair, &mut out);
+            file += &format!("{},\r\n", String::from_utf8(out.buffer).unwrap());
             expected.push(Entry { key: pair.key, value: pair.value, lease: -7, is_lock: false, line });
         }
         for mark in ["", "\u{feff}"] {

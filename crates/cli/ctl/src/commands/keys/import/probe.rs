@@ -4,6 +4,7 @@ use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
 
 use super::formats::Entry;
 use super::source::Source;
@@ -105,7 +106,8 @@ impl Probe<'_> {
     ) -> Result<(usize, Vec<ResponseOp>), Failure> {
         let mut count = entries.len();
         loop {
-            let why = match write::send(self.cluster, in_flight, request(&entries[..count])).await {
+            let encoded = request(&entries[..count]).encode_to_vec();
+            let why = match write::send::<TxnRequest>(self.cluster, in_flight, encoded).await {
                 Ok(Some(response)) => return Ok((count, response.responses)),
                 Ok(None) => "is too large for --max-request-bytes".to_owned(),
                 Err(error) if is_too_long(&error) => {

@@ -1,9 +1,7 @@
 //! What `import` prints about its keys.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-
 use super::Decision;
+use crate::base::output::Printer;
 use crate::base::sheet;
 use crate::writing::plan::Action;
 
@@ -19,8 +17,8 @@ const SHORTFALLS: [(Action, &str, &str); 4] = [
     (Action::TooLarge, "too large for a transaction", "raise --max-request-bytes"),
 ];
 
-/// The line of a key.
-pub(super) fn line(key: &[u8], action: Action, is_json: bool) -> String {
+/// Prints the line of a key.
+pub(super) fn line(key: &[u8], action: Action, is_json: bool, out: &mut Printer) {
     let (verb, reason) = match action {
         Action::PutBack => ("create", None),
         Action::Change => ("change", None),
@@ -29,11 +27,14 @@ pub(super) fn line(key: &[u8], action: Action, is_json: bool) -> String {
         _ => ("leave out", SHORTFALLS.iter().find(|row| row.0 == action).map(|row| row.1)),
     };
     if is_json {
-        let reason = reason.map(|why| format!(",\"reason\":\"{why}\"")).unwrap_or_default();
-        return format!("{{\"action\":\"{verb}\",\"key\":\"{}\"{reason}}}\n", STANDARD.encode(key));
+        out.text("{\"action\":\"").text(verb).text("\",\"key\":").base64(key);
+        reason.inspect(|why| write!(out, ",\"reason\":\"{why}\""));
+        return out.text("}").end_line();
     }
-    let reason = reason.map(|why| format!("  ({why})")).unwrap_or_default();
-    format!("{verb:<9}  {}{reason}\n", sheet::key(key))
+    write!(out, "{verb:<9}  ");
+    sheet::print_key(key, out);
+    reason.inspect(|why| write!(out, "  ({why})"));
+    out.end_line();
 }
 
 pub(super) fn count(decisions: &[Decision], action: Action) -> usize {

@@ -170,6 +170,11 @@ impl Extent {
     fn measure(&mut self, bytes: &[u8]) -> usize {
         let mut length = 0;
         while length < bytes.len() && !self.is_complete {
+            if self.is_in_string && !self.is_escaped {
+                let is_special = |byte: &u8| matches!(byte, b'"' | b'\\' | b'\n' | b'\r');
+                let Some(plain) = bytes[length..].iter().position(is_special) else { return bytes.len() };
+                length += plain;
+            }
             let byte = bytes[length];
             self.is_complete = match self.is_in_string {
                 true => byte == b'\n' || byte == b'\r',

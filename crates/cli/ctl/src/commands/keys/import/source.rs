@@ -8,7 +8,7 @@ use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use go::flags::Flags;
 use go::text;
 use tempfile::SpooledTempFile;
@@ -23,6 +23,8 @@ const IN_MEMORY: usize = 16 << 20;
 /// A part ends at so many keys or bytes. The keys are a multiple of those in a request.
 const PART_KEYS: usize = 32 * 127;
 const PART_BYTES: u64 = 4 << 20;
+/// The bytes of the copy that are written or read at once, and that share an allocation.
+const BLOCK: usize = 64 << 10;
 
 pub(super) struct Source {
     name: String,
@@ -56,7 +58,7 @@ impl Source {
             "-" => ("standard input", Box::new(io::stdin())),
             _ => (path, Box::new(File::open(path).map_err(unreadable)?)),
         };
-        let mut copy = BufWriter::new(SpooledTempFile::new(IN_MEMORY));
+        let mut copy = BufWriter::with_capacity(BLOCK, SpooledTempFile::new(IN_MEMORY));
         let mut meter = Meter::new("Reading");
         // Two hashes stand for a key, which can be long.
         let hashers = [RandomState::new(), RandomState::new()];
@@ -66,8 +68,8 @@ impl Source {
             meter.show(seen.len(), None);
             let head = [key.len() as u64, value.len() as u64, lease.cast_unsigned(), is_lock.into(), line]
                 .map(u64::to_le_bytes);
-            let record = [head.as_flattened(), &key[..], &value[..]].concat();
-            copy.write_all(&record).map_err(|error| no_copy(&error))
+            let record = [head.as_flattened(), &key[..], &value[..]];
+            record.into_iter().try_for_each(|bytes| copy.write_all(bytes)).map_err(|error| no_copy(&error))
         });
         let about = about.map_err(|flaw| refusal(name, flaw.line, &flaw.why))?;
         if about.is_partial && !flags.is_set("partial") {
@@ -135,17 +137,16 @@ impl Source {
     fn part(&self, offset: &mut u64, most: usize) -> Result<Vec<Entry>, Failure> {
         let mut copy = self.copy.borrow_mut();
         let end = copy.seek(SeekFrom::Start(*offset))? + PART_BYTES;
-        let mut copy = BufReader::new(&mut *copy);
-        let mut part = Vec::new();
+        let mut copy = BufReader::with_capacity(BLOCK, &mut *copy);
+        let (mut part, mut block) = (Vec::with_capacity(most), BytesMut::with_capacity(BLOCK));
         while part.len() < most && *offset < end {
             let mut head = [[0_u8; 8]; 5];
             copy.read_exact(head.as_flattened_mut())?;
             let [key_length, value_length, lease, lock, line] = head.map(u64::from_le_bytes);
-            let mut both = vec![0; (key_length + value_length) as usize];
-            copy.read_exact(&mut both)?;
-            *offset += (size_of_val(&head) + both.len()) as u64;
-            let mut value = Bytes::from(both);
-            let key = value.split_to(key_length as usize);
+            block.resize((key_length + value_length) as usize, 0);
+            copy.read_exact(&mut block)?;
+            *offset += (size_of_val(&head) + block.len()) as u64;
+            let (key, value) = (block.split_to(key_length as usize).freeze(), block.split().freeze());
             part.push(self.renamed(Entry {
                 key,
                 value,
