@@ -22,6 +22,7 @@ mod hash;
 mod kind;
 pub(crate) mod newest;
 mod restore;
+mod rows;
 mod status;
 mod stopped;
 pub(crate) mod temporary;

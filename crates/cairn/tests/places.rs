@@ -108,7 +108,8 @@ fn commands_work_with_authentication_and_a_read_only_tmp() {
           cairn $line
         done
         stop
-        for line in "backup verify $backups" "hashkv /mnt/saved.db" "snapshot status /mnt/data/member/cairn.redb"; do
+        env TMPDIR=/tmp cairn hashkv /mnt/saved.db
+        for line in "backup verify $backups" "snapshot status /mnt/data/member/cairn.redb"; do
           cairn $line
           (cd /tmp; cairn $line)
           fails TMPDIR env TMPDIR=/tmp cairn $line

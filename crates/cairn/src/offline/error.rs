@@ -54,6 +54,12 @@ pub enum Error {
     Foreign(PathBuf),
 }
 
+impl From<bolt::Error> for Error {
+    fn from(error: bolt::Error) -> Error {
+        Error::Database(error)
+    }
+}
+
 impl Error {
     /// For `map_err`.
     pub(crate) fn io<'a>(call: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {

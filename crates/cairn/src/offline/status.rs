@@ -1,16 +1,13 @@
 //! `snapshot status`: the contents of a backup.
 
-use std::collections::HashSet;
 use std::fs::File;
 use std::path::Path;
 
-use api::mvccpb::KeyValue;
 use bolt::Reader;
 use migrate::{Phase, Progress, ProgressReader};
-use mvcc::Revision;
-use prost::Message as _;
 
 use super::error::Error;
+use super::rows::{self, LiveKeys};
 use super::{checksum, kind, temporary};
 
 /// The status of a backup, with etcd's names.
@@ -48,7 +45,7 @@ fn read(path: &Path, file: &File, mut progress: Progress<'_>) -> Result<Status, 
     let mut reader = Reader::open(file).map_err(Error::Database)?;
     let names: Vec<Vec<u8>> = reader.buckets().map(<[u8]>::to_vec).collect();
     let (mut hash, mut revision, mut version) = (0, 0, String::new());
-    let mut keys: HashSet<Box<[u8]>> = HashSet::new();
+    let mut keys = LiveKeys::default();
     for name in names {
         hash = crc32c::crc32c_append(hash, &name);
         let mut pairs = reader.pairs(&name).map_err(Error::Database)?;
@@ -56,28 +53,11 @@ fn read(path: &Path, file: &File, mut progress: Progress<'_>) -> Result<Status, 
             hash = crc32c::crc32c_append(hash, key);
             hash = crc32c::crc32c_append(hash, value);
             match &name[..] {
-                b"key" => revision = row(key, value, &mut keys)?,
+                rows::BUCKET => revision = keys.add(key, value)?.main,
                 b"meta" if key == b"storageVersion" => version = String::from_utf8_lossy(value).into_owned(),
                 _ => {}
             }
         }
     }
-    Ok(Status { hash, revision, total_key: keys.len(), total_size: reader.size(), version })
-}
-
-/// Adds a row to `keys`, and returns its revision.
-fn row(name: &[u8], record: &[u8], keys: &mut HashSet<Box<[u8]>>) -> Result<i64, Error> {
-    let wrong = |what: &str| Error::Row(format!("cannot {what}, key: {:?}", name.escape_ascii().to_string()));
-    let (at, tombstone) = match name.split_first_chunk() {
-        Some((at, [])) => (at, false),
-        Some((at, b"t")) => (at, true),
-        _ => return Err(wrong("parse revision key")),
-    };
-    let key = KeyValue::decode(record).map_err(|_| wrong("unmarshal value"))?.key;
-    if tombstone {
-        keys.remove(&key[..]);
-    } else if !keys.contains(&key[..]) {
-        keys.insert(Box::from(&key[..]));
-    }
-    Ok(Revision::from_row_key(at).main)
+    Ok(Status { hash, revision, total_key: keys.0.len(), total_size: reader.size(), version })
 }
