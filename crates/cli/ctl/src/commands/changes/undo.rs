@@ -28,8 +28,7 @@ use kubernetes::Container;
 use self::backup::Backup;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::output::Printer;
-use crate::base::{sheet, shell};
+use crate::base::{output, sheet, shell};
 use crate::connection::cluster::Cluster;
 use crate::connection::landmark::{self, Landmark};
 use crate::connection::link::failure;
@@ -436,7 +435,7 @@ impl<'a> Undo<'a> {
     /// Prints these steps. For people, Leases and Events are only counted.
     fn list<'s>(&self, steps: impl Iterator<Item = &'s Step>) -> Result<(), Failure> {
         let common = format!("\"cluster_id\":{},\"to\":{},\"seen\":{}", self.cluster.id, self.to, self.seen);
-        let mut out = Printer::new();
+        let mut out = output::Printer::new();
         for step in steps {
             match step.action {
                 Action::AlreadyDone => {}
