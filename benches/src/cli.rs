@@ -13,6 +13,7 @@ use crate::compare::{CAIRN, ETCD, Source, System};
 use crate::conditions::Conditions;
 use crate::count;
 use crate::failover;
+use crate::interfaces;
 use crate::overload;
 use crate::process::{Program, version};
 use crate::procfs::Probe;
@@ -59,6 +60,8 @@ pub(crate) enum Task {
     Count(count::Task),
     /// Measure what tenants add to a put.
     Tenants(tenants::Task),
+    /// Measure the CPU time of every command and interface.
+    Interfaces(Box<interfaces::Task>),
     /// Measure the memory of kept history.
     KeptHistory(Program),
     /// Run the load for profile-guided optimisation.
@@ -207,6 +210,7 @@ fn command() -> Command {
         .subcommand(scale_command())
         .subcommand(count_command())
         .subcommand(tenants_command())
+        .subcommand(interfaces_command())
         .subcommand(kept_history_command())
         .subcommand(train_command())
         .subcommand(endure)
@@ -322,6 +326,50 @@ fn tenants_command() -> Command {
         .arg(path("against", "PATH").help("another build of Cairn, which runs with no tenant"))
 }
 
+fn interfaces_command() -> Command {
+    let patterns = |name: &'static str| Arg::new(name).long(name).value_name("A,B").value_delimiter(',');
+    let number = |name: &'static str| Arg::new(name).long(name).value_name("N").default_value("1");
+    Command::new("interfaces")
+        .about("CPU time of every command and interface beside etcd's, with the worst ratio first")
+        .args([path("etcd", "PATH").help("etcdctl and etcdutl must be beside it"), path("cairn", "PATH")])
+        .arg(path("scratch", "DIR"))
+        .arg(
+            patterns("rows")
+                .help("run only the rows whose names have these parts, such as get/json or proxy"),
+        )
+        .arg(patterns("skip").help("leave out the rows whose names have these parts"))
+        .arg(flag("list", "only print the names of the rows"))
+        .arg(count("rounds", "number of runs of each row [default: 1]"))
+        .arg(number("seed").value_parser(value_parser!(u64)).help("the seed of the keys and values"))
+        .arg(
+            number("scale")
+                .value_parser(size)
+                .help("multiplies the large inputs and the numbers of requests"),
+        )
+        .arg(
+            path("pods", "FILE").help("the values of the pods, from benches/store-pods [default: generated]"),
+        )
+        .arg(path("commands", "FILE").help("use it instead of benches/src/interfaces/commands.txt"))
+        .arg(path("page", "FILE").conflicts_with("rows").help("rewrite the tables of docs/benchmarks.md"))
+}
+
+fn interfaces_task(matches: &ArgMatches) -> Result<interfaces::Task> {
+    let texts = |name| matches.get_many::<String>(name).into_iter().flatten().cloned().collect();
+    Ok(interfaces::Task {
+        etcd: program(ETCD, matches, ETCD)?,
+        cairn: cairn(matches, CAIRN)?,
+        rows: texts("rows"),
+        skipped: texts("skip"),
+        rounds: number(matches, "rounds").unwrap_or(1),
+        seed: optional(matches, "seed").context("a seed is required")?,
+        scale: optional(matches, "scale").context("a scale is required")?,
+        pods: optional(matches, "pods"),
+        commands: optional(matches, "commands"),
+        page: optional(matches, "page"),
+        lists: matches.get_flag("list"),
+    })
+}
+
 fn kept_history_command() -> Command {
     Command::new("kept-history")
         .about("memory per version that --keep-history keeps")
@@ -336,9 +384,13 @@ fn train_command() -> Command {
 
 /// The build of Cairn that an argument names.
 fn cairn(matches: &ArgMatches, argument: &str) -> Result<Program> {
-    match started(CAIRN, matches, argument)?.source {
+    program(CAIRN, matches, argument)
+}
+
+fn program(name: &'static str, matches: &ArgMatches, argument: &str) -> Result<Program> {
+    match started(name, matches, argument)?.source {
         Source::Start(program) => Ok(program),
-        Source::Running(..) => bail!("cairn has to be started here"),
+        Source::Running(..) => bail!("{name} has to be started here"),
     }
 }
 
@@ -482,10 +534,7 @@ fn task(matches: &ArgMatches) -> Result<Task> {
             Ok(Task::Failover(failover::Task { systems, times }, matches.get_one("json").cloned()))
         }
         Some(("takeover", matches)) => {
-            let program = |name| match started(name, matches, name)?.source {
-                Source::Start(program) => Ok(program),
-                Source::Running(..) => bail!("{name} has to be started here"),
-            };
+            let program = |name| program(name, matches, name);
             let mebibytes = number(matches, "mebibytes").unwrap_or(1024) as u64;
             Ok(Task::Takeover(takeover::Task { etcd: program(ETCD)?, cairn: program(CAIRN)?, mebibytes }))
         }
@@ -514,6 +563,7 @@ fn task(matches: &ArgMatches) -> Result<Task> {
             let against = matches.contains_id("against").then(|| cairn(matches, "against")).transpose()?;
             Ok(Task::Tenants(tenants::Task { cairn: cairn(matches, "cairn")?, against }))
         }
+        Some(("interfaces", matches)) => Ok(Task::Interfaces(Box::new(interfaces_task(matches)?))),
         Some(("kept-history", matches)) => cairn(matches, "cairn").map(Task::KeptHistory),
         Some(("train", matches)) => cairn(matches, "cairn").map(Task::Train),
         Some(("endure", matches)) => {

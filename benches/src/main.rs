@@ -30,7 +30,7 @@
 //!
 //! # Limits
 //!
-//! Only [`saturate`] measures TLS. Authentication is not measured, and networks are only imitated ([`conditions`]). The disk cache is not flushed.
+//! Only [`saturate`] and [`interfaces`] measure TLS, and only the latter authentication. Networks are only imitated ([`conditions`]). The disk cache is not flushed.
 //! Both servers write to the same file system. A row with a failed request or a wrong number of keys is reported as
 //! failed and not judged.
 
@@ -42,6 +42,7 @@ mod count;
 mod engine;
 mod failover;
 mod histograms;
+mod interfaces;
 mod interrupt;
 mod kept_history;
 mod keys;
@@ -108,6 +109,10 @@ fn main() -> ExitCode {
         Task::Tenants(task) => {
             interrupt::watch()?;
             tenants::run(&task).map(|()| true)
+        }
+        Task::Interfaces(task) => {
+            interrupt::watch()?;
+            interfaces::run(&task)
         }
         Task::KeptHistory(program) => {
             interrupt::watch()?;

@@ -341,9 +341,17 @@ impl Server {
     pub(crate) fn stop_member(&mut self, member: usize) -> Result<()> {
         self.check_runs(member)?;
         self.signal(member, Signal::TERM)?;
-        self.members[member].process()?.wait()?;
+        self.await_exit(member)?;
         self.kill_member(member);
         Ok(())
+    }
+
+    /// Waits until a member has exited. Its CPU time can still be read.
+    ///
+    /// # Errors
+    /// It does not end within a minute.
+    pub(crate) fn await_exit(&self, member: usize) -> Result<()> {
+        self.members[member].process()?.wait().map(drop)
     }
 
     /// Ends all members with SIGTERM.

@@ -7,7 +7,7 @@ use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Measures a server or all members of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,17 @@ pub(crate) struct Probe {
     pub(crate) data_dirs: Vec<PathBuf>,
 }
 
+/// The CPU time of a process to the nanosecond, with its ended threads. An exited child has one until it is reaped.
+pub(crate) fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
+    Ok(nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.try_into()?))?.now()?.into())
+}
+
 impl Probe {
+    /// The sum of [`cpu_time`].
+    pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
+        self.pids.iter().copied().map(cpu_time).sum()
+    }
+
     /// User and system CPU seconds since the process started, all threads, to one clock tick.
     pub(crate) fn cpu_seconds(&self) -> Option<f64> {
         let ticks = self.sum("stat", cpu_ticks)?;

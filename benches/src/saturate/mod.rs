@@ -119,6 +119,15 @@ fn use_core(core: usize) -> Result<()> {
 ///
 /// With `http_apart`, HTTP gets a port of its own.
 pub(crate) fn require_tls(server: &mut Server, http_apart: bool) -> Result<Arc<ClientConfig>> {
+    require_tls_with(server, http_apart, KeyPair::generate)
+}
+
+/// As [`require_tls`], with keys from this function.
+pub(crate) fn require_tls_with(
+    server: &mut Server,
+    http_apart: bool,
+    new_key: fn() -> Result<KeyPair, rcgen::Error>,
+) -> Result<Arc<ClientConfig>> {
     let named = |name: &str| {
         let mut parameters = CertificateParams::new([Ipv4Addr::LOCALHOST.to_string()])?;
         parameters.distinguished_name.push(DnType::CommonName, name);
@@ -126,8 +135,7 @@ pub(crate) fn require_tls(server: &mut Server, http_apart: bool) -> Result<Arc<C
     };
     let mut authority = named("authority")?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let (authority, key) =
-        (CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?, KeyPair::generate()?);
+    let (authority, key) = (CertifiedIssuer::self_signed(authority, new_key()?)?, new_key()?);
     let certificate = named("benches")?.signed_by(&key, &authority)?;
     let mut flags = vec!["--client-cert-auth".to_owned()];
     for (flag, pem) in [

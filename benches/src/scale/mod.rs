@@ -2,7 +2,7 @@
 //!
 //! Lower is better in every row. CPU time, written and read bytes are sums over the members.
 
-mod pods;
+pub(crate) mod pods;
 mod steady;
 
 use std::fs::File;

@@ -26,7 +26,7 @@ pub(super) fn key(number: usize) -> Bytes {
 
 /// Reads values that each follow their length. They are used in turn, so there must be far more than a
 /// dictionary can hold.
-pub(super) fn read(path: &Path) -> Result<Vec<Bytes>> {
+pub(crate) fn read(path: &Path) -> Result<Vec<Bytes>> {
     let mut file = Bytes::from(std::fs::read(path).with_context(|| path.display().to_string())?);
     let mut values = Vec::new();
     while !file.is_empty() {

@@ -261,3 +261,32 @@ static RESTORE: [Flag; 12] = [
     switch("mark-compacted", "mark earlier revisions as compacted; required with --bump-revision"),
     flag("initial-memory-map-size", Kind::Uint, "0", "has no effect: Cairn does not use mmap"),
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_command_of_etcdctl_and_etcdutl_has_a_benchmark_or_a_reason() {
+        let table = include_str!("../../../../benches/src/interfaces/commands.txt");
+        let lines = table.lines().filter(|line| !line.starts_with('#'));
+        let lines: Vec<&str> = lines.filter_map(|line| Some(line.split_once(": ")?.1)).collect();
+        let mut missing = Vec::new();
+        for (program, root) in [("ctl", &ctl::ETCDCTL), ("utl", &*ETCDUTL)] {
+            let paths = paths_from(root);
+            assert!(paths.len() > 10, "{program} has only {} commands", paths.len());
+            for path in paths {
+                let names = path[1..].iter().map(|command| format!("{} ", command.name()));
+                let command = format!("{program} {}", names.collect::<String>());
+                let covers = |line: &&str| match line.split_once("| reason ") {
+                    Some((family, _)) => command.starts_with(family),
+                    None => format!("{line} ").starts_with(&command),
+                };
+                if !lines.iter().any(covers) {
+                    missing.push(command);
+                }
+            }
+        }
+        assert!(missing.is_empty(), "benches/src/interfaces/commands.txt lacks {missing:?}");
+    }
+}
