@@ -14,7 +14,8 @@
 //! | machines that form a cluster by themselves, with `--join` | `joining` |
 //! | what members ask each other over HTTP: paths, answers and requests | `calls` |
 //! | connections to peers | `membership` |
-//! | snapshots for other members, and backups | `snapshots` |
+//! | snapshots for other members, and for `snapshot save` | `snapshots` |
+//! | continuous backups | `backups` |
 //! | the compactor, defragmentation and free space | `compaction` |
 //! | the files of a repair | `repair` |
 //! | replicas, their sources, and promotion | `replicas` |
@@ -44,6 +45,7 @@ mod access;
 mod access_log;
 mod authors;
 mod background;
+mod backups;
 mod bootstrap;
 mod calls;
 mod certificates;
@@ -52,7 +54,6 @@ mod compaction;
 mod config;
 pub mod controls;
 mod duty_host;
-mod empty_machine;
 mod flush_thread;
 mod host;
 mod jobs;
@@ -80,7 +81,7 @@ mod tests;
 mod waits;
 mod watching;
 
-pub use crate::empty_machine::EmptyMachine;
+pub use crate::backups::empty_machine::EmptyMachine;
 pub use crate::joining::{InitialCluster, JoinConfig, Joined, answer_probes, find_cluster};
 pub use crate::moments::revision_at;
 pub use access::root::{PasswordSetup, RootPassword, is_port_unprotected, password_advice};
@@ -88,6 +89,8 @@ pub use access_log::{AccessCounts, AccessEntry, AccessLevel, AccessLog, EXPIRED}
 pub use authors::{Authors, LeaseEnd, Writer};
 pub use backend::Closing;
 pub use background::{report, run as run_in_background};
+pub use backups::problems::backup_problems;
+pub use backups::scheduled::{BackupHealth, ScheduledBackups, back_up_now, backup_health};
 pub use bootstrap::StartError;
 pub use bootstrap::first_start::founders;
 pub use bootstrap::log_id::bind_log;
@@ -131,8 +134,6 @@ pub use service::gate::Cause as GateCause;
 pub use service::operations::{KeyOperation, OperationKind};
 pub use slow::{READ_STEPS, slow_range};
 pub use snapshots::backup::{Backup, BackupError, Piece, start_backup, start_backup_in_turn};
-pub use snapshots::problems::backup_problems;
-pub use snapshots::scheduled::{BackupHealth, ScheduledBackups, back_up_now, backup_health};
 pub use start::{Embedded, Launcher, Role, Waiting, listing, prepare, repair_after, responding};
 pub use waits::waits;
 pub use watching::WatchStream;

@@ -22,6 +22,7 @@ use peer::client::Credentials;
 
 use crate::access::auth_log::AuthLog;
 use crate::access::passwords::Passwords;
+use crate::backups::scheduled::ScheduledBackups;
 use crate::compaction::Compaction;
 use crate::compaction::defragment::Defragmentations;
 use crate::config::Config;
@@ -31,7 +32,6 @@ use crate::metrics::Metrics;
 use crate::moments::MomentsFile;
 use crate::panics::Panics;
 use crate::replicas::Replication;
-use crate::snapshots::scheduled::ScheduledBackups;
 
 /// The bytes allowed for gRPC around a request (etcd's `grpcOverheadBytes`).
 pub const REQUEST_OVERHEAD: usize = 512 * 1024;

@@ -20,6 +20,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 use wal::{Guard, LogReader, WalError};
 
+use crate::backups::scheduled;
 use crate::bootstrap::{self, Parts, StartError};
 use crate::calls::members::wait;
 use crate::clock_thread;
@@ -34,7 +35,6 @@ use crate::moments;
 use crate::replicas::follower::{self, Follower};
 use crate::replicas::{self, Replication};
 use crate::shard::Shard;
-use crate::snapshots::scheduled;
 use crate::spawn;
 use crate::start::{Embedded, Role, prepare};
 

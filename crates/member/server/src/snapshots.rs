@@ -1,10 +1,7 @@
 //! The files of received snapshots, and the threads that transfer snapshots and backups. [`duties::snapshots`] has the design.
 
 pub(crate) mod backup;
-mod drill;
 mod pieces;
-pub(crate) mod problems;
-pub(crate) mod scheduled;
 pub(crate) mod transfer;
 
 use std::fs::{self, File};

@@ -11,12 +11,12 @@ use backend::{Table, TableOp};
 use raft::{ChangeKind, ConfChange, ConfState, MembershipError, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::lineage::{self, Lineage};
+use crate::extensions::lineage::{self, Lineage};
+use crate::extensions::repair::Repair;
+use crate::extensions::tenancy::Tenancy;
 use crate::member::{ChangeContext, Downgrade, Member, from_json, to_json};
 use crate::rejection::{Failure, Rejection};
-use crate::repair::Repair;
 use crate::tables::{Tables, damage};
-use crate::tenancy::Tenancy;
 
 pub(crate) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 pub(crate) const DOWNGRADE: &[u8] = b"downgrade";

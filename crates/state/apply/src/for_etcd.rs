@@ -16,11 +16,11 @@ use raft::{Entry, EntryKind};
 
 use crate::cluster::{Cluster, Refused};
 use crate::command::{self, Command, Request};
-use crate::lineage::Fence;
+use crate::extensions::lineage::Fence;
+use crate::extensions::tenancy::TenancyChange;
 use crate::machine::read_change;
 use crate::rejection::{Failure, Rejection};
 use crate::snapshot::StateSnapshot;
-use crate::tenancy::TenancyChange;
 
 /// What a translation has found.
 #[derive(Debug)]

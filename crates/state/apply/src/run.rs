@@ -15,11 +15,11 @@ use prost::Message;
 
 use crate::check;
 use crate::command::{Authentication, Command};
+use crate::extensions::tenancy::TenancyChange;
 use crate::machine::Machine;
 use crate::quota::{LEASE_COST, counts, put_cost, txn_cost};
 use crate::rejection::{ReadFailure, Rejection};
 use crate::reply::Body;
-use crate::tenancy::TenancyChange;
 use crate::txn::Writing;
 
 /// The answer, and the changes of keys.

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use raft::Index;
 use serde::{Deserialize, Serialize};
 
-use crate::{lineage, tenancy};
+use crate::extensions::{lineage, tenancy};
 
 /// The number of this way to sum up entries. Members with different ones cannot be compared. It changes with the rows that
 /// an entry writes, of which a test keeps the sum.

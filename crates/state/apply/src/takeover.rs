@@ -286,8 +286,8 @@ pub fn take_over(
         ops.push(TableOp::delete(Table::Cluster, DOWNGRADE.to_vec()));
     }
     // etcd has carried the row along without maintaining it, perhaps through a restore.
-    if incoming.table_get(Table::Cluster, crate::lineage::ROW)?.is_some() {
-        ops.push(TableOp::delete(Table::Cluster, crate::lineage::ROW));
+    if incoming.table_get(Table::Cluster, crate::extensions::lineage::ROW)?.is_some() {
+        ops.push(TableOp::delete(Table::Cluster, crate::extensions::lineage::ROW));
     }
     incoming.amend(&ops)?;
     Cluster::load(&incoming)?;

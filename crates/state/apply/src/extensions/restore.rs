@@ -16,11 +16,11 @@ use mvcc::{IndexedRows, Opened, Store};
 use raft::{ConfState, Index, NodeId, SnapshotMeta, Term};
 
 use crate::cluster::{self, CLUSTER_VERSION};
+use crate::extensions::tenancy::Tenancy;
 use crate::machine::{Machine, Options};
 use crate::member::Member;
 use crate::rejection::Failure;
 use crate::shared::Shared;
-use crate::tenancy::Tenancy;
 
 /// The result of a restore.
 #[derive(Clone, Debug)]
@@ -81,8 +81,8 @@ pub fn restore_received(
         incoming.scan_table(table, |key, _| ops.push(TableOp::delete(table, key.to_vec())))?;
     }
     // A restored cluster is another incarnation, and is not fenced.
-    if incoming.table_get(Table::Cluster, crate::lineage::ROW)?.is_some() {
-        ops.push(TableOp::delete(Table::Cluster, crate::lineage::ROW));
+    if incoming.table_get(Table::Cluster, crate::extensions::lineage::ROW)?.is_some() {
+        ops.push(TableOp::delete(Table::Cluster, crate::extensions::lineage::ROW));
     }
     let newest = incoming.newest_row().map_or(0, |key| mvcc::Revision::from_row_key(key).main);
     let compacted =

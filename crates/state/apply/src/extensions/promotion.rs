@@ -11,7 +11,7 @@ use raft::{ConfState, Entry, Index, NodeId, SnapshotMeta, Term};
 
 use crate::alarms::Alarms;
 use crate::cluster::{Cluster, member_row, write_conf_state};
-use crate::lineage::{Lineage, Succession};
+use crate::extensions::lineage::{Lineage, Succession};
 use crate::machine::Machine;
 use crate::member::Member;
 use crate::recovery::{Facts, Surviving, Verdict, Way, decide};

@@ -18,12 +18,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use wal::LogReader;
 
+use crate::backups::drill;
 use crate::calls::members::wait;
 use crate::config::Backups;
 use crate::jobs::Job;
 use crate::member::Member;
 use crate::snapshots::backup::{BackupError, begin_backup};
-use crate::snapshots::drill;
 use crate::spawn;
 
 /// The pieces of a full backup that are read ahead of the upload.

@@ -10,7 +10,7 @@ use api::key_range::{KeyRange, prefix_end};
 use bytes::Bytes;
 
 use crate::index::Index;
-use crate::scope::Scope;
+use crate::inspect::scope::Scope;
 use crate::sizes::Sizes;
 use crate::store::Store;
 

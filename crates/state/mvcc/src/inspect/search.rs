@@ -7,10 +7,10 @@ use api::key_range::{KeyRange, prefix_end};
 use bytes::Bytes;
 
 use crate::index::Index;
-use crate::scope::Scope;
+use crate::inspect::scope::Scope;
+use crate::inspect::usage::{self, BYTES_PER_CALL, Part, Usage, UsageQuery};
 use crate::sizes::Sizes;
 use crate::store::Store;
-use crate::usage::{self, BYTES_PER_CALL, Part, Usage, UsageQuery};
 
 /// The most keys or folders that one call examines.
 const MAX_EXAMINED: usize = 2_000_000;
