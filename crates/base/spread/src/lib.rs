@@ -68,11 +68,11 @@ pub struct Threads {
     entered: AtomicUsize,
     width: AtomicUsize,
     widened: Notify,
-    history: Mutex<History>,
+    load_period: Mutex<LoadPeriod>,
     is_shuffled: AtomicBool,
 }
 
-struct History {
+struct LoadPeriod {
     widened: Instant,
     /// The start of the period, and the load of all threads since.
     since: Instant,
@@ -89,7 +89,7 @@ impl Threads {
             entered: AtomicUsize::new(0),
             width: AtomicUsize::new(MIN_WIDTH.min(most)),
             widened: Notify::new(),
-            history: Mutex::new(History { widened: now, since: now, load: Duration::ZERO }),
+            load_period: Mutex::new(LoadPeriod { widened: now, since: now, load: Duration::ZERO }),
             is_shuffled: AtomicBool::new(false),
         })
     }
@@ -173,21 +173,21 @@ impl Threads {
             return LOAD.set(Some((start, load)));
         }
         let load = load.saturating_sub(core_wait());
-        let mut history = self.history.lock();
-        let (mut width, period) = (self.width.load(Relaxed), now - history.since);
-        history.load += load;
+        let mut load_period = self.load_period.lock();
+        let (mut width, period) = (self.width.load(Relaxed), now - load_period.since);
+        load_period.load += load;
         if period >= PERIOD {
-            let busy = history.load.div_duration_f64(period) / BUSY.div_duration_f64(WINDOW);
+            let busy = load_period.load.div_duration_f64(period) / BUSY.div_duration_f64(WINDOW);
             while width > MIN_WIDTH && 4.0 * busy < width as f64 {
                 width = MIN_WIDTH.max(width / 2);
             }
-            (history.since, history.load) = (now, Duration::ZERO);
+            (load_period.since, load_period.load) = (now, Duration::ZERO);
         }
         // An earlier window has measured tasks that have left since.
-        let widens = load >= BUSY && start >= history.widened;
+        let widens = load >= BUSY && start >= load_period.widened;
         self.width.store(if widens { self.runtimes.len().min(2 * width) } else { width }, Relaxed);
         if widens {
-            history.widened = now;
+            load_period.widened = now;
             self.widened.notify_waiters();
         }
     }
@@ -262,9 +262,9 @@ mod tests {
         Arc::clone(&threads).spawn(7, Box::pin(task));
         for (width, thread) in [(2, 1), (4, 3), (2, 1), (8, 3)] {
             // The lock keeps a stalled thread from writing the old width back.
-            let history = threads.history.lock();
+            let load_period = threads.load_period.lock();
             threads.width.store(width, Relaxed);
-            drop(history);
+            drop(load_period);
             ask.send(()).unwrap();
             assert_eq!(reports.recv().unwrap(), thread);
         }

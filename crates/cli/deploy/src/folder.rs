@@ -39,7 +39,7 @@ pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
 /// The contents of [`HISTORY`].
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct History {
+pub(crate) struct FolderHistory {
     /// The machines that `apply` has yet to remove, and to see disabled or revoked.
     pub removed: BTreeSet<String>,
     /// Those of them that are out of the cluster, but were unreachable.
@@ -54,7 +54,7 @@ pub(crate) struct History {
     pub is_creating: bool,
 }
 
-impl History {
+impl FolderHistory {
     /// Machines that are listed again no longer count as removed.
     pub(crate) fn forget(&mut self, listed: &[String]) {
         [&mut self.removed, &mut self.absent]
@@ -68,7 +68,7 @@ pub(crate) struct Folder {
     /// An absolute path.
     pub certs: PathBuf,
     pub shared: Shared,
-    pub history: History,
+    pub history: FolderHistory,
     pub record: Record,
 }
 
@@ -99,7 +99,7 @@ impl Folder {
         check::corrected(&dir.join(SHARED), &shared.0)?;
         shared.add_lists();
         let history = match read(&dir.join(HISTORY))?.as_str() {
-            "" => History::default(),
+            "" => FolderHistory::default(),
             text => serde_json::from_str(text)
                 .map_err(|error| format!("{HISTORY} is damaged ({error}): {advice}, or delete it"))?,
         };

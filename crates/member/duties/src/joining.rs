@@ -14,23 +14,23 @@
 //! | `bootstrap` | the rule that says who bootstraps the cluster and who joins it |
 //! | `search` | what a machine without data, or with damaged data, does until it has a place in a cluster |
 //! | `empty_start` | when the backups of a cluster keep its founders from beginning it again |
-//! | `admission` | what the leader does for machines that join, and for learners |
+//! | `leader` | what the leader does for machines that join, and for learners |
 //! | `repair` | what the leader does for damaged members |
 //! | `removed` | when the directory of a removed member may join again |
 
-mod admission;
 mod bootstrap;
 mod empty_start;
+mod leader;
 pub mod removed;
 mod repair;
 mod search;
 
-pub use admission::{
-    AdmissionError, Admissions, CAUGHT_UP_PERCENT, HEALTHY, JoinRequest, admit, admit_expected,
-    has_caught_up, promote_learners, removal,
-};
 pub use bootstrap::{Applicant, Known, Probe};
 pub use empty_start::EmptyStart;
+pub use leader::{
+    CAUGHT_UP_PERCENT, HEALTHY, JoinRequest, JoinRequestError, Joins, admit, admit_expected, has_caught_up,
+    promote_learners, removal,
+};
 pub use repair::{
     ALARM_AFTER, Condition, Grant, MIN_VOTERS, RepairError, RepairRequest, continue_repairs, grant_repair,
     too_few_voters, undamaged_voter,

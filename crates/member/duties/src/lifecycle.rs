@@ -10,7 +10,7 @@ use crate::compaction::{auto_compaction, kept_history, quota};
 use crate::corruption::{self, InitialCheckError};
 use crate::leadership::lost_entries::RecoveryFailure;
 use crate::leadership::placement;
-use crate::membership::{self, admission, versions};
+use crate::membership::{self, joiners, versions};
 use crate::{
     CompactionHost, IdentityHost, MembershipHost, ProposalError, RepairHost, identity, optional, repair,
 };
@@ -79,7 +79,7 @@ pub async fn run(host: &(impl IdentityHost + CompactionHost), fail: impl Fn(Duty
             optional(host, "space of kept history", || kept_history::monitor_space(host)),
             optional(host, "quota", || quota::monitor(host)),
             optional(host, "quotas of tenants", || quota::monitor_tenants(host)),
-            optional(host, "promotion of learners", || admission::promote_learners(host)),
+            optional(host, "promotion of learners", || joiners::promote_learners(host)),
             optional(host, "leader placement", || placement::run(host)),
         );
     };

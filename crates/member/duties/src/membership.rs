@@ -10,10 +10,10 @@
 //! leader, not where the entry is applied, or members with other flags would diverge. A repair may exceed it by one. Beside etcd, which
 //! does check it there, etcd's members decide ([`apply::Doubts`]).
 
-pub(crate) mod admission;
 pub mod doubtful_learners;
 pub mod downgrade;
 pub mod ids;
+pub(crate) mod joiners;
 pub mod versions;
 
 use std::time::Duration;
@@ -25,7 +25,7 @@ use raft::{Change, ChangeKind, ConfChange, NodeId, Term};
 
 use crate::calls::{placement, promote};
 use crate::corruption::copies::is_leader_disputed;
-use crate::joining::{Admissions, CAUGHT_UP_PERCENT, HEALTHY, has_caught_up};
+use crate::joining::{CAUGHT_UP_PERCENT, HEALTHY, Joins, has_caught_up};
 use crate::leadership::LeaderState;
 use crate::leadership::ranking::Patience;
 use crate::{LocalMember, Measurement, Transport};
@@ -82,7 +82,7 @@ pub trait MembershipHost: LocalMember + Transport {
     fn leadership(&self) -> &LeaderState;
 
     /// The admissions and repairs that this member decides on.
-    fn admissions(&self) -> &Admissions;
+    fn joins(&self) -> &Joins;
 
     /// Checks that the owner of a token may change the members.
     fn require_root(&self, token: Option<&str>) -> impl Future<Output = Result<(), Rejection>>;

@@ -15,7 +15,7 @@ use tonic::body::Body;
 
 use crate::messages::PREVIEW;
 use crate::outgoing::{self, keeping};
-use crate::segments::{PREFIX, prefix};
+use crate::sections::{PREFIX, prefix};
 
 /// The bytes that are compressed at a time.
 const BLOCK: usize = 32 << 10;

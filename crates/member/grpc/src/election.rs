@@ -12,7 +12,7 @@ use service::locks::election;
 use tonic::Status;
 
 use crate::messages::RpcOutput;
-use crate::segments::{PREFIX, prefix};
+use crate::sections::{PREFIX, prefix};
 use crate::{outgoing, status};
 
 pub(crate) async fn leader(

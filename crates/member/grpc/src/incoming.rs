@@ -22,7 +22,7 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::messages::check_length;
-use crate::segments::PREFIX;
+use crate::sections::PREFIX;
 
 /// A request of at most so many bytes needs no reservation.
 const SHORT: usize = 4 << 10;

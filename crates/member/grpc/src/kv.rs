@@ -17,7 +17,7 @@ use crate::codec::{delimited_length, write_delimited};
 use crate::long_response::LongResponse;
 use crate::messages::RpcOutput;
 use crate::record::CallRecord;
-use crate::segments::{KVS, Segments};
+use crate::sections::{KVS, Sections};
 use crate::{stats, status};
 
 /// Serves a range.
@@ -70,7 +70,7 @@ async fn long_range(
     header: ResponseHeader,
 ) -> Result<RpcOutput, Status> {
     let extent = selection.extent();
-    let message = Segments::of(&range::long_body(selection.selected, Some(header)));
+    let message = Sections::of(&range::long_body(selection.selected, Some(header)));
     let flow = Flow::of(&**member, call, &request.key);
     let mut response = LongResponse::admit(message, flow, selection.permit).await?;
     let (reader, request) = (Arc::clone(member), request.clone());
@@ -99,9 +99,9 @@ pub(crate) async fn respond(
         };
     };
     let outline = with_header(long.outline, header).map_err(status::of)?;
-    let segments = Segments::of(&LongBody { outline, lists: long.lists });
+    let sections = Sections::of(&LongBody { outline, lists: long.lists });
     // A write has taken effect, so its response is not refused.
     let flow = Flow::of(&**member, call, b"").started();
-    let response = Box::pin(LongResponse::admit(segments, flow, permit)).await?;
+    let response = Box::pin(LongResponse::admit(sections, flow, permit)).await?;
     Ok(RpcOutput::Body(response.into_body(record.caller.wants_padding)))
 }

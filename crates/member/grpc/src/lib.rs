@@ -10,7 +10,7 @@
 //! | `caller`, `access`, `leader` | a call's metadata: its client, its credentials and `hasleader` |
 //! | `cancel` | work that continues when its call is canceled |
 //! | `status` | errors as gRPC statuses |
-//! | `kv`, `stream_range`, `segments`, `long_response` | responses that are written from stored records, piece by piece |
+//! | `kv`, `stream_range`, `sections`, `long_response` | responses that are written from stored records, piece by piece |
 //! | `watch`, `watch_body`, `lease`, `election` | the streams of Watch, LeaseKeepAlive and Observe |
 //! | `cluster`, `maintenance`, `inspect` | membership, maintenance, and Cairn's own Inspect service |
 //! | `health`, `reflection` | gRPC's standard services |
@@ -41,7 +41,7 @@ mod outgoing;
 mod record;
 mod reflection;
 mod rpcs;
-mod segments;
+mod sections;
 mod services;
 mod stats;
 mod status;

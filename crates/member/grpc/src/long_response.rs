@@ -12,7 +12,7 @@ use tonic::body::Body;
 
 use crate::messages::framed;
 use crate::outgoing::{self, PIECE};
-use crate::segments::Segments;
+use crate::sections::Sections;
 use crate::status;
 
 /// The bytes that are read at a time if the budget has none to spare. With a short record they fit into the allowance.
@@ -59,7 +59,7 @@ pub(crate) type OnRead = Box<dyn FnOnce(Duration) + Send>;
 
 /// A message whose lists have their memory. Each part gets its own before it is read.
 pub(crate) struct LongResponse {
-    segments: Segments,
+    sections: Sections,
     flow: Flow,
     _lists: (Permit, OpenList),
     /// The memory of the next part, if that is the whole message.
@@ -80,15 +80,15 @@ pub(crate) struct LongResponse {
 impl LongResponse {
     /// Waits for the memory to send a message. `permit` was reserved before its lists were selected.
     pub(crate) async fn admit(
-        message: Segments,
+        message: Sections,
         flow: Flow,
         permit: Option<Permit>,
     ) -> Result<LongResponse, Status> {
-        let mut segments = message.framed()?;
-        let length = segments.length();
+        let mut sections = message.framed()?;
+        let length = sections.length();
         let held =
-            segments.encoded_bytes() + segments.lists().map(|list| LIST_BYTES + list.memory()).sum::<usize>();
-        let records = segments.lists().map(RecordList::len).sum::<usize>();
+            sections.encoded_bytes() + sections.lists().map(|list| LIST_BYTES + list.memory()).sum::<usize>();
+        let records = sections.lists().map(RecordList::len).sum::<usize>();
         let is_read_here = length <= MANY_BYTES && records <= MANY_RECORDS;
         let (mut lists, mut short, mut whole, mut record) = (Permit::default(), None, None, 0);
         if is_read_here && length <= PART {
@@ -100,11 +100,11 @@ impl LongResponse {
                 None => flow.reserve(Resource::Responses, CALL_BYTES + held, held).await?,
             };
             lists.settle(CALL_BYTES + held);
-            record = segments.lists().flat_map(RecordList::lengths).max().unwrap_or(0);
+            record = sections.lists().flat_map(RecordList::lengths).max().unwrap_or(0);
             if flow.wants_previews {
-                segments = segments.with_preview();
+                sections = sections.with_preview();
             } else if (MANY_BYTES..=MAX_AT_ONCE).contains(&length)
-                && segments.lists().any(|list| list.is_faster_at_once(PART))
+                && sections.lists().any(|list| list.is_faster_at_once(PART))
             {
                 whole = flow.try_spare(Resource::Parts, length);
             }
@@ -114,9 +114,9 @@ impl LongResponse {
         }
         let short = match short {
             Some(permit) => {
-                let read = flow.read_rows(length, segments, move |segments| segments.read(length));
+                let read = flow.read_rows(length, sections, move |sections| sections.read(length));
                 let bytes;
-                (bytes, segments) = read.await.map_err(status::of)?;
+                (bytes, sections) = read.await.map_err(status::of)?;
                 Some((bytes.map_err(status::store)?, permit))
             }
             None => None,
@@ -124,7 +124,7 @@ impl LongResponse {
         let _lists = (lists, flow.connection().open_list());
         let (flow, took, read) = (flow.started(), Duration::ZERO, Bytes::new());
         Ok(LongResponse {
-            segments,
+            sections,
             flow,
             _lists,
             whole,
@@ -160,9 +160,9 @@ impl LongResponse {
             return Ok(Some(outgoing::charge(bytes, permit)));
         }
         if self.read.is_empty() {
-            let left = self.segments.length();
+            let left = self.sections.length();
             if left == 0 {
-                return self.segments.failure.take().map_or(Ok(None), Err);
+                return self.sections.failure.take().map_or(Ok(None), Err);
             }
             let (most, least) = (left.min(PART + self.record), left.min(SMALL_PART + self.record));
             let (permit, part) = if let Some(permit) = self.whole.take() {
@@ -173,7 +173,7 @@ impl LongResponse {
                 (Box::pin(self.flow.reserve(Resource::Parts, least, 0)).await?, SMALL_PART)
             };
             self.read = outgoing::charge(self.read_part(part).await?, permit);
-            self.segments.pads = self.pads;
+            self.sections.pads = self.pads;
             // A message without a preview stays in one piece.
             if self.is_read_here && part == left {
                 return Ok(Some(std::mem::take(&mut self.read)));
@@ -188,10 +188,10 @@ impl LongResponse {
     }
 
     async fn read_part(&mut self, bytes: usize) -> Result<Bytes, Status> {
-        let segments = std::mem::take(&mut self.segments);
-        let read = |segments: &mut Segments, bytes| {
+        let sections = std::mem::take(&mut self.sections);
+        let read = |sections: &mut Sections, bytes| {
             let began = Instant::now();
-            (segments.read(bytes), began.elapsed())
+            (sections.read(bytes), began.elapsed())
         };
         let is_quick = self.last_part < QUICK_PART && bytes == PART;
         if self.is_read_here {
@@ -200,12 +200,12 @@ impl LongResponse {
             self.flow.pace(self.last_part.as_micros() as usize * KEYS_PER_MICROSECOND).await;
         }
         let (reads, flow) = (self.flow.reads(), self.flow.clone());
-        let repeat = move |mut segments: Segments| {
+        let repeat = move |mut sections: Sections| {
             let bytes = if bytes == PART { DISK_PART } else { bytes };
-            segments.shrink();
-            flow.read_disk(bytes, segments, move |segments| read(segments, bytes))
+            sections.shrink();
+            flow.read_disk(bytes, sections, move |sections| read(sections, bytes))
         };
-        let attempt = move || reads.choose(segments, |segments| read(segments, bytes), repeat);
+        let attempt = move || reads.choose(sections, |sections| read(sections, bytes), repeat);
         let chosen = if self.is_read_here || is_quick {
             attempt()
         } else {
@@ -214,11 +214,11 @@ impl LongResponse {
                 .await
                 .map_err(status::of)?
         };
-        let ((part, took), segments) = chosen.await.map_err(status::of)?;
+        let ((part, took), sections) = chosen.await.map_err(status::of)?;
         self.last_part = took;
-        self.segments = segments;
+        self.sections = sections;
         self.took += took;
-        if let Some(on_read) = self.on_read.take_if(|_| self.segments.length() == 0) {
+        if let Some(on_read) = self.on_read.take_if(|_| self.sections.length() == 0) {
             on_read(self.took);
         }
         part.map_err(status::store)

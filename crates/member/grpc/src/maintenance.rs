@@ -206,7 +206,7 @@ pub(crate) async fn snapshot(
     let (member, call, flow) = (Arc::clone(shared), call.clone(), Flow::of(&**shared, call, b""));
     let mut caller = LongCall::of(&*member, &call, Right::Root).map_err(status::of)?;
     let turn = flow.turn(Resource::Snapshots, 1).await?;
-    let pieces = server::start_backup_in_turn(&member, turn).map_err(status::backup)?;
+    let pieces = server::start_save_in_turn(&member, turn).map_err(status::backup)?;
     let user = call.observer.as_ref().map(|observer| observer.client().1).unwrap_or_default();
     tracing::info!(user, "remote-addr" = call.remote(), "a client downloads a snapshot");
     let responses = ReceiverStream::new(pieces).map(move |piece| {

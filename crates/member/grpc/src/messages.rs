@@ -12,7 +12,7 @@ use tonic::codec::EncodeBody;
 use tonic::{Response, Status};
 use tonic_prost::ProstEncoder;
 
-use crate::segments::{PREFIX, prefix};
+use crate::sections::{PREFIX, prefix};
 
 /// The requests of a call as protobuf, without framing.
 pub enum RequestMessages {

@@ -26,7 +26,7 @@ use crate::load::{self, Load};
 use crate::messages::{self, RequestMessages, ResponseMessages, RpcOutput};
 use crate::record::{CallRecord, Observers};
 use crate::reflection::{self, Reflection};
-use crate::segments::PREFIX;
+use crate::sections::PREFIX;
 use crate::trace::Tracer;
 use crate::{compressed, named_keys, rpcs, status};
 

@@ -1,7 +1,7 @@
 //! Turns errors into gRPC statuses. No other module does.
 
 use api::error::Error as Etcd;
-use server::{BackupError, ChangeError, DowngradeError, Error};
+use server::{ChangeError, DowngradeError, Error, SaveError};
 use tonic::{Code, Status};
 
 /// A failed request.
@@ -57,7 +57,7 @@ pub(crate) fn downgrade(error: DowngradeError) -> Status {
 }
 
 /// A failed or incomplete backup.
-pub(crate) fn backup(BackupError::Failed(words): BackupError) -> Status {
+pub(crate) fn backup(SaveError::Failed(words): SaveError) -> Status {
     Status::unknown(words)
 }
 

@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::long_response::LongResponse;
-use crate::segments::Segments;
+use crate::sections::Sections;
 use crate::{outgoing, status};
 
 /// The number of the field `range_response` of a `RangeStreamResponse`.
@@ -85,7 +85,7 @@ impl Progress {
             }
         }
         let header = self.done.then(|| self.member.header(self.revision));
-        let message = Segments::of(&range::long_body(chunk, header));
+        let message = Sections::of(&range::long_body(chunk, header));
         let size = message.length();
         self.call.record(|details| details.bytes += size);
         self.request.limit = adjusted(self.request.limit, size, target).min(self.limit - self.sent).max(1);

@@ -220,7 +220,7 @@ impl Encoder {
     /// Encodes a short frame as one piece, as [`crate::WantsPreviews`] promises.
     async fn read_frame(&mut self, frame: Box<Frame>) -> Result<(), Status> {
         let (flow, length) = (self.frames.flow(), frame.encoded_len());
-        let prefix = crate::segments::prefix(length)?;
+        let prefix = crate::sections::prefix(length)?;
         let permit = flow.reserve(Resource::Parts, prefix.len() + length, 0).await?;
         let read = flow.read_rows(length, frame, move |frame| {
             let mut piece = Vec::with_capacity(prefix.len() + length);
@@ -353,7 +353,7 @@ impl Encoder {
     /// Appends a short frame that is in memory, or the length of another one.
     fn begin(&mut self, frame: Frame, piece: &mut Vec<u8>, limit: usize) -> Result<(), Status> {
         let length = frame.encoded_len();
-        let prefix = crate::segments::prefix(length)?;
+        let prefix = crate::sections::prefix(length)?;
         piece.reserve(prefix.len() + length.min(limit));
         piece.put_slice(&prefix);
         match is_short(&frame, limit) && !frame.reads_history() {

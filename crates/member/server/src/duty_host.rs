@@ -27,7 +27,7 @@ use bytes::Bytes;
 use clock::Clock;
 use duties::compaction::CompactionProgress;
 use duties::identity::SharedIdentity;
-use duties::joining::{Admissions, Probe};
+use duties::joining::{Joins, Probe};
 use duties::leadership::{self, LeaderState};
 use duties::membership::doubtful_learners::PeerPrograms;
 use duties::repair::Repairs;
@@ -217,8 +217,8 @@ impl MembershipHost for Member {
         &self.leadership
     }
 
-    fn admissions(&self) -> &Admissions {
-        &self.admissions
+    fn joins(&self) -> &Joins {
+        &self.joins
     }
 
     async fn require_root(&self, token: Option<&str>) -> Result<(), Rejection> {

@@ -133,7 +133,7 @@ pub use service::AuthToken;
 pub use service::gate::Cause as GateCause;
 pub use service::operations::{KeyOperation, OperationKind};
 pub use slow::{READ_STEPS, slow_range};
-pub use snapshots::backup::{Backup, BackupError, Piece, start_backup, start_backup_in_turn};
+pub use snapshots::save::{Piece, SaveError, SavedPieces, start_save, start_save_in_turn};
 pub use start::{Embedded, Launcher, Role, Waiting, listing, prepare, repair_after, responding};
 pub use waits::waits;
 pub use watching::WatchStream;

@@ -8,7 +8,7 @@ use apply::{Alarms, Cluster, Shared};
 use backend::Backend;
 use duties::Phases;
 use duties::identity::SharedIdentity;
-use duties::joining::Admissions;
+use duties::joining::Joins;
 use duties::leadership::LeaderState;
 use duties::repair::Repairs;
 use duties::snapshots::Snapshots;
@@ -55,7 +55,7 @@ pub struct Member {
     pub scheduled_backups: ScheduledBackups,
     /// Set before raft runs.
     peers: OnceLock<Peers>,
-    pub(crate) admissions: Admissions,
+    pub(crate) joins: Joins,
     /// What this member knows about leaders, and about its own fitness to lead.
     pub leadership: LeaderState,
     pub(crate) auth_log: AuthLog,
@@ -104,7 +104,7 @@ impl Member {
             identity,
             scheduled_backups: ScheduledBackups::default(),
             peers: OnceLock::new(),
-            admissions: Admissions::default(),
+            joins: Joins::default(),
             leadership: LeaderState::default(),
             leaving: Mutex::default(),
             compaction: Compaction::default(),

@@ -1,7 +1,7 @@
 //! The files of received snapshots, and the threads that transfer snapshots and backups. [`duties::snapshots`] has the design.
 
-pub(crate) mod backup;
 mod pieces;
+pub(crate) mod save;
 pub(crate) mod transfer;
 
 use std::fs::{self, File};

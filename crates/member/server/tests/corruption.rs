@@ -245,7 +245,7 @@ fn a_lone_member_whose_database_was_deleted_still_makes_a_backup() {
     let running = start_cluster_with(directory.path(), &["a"], quiet).remove(0);
     std::fs::remove_file(running.member().config().backend_path()).unwrap();
     running.put("key", "rescued").unwrap();
-    let (mut pieces, mut bytes) = (server::start_backup(running.member()).unwrap(), Vec::new());
+    let (mut pieces, mut bytes) = (server::start_save(running.member()).unwrap(), Vec::new());
     while let Some(piece) = pieces.blocking_recv() {
         bytes.extend(piece.unwrap().bytes);
     }

@@ -14,7 +14,7 @@ use api::etcdserverpb::{
 use backend::Backend;
 use bolt::digest::Digest;
 use duties::membership::downgrade;
-use server::{Backup, Config, DowngradeError, Member, Piece, Server};
+use server::{Config, DowngradeError, Member, Piece, SavedPieces, Server};
 use tokio::sync::mpsc::unbounded_channel;
 
 /// The largest number of simultaneous backups.
@@ -63,7 +63,7 @@ async fn put(member: &Member, number: usize) {
 }
 
 /// Reads a whole backup: the database, and the version.
-async fn read_backup(mut backup: Backup) -> (Vec<u8>, String) {
+async fn read_backup(mut backup: SavedPieces) -> (Vec<u8>, String) {
     let (mut database, mut digest) = (Vec::new(), Digest::default());
     let mut expected = None;
     while let Some(piece) = backup.recv().await {
@@ -108,7 +108,7 @@ fn a_backup_has_one_revision_under_writes() {
         for number in 0..1_000 {
             put(&member, number).await;
         }
-        let backup = server::start_backup(&member).unwrap();
+        let backup = server::start_save(&member).unwrap();
         let writing = async {
             for number in 0..500 {
                 put(&member, number).await;
@@ -130,9 +130,9 @@ fn a_slow_or_disconnected_client_blocks_no_other_backup() {
         for number in 0..3_000 {
             put(&member, number).await;
         }
-        let silent: Vec<Backup> = (0..MOST).map(|_| server::start_backup(&member).unwrap()).collect();
+        let silent: Vec<SavedPieces> = (0..MOST).map(|_| server::start_save(&member).unwrap()).collect();
         put(&member, 0).await;
-        let (database, _) = read_backup(server::start_backup(&member).unwrap()).await;
+        let (database, _) = read_backup(server::start_save(&member).unwrap()).await;
         drop(silent);
         assert_eq!((rows(database).len(), files(&member)), (3_001, 0));
     });
@@ -165,7 +165,7 @@ fn a_downgrade_lowers_the_version_and_survives_a_restart() {
         assert_eq!((downgrade.enabled, downgrade.target_version.as_str()), (true, "3.6.0"));
         wait_for_version(&member, "3.6.0").await;
         // The version of the layout in backups follows.
-        let (_, version) = read_backup(server::start_backup(&member).unwrap()).await;
+        let (_, version) = read_backup(server::start_save(&member).unwrap()).await;
         assert_eq!((version.as_str(), member.cluster().storage_version()), ("3.6.0", "3.6.0"));
         downgrade::cancel(&*member).await.unwrap();
         assert!(!member.cluster().downgrade.as_ref().unwrap().enabled);

@@ -14,7 +14,7 @@ use api::raft_request::Command;
 use apply::{Cluster, Rejection};
 use bytes::Bytes;
 use duties::calls::members;
-use duties::joining::{self, Admissions, HEALTHY, Probe};
+use duties::joining::{self, HEALTHY, Joins, Probe};
 use duties::leadership::LeaderState;
 use duties::membership::{self, versions};
 use duties::{LocalMember, Measurement, MembershipHost, Phases, ProposalError, Signing, Transport};
@@ -178,8 +178,8 @@ impl MembershipHost for Staged<'_> {
         MembershipHost::leadership(self.real)
     }
 
-    fn admissions(&self) -> &Admissions {
-        MembershipHost::admissions(self.real)
+    fn joins(&self) -> &Joins {
+        MembershipHost::joins(self.real)
     }
 
     async fn require_root(&self, _: Option<&str>) -> Result<(), Rejection> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::{RwLockReadGuard, RwLockUpgradableReadGuard, RwLockWriteGuard};
 
 use crate::error::ReadError;
-use crate::history::History;
+use crate::history::KeyHistory;
 use crate::revision::Revision;
 use crate::store::{Shared, Store, Writer};
 
@@ -202,7 +202,7 @@ impl Running {
             match &self.phase {
                 Phase::Find(from) => {
                     let state = shared.state.read();
-                    let visit = |history: &History| self.window.add(history.dead(self.target));
+                    let visit = |history: &KeyHistory| self.window.add(history.dead(self.target));
                     let next = state.index.visit_leaf(from, visit);
                     // A fair unlock lets the applying thread in, which this loop would otherwise starve.
                     RwLockReadGuard::unlock_fair(state);

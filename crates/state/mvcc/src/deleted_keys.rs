@@ -14,7 +14,7 @@ use backend::Tombstones;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::history::History;
+use crate::history::KeyHistory;
 use crate::index::{Direction, Index};
 use crate::record::{self, Header};
 use crate::revision::Revision;
@@ -48,7 +48,7 @@ impl Origin {
     /// `length` bytes.
     fn read(&self, first: &Bytes, lease: Option<i64>, length: usize) -> Vec<u8> {
         let (mut records, before) = (Vec::with_capacity(length), self.revision - 1);
-        let visit = |key: &[u8], history: &History| {
+        let visit = |key: &[u8], history: &KeyHistory| {
             if history.visible(before).is_some_and(|version| lease.is_none_or(|id| id == version.lease)) {
                 record::encode_into(&mut records, &Header { key, ..Header::default() });
             }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::deleted_keys::DeletedKeys;
 use crate::event::Event;
-use crate::events::{Events, Segment};
+use crate::events::{Events, Span};
 use crate::history::Version;
 use crate::record::{self, Header};
 use crate::revision::Revision;
@@ -119,6 +119,6 @@ impl Packer {
         }
         let mut keys = std::mem::take(&mut self.0);
         keys.close_block();
-        events.push_segment(Segment::Packed(Deletions { within: 0..keys.count(), rows: Arc::new(keys) }));
+        events.push_span(Span::Packed(Deletions { within: 0..keys.count(), rows: Arc::new(keys) }));
     }
 }

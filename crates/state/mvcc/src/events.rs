@@ -20,7 +20,7 @@ pub struct Events {
 
 /// Some events of one revision.
 #[derive(Clone, Debug)]
-pub enum Segment<'a> {
+pub enum Span<'a> {
     /// A single event.
     One(&'a Event),
     /// Packed deletions.
@@ -103,14 +103,14 @@ impl Events {
     }
 
     /// The events at these positions, in order, without unpacking any.
-    pub fn segments(&self, mut positions: Range<usize>) -> impl Iterator<Item = Segment<'_>> {
+    pub fn spans(&self, mut positions: Range<usize>) -> impl Iterator<Item = Span<'_>> {
         std::iter::from_fn(move || {
             Some(match self.place(positions.next()?) {
-                Place::Listed(event) => Segment::One(event),
+                Place::Listed(event) => Span::One(event),
                 Place::Packed(deletions, at) => {
                     let more = positions.len().min(deletions.count() - at - 1);
                     positions.start += more;
-                    Segment::Packed(deletions.slice(at..at + 1 + more))
+                    Span::Packed(deletions.slice(at..at + 1 + more))
                 }
             })
         })
@@ -121,12 +121,12 @@ impl Events {
         self.listed.push(event);
     }
 
-    /// Appends a segment. A short slice of packed deletions is copied, so that it does not keep all their keys in memory.
-    pub fn push_segment(&mut self, segment: Segment<'_>) {
-        match segment {
-            Segment::One(event) => self.push(event.clone()),
-            Segment::Packed(deletions) if deletions.count() >= MIN_PACKED => self.push_deletions(deletions),
-            Segment::Packed(few) => self.listed.extend((0..few.count()).map(|at| few.event(at))),
+    /// Appends a span. A short slice of packed deletions is copied, so that it does not keep all their keys in memory.
+    pub fn push_span(&mut self, span: Span<'_>) {
+        match span {
+            Span::One(event) => self.push(event.clone()),
+            Span::Packed(deletions) if deletions.count() >= MIN_PACKED => self.push_deletions(deletions),
+            Span::Packed(few) => self.listed.extend((0..few.count()).map(|at| few.event(at))),
         }
     }
 

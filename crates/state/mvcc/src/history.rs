@@ -109,7 +109,7 @@ fn narrow(sub: i64) -> u32 {
 
 /// Every version of one key that was not compacted, oldest first.
 #[derive(Clone, Debug)]
-pub(crate) struct History {
+pub(crate) struct KeyHistory {
     latest: Version,
     older: Option<Arc<Older>>,
 }
@@ -152,9 +152,9 @@ pub(crate) enum Left {
     Nothing,
 }
 
-impl History {
-    pub(crate) fn new(first: Version) -> History {
-        History { latest: first, older: None }
+impl KeyHistory {
+    pub(crate) fn new(first: Version) -> KeyHistory {
+        KeyHistory { latest: first, older: None }
     }
 
     /// Adds a version, which must be later than all others.
@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     /// A history from revisions; a negative one is a tombstone.
-    fn history(revisions: &[i64]) -> History {
+    fn history(revisions: &[i64]) -> KeyHistory {
         let mut number = 0;
         let versions: Vec<Version> = revisions
             .iter()
@@ -369,12 +369,12 @@ mod tests {
                 if r < 0 { Version::tombstone(at, 0) } else { Version::put(at, &header, 0) }
             })
             .collect();
-        let mut history = History::new(versions[0]);
+        let mut history = KeyHistory::new(versions[0]);
         versions[1..].iter().for_each(|&version| history.push(version));
         history
     }
 
-    fn revisions(history: &History) -> Vec<i64> {
+    fn revisions(history: &KeyHistory) -> Vec<i64> {
         let signed = |v: &Version| if v.is_tombstone() { -v.main } else { v.main };
         history.versions().map(signed).collect()
     }
@@ -436,7 +436,7 @@ mod tests {
         let deleted = |main, sub| Version::tombstone(Revision::new(main, sub), 0);
         for both in [[put(5, 0), deleted(5, 1)], [deleted(5, 0), put(5, 1)]] {
             for later in [None, Some(put(8, 0))] {
-                let mut history = History::new(put(3, 0));
+                let mut history = KeyHistory::new(put(3, 0));
                 both.iter().chain(&later).for_each(|&version| history.push(version));
                 assert_eq!(history.dead(5).collect::<Vec<_>>(), [Revision::new(3, 0)]);
                 assert_eq!(history.compact(5, Revision::MAX).0, Left::Something);
@@ -455,7 +455,7 @@ mod tests {
         for at in (0..=1002).step_by(3) {
             let mut long = history(&all);
             let snapshot = long.clone();
-            let sees = |history: &History, at: i64| history.visible(at).map(|v| v.main);
+            let sees = |history: &KeyHistory, at: i64| history.visible(at).map(|v| v.main);
             let naive = |at: i64| all.iter().rfind(|r| r.abs() <= at).copied().filter(|&r| r > 0);
             assert_eq!(sees(&long, at), naive(at), "at {at}");
             let mut dead: Vec<i64> = long.dead(at).map(|revision| revision.main).collect();

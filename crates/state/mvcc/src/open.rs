@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use crate::compaction::{self, Sweep};
 use crate::error::{ReadError, malformed_row};
-use crate::history::{History, Version};
+use crate::history::{KeyHistory, Version};
 use crate::index::{Builder, Index};
 use crate::record::{Header, Malformed, is_bump};
 use crate::revision::Revision;
@@ -166,14 +166,14 @@ impl Piece {
 fn build(runs: Vec<Run>) -> (Index, Vec<(Bytes, i64)>) {
     let mut builder = Builder::new();
     let mut leases = Vec::new();
-    let mut close = |key: &[u8], history: History| {
+    let mut close = |key: &[u8], history: KeyHistory| {
         if history.is_live() && history.latest().lease != 0 {
             leases.push((Bytes::copy_from_slice(key), history.latest().lease));
         }
         builder.push(key, history);
     };
     let mut key: Vec<u8> = Vec::new();
-    let mut history: Option<History> = None;
+    let mut history: Option<KeyHistory> = None;
     runs::merge(runs, |of, version| {
         if let Some(history) = &mut history
             && key == of
@@ -181,7 +181,7 @@ fn build(runs: Vec<Run>) -> (Index, Vec<(Bytes, i64)>) {
             history.push(version);
             return;
         }
-        if let Some(history) = history.replace(History::new(version)) {
+        if let Some(history) = history.replace(KeyHistory::new(version)) {
             close(&key, history);
         }
         key.clear();

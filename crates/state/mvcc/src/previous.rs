@@ -9,8 +9,8 @@ use api::key_range::KeyRange;
 use parking_lot::Mutex;
 
 use crate::error::ReadError;
-use crate::events::{Events, Segment};
-use crate::history::History;
+use crate::events::{Events, Span};
+use crate::history::KeyHistory;
 use crate::index::Index;
 use crate::list::{RecordList, Rows};
 use crate::read::MAX_KEYS_UNDER_LOCK;
@@ -80,19 +80,19 @@ impl Store {
 fn find(index: &Index, oldest: i64, events: &Events, positions: Range<usize>, rows: Rows) -> Part {
     let (mut stored, mut offsets) = (Vec::new(), Vec::with_capacity(positions.len() + 1));
     offsets.push(0);
-    let mut add = |history: Option<&History>, main: i64| {
+    let mut add = |history: Option<&KeyHistory>, main: i64| {
         stored.extend(
             history.filter(|_| main > oldest).and_then(|history| history.visible(main - 1)).map(Stored::of),
         );
         offsets.push(u32::try_from(stored.len()).expect("fewer than 2^32 events"));
     };
-    for segment in events.segments(positions) {
-        match segment {
-            Segment::One(event) if !event.tombstone && event.create_revision == event.revision.main => {
+    for span in events.spans(positions) {
+        match span {
+            Span::One(event) if !event.tombstone && event.create_revision == event.revision.main => {
                 add(None, event.revision.main);
             }
-            Segment::One(event) => add(index.get(&event.key), event.revision.main),
-            Segment::Packed(deletions) => {
+            Span::One(event) => add(index.get(&event.key), event.revision.main),
+            Span::Packed(deletions) => {
                 // A walk is much faster than a lookup for each key, as long as few other keys lie between them.
                 let (main, count) = (deletions.revision(0).main, deletions.count());
                 let (mut next, mut others, mut next_key) = (0, count, deletions.key(0));

@@ -20,7 +20,7 @@ use crate::store::{State, Store};
 
 /// The events of some consecutive revisions.
 #[derive(Clone, Debug)]
-pub struct History {
+pub struct PastEvents {
     /// The events that passed the filter, in order; whole revisions only.
     pub events: Events,
     /// The first revision that was not read.
@@ -42,7 +42,7 @@ const PACKED_BYTES: usize = 8;
 
 impl Store {
     /// Returns the events from revision `from` up to and including `to` or the current one, but not more than
-    /// `max_bytes` of records, rounded up to a whole revision. The rest begins at [`History::next`].
+    /// `max_bytes` of records, rounded up to a whole revision. The rest begins at [`PastEvents::next`].
     ///
     /// # Errors
     /// [`ReadError::Compacted`] when `from` is below the compacted revision;
@@ -53,12 +53,12 @@ impl Store {
         to: i64,
         max_bytes: usize,
         filter: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<History, ReadError> {
+    ) -> Result<PastEvents, ReadError> {
         self.read_piece(from, to, Piece { max_bytes, max_memory: None, ..Piece::default() }, filter)
     }
 
     /// As [`Store::history`], but never rounds up: the events occupy at most `max_memory` bytes, and few rows are visited.
-    /// If the first revision exceeds that, [`History::next`] is `from`.
+    /// If the first revision exceeds that, [`PastEvents::next`] is `from`.
     ///
     /// # Errors
     /// As for [`Store::history`].
@@ -68,7 +68,7 @@ impl Store {
         to: i64,
         max_memory: usize,
         filter: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<History, ReadError> {
+    ) -> Result<PastEvents, ReadError> {
         self.read_piece(from, to, Piece::short(max_memory), filter)
     }
 
@@ -84,7 +84,7 @@ impl Store {
         to: i64,
         max_memory: usize,
         budget: usize,
-    ) -> Result<Option<History>, ReadError> {
+    ) -> Result<Option<PastEvents>, ReadError> {
         let (current, index, view) = {
             let state = self.state_from(from)?;
             (state.current, state.index.clone(), self.shared.backend.view()?)
@@ -151,12 +151,12 @@ impl Store {
         to: i64,
         mut piece: Piece,
         filter: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<History, ReadError> {
+    ) -> Result<PastEvents, ReadError> {
         let (current, view) = self.view_from(from)?;
         let from = from.max(0);
         let to = to.min(current);
         if from > to {
-            return Ok(History { events: Events::default(), next: from });
+            return Ok(PastEvents { events: Events::default(), next: from });
         }
         piece.next = to + 1;
         let bounds = (Revision::new(from, 0).to_row_key(), Revision::new(to + 1, 0).to_row_key());
@@ -200,12 +200,12 @@ impl Piece {
         Piece { max_bytes: max_memory / 2, max_memory: Some(max_memory), ..Piece::default() }
     }
 
-    fn finish(mut self) -> Result<History, ReadError> {
+    fn finish(mut self) -> Result<PastEvents, ReadError> {
         if self.malformed {
             return Err(malformed_row(self.last));
         }
         self.close_revision();
-        Ok(History { events: self.whole, next: self.next })
+        Ok(PastEvents { events: self.whole, next: self.next })
     }
 
     /// Takes a row, which has no record if the filter has refused it.
@@ -327,7 +327,7 @@ mod tests {
                 let mut filter = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
                 let scan =
                     store.history(from, rare.next - 1, usize::MAX, &mut filter).expect("it can be read");
-                let listed = |history: &History| -> Vec<_> {
+                let listed = |history: &PastEvents| -> Vec<_> {
                     history.events.iter().map(|event| (event.revision, event.record.clone())).collect()
                 };
                 assert_eq!((listed(&rare), rare.next), (listed(&scan), scan.next), "seed {seed}");

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use mvcc::{Events, Segment};
+use mvcc::{Events, Span};
 
 use crate::frame::{Body, element_len};
 use crate::history::{History, HistoryError, Previous};
@@ -94,7 +94,7 @@ impl Delivery {
     /// Splits `events` into deliveries of complete revisions, each of at most `max_bytes` and `max_events`
     /// unless a single revision has more. Events from history were read up to the revision `read_to`.
     pub(crate) fn cut<'a>(
-        events: impl Iterator<Item = Segment<'a>>,
+        events: impl Iterator<Item = Span<'a>>,
         read_to: Option<i64>,
         max_bytes: usize,
         max_events: usize,
@@ -111,10 +111,10 @@ impl Delivery {
             whole.append(revision);
             whole_bytes += std::mem::take(revision_bytes);
         };
-        for segment in events {
-            let (main, bytes) = match &segment {
-                Segment::One(event) => (event.revision.main, element_len(event, None)),
-                Segment::Packed(deletions) => {
+        for span in events {
+            let (main, bytes) = match &span {
+                Span::One(event) => (event.revision.main, element_len(event, None)),
+                Span::Packed(deletions) => {
                     (deletions.revision(0).main, deletions.bytes() + PACKED_OVERHEAD * deletions.count())
                 }
             };
@@ -123,7 +123,7 @@ impl Delivery {
                 close(&mut revision, &mut revision_bytes);
             }
             revision_bytes += bytes;
-            revision.push_segment(segment);
+            revision.push_span(span);
         }
         close(&mut revision, &mut revision_bytes);
         if !whole.is_empty() {
@@ -135,14 +135,14 @@ impl Delivery {
     /// A published delivery as one for each revision, for streams that keep up. They share these too.
     pub(crate) fn revisions(&self) -> &[Arc<Delivery>] {
         self.revisions
-            .get_or_init(|| Delivery::cut(self.events.segments(0..self.events.len()), None, 0, 0).into())
+            .get_or_init(|| Delivery::cut(self.events.spans(0..self.events.len()), None, 0, 0).into())
     }
 
     /// The events from `revision` on, for a watcher that starts there.
     pub(crate) fn trimmed(&self, revision: i64) -> Arc<Delivery> {
         let mut kept = Events::default();
-        for segment in self.events.segments(self.events.before(revision)..self.events.len()) {
-            kept.push_segment(segment);
+        for span in self.events.spans(self.events.before(revision)..self.events.len()) {
+            kept.push_span(span);
         }
         Delivery::new(kept, Some(self.complete_to), true)
     }

@@ -74,7 +74,7 @@ impl Subscriptions {
         evicted: &mut dyn FnMut(Key, i64),
     ) {
         for (group, hits) in registry.match_events(events, from) {
-            let chosen = hits.into_iter().flat_map(|positions| events.segments(positions));
+            let chosen = hits.into_iter().flat_map(|positions| events.spans(positions));
             let (bytes, count) = (self.options.response_bytes, self.options.response_events);
             for delivery in Delivery::cut(chosen, read_to, bytes, count) {
                 for &key in registry.members(group) {

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use api::key_range::KeyRange;
 use bytes::Bytes;
-use mvcc::{Events, Segment};
+use mvcc::{Events, Span};
 
 use crate::arena::Key;
 use crate::intervals::Intervals;
@@ -169,14 +169,14 @@ impl Registry {
     pub(crate) fn match_events(&mut self, events: &Events, from: usize) -> Vec<(u32, Vec<Range<usize>>)> {
         let Registry { keys, ranges, groups, .. } = self;
         let (mut touched, mut position) = (Vec::new(), from);
-        for segment in events.segments(from..events.len()) {
-            let (tombstone, count) = match &segment {
-                Segment::One(event) => (event.tombstone, 1),
-                Segment::Packed(deletions) => (true, deletions.count()),
+        for span in events.spans(from..events.len()) {
+            let (tombstone, count) = match &span {
+                Span::One(event) => (event.tombstone, 1),
+                Span::Packed(deletions) => (true, deletions.count()),
             };
-            match segment {
+            match span {
                 // Packed keys are sorted, so a search for each group replaces a lookup for each key.
-                Segment::Packed(deletions) if groups.len() * LOOKUPS_PER_SEARCH < count => {
+                Span::Packed(deletions) if groups.len() * LOOKUPS_PER_SEARCH < count => {
                     for (number, group) in (0..).zip(groups.iter_mut()) {
                         let Range { start, end } = deletions.positions(&group.range);
                         touched.extend(group.hit(true, position + start..position + end).then_some(number));

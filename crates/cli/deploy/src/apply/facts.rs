@@ -8,7 +8,7 @@ use settings::flags::{self, Value};
 use crate::env_file::{Variables, flag_of, value};
 use crate::files::ISSUED;
 use crate::folder::texts::{FOR_JOINING, JOIN};
-use crate::folder::{History, named_files, settings_digest};
+use crate::folder::{FolderHistory, named_files, settings_digest};
 
 pub(super) type Hosts = BTreeSet<String>;
 
@@ -24,7 +24,7 @@ pub(super) struct Goal {
     pub revoked: Hosts,
     /// The machine of each peer certificate, by its serial number.
     pub holders: BTreeMap<String, String>,
-    pub history: History,
+    pub history: FolderHistory,
     /// The folder records that the cluster has run.
     pub exists: bool,
     pub packages: Vec<Package>,
@@ -330,7 +330,7 @@ impl Goal {
 
     /// Records that all machines match. Any earlier file that appears on one is then somebody else's change.
     /// Of the removed machines, the folder keeps those that are `absent`.
-    pub(super) fn complete(&self, history: &mut History, absent: &Hosts) {
+    pub(super) fn complete(&self, history: &mut FolderHistory, absent: &Hosts) {
         let digests = |config: &Config| {
             config.digests.values().cloned().chain([settings_digest(&config.variables, true)]).collect()
         };

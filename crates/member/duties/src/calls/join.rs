@@ -10,8 +10,8 @@ use peer::client;
 
 use super::{JSON, Signing, Transport, members};
 use crate::RepairHost;
-use crate::joining::{AdmissionError, JoinRequest};
-use crate::membership::admission;
+use crate::joining::{JoinRequest, JoinRequestError};
+use crate::membership::joiners;
 
 const JOIN: &str = api::access::Route::Join.path();
 
@@ -20,12 +20,12 @@ pub(super) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Admits a machine.
 pub(super) async fn respond(host: &impl RepairHost, request: &Request<Bytes>) -> Response<Bytes> {
-    match admission::admit(host, request).await {
+    match joiners::admit(host, request).await {
         Ok(changed) => members::encode(&changed),
-        Err(AdmissionError::NotLeader) => {
+        Err(JoinRequestError::NotLeader) => {
             error(StatusCode::MISDIRECTED_REQUEST, "the cluster has no leader now")
         }
-        Err(AdmissionError::Refused(reason)) => error(StatusCode::CONFLICT, &reason),
+        Err(JoinRequestError::Refused(reason)) => error(StatusCode::CONFLICT, &reason),
     }
 }
 
@@ -34,16 +34,16 @@ pub(crate) async fn request(
     transport: &impl Transport,
     url: &str,
     request: &JoinRequest,
-) -> Option<Result<Vec<Member>, AdmissionError>> {
+) -> Option<Result<Vec<Member>, JoinRequestError>> {
     let request = client::post(JOIN, JSON, apply::to_json(request));
     let response = transport.send(url, request, Signing::Signed, ADMISSION_TIMEOUT).await.ok()?;
-    let refused = |reason: String| Err(AdmissionError::Refused(reason));
+    let refused = |reason: String| Err(JoinRequestError::Refused(reason));
     Some(match response.status() {
         StatusCode::OK => match apply::from_json(response.body()) {
             Some(members) => Ok(members),
             None => refused("the member list in the leader's response cannot be parsed".to_owned()),
         },
-        StatusCode::MISDIRECTED_REQUEST => Err(AdmissionError::NotLeader),
+        StatusCode::MISDIRECTED_REQUEST => Err(JoinRequestError::NotLeader),
         StatusCode::NOT_FOUND => refused(format!(
             "{url} runs etcd or a release of Cairn that does not support --join; add this machine with \
              `etcdctl member add`"

@@ -31,7 +31,7 @@ use raft::quorum::majority;
 use raft::{Index, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
-use super::admission::{AdmissionError, HEALTHY, expected, has_caught_up};
+use super::leader::{HEALTHY, JoinRequestError, expected, has_caught_up};
 use crate::RepairHost;
 use crate::calls::repair::request_condition;
 use crate::corruption::member_lists;
@@ -89,18 +89,18 @@ pub enum RepairError {
     Removed(String),
 }
 
-impl From<AdmissionError> for RepairError {
-    fn from(error: AdmissionError) -> Self {
+impl From<JoinRequestError> for RepairError {
+    fn from(error: JoinRequestError) -> Self {
         match error {
-            AdmissionError::NotLeader => Self::NotLeader,
-            AdmissionError::Refused(reason) => Self::Blocked(reason),
+            JoinRequestError::NotLeader => Self::NotLeader,
+            JoinRequestError::Refused(reason) => Self::Blocked(reason),
         }
     }
 }
 
 impl From<ChangeError> for RepairError {
     fn from(error: ChangeError) -> Self {
-        AdmissionError::from(error).into()
+        JoinRequestError::from(error).into()
     }
 }
 
@@ -371,10 +371,10 @@ pub async fn grant_repair(leader: &impl RepairHost, request: &RepairRequest) -> 
     }
     let hard_state = leader.raft_status().hard_state;
     let (conditions, lists) = tokio::join!(ask_conditions(leader, request), member_lists::compare(leader));
-    lists.map_err(|error| AdmissionError::Refused(error.to_string()))?;
-    let memory = &mut leader.admissions().0.lock().await.repairs;
+    lists.map_err(|error| JoinRequestError::Refused(error.to_string()))?;
+    let memory = &mut leader.joins().0.lock().await.repairs;
     memory.enter(hard_state.term);
-    leader.linearize().await.map_err(|error| AdmissionError::Refused(error.to_string()))?;
+    leader.linearize().await.map_err(|error| JoinRequestError::Refused(error.to_string()))?;
     // A removal, an addition and the grant.
     for _ in 0..3 {
         let status = leader.raft_status();
@@ -477,7 +477,7 @@ pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
     if leader.cluster().unfinished_repair().is_none() {
         return false;
     }
-    let memory = &mut leader.admissions().0.lock().await.repairs;
+    let memory = &mut leader.joins().0.lock().await.repairs;
     if leader.linearize().await.is_err() {
         return true;
     }
@@ -488,7 +488,7 @@ pub async fn continue_repairs(leader: &impl RepairHost) -> bool {
     match cluster.members.get(&id) {
         None => {
             let added = add_successor(leader, repair, learner_limit(leader)).await;
-            if let Err(AdmissionError::Refused(reason)) = added.map_err(AdmissionError::from) {
+            if let Err(JoinRequestError::Refused(reason)) = added.map_err(JoinRequestError::from) {
                 memory.block(leader, former, &reason, ALARM_AFTER).await;
             }
         }
@@ -525,7 +525,7 @@ async fn end_alarms(leader: &impl RepairHost) {
             }
         };
         if is_over {
-            leader.admissions().0.lock().await.repairs.waiting.remove(&id);
+            leader.joins().0.lock().await.repairs.waiting.remove(&id);
             set_blocked(leader, id, false).await;
         }
     }

@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use peer::client::{self, ClientError};
 
-use super::admission::{AdmissionError, JoinRequest};
 use super::bootstrap::{Applicant, Decision, Known, Probe, decide};
+use super::leader::{JoinRequest, JoinRequestError};
 use super::repair::{Grant, RepairError, RepairRequest};
 use crate::calls::members::PROBE_TIMEOUT;
 use crate::calls::{self, Signing, Transport, members};
@@ -155,10 +155,10 @@ async fn join(
             None => {}
             Some(Ok(members)) => return Ok(members),
             // Only the leader can say more.
-            Some(Err(AdmissionError::NotLeader)) => {
+            Some(Err(JoinRequestError::NotLeader)) => {
                 reason.get_or_insert_with(|| "the cluster has no leader now".to_owned());
             }
-            Some(Err(AdmissionError::Refused(words))) => reason = Some(words),
+            Some(Err(JoinRequestError::Refused(words))) => reason = Some(words),
         }
     }
     Err(reason.unwrap_or_else(|| "no member can be reached".to_owned()))

@@ -23,7 +23,7 @@ use crate::calls::members::wait;
 use crate::config::Backups;
 use crate::jobs::Job;
 use crate::member::Member;
-use crate::snapshots::backup::{BackupError, begin_backup};
+use crate::snapshots::save::{SaveError, begin_save};
 use crate::spawn;
 
 /// The pieces of a full backup that are read ahead of the upload.
@@ -353,10 +353,10 @@ impl Source for ThisMember {
     }
 
     async fn take(&self) -> Result<Taken, String> {
-        let words = |BackupError::Failed(why)| why;
+        let words = |SaveError::Failed(why)| why;
         // Read first, since the size of a large state takes seconds to compute.
         let (time, (begin, begun)) = (unix_time(), oneshot::channel());
-        let mut backup = begin_backup(&self.member, admission::Permit::default(), Format::Bolt, |taken| {
+        let mut backup = begin_save(&self.member, admission::Permit::default(), Format::Bolt, |taken| {
             drop(begin.send(taken))
         })
         .map_err(words)?;

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::source::unavailable;
 use crate::member::Member;
-use crate::snapshots::backup::{Backup, BackupError, Begun, begin_backup};
+use crate::snapshots::save::{Begun, SaveError, SavedPieces, begin_save};
 
 /// The most transfers at a time. Each has a thread, and holds disk space.
 const MAX_TRANSFERS: usize = 2;
@@ -33,7 +33,7 @@ struct Transfer {
     /// What all pieces have in common. It lacks the metadata until `begun` has arrived.
     outline: Piece,
     begun: oneshot::Receiver<Begun>,
-    backup: Backup,
+    backup: SavedPieces,
     offset: u64,
 }
 
@@ -68,7 +68,7 @@ impl Transfers {
             let (member, (begin, begun)) =
                 (member.ok_or_else(|| unavailable("is stopping"))?, oneshot::channel());
             let backup =
-                begin_backup(&member, Permit::default(), Format::Pairs, |begun| drop(begin.send(begun)))
+                begin_save(&member, Permit::default(), Format::Pairs, |begun| drop(begin.send(begun)))
                     .map_err(failed)?;
             next.transfer = super::random_id();
             let outline = Piece { transfer: next.transfer, ..Piece::default() };
@@ -107,6 +107,6 @@ fn given_up() -> Refusal {
     unavailable("has canceled the snapshot transfer")
 }
 
-fn failed(BackupError::Failed(why): BackupError) -> Refusal {
+fn failed(SaveError::Failed(why): SaveError) -> Refusal {
     unavailable(format!("cannot take a snapshot: {why}"))
 }

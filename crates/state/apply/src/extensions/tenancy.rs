@@ -52,7 +52,7 @@ const SHARED: &str = "";
 pub const FLOOR_HOLD: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, PartialEq, Eq, Message)]
-struct History {
+struct KeptHistory {
     #[prost(uint64, tag = "1")]
     seconds: u64,
     #[prost(message, optional, tag = "2")]
@@ -71,7 +71,7 @@ struct Gap {
     to: i64,
 }
 
-impl History {
+impl KeptHistory {
     /// The revision after the first eighth of those that were written between two others.
     fn first_eighth(&self, compacted: i64, current: i64) -> i64 {
         let length = |gap: &Gap| (gap.to - gap.from.max(compacted)).max(0);
@@ -89,7 +89,7 @@ impl History {
 /// The tenants, the floors, and the time for which history is kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tenancy {
-    history: History,
+    history: KeptHistory,
     tenants: Arc<Tenants>,
     /// By user. A floor outlives its tenant, until the real compaction has passed it.
     floors: BTreeMap<String, i64>,
@@ -235,7 +235,7 @@ impl Tenancy {
 
     fn set_history(&mut self, seconds: u64, cut: Option<Cut>) -> TableOp {
         let gaps = std::mem::take(&mut self.history.gaps);
-        self.history = if seconds > 0 { History { seconds, cut, gaps } } else { History::default() };
+        self.history = if seconds > 0 { KeptHistory { seconds, cut, gaps } } else { KeptHistory::default() };
         row(HISTORY, "", (seconds > 0).then(|| self.history.encode_to_vec()))
     }
 
@@ -250,7 +250,7 @@ impl Tenancy {
         let (mut tenancy, mut tenants, mut damaged) = (Tenancy::default(), Vec::new(), None);
         let mut read = |name: &[u8], value: &[u8]| {
             if name == HISTORY {
-                tenancy.history = History::decode(value).ok()?;
+                tenancy.history = KeptHistory::decode(value).ok()?;
             } else if name.starts_with(TENANT) {
                 tenants.push(Tenant::decode(value).ok()?);
             } else if let Some(user) = name.strip_prefix(FLOOR) {

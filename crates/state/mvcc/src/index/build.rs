@@ -4,7 +4,7 @@ use super::Index;
 use super::keys::{Keys, Sorted as _, common_length, separator};
 use super::leaf_keys::{LeafKeys, weight};
 use super::node::{BYTES, Child, FAN_OUT, Inner, LEAF, Leaf};
-use crate::history::History;
+use crate::history::KeyHistory;
 
 /// Initial size of the nodes. They are not full, so that the first writes do not split every leaf.
 const FULL_LEAF: usize = LEAF * 7 / 8;
@@ -14,7 +14,7 @@ const FULL_INNER: usize = FAN_OUT * 7 / 8;
 pub(crate) struct Builder {
     /// The leaf that is being filled.
     keys: Keys,
-    histories: Vec<History>,
+    histories: Vec<KeyHistory>,
     /// Finished leaves, each with the separator to its left, which is empty for the first.
     leaves: Vec<(Vec<u8>, Child)>,
     border: Vec<u8>,
@@ -31,7 +31,7 @@ impl Builder {
     }
 
     /// Adds a key, which must be greater than all before it.
-    pub(crate) fn push(&mut self, key: &[u8], history: History) {
+    pub(crate) fn push(&mut self, key: &[u8], history: KeyHistory) {
         if let Some(last) = self.keys.len().checked_sub(1) {
             let last = self.keys.get(last);
             assert!(last < key, "keys come in order");

@@ -36,7 +36,7 @@ pub(crate) use self::build::Builder;
 pub(crate) use self::keys::common_length;
 use self::keys::{Keys, Sorted};
 use self::node::{Child, Inner, Node};
-use crate::history::{History, Left, Version};
+use crate::history::{KeyHistory, Left, Version};
 use crate::sizes::Sizes;
 
 /// Every key with at least one version that was not compacted.
@@ -72,7 +72,7 @@ impl Index {
         Index { root: Child::empty() }
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&History> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
         let mut node = &*self.root.node;
         loop {
             work::count(1);
@@ -97,7 +97,7 @@ impl Index {
     pub(crate) fn sizes(&self, range: &KeyRange) -> Sizes {
         match range {
             KeyRange::Empty => Sizes::default(),
-            KeyRange::Key(key) => self.get(key).map(History::sizes).unwrap_or_default(),
+            KeyRange::Key(key) => self.get(key).map(KeyHistory::sizes).unwrap_or_default(),
             _ => sizes(&self.root, Some(range.start()), range.end()),
         }
     }
@@ -122,7 +122,7 @@ impl Index {
     }
 
     /// Visits the keys of a range in order, deleted ones included.
-    pub(crate) fn walk(&self, range: &KeyRange, visit: impl FnMut(&[u8], &History) -> ControlFlow<()>) {
+    pub(crate) fn walk(&self, range: &KeyRange, visit: impl FnMut(&[u8], &KeyHistory) -> ControlFlow<()>) {
         self.walk_changed(range, i64::MIN, visit);
     }
 
@@ -131,7 +131,7 @@ impl Index {
         &self,
         range: &KeyRange,
         since: i64,
-        visit: impl FnMut(&[u8], &History) -> ControlFlow<()>,
+        visit: impl FnMut(&[u8], &KeyHistory) -> ControlFlow<()>,
     ) {
         self.walk_unless(range, Direction::Ascending, &|child| child.newest <= since, visit);
     }
@@ -143,7 +143,7 @@ impl Index {
         range: &KeyRange,
         at: i64,
         direction: Direction,
-        visit: impl FnMut(&[u8], &History) -> ControlFlow<()>,
+        visit: impl FnMut(&[u8], &KeyHistory) -> ControlFlow<()>,
     ) {
         self.walk_unless(range, direction, &|child| child.sizes.keys == 0 && child.newest <= at, visit);
     }
@@ -168,7 +168,7 @@ impl Index {
         range: &KeyRange,
         direction: Direction,
         is_skipped: &impl Fn(&Child) -> bool,
-        mut visit: impl FnMut(&[u8], &History) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], &KeyHistory) -> ControlFlow<()>,
     ) {
         _ = match range {
             KeyRange::Empty => ControlFlow::Continue(()),
@@ -182,7 +182,7 @@ impl Index {
 
     /// Visits the histories in the leaf of key `from`, and returns the first key that may be in the next leaf, `None`
     /// after the last.
-    pub(crate) fn visit_leaf(&self, from: &[u8], visit: impl FnMut(&History)) -> Option<Vec<u8>> {
+    pub(crate) fn visit_leaf(&self, from: &[u8], visit: impl FnMut(&KeyHistory)) -> Option<Vec<u8>> {
         let mut next = None;
         let mut node = &*self.root.node;
         loop {
@@ -204,7 +204,7 @@ impl Index {
     }
 
     /// Visits the histories in the leaf of key `from` and removes those of which nothing is left.
-    pub(crate) fn sweep_leaf(&mut self, from: &[u8], mut visit: impl FnMut(&mut History) -> Left) {
+    pub(crate) fn sweep_leaf(&mut self, from: &[u8], mut visit: impl FnMut(&mut KeyHistory) -> Left) {
         sweep(&mut self.root, from, &mut visit);
         self.drop_empty_levels();
     }
@@ -227,7 +227,7 @@ fn walk(
     end: Bound<&[u8]>,
     direction: Direction,
     is_skipped: &impl Fn(&Child) -> bool,
-    visit: &mut impl FnMut(&[u8], &History) -> ControlFlow<()>,
+    visit: &mut impl FnMut(&[u8], &KeyHistory) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     if is_skipped(child) {
         return ControlFlow::Continue(());
@@ -291,9 +291,10 @@ fn sizes(child: &Child, start: Option<&[u8]>, end: Bound<&[u8]>) -> Sizes {
         return child.sizes;
     }
     match &*child.node {
-        Node::Leaf(leaf) => {
-            leaf.histories[span(&leaf.keys, start, end, Sorted::lower_bound)].iter().map(History::sizes).sum()
-        }
+        Node::Leaf(leaf) => leaf.histories[span(&leaf.keys, start, end, Sorted::lower_bound)]
+            .iter()
+            .map(KeyHistory::sizes)
+            .sum(),
         Node::Inner(inner) => {
             covered(inner, start, end).map(|(child, start, end)| sizes(child, start, end)).sum()
         }
@@ -333,7 +334,7 @@ fn span<K: Sorted>(
     from..to.max(from)
 }
 
-fn sweep(child: &mut Child, from: &[u8], visit: &mut impl FnMut(&mut History) -> Left) {
+fn sweep(child: &mut Child, from: &[u8], visit: &mut impl FnMut(&mut KeyHistory) -> Left) {
     match Arc::make_mut(&mut child.node) {
         Node::Leaf(leaf) => leaf.retain(visit),
         Node::Inner(inner) => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::keys::{Keys, Sorted as _, make_room, separator};
 use super::leaf_keys::LeafKeys;
-use crate::history::{History, Left, Version};
+use crate::history::{KeyHistory, Left, Version};
 use crate::sizes::Sizes;
 
 /// Maximum number of keys in a leaf and of children of an inner node. With a million random keys, puts take a
@@ -27,7 +27,7 @@ pub(super) enum Node {
 #[derive(Clone)]
 pub(super) struct Leaf {
     pub(super) keys: LeafKeys,
-    pub(super) histories: Vec<History>,
+    pub(super) histories: Vec<KeyHistory>,
 }
 
 /// Invariant: there is one separator between two children; all keys below a child are less than the separator
@@ -112,7 +112,7 @@ impl Leaf {
         };
         self.keys.insert(at, key);
         make_room(&mut self.histories, 1);
-        self.histories.insert(at, History::new(version));
+        self.histories.insert(at, KeyHistory::new(version));
         let len = self.keys.len();
         let is_heavy = self.keys.weight() > BYTES && len > 1;
         if len <= LEAF && !is_heavy {
@@ -134,7 +134,7 @@ impl Leaf {
     }
 
     /// Visits the histories and removes those of which nothing is left.
-    pub(super) fn retain(&mut self, visit: &mut impl FnMut(&mut History) -> Left) {
+    pub(super) fn retain(&mut self, visit: &mut impl FnMut(&mut KeyHistory) -> Left) {
         let mut gone = Vec::new();
         for (at, history) in self.histories.iter_mut().enumerate() {
             if visit(history) == Left::Nothing {
@@ -212,7 +212,7 @@ impl Node {
     /// The sum of all keys in it.
     pub(super) fn sizes(&self) -> Sizes {
         match self {
-            Node::Leaf(leaf) => leaf.histories.iter().map(History::sizes).sum(),
+            Node::Leaf(leaf) => leaf.histories.iter().map(KeyHistory::sizes).sum(),
             Node::Inner(inner) => inner.children.iter().map(|child| child.sizes).sum(),
         }
     }

@@ -14,7 +14,7 @@ use super::build::Builder;
 use super::keys::Sorted as _;
 use super::node::{BYTES, FAN_OUT, LEAF, Node};
 use super::{Child, Direction, Index};
-use crate::history::{History, Version};
+use crate::history::{KeyHistory, Version};
 use crate::query::RangeQuery;
 use crate::record::Header;
 use crate::revision::Revision;
@@ -250,7 +250,7 @@ fn keys_with_a_long_common_prefix_share_their_leaves() {
     let (mut index, mut builder) = (Index::new(), Builder::new());
     for main in 1..=1_000 {
         index.push(&key(b'a', main as u64 * 7_919 % 1_000), put(main, 1, 1));
-        builder.push(&key(b'a', main as u64), History::new(put(main, 1, 1)));
+        builder.push(&key(b'a', main as u64), KeyHistory::new(put(main, 1, 1)));
     }
     for index in [index, builder.finish()] {
         let mut nodes = Vec::new();

@@ -7,7 +7,7 @@ use std::ops::{Bound, ControlFlow};
 
 use api::key_range::KeyRange;
 
-use crate::history::History;
+use crate::history::KeyHistory;
 use crate::index::{Direction, Index};
 use crate::sizes::Sizes;
 
@@ -26,7 +26,7 @@ impl Scope {
         &self,
         index: &Index,
         range: &KeyRange,
-        mut visit: impl FnMut(&[u8], &History) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], &KeyHistory) -> ControlFlow<()>,
     ) {
         let Self::Existing(ranges) = self else { return index.walk(range, visit) };
         let mut flow = ControlFlow::Continue(());

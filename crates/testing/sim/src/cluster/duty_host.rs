@@ -17,7 +17,7 @@ use clock::Clock;
 use duties::backups::Confirmations;
 use duties::compaction::CompactionProgress;
 use duties::identity::SharedIdentity;
-use duties::joining::Admissions;
+use duties::joining::Joins;
 use duties::leadership::{self, LeaderState};
 use duties::repair::record::{LastRepair, Obstacle, RepairRecord};
 use duties::repair::{RepairFiles, Repairs};
@@ -55,7 +55,7 @@ pub(crate) struct DutyState {
     pub(crate) snapshots: Snapshots,
     pub(crate) repairs: Repairs,
     pub(crate) confirmations: Confirmations,
-    admissions: Admissions,
+    joins: Joins,
     record: RecordFile,
     /// By member: since when messages have arrived without a break, and when the last one did.
     received: RefCell<BTreeMap<u64, (Time, Time)>>,
@@ -79,7 +79,7 @@ impl DutyState {
             snapshots: Snapshots::default(),
             repairs: Repairs::new(process),
             confirmations: Confirmations::default(),
-            admissions: Admissions::default(),
+            joins: Joins::default(),
             record,
             received: RefCell::default(),
             probes: RefCell::default(),
@@ -351,8 +351,8 @@ impl MembershipHost for Thread<'_> {
         &self.member.duties.leadership
     }
 
-    fn admissions(&self) -> &Admissions {
-        &self.member.duties.admissions
+    fn joins(&self) -> &Joins {
+        &self.member.duties.joins
     }
 
     async fn require_root(&self, token: Option<&str>) -> Result<(), Rejection> {

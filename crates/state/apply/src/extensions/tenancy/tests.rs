@@ -38,7 +38,7 @@ fn history_expires_when_neither_the_flag_nor_a_floor_holds_it() {
     let expired = |minutes: u64, floors: &[(&str, i64)], revision_ago: &dyn Fn(Duration) -> Option<i64>| {
         let users = floors.iter().filter(|(user, _)| !user.is_empty());
         let tenancy = Tenancy {
-            history: History { seconds: 60 * minutes, ..History::default() },
+            history: KeptHistory { seconds: 60 * minutes, ..KeptHistory::default() },
             tenants: Arc::new(Tenants::new(
                 users.map(|(user, _)| tenant(user, user.as_bytes(), user)).collect(),
             )),
@@ -65,7 +65,7 @@ fn no_tenant_shortens_the_retention_of_automatic_compaction() {
     let mut held = 0;
     for _ in 0..1_000 {
         let tenancy = Tenancy {
-            history: History { seconds: 3_600 * random.below(3), ..History::default() },
+            history: KeptHistory { seconds: 3_600 * random.below(3), ..KeptHistory::default() },
             tenants: Arc::new(Tenants::new(users.map(|user| tenant(user, user.as_bytes(), user)).into())),
             floors: users
                 .into_iter()

@@ -45,7 +45,7 @@ pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX], Status> {
 }
 
 #[derive(Clone)]
-enum Segment {
+enum Section {
     Encoded(Vec<u8>),
     /// The records from position `next` on, each as a field with this number.
     Records {
@@ -57,19 +57,19 @@ enum Segment {
 
 /// An encoded message, or what is left of it.
 #[derive(Clone, Default)]
-pub(crate) struct Segments {
-    segments: VecDeque<Segment>,
+pub(crate) struct Sections {
+    sections: VecDeque<Section>,
     length: usize,
-    /// What a failed [`Segments::read`] had read before.
+    /// What a failed [`Sections::read`] had read before.
     begun: BytesMut,
     /// Whether padding replaces all records from a failed read on. The call must then end with `failure`.
     pub(crate) pads: bool,
     pub(crate) failure: Option<Status>,
 }
 
-impl Segments {
+impl Sections {
     /// The encoding of a response, with its fields in the order of their numbers.
-    pub(crate) fn of(long: &LongBody) -> Segments {
+    pub(crate) fn of(long: &LongBody) -> Sections {
         let mut slots = Slots { lists: long.lists.iter().peekable(), next: 0 };
         match &long.outline {
             Body::Range(range) => slots.range(range),
@@ -87,38 +87,38 @@ impl Segments {
 
     /// The lists of records that are left, or partly so.
     pub(crate) fn lists(&self) -> impl Iterator<Item = &RecordList> {
-        self.segments.iter().filter_map(|segment| match segment {
-            Segment::Records { list, .. } => Some(&**list),
-            Segment::Encoded(_) => None,
+        self.sections.iter().filter_map(|section| match section {
+            Section::Records { list, .. } => Some(&**list),
+            Section::Encoded(_) => None,
         })
     }
 
     /// The bytes that are encoded already.
     pub(crate) fn encoded_bytes(&self) -> usize {
-        self.segments
+        self.sections
             .iter()
-            .map(|segment| if let Segment::Encoded(bytes) = segment { bytes.len() } else { 0 })
+            .map(|section| if let Section::Encoded(bytes) = section { bytes.len() } else { 0 })
             .sum()
     }
 
     /// This message as a field of another one.
-    pub(crate) fn nested(self, field: u8) -> Segments {
+    pub(crate) fn nested(self, field: u8) -> Sections {
         let mut prefix = Vec::new();
         write_delimited(field, self.length, &mut prefix);
-        Segments::encoded(prefix).then(self)
+        Sections::encoded(prefix).then(self)
     }
 
     /// This message as gRPC sends it.
     ///
     /// # Errors
     /// As for [`prefix`].
-    pub(crate) fn framed(self) -> Result<Segments, Status> {
-        Ok(Segments::encoded(prefix(self.length)?.to_vec()).then(self))
+    pub(crate) fn framed(self) -> Result<Sections, Status> {
+        Ok(Sections::encoded(prefix(self.length)?.to_vec()).then(self))
     }
 
     /// This framed message after a preview of it.
-    pub(crate) fn with_preview(self) -> Segments {
-        Segments::encoded(crate::PREVIEW.to_vec()).then(self.clone()).then(self)
+    pub(crate) fn with_preview(self) -> Sections {
+        Sections::encoded(crate::PREVIEW.to_vec()).then(self.clone()).then(self)
     }
 
     /// Reads and removes about the next `bytes` bytes; more if one record is longer. After a failure, the next call continues it.
@@ -126,11 +126,11 @@ impl Segments {
         let out = &mut self.begun;
         out.reserve(self.length.min(bytes.saturating_add(bytes / 8)).saturating_sub(out.len()));
         while out.len() < bytes
-            && let Some(segment) = self.segments.front_mut()
+            && let Some(section) = self.sections.front_mut()
         {
-            match segment {
-                Segment::Encoded(encoded) => out.extend_from_slice(encoded),
-                Segment::Records { field, list, next } => {
+            match section {
+                Section::Encoded(encoded) => out.extend_from_slice(encoded),
+                Section::Records { field, list, next } => {
                     let (part, start) = (list.part(*next, bytes - out.len()), out.len());
                     let prefix = |length, out: &mut BytesMut| write_delimited(*field, length, out);
                     if self.failure.is_none()
@@ -154,27 +154,27 @@ impl Segments {
                     }
                 }
             }
-            self.segments.pop_front();
+            self.sections.pop_front();
         }
         self.length -= out.len();
         Ok(std::mem::take(out).freeze())
     }
 
-    /// Frees the memory that a failed [`Segments::read`] has not filled.
+    /// Frees the memory that a failed [`Sections::read`] has not filled.
     pub(crate) fn shrink(&mut self) {
         self.begun = BytesMut::from(&self.begun[..]);
     }
 
-    fn encoded(bytes: Vec<u8>) -> Segments {
-        Segments {
+    fn encoded(bytes: Vec<u8>) -> Sections {
+        Sections {
             length: bytes.len(),
-            segments: VecDeque::from([Segment::Encoded(bytes)]),
-            ..Segments::default()
+            sections: VecDeque::from([Section::Encoded(bytes)]),
+            ..Sections::default()
         }
     }
 
-    fn then(mut self, mut other: Segments) -> Segments {
-        self.segments.append(&mut other.segments);
+    fn then(mut self, mut other: Sections) -> Sections {
+        self.sections.append(&mut other.sections);
         self.length += other.length;
         self
     }
@@ -187,43 +187,43 @@ struct Slots<'a> {
 }
 
 impl Slots<'_> {
-    fn records(&mut self, field: u8) -> Segments {
+    fn records(&mut self, field: u8) -> Sections {
         let slot = self.next;
         self.next += 1;
-        let Some((_, list)) = self.lists.next_if(|(at, _)| *at == slot) else { return Segments::default() };
+        let Some((_, list)) = self.lists.next_if(|(at, _)| *at == slot) else { return Sections::default() };
         let length = list.lengths().map(delimited_length).sum();
-        Segments {
-            segments: VecDeque::from([Segment::Records { field, list: Arc::clone(list), next: 0 }]),
+        Sections {
+            sections: VecDeque::from([Section::Records { field, list: Arc::clone(list), next: 0 }]),
             length,
-            ..Segments::default()
+            ..Sections::default()
         }
     }
 
-    fn range(&mut self, range: &RangeResponse) -> Segments {
+    fn range(&mut self, range: &RangeResponse) -> Sections {
         let before = RangeResponse { header: range.header, ..RangeResponse::default() };
         let after = RangeResponse { header: None, ..range.clone() };
-        Segments::encoded(before.encode_to_vec())
+        Sections::encoded(before.encode_to_vec())
             .then(self.records(KVS))
-            .then(Segments::encoded(after.encode_to_vec()))
+            .then(Sections::encoded(after.encode_to_vec()))
     }
 
-    fn put(&mut self, put: &PutResponse) -> Segments {
-        Segments::encoded(put.encode_to_vec()).then(self.records(KVS))
+    fn put(&mut self, put: &PutResponse) -> Sections {
+        Sections::encoded(put.encode_to_vec()).then(self.records(KVS))
     }
 
-    fn delete(&mut self, delete: &DeleteRangeResponse) -> Segments {
-        Segments::encoded(delete.encode_to_vec()).then(self.records(PREV_KVS))
+    fn delete(&mut self, delete: &DeleteRangeResponse) -> Sections {
+        Sections::encoded(delete.encode_to_vec()).then(self.records(PREV_KVS))
     }
 
-    fn txn(&mut self, txn: &TxnResponse) -> Segments {
+    fn txn(&mut self, txn: &TxnResponse) -> Sections {
         let before = TxnResponse { header: txn.header, succeeded: txn.succeeded, responses: Vec::new() };
-        txn.responses.iter().fold(Segments::encoded(before.encode_to_vec()), |all, op| {
+        txn.responses.iter().fold(Sections::encoded(before.encode_to_vec()), |all, op| {
             let op = match &op.response {
                 Some(Response::ResponseRange(range)) => self.range(range).nested(1),
                 Some(Response::ResponsePut(put)) => self.put(put).nested(2),
                 Some(Response::ResponseDeleteRange(delete)) => self.delete(delete).nested(3),
                 Some(Response::ResponseTxn(nested)) => self.txn(nested).nested(4),
-                None => Segments::default(),
+                None => Sections::default(),
             };
             all.then(op.nested(RESPONSES))
         })
@@ -275,11 +275,11 @@ mod tests {
         };
         let Body::Txn(expected) = long.clone().read().unwrap() else { panic!("no transaction") };
         for bytes in [1, 100, 4_096, usize::MAX] {
-            let mut segments = Segments::of(&long);
-            assert_eq!(segments.length(), expected.encoded_len());
+            let mut sections = Sections::of(&long);
+            assert_eq!(sections.length(), expected.encoded_len());
             let mut encoded = Vec::new();
-            while segments.length() > 0 {
-                let part = segments.read(bytes).unwrap();
+            while sections.length() > 0 {
+                let part = sections.read(bytes).unwrap();
                 assert!(part.len() <= bytes.saturating_add(70_100));
                 encoded.extend_from_slice(&part);
             }
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_message_that_is_too_long_is_refused() {
-        let refused = Segments { length: MAX_MESSAGE + 1, ..Segments::default() }.framed().err().unwrap();
+        let refused = Sections { length: MAX_MESSAGE + 1, ..Sections::default() }.framed().err().unwrap();
         assert_eq!(
             refused.message(),
             "grpc: trying to send message larger than max (2147483648 vs. 2147483647)"

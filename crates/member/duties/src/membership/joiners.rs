@@ -8,19 +8,19 @@ use http::Request;
 use super::{ChangeError, MembershipHost, checked_urls};
 use crate::RepairHost;
 use crate::corruption::copies::is_leader_disputed;
-use crate::joining::{AdmissionError, JoinRequest};
+use crate::joining::{JoinRequest, JoinRequestError};
 
 /// Lets a machine without data join, if this member leads. Returns the member list.
 pub(crate) async fn admit(
     host: &impl RepairHost,
     request: &Request<Bytes>,
-) -> Result<Vec<Member>, AdmissionError> {
+) -> Result<Vec<Member>, JoinRequestError> {
     let verdict = access::decide(Route::Join, peer::caller(request), crate::calls::policy(host));
     let request: JoinRequest =
         apply::from_json(request.body()).ok_or_else(|| refused("the request is malformed"))?;
     let peer_urls = checked_urls(&request.peer_urls).ok_or_else(|| refused("the peer URLs are invalid"))?;
     if !host.raft().is_leader() && host.raft().leader() != 0 {
-        return Err(AdmissionError::NotLeader);
+        return Err(JoinRequestError::NotLeader);
     }
     let refusal = match verdict {
         _ if !host.settings().auto_replace => Some(
@@ -53,6 +53,6 @@ pub(crate) async fn promote_learners(host: &impl MembershipHost) {
     }
 }
 
-fn refused(reason: &str) -> AdmissionError {
-    AdmissionError::Refused(reason.to_owned())
+fn refused(reason: &str) -> JoinRequestError {
+    JoinRequestError::Refused(reason.to_owned())
 }

@@ -43,25 +43,25 @@ pub struct JoinRequest {
 
 /// Why a machine is not admitted, for now at least.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AdmissionError {
+pub enum JoinRequestError {
     /// Another member leads, and only the leader admits machines.
     NotLeader,
     /// Another reason, in words for people.
     Refused(String),
 }
 
-impl From<ChangeError> for AdmissionError {
+impl From<ChangeError> for JoinRequestError {
     fn from(error: ChangeError) -> Self {
         match error {
-            ChangeError::Failed(engine::Error::NotLeader) => AdmissionError::NotLeader,
-            error => AdmissionError::Refused(error.to_string()),
+            ChangeError::Failed(engine::Error::NotLeader) => JoinRequestError::NotLeader,
+            error => JoinRequestError::Refused(error.to_string()),
         }
     }
 }
 
 /// The admissions and repairs that one member decides on: one at a time.
 #[derive(Debug, Default)]
-pub struct Admissions(pub(crate) Mutex<Decisions>);
+pub struct Joins(pub(crate) Mutex<Decisions>);
 
 #[derive(Debug, Default)]
 pub(crate) struct Decisions {
@@ -83,23 +83,23 @@ struct Admitted {
 pub async fn admit(
     leader: &impl MembershipHost,
     request: &JoinRequest,
-) -> Result<Vec<Member>, AdmissionError> {
+) -> Result<Vec<Member>, JoinRequestError> {
     if !leader.raft().is_leader() {
-        return Err(AdmissionError::NotLeader);
+        return Err(JoinRequestError::NotLeader);
     }
     // It may have yet to correct its own address, or to give way to another cluster.
     if !leader.phases().published.is_set() && !planted::is("admitted-while-starting") {
-        return Err(AdmissionError::Refused("the leader is starting".to_owned()));
+        return Err(JoinRequestError::Refused("the leader is starting".to_owned()));
     }
-    let last = &mut leader.admissions().0.lock().await.last;
-    leader.linearize().await.map_err(|error| AdmissionError::Refused(error.to_string()))?;
+    let last = &mut leader.joins().0.lock().await.last;
+    leader.linearize().await.map_err(|error| JoinRequestError::Refused(error.to_string()))?;
     let cluster = leader.cluster();
     let added = last.filter(|last| last.process == request.process && request.process != 0);
     let added = added.map(|last| last.id);
     let learners =
         Learners { limit: leader.settings().max_learners, are_promoted: leader.settings().auto_promote };
     match judge(&cluster, request, added, learners, |id| uptime(leader, id)) {
-        Verdict::Refuse(words) => return Err(AdmissionError::Refused(words)),
+        Verdict::Refuse(words) => return Err(JoinRequestError::Refused(words)),
         Verdict::Added => return Ok(cluster.members.values().cloned().collect()),
         Verdict::Add => {}
         Verdict::Replace(id) => {
@@ -117,7 +117,7 @@ pub async fn admit(
         Err(error @ ChangeError::Unhealthy) => {
             let cluster = leader.cluster();
             let advice = about_dead(&cluster, cluster.voters(), |id| uptime(leader, id));
-            return Err(AdmissionError::Refused(format!("{error}{advice}")));
+            return Err(JoinRequestError::Refused(format!("{error}{advice}")));
         }
         added => added?,
     };
@@ -144,13 +144,13 @@ pub async fn admit_expected(
     leader: &impl MembershipHost,
     request: &JoinRequest,
     why: &str,
-) -> Result<Vec<Member>, AdmissionError> {
-    let last = &mut leader.admissions().0.lock().await.last;
+) -> Result<Vec<Member>, JoinRequestError> {
+    let last = &mut leader.joins().0.lock().await.last;
     let cluster = leader.cluster();
     let id =
-        expected(&cluster, &request.peer_urls).ok_or_else(|| AdmissionError::Refused(why.to_owned()))?.id;
+        expected(&cluster, &request.peer_urls).ok_or_else(|| JoinRequestError::Refused(why.to_owned()))?.id;
     if last.is_some_and(|last| last.id == id && last.process != request.process) {
-        return Err(AdmissionError::Refused(format!(
+        return Err(JoinRequestError::Refused(format!(
             "another machine, or an earlier process of this one, has joined as {id:x}; remove that member \
              with `cairn member remove`, and add it again"
         )));
@@ -307,15 +307,15 @@ pub async fn promote_learners(leader: &impl MembershipHost) {
     loop {
         crate::sleep_until_aligned_tick(leader, LEARNER_INTERVAL).await;
         let Some(id) = learner_that_has_caught_up(leader) else { continue };
-        match promote_as_leader(leader, id).await.map_err(AdmissionError::from) {
+        match promote_as_leader(leader, id).await.map_err(JoinRequestError::from) {
             Ok(_) => tracing::info!(
                 "local-member-id" = format!("{:x}", leader.id()),
                 "promoted-member-id" = format!("{id:x}"),
                 "promoted a learner that has caught up"
             ),
             // The next leader promotes it.
-            Err(AdmissionError::NotLeader) => {}
-            Err(AdmissionError::Refused(error)) => {
+            Err(JoinRequestError::NotLeader) => {}
+            Err(JoinRequestError::Refused(error)) => {
                 waits::report(leader, Work::Promotion(id), Some(&error));
                 tracing::warn!("learner-member-id" = format!("{id:x}"), error, "cannot promote a learner yet")
             }

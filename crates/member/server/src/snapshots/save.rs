@@ -32,7 +32,7 @@ const AHEAD: usize = 8;
 const UNHASHED: usize = 3;
 
 /// The pieces of a backup, in order.
-pub type Backup = mpsc::Receiver<Result<Piece, BackupError>>;
+pub type SavedPieces = mpsc::Receiver<Result<Piece, SaveError>>;
 
 /// A part of a backup.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(crate) struct Begun {
 
 /// The reason why there is no complete backup.
 #[derive(Debug)]
-pub enum BackupError {
+pub enum SaveError {
     /// The state could not be read, or the client has stopped reading.
     Failed(String),
 }
@@ -67,25 +67,25 @@ pub enum BackupError {
 ///
 /// # Errors
 /// There is no thread for it.
-pub fn start_backup(member: &Arc<Member>) -> Result<Backup, BackupError> {
-    start_backup_in_turn(member, Permit::default())
+pub fn start_save(member: &Arc<Member>) -> Result<SavedPieces, SaveError> {
+    start_save_in_turn(member, Permit::default())
 }
 
-/// As [`start_backup`], for a client that has waited for its `turn`. The turn lasts until the thread ends.
+/// As [`start_save`], for a client that has waited for its `turn`. The turn lasts until the thread ends.
 ///
 /// # Errors
 /// There is no thread for it.
-pub fn start_backup_in_turn(member: &Arc<Member>, turn: Permit) -> Result<Backup, BackupError> {
-    begin_backup(member, turn, Format::Bolt, drop)
+pub fn start_save_in_turn(member: &Arc<Member>, turn: Permit) -> Result<SavedPieces, SaveError> {
+    begin_save(member, turn, Format::Bolt, drop)
 }
 
-/// As [`start_backup_in_turn`]. `begun` is called before the first piece. Only a bbolt file ends with a digest.
-pub(crate) fn begin_backup(
+/// As [`start_save_in_turn`]. `begun` is called before the first piece. Only a bbolt file ends with a digest.
+pub(crate) fn begin_save(
     member: &Arc<Member>,
     turn: Permit,
     format: Format,
     begun: impl FnOnce(Begun) + Send + 'static,
-) -> Result<Backup, BackupError> {
+) -> Result<SavedPieces, SaveError> {
     let (member, (send, receive)) = (Arc::clone(member), mpsc::channel(AHEAD));
     let make = move || {
         let _turn = turn;
@@ -94,12 +94,12 @@ pub(crate) fn begin_backup(
             // If the client has disconnected, this is no failure.
             if !send.is_closed() {
                 tracing::warn!(error, "failed to send database snapshot to client");
-                let _ = send.blocking_send(Err(BackupError::Failed(error)));
+                let _ = send.blocking_send(Err(SaveError::Failed(error)));
             }
         }
     };
     let thread = spawn::thread("backup", make);
-    thread.map_err(|error| BackupError::Failed(error.to_string()))?;
+    thread.map_err(|error| SaveError::Failed(error.to_string()))?;
     Ok(receive)
 }
 
@@ -150,7 +150,7 @@ impl Hasher {
     }
 }
 
-type Channel = mpsc::Sender<Result<Piece, BackupError>>;
+type Channel = mpsc::Sender<Result<Piece, SaveError>>;
 
 fn make(member: &Member, channel: &Channel, format: Format, begun: impl FnOnce(Begun)) -> Result<(), String> {
     let words = |error: &dyn std::fmt::Display| error.to_string();
