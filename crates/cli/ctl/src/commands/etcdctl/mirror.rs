@@ -9,10 +9,8 @@ use api::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
 use api::key_range::prefix_end;
-use api::mvccpb::KeyValue;
 use api::mvccpb::event::EventType;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 
 use crate::base::client::settings::{Secure, user};
 use crate::base::client::watch::Watch;
@@ -25,10 +23,6 @@ use crate::connection::waiting;
 
 /// The number of keys in a read.
 const BATCH: i64 = 1000;
-/// The most puts that are sent together, and the most bytes in them. They share system calls and a round trip, and are few enough
-/// for a destination that limits the rate of writes.
-const PUTS: usize = 16;
-const PUT_BYTES: usize = 64 << 10;
 /// How often the number of copied keys is printed.
 const REPORT: Duration = Duration::from_secs(30);
 
@@ -131,29 +125,16 @@ impl Mirror {
                 revision = answer.header.map_or(0, |header| header.revision);
             }
             let Some(last) = answer.kvs.last().map(|kv| kv.key.clone()) else { return Ok(revision) };
-            let mut rest = &answer.kvs[..];
-            while !rest.is_empty() {
-                let mut bytes = 0;
-                let fitting = rest.iter().take(PUTS).take_while(|kv| {
-                    bytes += kv.key.len() + kv.value.len();
-                    bytes <= PUT_BYTES
-                });
-                let (group, later) = rest.split_at(fitting.count().max(1));
-                try_join_all(group.iter().map(|kv| self.copy(kv))).await?;
-                rest = later;
+            for kv in answer.kvs {
+                let put = PutRequest { key: self.renamed(&kv.key), value: kv.value, ..PutRequest::default() };
+                self.to.ask(put, None).await?;
+                self.copied.fetch_add(1, Ordering::Relaxed);
             }
             if !answer.more {
                 return Ok(revision);
             }
             key = [&last[..], &[0]].concat().into();
         }
-    }
-
-    async fn copy(&self, kv: &KeyValue) -> Result<(), Failure> {
-        let put = PutRequest { key: self.renamed(&kv.key), value: kv.value.clone(), ..PutRequest::default() };
-        self.to.ask(put, None).await?;
-        self.copied.fetch_add(1, Ordering::Relaxed);
-        Ok(())
     }
 
     /// Copies all changes from a revision on. A transaction stays one, up to the maximum number of operations.
