@@ -113,8 +113,8 @@ impl Export {
         Ok(writer.end().map_err(sink_failed)?.1)
     }
 
-    /// As [`Export::write_with`], to a sink without seeking. `layout` is the result of [`Export::measure`]
-    /// with the same version.
+    /// As [`Export::write_with`], to a buffered sink without seeking. `layout` is the result of
+    /// [`Export::measure`] with the same version.
     ///
     /// # Errors
     /// As those of [`Export::write_to`].

@@ -15,6 +15,8 @@ pub const MAX_VALUE: usize = (1 << 31) - 2;
 
 /// Maximum size of a bucket that is stored inline, in bytes, as in bbolt.
 const INLINE: usize = PAGE / 4;
+/// The bytes that are written to a file together.
+const FILE_BUFFER: usize = 64 * 1024;
 /// The id of the transaction that wrote the file. It is even, so that the next one overwrites the other meta
 /// page.
 const TRANSACTION: u64 = 2;
@@ -89,7 +91,7 @@ impl<F: Write + Seek> Writer<F> {
     pub fn create(mut file: F) -> Result<Writer<F>, Error> {
         file.seek(SeekFrom::Start(0))?;
         // An unfinished file has no valid meta page.
-        Writer::begin(file, &[0; 2 * PAGE])
+        Writer::begin(file, FILE_BUFFER, &[0; 2 * PAGE])
     }
 
     /// Writes the rest and the meta pages, and returns the file, not synced.
@@ -111,19 +113,19 @@ impl<F: Write> Writer<F> {
     /// # Errors
     /// Those of `sink`.
     pub fn measure(sink: F) -> Result<Writer<F>, Error> {
-        Writer::begin(sink, &[0; 2 * PAGE])
+        Writer::begin(sink, 0, &[0; 2 * PAGE])
     }
 
-    /// A writer to `sink` without seeking, for pairs with this layout.
+    /// A writer to `sink` without seeking, for pairs with this layout. The sink gets short writes, so it should have a buffer.
     ///
     /// # Errors
     /// [`Error::Io`].
     pub fn stream(sink: F, layout: &Layout) -> Result<Writer<F>, Error> {
-        Writer::begin(sink, &layout.meta_pages())
+        Writer::begin(sink, 0, &layout.meta_pages())
     }
 
-    fn begin(file: F, meta_pages: &[u8; 2 * PAGE]) -> Result<Writer<F>, Error> {
-        let mut pages = Pages { file: BufWriter::with_capacity(64 * 1024, file), next: 2 };
+    fn begin(file: F, buffer: usize, meta_pages: &[u8; 2 * PAGE]) -> Result<Writer<F>, Error> {
+        let mut pages = Pages { file: BufWriter::with_capacity(buffer, file), next: 2 };
         pages.file.write_all(meta_pages)?;
         Ok(Writer { pages, buckets: Tree::default(), current: None })
     }
