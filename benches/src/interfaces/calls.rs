@@ -91,16 +91,25 @@ pub(super) fn pages(at: &Scene<'_>) -> Result<()> {
 }
 
 pub(super) fn gets(at: &Scene<'_>) -> Result<()> {
-    get_each(at, false)
+    get_each(at, at.stage.input.some(at.scaled(1_000)), false)
 }
 
 pub(super) fn serializable_gets(at: &Scene<'_>) -> Result<()> {
-    get_each(at, true)
+    get_each(at, at.stage.input.some(at.scaled(1_000)), true)
 }
 
-fn get_each(at: &Scene<'_>, serializable: bool) -> Result<()> {
+/// They are serializable, so a proxy can cache the response.
+pub(super) fn gets_of_one_key(at: &Scene<'_>) -> Result<()> {
+    get_each(at, std::iter::repeat_n(&at.stage.input.pairs[0], at.scaled(1_000)), true)
+}
+
+fn get_each<'a>(
+    at: &Scene<'_>,
+    pairs: impl Iterator<Item = &'a (Bytes, Bytes)>,
+    serializable: bool,
+) -> Result<()> {
     at.connected(async |to| {
-        for (key, _) in at.stage.input.some(at.scaled(1_000)) {
+        for (key, _) in pairs {
             let request = RangeRequest { key: key.clone(), serializable, ..Default::default() };
             ensure!(ranged(&to, request).await? == 1, "a key is missing");
         }

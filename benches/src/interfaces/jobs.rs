@@ -76,7 +76,7 @@ pub(super) static JOBS: &[Job] = &[
     job("server/gets-es256", &[Empty], calls::gets_with_token).on(Setup::Login(Some("ES256"))),
     job("server/gets-es384", &[Empty], calls::gets_with_token).on(Setup::Login(Some("ES384"))),
     job("proxy/gets", FEW, calls::gets).of(GRPC),
-    job("proxy/cached-gets", FEW, calls::serializable_gets).of(GRPC),
+    job("proxy/cached-gets", FEW, calls::gets_of_one_key).of(GRPC),
     job("proxy/serializable-gets", MANY, calls::serializable_gets).of(GRPC),
     job("proxy/pages", MANY, calls::pages).of(GRPC),
     job("proxy/watch-history", MANY, calls::history).of(GRPC),
