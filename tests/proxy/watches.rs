@@ -278,6 +278,38 @@ async fn a_watch_survives_its_member() -> Result<()> {
     Ok(())
 }
 
+crate::test_with_both!(requests_that_are_sent_at_once_get_the_responses_of_a_member);
+async fn requests_that_are_sent_at_once_get_the_responses_of_a_member(system: System) -> Result<()> {
+    let proxied = Proxied::start(system, &[], &[])?;
+    for seed in 0..3 {
+        let mut responses = Vec::new();
+        for endpoint in [proxied.server.endpoint(), proxied.proxy.endpoint()] {
+            let mut stream = Stream::open(&channel(endpoint).await?).await?;
+            let mut random = testkit::Random::new(seed);
+            for _ in 0..200 {
+                let (create, watch_id) = (of(&format!("k{}", random.below(40)), 0), random.below(150));
+                stream.ask(match random.below(20) {
+                    0 => RequestUnion::CancelRequest(WatchCancelRequest { watch_id }),
+                    1 => RequestUnion::CreateRequest(WatchCreateRequest { range_end: "a".into(), ..create }),
+                    2..8 => RequestUnion::CreateRequest(WatchCreateRequest { watch_id, ..create }),
+                    _ => RequestUnion::CreateRequest(create),
+                })?;
+            }
+            const LAST: i64 = 1_000;
+            stream
+                .ask(RequestUnion::CreateRequest(WatchCreateRequest { watch_id: LAST, ..of("last", 0) }))?;
+            let mut received: Vec<(i64, bool, bool, String)> = Vec::new();
+            while received.last().is_none_or(|(id, ..)| *id != LAST) {
+                let WatchResponse { watch_id, created, canceled, cancel_reason, .. } = stream.next().await?;
+                received.push((watch_id, created, canceled, cancel_reason));
+            }
+            responses.push(received);
+        }
+        assert_eq!(responses[0], responses[1], "seed {seed}");
+    }
+    Ok(())
+}
+
 crate::test_with_both!(a_compacted_watcher_is_canceled_and_may_resume);
 async fn a_compacted_watcher_is_canceled_and_may_resume(system: System) -> Result<()> {
     let proxied = Proxied::start(system, &[], &[])?;

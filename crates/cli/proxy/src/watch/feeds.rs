@@ -19,7 +19,7 @@ use crate::seen::header_of;
 use crate::upstream::Upstream;
 
 /// A permission check that several watchers wait for.
-type Check = Shared<BoxFuture<'static, Result<(), Status>>>;
+pub(super) type Check = Shared<BoxFuture<'static, Result<(), Status>>>;
 
 /// All feeds by their kind. Locks are taken in this order: `groups`, a feed's, a mailbox's.
 pub(crate) struct Feeds {
@@ -92,29 +92,22 @@ impl Feeds {
         }
     }
 
-    /// Checks with the cluster that watchers of a kind may read their keys, and updates the newest revision. Concurrent checks of
-    /// a kind share one request.
-    ///
-    /// # Errors
-    /// They may not, or the cluster does not answer.
-    pub(super) async fn check(self: &Arc<Feeds>, kind: &Arc<Kind>) -> Result<(), Status> {
-        let check = {
-            let mut checks = self.checks.lock();
-            let begin = || {
-                let (feeds, kind) = (Arc::clone(self), Arc::clone(kind));
-                let checking = async move {
-                    let result = feeds.check_now(&kind).await;
-                    feeds.checks.lock().remove(&kind);
-                    result
-                };
-                // A task, so that it removes its entry even if no watcher waits any more.
-                let checking = tokio::spawn(checking);
-                let given_up = |_| Err(Status::unavailable("the proxy is stopping"));
-                checking.map(move |result| result.unwrap_or_else(given_up)).boxed().shared()
+    /// Begins to check with the cluster that watchers of a kind may read their keys, which updates the newest revision. Concurrent
+    /// checks of a kind share one request. It fails if they may not, or if the cluster does not answer.
+    pub(super) fn check(self: &Arc<Feeds>, kind: &Arc<Kind>) -> Check {
+        let begin = || {
+            let (feeds, kind) = (Arc::clone(self), Arc::clone(kind));
+            let checking = async move {
+                let result = feeds.check_now(&kind).await;
+                feeds.checks.lock().remove(&kind);
+                result
             };
-            checks.entry(Arc::clone(kind)).or_insert_with(begin).clone()
+            // A task, so that it removes its entry even if no watcher waits any more.
+            let checking = tokio::spawn(checking);
+            let given_up = |_| Err(Status::unavailable("the proxy is stopping"));
+            checking.map(move |result| result.unwrap_or_else(given_up)).boxed().shared()
         };
-        check.await
+        self.checks.lock().entry(Arc::clone(kind)).or_insert_with(begin).clone()
     }
 }
 

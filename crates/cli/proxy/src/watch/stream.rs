@@ -2,6 +2,9 @@
 //!
 //! It runs only while the connection has room for an answer. So no requests are read from a client that does not read, and
 //! no events are kept for it here.
+//!
+//! Several watchers are created at once, so that their requests to the cluster share system calls and round trips. They pass
+//! through two queues, `checking` and `opening`, so the responses keep the order of the requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,14 +13,13 @@ use std::sync::atomic::Ordering;
 use api::etcdserverpb::watch_request::RequestUnion;
 use api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use ports::Lag;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::feed::{End, Taken};
-use super::feeds::{Feeds, Subscription};
+use super::feeds::{Check, Feeds, Subscription};
 use super::kind::{Asker, Kind};
 use super::mailbox::Mailbox;
 use super::piece::frame;
@@ -26,13 +28,18 @@ use crate::upstream::Answers;
 /// The id in answers for the whole stream.
 const NO_WATCHER: i64 = -1;
 
+/// The most watchers of a stream that are being created.
+const MAX_CREATING: usize = 64;
+
 /// Serves the watch stream of a client with these metadata.
 pub(crate) fn answers(feeds: Arc<Feeds>, metadata: &MetadataMap, questions: Answers) -> Answers {
     let client = Client {
         asker: Asker::new(metadata),
         feeds,
         questions: Some(questions),
-        creating: None,
+        checking: VecDeque::new(),
+        opening: VecDeque::new(),
+        postponed: None,
         watchers: BTreeMap::new(),
         next_id: 0,
         mailbox: Arc::default(),
@@ -62,8 +69,11 @@ struct Client {
     feeds: Arc<Feeds>,
     /// None once the client has sent its last request. Its watchers go on.
     questions: Option<Answers>,
-    /// The watcher that is being created. Further requests wait.
-    creating: Option<Creating>,
+    checking: VecDeque<Checking>,
+    /// Watchers that came before all of `checking`, or the reasons why they are refused.
+    opening: VecDeque<Result<Opening, String>>,
+    /// Another kind of request, which waits until both queues are empty. Further requests wait behind it.
+    postponed: Option<RequestUnion>,
     /// None for one that compaction ended: its id stays taken until the client cancels it.
     watchers: BTreeMap<i64, Option<Watcher>>,
     next_id: i64,
@@ -80,12 +90,18 @@ struct Client {
     lag: Lag,
 }
 
-/// A watcher that waits for the cluster.
-enum Creating {
-    /// Its permission is being checked.
-    Checking { create: WatchCreateRequest, kind: Arc<Kind>, answer: BoxFuture<'static, Result<(), Status>> },
-    /// Its feed is being opened. It starts after the revision of `header`, unless it has a start revision.
-    Opening { id: i64, header: ResponseHeader, watcher: Watcher },
+/// A watcher whose permission is being checked.
+struct Checking {
+    create: WatchCreateRequest,
+    kind: Arc<Kind>,
+    check: Check,
+}
+
+/// A watcher whose feed is being opened. It starts after the revision of `header`, unless it has a start revision.
+struct Opening {
+    id: i64,
+    header: ResponseHeader,
+    watcher: Watcher,
 }
 
 struct Watcher {
@@ -156,14 +172,34 @@ impl Client {
 
     /// Takes the next step in creating a watcher, handles a request, or returns when there may be new events.
     async fn wait(&mut self) -> Result<(), Status> {
-        let Client { mailbox, creating, questions, .. } = self;
-        let is_free = creating.is_none();
+        let creating = self.checking.len() + self.opening.len();
+        if let Some(request) = self.postponed.take_if(|_| creating == 0) {
+            self.handle(request);
+            return Ok(());
+        }
+        let Client { mailbox, checking, opening, questions, postponed, .. } = self;
+        let is_free = postponed.is_none() && creating < MAX_CREATING;
+        // The result of an earlier watcher decides whether its id is taken, and whether its feed can be shared.
+        let next = checking.front_mut().filter(|next| {
+            let depends = |earlier: &Opening| {
+                earlier.watcher.kind == next.kind
+                    || next.create.watch_id != 0 && next.create.watch_id == earlier.id
+            };
+            !opening.iter().flatten().any(depends)
+        });
         tokio::select! {
             () = mailbox.filled() => {}
-            answer = answered(creating) => match self.creating.take() {
-                Some(Creating::Checking { create, kind, .. }) => self.open(&create, kind, answer)?,
-                Some(Creating::Opening { id, header, watcher }) => self.confirm(id, header, watcher, answer)?,
+            opened = opened(opening.front()) => match self.opening.pop_front() {
+                Some(Ok(opening)) => self.confirm(opening, opened)?,
+                Some(Err(reason)) => self.refuse(&reason),
                 None => {}
+            },
+            checked = checked(next) => if let Some(Checking { create, kind, .. }) = self.checking.pop_front() {
+                let opening = match checked {
+                    Ok(()) => self.open(&create, kind).map_err(str::to_owned),
+                    Err(status) => Err(refusal(status)?),
+                };
+                self.opening.push_back(opening);
             },
             question = asked(questions), if is_free => match question {
                 Some(question) => self.take(question?)?,
@@ -176,56 +212,35 @@ impl Client {
     fn take(&mut self, question: Bytes) -> Result<(), Status> {
         let request: WatchRequest = crate::namespace::decode(question)?;
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => {
-                if create.start_revision < 0 {
-                    self.refuse(api::Error::Compacted.message());
-                    return Ok(());
-                }
+            Some(RequestUnion::CreateRequest(create)) if create.start_revision >= 0 => {
                 let kind = Arc::new(Kind::new(&self.asker, &create, &self.feeds.upstream.namespace));
-                let (feeds, of) = (Arc::clone(&self.feeds), Arc::clone(&kind));
-                let answer = async move { feeds.check(&of).await }.boxed();
-                self.creating = Some(Creating::Checking { create, kind, answer });
+                self.checking.push_back(Checking { check: self.feeds.check(&kind), create, kind });
             }
-            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id, String::new()),
-            // Without watchers there is no progress.
-            Some(RequestUnion::ProgressRequest(_)) if self.watchers.values().flatten().next().is_some() => {
-                self.owed += 1;
-            }
+            Some(request) if self.checking.is_empty() && self.opening.is_empty() => self.handle(request),
             // etcd ignores unknown requests.
-            Some(RequestUnion::ProgressRequest(_)) | None => {}
+            request => self.postponed = request,
         }
         Ok(())
     }
 
-    /// Subscribes a new watcher to a feed if the permission check has succeeded.
-    fn open(
-        &mut self,
-        create: &WatchCreateRequest,
-        kind: Arc<Kind>,
-        checked: Result<(), Status>,
-    ) -> Result<(), Status> {
-        if let Err(status) = checked {
-            return match status.code() {
-                Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => {
-                    // As Go prints a status.
-                    self.refuse(&format!(
-                        "rpc error: code = {:?} desc = {}",
-                        status.code(),
-                        status.message()
-                    ));
-                    Ok(())
-                }
-                // Clients open the stream again for these.
-                _ => Err(status),
-            };
-        }
-        let id = match self.choose_id(create, &kind) {
-            Ok(id) => id,
-            Err(reason) => {
-                self.refuse(reason);
-                return Ok(());
+    /// Handles a request that creates no watcher.
+    fn handle(&mut self, request: RequestUnion) {
+        match request {
+            RequestUnion::CreateRequest(_) => self.refuse(api::Error::Compacted.message()),
+            RequestUnion::CancelRequest(cancel) => self.cancel(cancel.watch_id, String::new()),
+            // Without watchers there is no progress.
+            RequestUnion::ProgressRequest(_) => {
+                self.owed += usize::from(self.watchers.values().flatten().next().is_some())
             }
-        };
+        }
+    }
+
+    /// Subscribes a new watcher to a feed.
+    ///
+    /// # Errors
+    /// Why it is refused.
+    fn open(&mut self, create: &WatchCreateRequest, kind: Arc<Kind>) -> Result<Opening, &'static str> {
+        let id = self.choose_id(create, &kind)?;
         let header = self.header();
         let next = if create.start_revision == 0 { header.revision + 1 } else { create.start_revision };
         let subscription = self.feeds.subscribe(&kind, next, &self.mailbox, id);
@@ -238,16 +253,13 @@ impl Client {
             may_split: create.fragment,
             notices: None,
         };
-        self.creating = Some(Creating::Opening { id, header, watcher });
-        Ok(())
+        Ok(Opening { id, header, watcher })
     }
 
     /// Confirms a watcher if the cluster has created the watch of its feed, and otherwise passes the refusal on.
     fn confirm(
         &mut self,
-        id: i64,
-        header: ResponseHeader,
-        watcher: Watcher,
+        Opening { id, header, watcher }: Opening,
         opened: Result<(), Status>,
     ) -> Result<(), Status> {
         match opened {
@@ -282,7 +294,8 @@ impl Client {
             let duplicate = "mvcc: duplicate watch ID provided on the WatchStream";
             return if is_taken { Err(duplicate) } else { Ok(create.watch_id) };
         }
-        while self.watchers.contains_key(&self.next_id) {
+        let is_opening = |id| self.opening.iter().flatten().any(|opening| opening.id == id);
+        while self.watchers.contains_key(&self.next_id) || is_opening(self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
@@ -446,10 +459,31 @@ impl Client {
     }
 }
 
-async fn answered(creating: &mut Option<Creating>) -> Result<(), Status> {
-    match creating {
-        Some(Creating::Checking { answer, .. }) => answer.await,
-        Some(Creating::Opening { watcher, .. }) => watcher.subscription.feed.confirmed().await,
+/// The reason with which a failed permission check refuses its watcher.
+///
+/// # Errors
+/// The failure ends the stream instead. Clients then open it again.
+fn refusal(status: Status) -> Result<String, Status> {
+    match status.code() {
+        // As Go prints a status.
+        code @ (Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument) => {
+            Ok(format!("rpc error: code = {code:?} desc = {}", status.message()))
+        }
+        _ => Err(status),
+    }
+}
+
+async fn checked(checking: Option<&mut Checking>) -> Result<(), Status> {
+    match checking {
+        Some(checking) => (&mut checking.check).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn opened(opening: Option<&Result<Opening, String>>) -> Result<(), Status> {
+    match opening {
+        Some(Ok(opening)) => opening.watcher.subscription.feed.confirmed().await,
+        Some(Err(_)) => Ok(()),
         None => std::future::pending().await,
     }
 }
