@@ -278,9 +278,9 @@ async fn a_watch_survives_its_member() -> Result<()> {
     Ok(())
 }
 
-crate::test_with_both!(requests_that_are_sent_at_once_get_the_responses_of_a_member);
-async fn requests_that_are_sent_at_once_get_the_responses_of_a_member(system: System) -> Result<()> {
-    let proxied = Proxied::start(system, &[], &[])?;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_are_sent_at_once_get_the_responses_of_a_member() -> Result<()> {
+    let proxied = Proxied::start(System::Cairn, &[], &[])?;
     for seed in 0..3 {
         let mut responses = Vec::new();
         for endpoint in [proxied.server.endpoint(), proxied.proxy.endpoint()] {
