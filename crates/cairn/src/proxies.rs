@@ -42,8 +42,10 @@ fn serve(proxy: Proxy, args: &[String], unused: &[String]) -> Result<(), String>
     }
     let unheard = |error| format!("cannot start a runtime: {error}");
     let machine = open_files::machine(admission::MemoryLimit::Auto);
-    let runtime =
-        Builder::new_multi_thread().worker_threads(machine.shards()).enable_all().build().map_err(unheard)?;
+    let threads = machine.shards();
+    let mut builder =
+        if proxy.has_shards() { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    let runtime = builder.worker_threads(threads).enable_all().build().map_err(unheard)?;
     let connections = open_files::for_clients(machine)?;
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(unheard)?;
@@ -57,7 +59,8 @@ fn serve(proxy: Proxy, args: &[String], unused: &[String]) -> Result<(), String>
             tracing::info!(signal = name, "received signal; shutting down");
             systemd::stopping();
         };
-        let running = Running { connections, ready: Box::new(systemd::ready), stopping: Box::pin(stopping) };
+        let running =
+            Running { connections, threads, ready: Box::new(systemd::ready), stopping: Box::pin(stopping) };
         proxy.serve(&Resolver::system(), running).await
     })
 }

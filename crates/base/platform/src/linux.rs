@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, IoSliceMut, Write as _};
+use std::io::{self, IoSliceMut, PipeReader, PipeWriter, Write as _};
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -15,6 +15,7 @@ use rustix::fs::{self, FallocateFlags, MemfdFlags, OFlags, SealFlags, SeekFrom, 
 use rustix::io::{Errno, ReadWriteFlags, ioctl_fionread, preadv2};
 use rustix::mm::{MlockAllFlags, mlockall, munlockall};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use rustix::pipe::{self, SpliceFlags};
 use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::Advice;
@@ -154,6 +155,18 @@ pub fn unlock_memory() -> Result<(), Errno> {
 /// Delays the acknowledgments of a TCP socket for a while. This is only an optimization, so errors are ignored.
 pub fn delay_acknowledgments(socket: BorrowedFd<'_>) {
     let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
+}
+
+/// A pipe for [`splice`]. It holds so many bytes if the system allows that, and otherwise fewer.
+pub fn large_pipe(bytes: usize) -> io::Result<(PipeReader, PipeWriter)> {
+    let (reader, writer) = io::pipe()?;
+    let _ = pipe::fcntl_setpipe_size(&writer, bytes);
+    Ok((reader, writer))
+}
+
+/// Moves up to `most` bytes between a socket and a pipe, without copying them or waiting.
+pub fn splice(from: BorrowedFd<'_>, to: BorrowedFd<'_>, most: usize) -> io::Result<usize> {
+    Ok(pipe::splice(from, None, to, None, most, SpliceFlags::NONBLOCK)?)
 }
 
 /// The address of a Unix socket in the abstract namespace.

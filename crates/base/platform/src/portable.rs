@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io;
+use std::io::{self, PipeReader, PipeWriter};
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -74,6 +74,16 @@ pub fn unlock_memory() -> Result<(), Errno> {
 
 /// Does nothing: the system decides when it acknowledges.
 pub fn delay_acknowledgments(_: BorrowedFd<'_>) {}
+
+/// Fails, since there is no [`splice`].
+pub fn large_pipe(_: usize) -> io::Result<(PipeReader, PipeWriter)> {
+    Err(only_on_linux("pipes between sockets"))
+}
+
+/// Fails: bytes have to be copied.
+pub fn splice(_: BorrowedFd<'_>, _: BorrowedFd<'_>, _: usize) -> io::Result<usize> {
+    Err(only_on_linux("pipes between sockets"))
+}
 
 /// Fails: there is no abstract namespace.
 pub fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {

@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::discover::Discovery;
+use crate::relay::Relay;
 use crate::{Running, address};
 
 /// How long an endpoint may take to accept a connection.
@@ -69,15 +70,15 @@ impl Config {
         // Each client needs a second connection to the cluster.
         let limit = ConnectionLimit::new((running.connections / 2).max(1));
         let listener = Listener::from(listener).limited(limit).listen().map_err(|error| error.to_string())?;
-        let remotes = Arc::new(Remotes::new(records));
+        let (remotes, relay) = (Arc::new(Remotes::new(records)), Arc::new(Relay::new()));
         let endpoints: Vec<&str> = remotes.all.iter().map(|remote| remote.address.as_str()).collect();
         tracing::info!(address = %at, ?endpoints, "ready to proxy client requests");
         (running.ready)();
         let monitor = tokio::spawn(Arc::clone(&remotes).monitor(self.retry_delay));
         let serve = |incoming: tls::Incoming| match incoming.into_tokio() {
             Ok((client, _)) => {
-                let remotes = Arc::clone(&remotes);
-                tokio::spawn(async move { remotes.serve(client).await });
+                let (remotes, relay) = (Arc::clone(&remotes), Arc::clone(&relay));
+                tokio::spawn(async move { remotes.serve(client, &relay).await });
             }
             Err(error) => tracing::warn!(%error, "failed to accept a connection"),
         };
@@ -167,11 +168,12 @@ impl Remotes {
         Some(best[chosen(&best.iter().map(|remote| remote.record.weight).collect::<Vec<_>>(), turn)])
     }
 
-    async fn serve(&self, client: Socket) {
-        let mut client = client;
+    async fn serve(&self, mut client: Socket, relay: &Relay) {
+        // The gateway listens only for TCP.
+        let Socket::Tcp(client, ..) = &mut client else { return };
         let Some(mut server) = self.connect().await else { return };
         // Errors only mean that one side has gone.
-        let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+        let _ = relay.join(client, &mut server).await;
     }
 
     async fn connect(&self) -> Option<TcpStream> {

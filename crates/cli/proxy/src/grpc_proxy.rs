@@ -8,6 +8,7 @@ use client::{Client, FailedAttempt, Settings};
 use discovery::Resolver;
 use go::flags::Flags;
 use ports::{Connections, Http2, Port, Protocols, RequestHandler, bind, queue};
+use spread::Threads;
 use tls::{Acceptor, Ciphers, ConnectionLimit, Listener, Server, Version, Versions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,6 +24,7 @@ use crate::payloads::Payloads;
 use crate::register::Registry;
 use crate::seen::Seen;
 use crate::services::{Inner, Services};
+use crate::shards;
 use crate::upstream::Upstream;
 use crate::watch::Feeds;
 use crate::{Running, address, listen_words};
@@ -153,7 +155,8 @@ impl Config {
             Some((is_secure, address)) => Some(listen(address, acceptor(*is_secure), &limit).await?),
             None => None,
         };
-        let client = self.connect(resolver).await?;
+        let settings = self.dial_settings(resolver).await?;
+        let client = connect(&settings, self.sync_interval).await?;
         let metrics = Metrics::new();
         let (stop, stopped) = watch::channel(false);
         let services = self.services(&client, &metrics, stopped.clone())?;
@@ -167,9 +170,6 @@ impl Config {
                 let _ = stopped.wait_for(|stopped| *stopped).await;
             }
         };
-        if !self.sync_interval.is_zero() {
-            tokio::spawn(sync_endpoints(client, self.sync_interval));
-        }
         let registering = services
             .0
             .members
@@ -184,16 +184,23 @@ impl Config {
             tokio::spawn(serve(port, connections, stopping()));
         }
         let port = Port { listener, protocols: Protocols::All, answer: services };
-        let connections = Connections::new(self.http2.clone(), counters);
+        let threads = Threads::new(running.threads);
+        let connections = Connections::new(self.http2.clone(), counters).on(Arc::clone(&threads));
         let serving = tokio::spawn(serve(port, connections, stopping()));
         tracing::info!(address = self.listen, "started gRPC proxy");
         (running.ready)();
-        running.stopping.await;
-        stop.send_replace(true);
-        if let Some(registering) = registering {
-            let _ = timeout(UNREGISTER_TIMEOUT, registering).await;
-        }
-        let _ = serving.await;
+        let until_stopped = async {
+            running.stopping.await;
+            stop.send_replace(true);
+            if let Some(registering) = registering {
+                let _ = timeout(UNREGISTER_TIMEOUT, registering).await;
+            }
+            let _ = serving.await;
+        };
+        let interval = self.sync_interval;
+        let connect_again =
+            async move || connect(&Settings { endpoints: client.endpoints(), ..settings }, interval).await;
+        shards::beside(threads, running.threads, connect_again, until_stopped).await;
         Ok(())
     }
 
@@ -213,7 +220,7 @@ impl Config {
         }))
     }
 
-    async fn connect(&self, resolver: &Resolver) -> Result<Client, String> {
+    async fn dial_settings(&self, resolver: &Resolver) -> Result<Settings, String> {
         let discovered = self.discovery.endpoints(resolver).await?;
         let mut endpoints: Vec<String> = discovered.into_iter().map(|endpoint| endpoint.url).collect();
         if endpoints.is_empty() {
@@ -221,8 +228,7 @@ impl Config {
         }
         let tls =
             tls::Client::new(self.members_tls.clone()).map_err(|error| error.to_string())?.speaking(&["h2"]);
-        let settings = Settings { endpoints, tls, ..self.dial.clone() };
-        Client::connect(&settings).await.map_err(|error| error.to_string())
+        Ok(Settings { endpoints, tls, ..self.dial.clone() })
     }
 
     fn services(
@@ -296,6 +302,15 @@ async fn serve<A: RequestHandler>(
 ) {
     let (dealer, queue) = queue();
     tokio::join!(dealer.accept(port, stopping), connections.serve(queue));
+}
+
+/// A client on the calling thread. It follows the cluster's members at this interval, unless that is zero.
+async fn connect(settings: &Settings, sync_interval: Duration) -> Result<Client, String> {
+    let client = Client::connect(settings).await.map_err(|error| error.to_string())?;
+    if !sync_interval.is_zero() {
+        tokio::spawn(sync_endpoints(client.clone(), sync_interval));
+    }
+    Ok(client)
 }
 
 async fn sync_endpoints(client: Client, interval: Duration) {

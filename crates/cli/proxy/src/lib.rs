@@ -17,7 +17,9 @@
 //! | `command` | the command lines |
 //! | `discover` | endpoints from SRV records |
 //! | `gateway` | the TCP gateway |
+//! | `relay` | moves its bytes |
 //! | `grpc_proxy` | the gRPC proxy: flags, start, stop |
+//! | `shards` | its threads |
 //! | `services` | routes RPCs |
 //! | `inflate` | requests that are compressed |
 //! | `upstream` | requests to the cluster |
@@ -39,8 +41,10 @@ mod namespace;
 mod pages;
 mod payloads;
 mod register;
+mod relay;
 mod seen;
 mod services;
+mod shards;
 mod upstream;
 mod watch;
 
@@ -66,6 +70,8 @@ pub enum Proxy {
 pub struct Running {
     /// The most open connections.
     pub connections: usize,
+    /// The most threads.
+    pub threads: usize,
     /// To be called once clients are served.
     pub ready: Box<dyn FnOnce() + Send>,
     /// Ends when the process is to stop.
@@ -76,6 +82,11 @@ impl Proxy {
     /// `--debug`.
     pub fn is_debugged(&self) -> bool {
         matches!(self, Proxy::Grpc(config) if config.is_debugged())
+    }
+
+    /// True if it starts its own threads, and needs a runtime with only the calling one.
+    pub fn has_shards(&self) -> bool {
+        matches!(self, Proxy::Grpc(_))
     }
 
     /// Serves until the process stops. The future is boxed, so that it is compiled in this crate, with its optimisations.

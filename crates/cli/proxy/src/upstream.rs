@@ -19,6 +19,7 @@ pub(crate) type Answers = BoxStream<'static, Result<Bytes, Status>>;
 /// The cluster behind the proxy.
 #[derive(Clone)]
 pub(crate) struct Upstream {
+    /// That of the first thread.
     pub(crate) client: Client,
     pub(crate) namespace: Namespace,
     pub(crate) seen: Arc<Seen>,
@@ -27,6 +28,11 @@ pub(crate) struct Upstream {
 }
 
 impl Upstream {
+    /// The client whose connections belong to the calling thread.
+    pub(crate) fn nearest(&self) -> Client {
+        crate::shards::client().unwrap_or_else(|| self.client.clone())
+    }
+
     /// Forwards a request unchanged.
     ///
     /// # Errors
@@ -43,7 +49,7 @@ impl Upstream {
                 "trying to send message larger than max ({size} vs. {most})"
             )));
         }
-        let answer = self.client.forward(method, metadata, question).await?.into_inner();
+        let answer = self.nearest().forward(method, metadata, question).await?.into_inner();
         self.seen.note(&header_of(&answer));
         Ok(answer)
     }
@@ -63,7 +69,7 @@ impl Upstream {
 
     /// Forwards a request for a stream of answers, without waiting for the first.
     pub(crate) fn stream(&self, method: Method, metadata: MetadataMap, question: Bytes) -> Answers {
-        let client = self.client.clone();
+        let client = self.nearest();
         let opened = async move { client.forward_answers(method, &metadata, question).await.map(plain) };
         stream::once(opened).try_flatten().boxed()
     }
@@ -83,7 +89,7 @@ impl Upstream {
 
     /// Forwards a stream of requests. It ends with the client's stream.
     pub(crate) fn converse(&self, method: Method, metadata: MetadataMap, questions: Answers) -> Answers {
-        let client = self.client.clone();
+        let client = self.nearest();
         let questions = questions.take_while(|question| std::future::ready(question.is_ok()));
         let questions = questions.filter_map(|question| std::future::ready(question.ok())).boxed();
         let opened = async move { client.forward_stream(method, &metadata, questions).await.map(plain) };

@@ -281,7 +281,7 @@ impl Feed {
                 let request = WatchRequest { request_union: Some(asked.recv().await?) };
                 Some((Bytes::from(request.encode_to_vec()), asked))
             });
-            let opened = upstream.client.forward_stream(Method::Watch, &metadata, questions.boxed()).await;
+            let opened = upstream.nearest().forward_stream(Method::Watch, &metadata, questions.boxed()).await;
             let end = match opened {
                 Ok(answers) => self.read(answers, from_now, &ask, &upstream, &metrics).await,
                 Err(status) => End::of(&status),

@@ -1,0 +1,77 @@
+//! The threads of `grpc-proxy`, each with its own connections to the cluster.
+//!
+//! A request passes through four tasks on its way to the cluster. On a runtime that steals work, each step would wake another
+//! thread. Here the thread that reads a request also forwards it, and [`spread`] decides how many threads are in use.
+
+use std::cell::OnceCell;
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use client::Client;
+use spread::Threads;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{oneshot, watch};
+
+thread_local! {
+    static CLIENT: OnceCell<Client> = const { OnceCell::new() };
+}
+
+/// The client of the calling thread, if [`beside`] has started that.
+pub(crate) fn client() -> Option<Client> {
+    CLIENT.with(|client| client.get().cloned())
+}
+
+/// Runs `work` on the calling thread, which becomes the first of `threads`. Meanwhile it starts up to `most - 1` others as they are
+/// needed, and each calls `connect`. They have ended when this returns, and the caller's runtime must end next.
+pub(crate) async fn beside(
+    threads: Arc<Threads>,
+    most: usize,
+    connect: impl AsyncFnOnce() -> Result<Client, String> + Clone + Send + 'static,
+    work: impl Future<Output = ()>,
+) {
+    threads.enter(0);
+    let (stop, stopped) = watch::channel(());
+    let mut started = Vec::new();
+    let widen = async {
+        for number in 1..most {
+            threads.needs(number).await;
+            let (report, has_entered) = oneshot::channel();
+            let (threads, connect, mut stopped) = (Arc::clone(&threads), connect.clone(), stopped.clone());
+            started.push(start(async move || {
+                let enter = |client| {
+                    CLIENT.with(|own| drop(own.set(client)));
+                    threads.enter(number);
+                };
+                let _ = report.send(connect().await.map(enter));
+                // Nothing is sent, so this waits for the sender's end.
+                let _ = stopped.changed().await;
+            })?);
+            has_entered.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        }
+        io::Result::Ok(())
+    };
+    let widen = async {
+        if let Err(error) = widen.await {
+            tracing::warn!(%error, "cannot start another thread");
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = work => {}
+        () = widen => {}
+    }
+    drop(stop);
+    // A task that has moved still uses the timers of its former runtime, so all threads end before any runtime does.
+    let runtimes: Vec<Runtime> = started.into_iter().filter_map(|thread| thread.join().ok()?.ok()).collect();
+    runtimes.into_iter().for_each(Runtime::shutdown_background);
+}
+
+/// Starts a thread with a runtime, which it returns after its work.
+fn start(work: impl AsyncFnOnce() + Send + 'static) -> io::Result<JoinHandle<io::Result<Runtime>>> {
+    std::thread::Builder::new().name("proxy".to_owned()).spawn(|| {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(work());
+        Ok(runtime)
+    })
+}
