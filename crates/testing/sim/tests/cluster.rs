@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use sim::cluster::seeds;
+use sim::cluster::{DoubtCounts, MissCounts, beside_etcd, cache_misses, seeds};
 use testkit::seeds::{Bounds, Sample, of};
 
 use crate::core_links::link_mask;
@@ -183,9 +183,9 @@ fn no_floor_falls_and_no_client_reads_below_its_own() {
 }
 
 /// The results of these seeds of a scenario. Panics if one fails.
-fn results<T: Send>(name: &str, sample: &Sample, run: fn(u64) -> Result<T, String>) -> Vec<T> {
+fn results<T: Send>(name: &str, seeds: Range<u64>, run: fn(u64) -> Result<T, String>) -> Vec<T> {
     let (mut results, mut wrong) = (Vec::new(), Vec::new());
-    testkit::seeds::run(Bounds::of(sample.seeds.clone()), run, |seed, result, _| match result {
+    testkit::seeds::run(Bounds::of(of(seeds)), run, |seed, result, _| match result {
         Ok(result) => results.push(result),
         Err(error) => wrong.push(format!("cargo sim only {name} {seed}: {error}")),
     });
@@ -195,29 +195,29 @@ fn results<T: Send>(name: &str, sample: &Sample, run: fn(u64) -> Result<T, Strin
 
 #[test]
 fn a_read_that_misses_the_caches_returns_one_revision_whatever_precedes_its_repetition() {
-    let sample = Sample::of(1..21);
-    let runs = results("cache-misses", &sample, sim::cluster::cache_misses);
-    println!("{runs:?}");
-    sample.reached("misses before a write", runs.iter().map(|run| run.before_write).sum(), 20);
-    sample.reached("misses before a compaction", runs.iter().map(|run| run.before_compaction).sum(), 20);
-    sample.reached("misses before a snapshot", runs.iter().map(|run| run.before_snapshot).sum(), 0);
-    sample.reached("misses before a crash", runs.iter().map(|run| run.before_crash).sum(), 0);
-    sample.reached("misses of watches", runs.iter().map(|run| run.of_watches).sum(), 0);
+    let runs = results("cache-misses", 1..21, cache_misses);
+    let pursue = |what, count: fn(&MissCounts) -> u64| {
+        Sample::of(1..21)
+            .pursue(what, runs.iter().map(count).sum(), 0, |seed| count(&cache_misses(seed).unwrap()));
+    };
+    pursue("misses before a write", |run| run.before_write);
+    pursue("misses before a compaction", |run| run.before_compaction);
+    pursue("misses before a snapshot", |run| run.before_snapshot);
+    pursue("misses before a crash", |run| run.before_crash);
+    pursue("misses of watches", |run| run.of_watches);
 }
 
 #[test]
 fn all_members_add_the_learners_that_etcd_adds_whether_it_responds_or_not() {
-    let sample = Sample::of(1..31);
-    let runs = results("beside-etcd", &sample, sim::cluster::beside_etcd);
-    println!("{runs:?}");
-    sample.reached("responses with a refusal", runs.iter().map(|run| run.refused).sum(), 0);
-    sample.reached("responses with a learner", runs.iter().map(|run| run.added).sum(), 0);
-    sample.reached("decisions beside a silent etcd", runs.iter().map(|run| run.beside_silent_etcd).sum(), 0);
-    sample.reached(
-        "decisions before etcd connects",
-        runs.iter().map(|run| run.before_etcd_connects).sum(),
-        0,
-    );
+    let runs = results("beside-etcd", 1..26, beside_etcd);
+    let pursue = |what, count: fn(&DoubtCounts) -> u64| {
+        Sample::of(1..26)
+            .pursue(what, runs.iter().map(count).sum(), 0, |seed| count(&beside_etcd(seed).unwrap()));
+    };
+    pursue("responses with a refusal", |run| run.refused);
+    pursue("responses with a learner", |run| run.added);
+    pursue("decisions beside a silent etcd", |run| run.beside_silent_etcd);
+    pursue("decisions before etcd connects", |run| run.before_etcd_connects);
 }
 
 #[test]

@@ -355,6 +355,10 @@ impl Member {
         env.add_to_trace(&[3, self.id, to.0, message.term.0]);
         let checked = self.check_vote_request(&message, env);
         env.check(checked);
+        // Encoding every message would slow all runs down.
+        if env.trace.is_multiple_of(61) {
+            env.check(check_encoding(&message));
+        }
         let receiver = env.process_on(machine);
         let now = env.now();
         let [mut first, second] = env.network.send(self.process_id.0, machine, now, &mut env.random);
@@ -397,6 +401,13 @@ impl Member {
         );
         Ok(())
     }
+}
+
+/// The receiver reads what the sender has written.
+fn check_encoding(message: &Message) -> Checked {
+    let decoded = Message::decode(&message.encode());
+    ensure!(decoded.as_ref() == Ok(message), "{message:?} arrives as {decoded:?}");
+    Ok(())
 }
 
 /// True if an entry may change leases, by its first field.

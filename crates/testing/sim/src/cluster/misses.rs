@@ -1,16 +1,19 @@
 //! A run in which many reads miss the caches and wait long for the disk, while members compact, restart and install snapshots.
 //!
 //! A read must return the keys of one revision, whatever comes between its miss and its repetition. [`super::queries`] checks that, beside
-//! the usual clients and watchers. Every other run also has thousands of long keys, which it deletes at once.
+//! the usual clients and watchers. Every other run also has over a thousand long keys, which it deletes at once.
 
+use api::etcdserverpb::compare::TargetUnion;
 use api::etcdserverpb::request_op::Request;
-use api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use bytes::Bytes;
 
 use super::checks::{Checked, Violation};
 use super::disk_reads::MissCounts;
 use super::plan::{MILLISECOND, Misses, Plan, SECOND, Time};
-use super::queries::query;
+use super::queries::{all_exceed, query};
 use super::requests::ClientRequest;
 use super::world::World;
 use crate::Random;
@@ -39,7 +42,7 @@ pub(crate) fn run(seed: u64) -> Result<MissCounts, Violation> {
     world.begin();
     world.expect_write_within(20 * SECOND, "the start")?;
     if has_long_keys {
-        (0..BATCHES).for_each(|batch| world.send_to_leader(long_keys(batch)));
+        (0..BATCHES).for_each(|batch| world.send_to_leader(put_long_keys(batch)));
     }
     for round in 0..3 {
         world.query_for(2 * SECOND, &mut random)?;
@@ -52,24 +55,56 @@ pub(crate) fn run(seed: u64) -> Result<MissCounts, Violation> {
         world.start(machine)?;
         if has_long_keys && round == 1 {
             world.expect_write_within(20 * SECOND, "a restart")?;
-            let deletion = DeleteRangeRequest { key: "m".into(), range_end: "n".into(), prev_kv: true };
-            world.send_to_leader(ClientRequest::Delete(deletion));
+            world.send_to_leader(keep_a_value());
+            world.send_to_leader(delete_long_keys());
         }
     }
     world.settle()?;
     Ok(world.env.miss_counts)
 }
 
-/// Their batches are interleaved, so that the index splits its nodes.
-fn long_keys(batch: usize) -> ClientRequest {
+fn long_key(number: usize) -> Bytes {
+    format!("m/registry/pods/{number:05}/{}", "x".repeat(60 + number / BATCHES)).into()
+}
+
+fn op(request: Request) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+/// The batches are interleaved, so that the index splits its nodes.
+fn put_long_keys(batch: usize) -> ClientRequest {
     let put = |number: usize| {
-        let key =
-            format!("m/registry/pods/{:05}/{}", number * BATCHES + batch, "x".repeat(number % 200 + 60));
-        let put =
-            PutRequest { key: key.into(), value: (number % 7).to_string().into(), ..PutRequest::default() };
-        RequestOp { request: Some(Request::RequestPut(put)) }
+        let (key, value) = (long_key(number * BATCHES + batch), (number % 7).to_string().into());
+        op(Request::RequestPut(PutRequest { key, value, ..PutRequest::default() }))
     };
     ClientRequest::Txn(TxnRequest { success: (0..BATCH).map(put).collect(), ..TxnRequest::default() })
+}
+
+/// A write that reads a row while it is applied.
+fn keep_a_value() -> ClientRequest {
+    let exists =
+        all_exceed(&RangeRequest { key: long_key(0), ..RangeRequest::default() }, TargetUnion::Version(0));
+    let put = PutRequest { key: long_key(0), ignore_value: true, ..PutRequest::default() };
+    let success = vec![op(Request::RequestPut(put))];
+    ClientRequest::Txn(TxnRequest { compare: vec![exists], success, failure: Vec::new() })
+}
+
+/// Compares nearly all long keys, deletes them, and reads what is left. The model compares no ranges, so both branches are equal.
+fn delete_long_keys() -> ClientRequest {
+    let (key, range_end) = (long_key(3), long_key(BATCHES * BATCH - 3));
+    let range = RangeRequest { key: key.clone(), range_end: range_end.clone(), ..RangeRequest::default() };
+    let compare = [TargetUnion::Version(0), TargetUnion::Value(Bytes::new())]
+        .map(|bound| all_exceed(&range, bound))
+        .into();
+    let ops = Vec::from(
+        [
+            Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: true }),
+            Request::RequestRange(RangeRequest { key: long_key(7), ..RangeRequest::default() }),
+            Request::RequestRange(range),
+        ]
+        .map(op),
+    );
+    ClientRequest::Txn(TxnRequest { compare, success: ops.clone(), failure: ops })
 }
 
 impl World {

@@ -3,12 +3,15 @@
 //! Every member must add exactly the learners that etcd has added: [`super::checks`] compares the outcome of each entry, and the members
 //! after it. That must hold with any limits while etcd responds, and with equal limits also while it is silent and the others restart.
 
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use duties::membership;
 
 use super::checks::{Checked, Violation, ensure};
 use super::etcd::DoubtCounts;
 use super::network::peer_url;
 use super::plan::{Etcd, MILLISECOND, Plan, SECOND};
+use super::requests::ClientRequest;
 use super::world::{MACHINES, World};
 use crate::Random;
 
@@ -35,6 +38,7 @@ pub(crate) fn run(seed: u64) -> Result<DoubtCounts, Violation> {
     let mut world = World::with_plan(plan, seed);
     world.begin();
     world.until(8 * SECOND)?;
+    world.send_as_admin(1, write_and_read_history());
     for _ in 0..6 {
         world.await_etcd_as_leader()?;
         let (cairn, is_late) = (1 + random.below(FOUNDERS - 1), random.one_in(4));
@@ -63,6 +67,16 @@ pub(crate) fn run(seed: u64) -> Result<DoubtCounts, Violation> {
     world.replace_etcd(&mut random)?;
     world.settle()?;
     Ok(world.env.doubt_counts)
+}
+
+/// Beside etcd, a member checks such a transaction before it proposes it.
+fn write_and_read_history() -> ClientRequest {
+    let ops = [
+        Request::RequestPut(PutRequest { key: "m".into(), ..PutRequest::default() }),
+        Request::RequestRange(RangeRequest { key: "m".into(), revision: 1, ..RangeRequest::default() }),
+    ];
+    let success = ops.map(|op| RequestOp { request: Some(op) }).into();
+    ClientRequest::Txn(TxnRequest { success, ..TxnRequest::default() })
 }
 
 impl World {

@@ -8,8 +8,10 @@ use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest};
 use api::mvccpb::KeyValue;
 use apply::Body;
-use bytes::Bytes;
-use mvcc::ReadError;
+use bytes::{BufMut as _, Bytes, BytesMut};
+use mvcc::{ReadError, Selected};
+use prost::Message as _;
+use service::flow::Flow;
 use service::{Error, range};
 
 use super::checks::{Checked, Violation, ensure};
@@ -24,9 +26,10 @@ pub(crate) async fn query(thread: &Thread<'_>, keys: (Bytes, Bytes), seed: u64) 
     let mut random = Random::new(seed);
     let request = range_request(&mut random, keys, thread.member.shared().store.current_revision());
     let is_past = request.revision != 0;
-    let result = match random.one_in(3) {
-        true => check_txn(thread, request, &mut random).await,
-        false => check_pages(thread, request).await,
+    let result = match random.below(3) {
+        0 => check_txn(thread, request, &mut random).await,
+        1 => check_parts(thread, request, random.below(50_000)).await,
+        _ => check_pages(thread, request).await,
     };
     let checked = match result {
         Ok(checked) => checked,
@@ -81,18 +84,56 @@ async fn check_pages(thread: &Thread<'_>, mut request: RangeRequest) -> Result<C
     Ok(Ok(()))
 }
 
-/// The transaction compares the values of the range, so it reads rows before it chooses its branch.
-async fn check_txn(thread: &Thread<'_>, range: RangeRequest, random: &mut Random) -> Result<Checked, Error> {
-    let bound = Bytes::from(random.below(10u8).to_string());
-    let condition = Compare {
+/// The records are written in parts of so many bytes, as by a transport. Each part may miss the caches.
+async fn check_parts(thread: &Thread<'_>, request: RangeRequest, bytes: usize) -> Result<Checked, Error> {
+    /// The tag of `kvs` in a response.
+    const KVS: u8 = 0x12;
+    let call = admit_root(thread, Method::Range).await?;
+    let mut selected = range::range(thread, &call, &request).await?.selected;
+    let (flow, mut encoded, mut next) = (Flow::of(thread, &call, &request.key), Vec::new(), 0);
+    while next < selected.records.len() {
+        let is_whole = selected.records.is_faster_at_once(bytes);
+        let part = selected.records.part(next, if is_whole { usize::MAX } else { bytes });
+        let (from, to) = (part.start, part.end);
+        let write = move |selected: &mut Selected| {
+            let prefix = |length, out: &mut BytesMut| {
+                out.put_u8(KVS);
+                prost::encode_length_delimiter(length, out).expect("the buffer grows");
+            };
+            let mut out = BytesMut::new();
+            selected.records.write(from..to, &mut out, prefix).map(|()| out)
+        };
+        let written;
+        (written, selected) = flow.read_rows(bytes, selected, write).await?;
+        encoded.extend_from_slice(&written?);
+        next = to;
+    }
+    let mut response =
+        RangeResponse { count: selected.count, more: selected.more, ..RangeResponse::default() };
+    response.merge(&encoded[..]).map_err(Error::Malformed)?;
+    Ok(thread.env(|env| compare(&env.checks.model, &request, selected.revision, &response)))
+}
+
+/// The condition that each key of a range has a greater value or version.
+pub(crate) fn all_exceed(range: &RangeRequest, bound: TargetUnion) -> Compare {
+    let target =
+        if let TargetUnion::Value(_) = bound { CompareTarget::Value } else { CompareTarget::Version };
+    Compare {
         result: CompareResult::Greater.into(),
-        target: CompareTarget::Value.into(),
+        target: target.into(),
         key: range.key.clone(),
         range_end: range.range_end.clone(),
-        target_union: Some(TargetUnion::Value(bound.clone())),
-    };
+        target_union: Some(bound),
+    }
+}
+
+/// The transaction compares the values of the range, so it reads rows before it chooses its branch.
+async fn check_txn(thread: &Thread<'_>, range: RangeRequest, random: &mut Random) -> Result<Checked, Error> {
+    let (bound, version) = (Bytes::from(["", "2", "5"][random.below(3) as usize]), random.below(2));
+    let bounds = [TargetUnion::Version(version), TargetUnion::Value(bound.clone())];
+    let conditions = bounds.map(|bound| all_exceed(&range, bound)).into();
     let ops = vec![RequestOp { request: Some(Request::RequestRange(range.clone())) }];
-    let request = TxnRequest { compare: vec![condition], success: ops.clone(), failure: ops };
+    let request = TxnRequest { compare: conditions, success: ops.clone(), failure: ops };
     let ClientAnswer::Done(reply) = serve(thread, ClientRequest::Txn(request)).await? else {
         return Err(Error::UnexpectedReply);
     };
@@ -102,7 +143,7 @@ async fn check_txn(thread: &Thread<'_>, range: RangeRequest, random: &mut Random
     };
     Ok(thread.env(|env| {
         let found = inside(&env.checks.model, &range, reply.revision);
-        let holds = !found.is_empty() && found.iter().all(|kv| kv.value > bound);
+        let holds = !found.is_empty() && found.iter().all(|kv| kv.version > version && kv.value > bound);
         ensure!(
             txn.succeeded == holds,
             "a transaction takes the wrong branch at revision {}",

@@ -6,11 +6,13 @@ use std::pin::pin;
 use api::Method;
 use api::etcdserverpb::{LeaseKeepAliveRequest, ResponseHeader};
 use apply::{Body, Reply};
+use bytes::Bytes;
 use engine::Error;
 use futures_util::{StreamExt as _, stream};
+use prost::Message as _;
 use service::keep_alive::{KeepAliveError, keep_alive};
 use service::kv::{self, KvReply};
-use service::{Call, Credentials, leases, range};
+use service::{Call, Credentials, EncodedTxn, leases, range};
 
 use super::checks::ensure;
 use super::event::Event;
@@ -81,7 +83,9 @@ pub(crate) async fn serve(
         }
         ClientRequest::Txn(request) => {
             let call = admit(Method::Txn).await?;
-            whole(&call, kv::decoded_txn(thread, &call, request).await?).await
+            let mut encoded = EncodedTxn::default();
+            encoded.merge(Bytes::from(request.encode_to_vec())).expect("it keeps any bytes");
+            whole(&call, kv::txn(thread, &call, encoded).await?).await
         }
         ClientRequest::Compact(request) => {
             let response = kv::compact(thread, &admit(Method::Compact).await?, request).await?;
