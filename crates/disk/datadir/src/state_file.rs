@@ -20,6 +20,8 @@ pub enum StateFile {
     LogId,
     /// A marker: the member lacks log entries that it has acknowledged, and must not vote.
     LostEntries,
+    /// A marker: a peer of this member has run etcd.
+    MetEtcd,
     /// A marker: the cluster has gone on without this directory, which must not start.
     Outdated,
     /// A marker: the member's data differ from those of a majority, so it serves no keys.
@@ -80,6 +82,7 @@ impl StateFile {
             Self::Outdated => "outdated",
             Self::Outvoted => "outvoted",
             Self::SecondName => "second-name",
+            Self::MetEtcd => "met-etcd",
             Self::SecretIsDemanded => "secret-is-demanded",
             Self::Moments => "moments",
             Self::Repair | Self::RepairInProgress => "repair.json",

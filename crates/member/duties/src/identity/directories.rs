@@ -1,6 +1,7 @@
 //! Keeps the [`DirectoryIds`] of a member in the file `directory-ids`, and stops a member that a majority refuses.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use datadir::{DataDir, StateFile};
@@ -63,9 +64,23 @@ pub(super) async fn monitor(host: &impl IdentityHost) -> String {
         }
         let has_waiting = remember(host).await;
         host.sleep(INTERVAL).await;
+        remember_etcd(host).await;
         if !has_waiting {
             host.shared_identity().news.notified().await;
         }
+    }
+}
+
+/// Stores that a peer runs etcd. After a restart, that peer may be silent when a doubtful learner is applied.
+async fn remember_etcd(host: &impl IdentityHost) {
+    let shared = host.shared_identity();
+    if shared.met_etcd.load(Ordering::Relaxed) || host.oldest_etcd().is_none() {
+        return;
+    }
+    let dir = shared.dir.clone();
+    match host.with_files(move |_, _| dir.mark(StateFile::MetEtcd)).await.and_then(|done| Ok(done?)) {
+        Ok(()) => shared.met_etcd.store(true, Ordering::Relaxed),
+        Err(error) => tracing::warn!(%error, "cannot create member/met-etcd"),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use backup::Origin;
@@ -49,6 +50,8 @@ pub struct SharedIdentity {
     pub(super) loaded_origin: Origin,
     pub(super) unknown_peers: UnknownPeers,
     pub(super) standbys: SharedStandbys,
+    /// Set once [`StateFile::MetEtcd`] exists.
+    pub(crate) met_etcd: AtomicBool,
     /// When the member began to serve.
     pub(super) serves_since: OnceLock<Duration>,
     /// Its state is recent enough to be compared with another cluster's.
@@ -66,6 +69,7 @@ impl SharedIdentity {
             identity: Mutex::new(identity),
             loaded_origin,
             standbys: SharedStandbys::load(&dir),
+            met_etcd: AtomicBool::new(dir.has(StateFile::MetEtcd)?),
             dir,
             news: Notify::new(),
             unknown_peers: UnknownPeers::default(),

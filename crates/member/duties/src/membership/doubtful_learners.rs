@@ -2,6 +2,8 @@
 //!
 //! This is the only place where applying an entry depends on the network. The thread "apply" waits for [`ask`], and then calls [`decide`].
 
+use std::sync::atomic::Ordering;
+
 use apply::Evidence;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -57,7 +59,7 @@ pub fn decide(host: &impl PeerPrograms, learner: u64, response: Option<Evidence>
         Some((3, ..=5, _)) => Evidence::Limit(1),
         Some(_) => Evidence::Limit(host.settings().max_learners),
         // No entry of a leader of Cairn with these flags exceeds this limit. Planted: restart-forgets-etcd.
-        None if has_unknown_peer(host) && !planted::is("restart-forgets-etcd") => {
+        None if may_have_silent_etcd(host) && !planted::is("restart-forgets-etcd") => {
             Evidence::Limit(host.settings().learner_limit())
         }
         None => Evidence::NO_ETCD,
@@ -73,9 +75,12 @@ pub fn decide(host: &impl PeerPrograms, learner: u64, response: Option<Evidence>
     evidence
 }
 
-/// Whether a member that has started may run etcd, although it has not connected to this process. Only Cairn presents the ID of its
-/// directory, and these IDs outlast a restart.
-fn has_unknown_peer(host: &impl PeerPrograms) -> bool {
+/// Whether the etcd that an earlier process has met may still be a member, although it has not connected to this one. Only Cairn presents
+/// the ID of its directory, and these IDs outlast a restart.
+fn may_have_silent_etcd(host: &impl PeerPrograms) -> bool {
+    if !host.shared_identity().met_etcd.load(Ordering::Relaxed) {
+        return false;
+    }
     let (cluster, cairns) = (host.cluster(), host.shared_identity().lock().directories().peers.clone());
     let has_started = |id| cluster.members.get(&id).is_some_and(|one| !one.name.is_empty());
     !host.urls_of_possible_etcds(|id| has_started(id) && !cairns.contains_key(&id)).is_empty()
