@@ -71,6 +71,11 @@ impl ReadQueue {
         self.newest
     }
 
+    /// True if a round up to `number` has not ended.
+    pub(crate) fn is_waiting_for(&self, number: u64) -> bool {
+        self.rounds.front().is_some_and(|round| round.number <= number)
+    }
+
     /// The number in heartbeats: that of the newest round, if one is under way.
     pub(crate) fn context(&self) -> Option<u64> {
         (!self.rounds.is_empty()).then_some(self.newest)
@@ -85,7 +90,6 @@ impl ReadQueue {
         none_was_ahead: impl Fn(u64) -> bool,
         mut answer: impl FnMut(Asker, Index),
     ) {
-        assert!(number <= self.newest, "round {number} is confirmed, but {} is the newest", self.newest);
         let is_covered = |round: &Round| round.index <= commit || none_was_ahead(round.number);
         while self.rounds.front().is_some_and(|round| round.number <= number && is_covered(round)) {
             let Some(round) = self.rounds.pop_front() else { break };

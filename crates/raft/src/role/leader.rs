@@ -330,7 +330,12 @@ impl Leader {
             return;
         }
         if self.reads.wants_round() {
-            self.reads.start_round(self.read_index(state));
+            let index = self.read_index(state);
+            // `cairn check linearizability` must find that planted bug by its stale reads.
+            let covers = self.progress.values().all(|one| one.announced.index <= index)
+                || planted::is("read-below-announced");
+            assert!(covers, "the read index {index} is below what a follower may have committed");
+            self.reads.start_round(index);
             self.broadcast_heartbeat(state);
         }
         self.confirm_reads(state);
@@ -349,6 +354,13 @@ impl Leader {
             false => progress.get(&id).map_or(0, |p| p.round),
         };
         let confirmed = reached_jointly(state.membership.sides(), echoed).min(newest);
+        // `cairn check linearizability` must find that planted bug by its stale reads.
+        if self.reads.is_waiting_for(confirmed) && !planted::is("one-follower-confirms") {
+            let has_echoed =
+                |id| Some(id == me || progress.get(&id).is_some_and(|one| one.round >= confirmed));
+            let verdict = verdict_jointly(state.membership.sides(), has_echoed);
+            assert!(verdict == Verdict::Won, "no quorum has responded to the confirmed round {confirmed}");
+        }
         let (reads, messages) = (&mut state.out.reads, &mut state.out.messages);
         let term = state.term;
         let commit = state.log.commit();
