@@ -36,6 +36,9 @@ const MAX_IDLE_STARTS: usize = 16;
 /// frames are unread, and one burst on such a stream can make that many.
 const CROWDED: usize = 1_024;
 
+/// So many responses at once share their frames on a crowded stream.
+const BURST: usize = 32;
+
 /// A piece that fills an HTTP/2 frame takes no further response, since growing it would copy it.
 const FULL_PIECE: usize = 16 << 10;
 
@@ -140,8 +143,8 @@ impl Encoder {
     }
 
     fn shares_frames(&self) -> bool {
-        self.lag.is_behind()
-            || self.frames.hub(|hub, stream| hub.watchers(stream) + hub.waiting(stream)) > CROWDED
+        let (watchers, waiting) = self.frames.hub(|hub, stream| (hub.watchers(stream), hub.waiting(stream)));
+        self.lag.is_behind() || watchers + waiting > CROWDED && self.starts.len() + waiting >= BURST
     }
 
     /// Makes the next piece, and reserves its memory.
