@@ -345,6 +345,31 @@ async fn an_export_is_imported_elsewhere_and_undone() -> Result<()> {
     Ok(())
 }
 
+/// Helm's secrets are such a folder.
+#[tokio::test]
+async fn a_long_list_reads_no_values_in_a_late_folder_and_shows_the_keys_after_it() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let small = (0..6).flat_map(|folder| (0..1 + (16 << folder)).map(move |n| format!("/r/{folder}/{n}")));
+    desk.file(&Vec::from_iter(small.chain(["/r/m", "/r/n/x", "/r/o"].map(String::from))), "shown")?;
+    desk.ok("import f --yes")?;
+    desk.file(&Vec::from_iter((0..200).map(|n| format!("/r/large/{n}"))), &"v".repeat(10_000))?;
+    desk.ok("import f --yes")?;
+    let sent = || -> Result<f64> {
+        let page = get(desk.server.client_port(), "/metrics")?.body;
+        let line =
+            page.lines().find_map(|line| line.strip_prefix("etcd_network_client_grpc_sent_bytes_total "));
+        Ok(line.unwrap_or_default().parse()?)
+    };
+    let before = sent()?;
+    let listed = desk.ok("ls -l /r/")?;
+    let bytes = sent()? - before;
+    ensure!(bytes < 200_000.0, "{bytes} bytes");
+    let rows = Vec::from_iter(listed.lines().filter(|line| line.starts_with("/r/")));
+    let shown = rows.iter().filter(|row| row.contains("shown")).count();
+    assert_eq!((rows.len(), shown), (10, 2), "{listed}");
+    Ok(())
+}
+
 #[tokio::test]
 async fn an_export_has_one_revision_although_keys_change_meanwhile() -> Result<()> {
     let desk = Desk::new(&[])?;

@@ -82,6 +82,16 @@ impl<'a> Pages<'a> {
         self.has_more &= self.request.key != self.request.range_end;
     }
 
+    /// Continues with a small page that begins at `key`.
+    pub(crate) fn restart_at(&mut self, key: Bytes) {
+        (self.request.key, self.request.limit, self.has_more) = (key, FIRST_KEYS, true);
+    }
+
+    /// Keeps the next page in proportion to the `used` keys of the last one.
+    pub(crate) fn limit_to(&mut self, used: usize) {
+        self.request.limit = self.request.limit.min(FIRST_KEYS * used as i64);
+    }
+
     /// Starts with small pages again, if they have reached their full size.
     pub(crate) fn shrink_if_grown(&mut self) {
         if !self.is_growing {

@@ -2,6 +2,7 @@
 //!
 //! A page that ends inside a folder is followed by one that begins after it. Pages grow as for any list, so one request covers many
 //! small folders. Once a page of the full size lies within one folder, they start small again, so large folders are hardly read.
+//! `-l` shows no value inside a folder, so it asks for values only while the pages have keys outside of folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,18 +63,13 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
     let mut table = Sheet::new(&[" name", "size", "ttl", " value"]);
     let (mut out, mut is_empty) = (Printer::new(), true);
     loop {
-        let entries = match response {
+        let mut entries = match response {
             Ok(Some(page)) => entries(page.kvs, &prefix, &separator),
             Ok(None) => break,
             Err(error) => return Err(pages.failure(error).await),
         };
         is_empty &= entries.is_empty();
-        if let Some(Entry::Folder(folder)) = entries.last() {
-            pages.skip(folder);
-        }
-        if let [Entry::Folder(_)] = entries[..] {
-            pages.shrink_if_grown();
-        }
+        plan_next_page(&mut pages, &mut entries, is_long);
         let ttls = if is_long { Some(ttls(&cluster, &entries).await?) } else { None };
         for entry in &entries {
             match ttls.as_ref() {
@@ -89,6 +85,28 @@ pub(super) async fn list(mut call: Call) -> Result<(), Failure> {
         eprintln!("No key begins with {}.", sheet::key(&prefix));
     }
     if table.rows.is_empty() { Ok(()) } else { table.print() }
+}
+
+/// Chooses the start and size of the page after these entries, and whether it has values. Removes the entries that it must read again.
+fn plan_next_page(pages: &mut Pages<'_>, entries: &mut Vec<Entry>, is_long: bool) {
+    let first_key = entries.iter().enumerate().find_map(|(at, entry)| match entry {
+        Entry::Key(pair) => Some((at, pair.key.clone())),
+        Entry::Folder(_) => None,
+    });
+    let had_values = !pages.request.keys_only;
+    pages.request.keys_only = !is_long || first_key.is_none();
+    if let Some((at, key)) = first_key.filter(|_| is_long && !had_values) {
+        entries.truncate(at);
+        return pages.restart_at(key);
+    }
+    if let Some(Entry::Folder(folder)) = entries.last() {
+        pages.skip(folder);
+    }
+    if !pages.request.keys_only {
+        pages.limit_to(entries.len());
+    } else if let [Entry::Folder(_)] = entries[..] {
+        pages.shrink_if_grown();
+    }
 }
 
 /// The entries of a page. A separator that the prefix lacks is no level, so `/app` lists the contents of `/app/`.
