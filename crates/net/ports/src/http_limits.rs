@@ -30,7 +30,7 @@
 //! | tonic: deadlines | ignored | `calls/deadline.rs` | kept |
 //! | rustls: time for a handshake | any | 10 s (`tls/server.rs`) | grpc: 2 min, net: 5 min |
 //! | rustls: a message of a handshake, such as a chain of certificates | 64 KiB | as it is | 256 KiB |
-//! | rustls: a session that is resumed | allowed | never (`tls/server.rs`) | allowed |
+//! | rustls: a session that is resumed | allowed | allowed, and checked again (`tls/tickets.rs`) | allowed |
 //! | rustls: records of a TLS 1.2 connection with AES-GCM | 2^24 | any (`tls/record_limit.rs`) | any |
 //! | system: connections that wait to be accepted | | 4,096 (`listen`) | the same |
 //! | system: open connections | | by the limit of open files (`tls/connection_limit.rs`) | the same |
