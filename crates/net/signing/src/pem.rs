@@ -73,8 +73,12 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
     let (text, ..) = encoding_rs::UTF_8.decode(file);
     let mut rest = &*text;
     let mut found = Vec::new();
-    while let Some((_, after)) = rest.split_once(BEGIN) {
+    while let Some((before, after)) = rest.split_once(BEGIN) {
         rest = after;
+        // As in etcd, a block that is commented out does not count.
+        if before.trim_end_matches([' ', '\t']).ends_with('#') {
+            continue;
+        }
         let Some((label, after)) = after.split_once(DASHES) else { break };
         // The label must be alone on its line. Otherwise the line ends are lost, and the file is rejected.
         let is_line = after.trim_start_matches([' ', '\t']).starts_with(['\n', '\r']);
@@ -206,6 +210,10 @@ mod tests {
         let block = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----";
         assert_eq!(read(&format!("{block}{block}")), [good.clone(), good.clone()]);
         assert_eq!(read(&format!("{}{block}", block.replace("AAAA", "A%AA"))), [bad.clone(), good.clone()]);
+        for mark in ["#", "# "] {
+            let old = format!("{mark}{}\n", block.replace('\n', &format!("\n{mark}")));
+            assert_eq!(read(&format!("{old}{block}\n{old}")), std::slice::from_ref(&good));
+        }
         // A block without an end does not include the next one.
         assert_eq!(read(&format!("-----BEGIN CERTIFICATE-----\nAAAA\n{block}")), [bad.clone(), good.clone()]);
         assert_eq!(read(&format!("{block}\n-----BEGIN CERTIFICATE-----\nAAAA")), [good, bad]);
