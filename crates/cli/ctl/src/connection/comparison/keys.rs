@@ -73,11 +73,14 @@ async fn compare_once(members: &[(String, Link)], patience: Duration) -> Result<
         }))
     };
     let goal = statuses().await?.iter().map(|status| status.raft_index).max().unwrap_or(0);
+    let mut behind = None;
     for (name, link) in members {
-        let behind = |why| NoHash { why: format!("cannot get the hash of {name}: {why}"), is_denied: false };
-        catch_up(link, goal, patience).await.map_err(behind)?;
+        if let Err(why) = catch_up(link, goal, patience).await {
+            behind = Some(format!("cannot compare the latest writes of {name}: {why}"));
+            break;
+        }
     }
-    // All members have this revision, and it includes every write that was committed before.
+    // All members have this revision. Unless one is behind, it includes every write that was committed before.
     let revision = statuses().await?.iter().map(|status| status.header.unwrap_or_default().revision).min();
     let revision = revision.unwrap_or(0);
     let hashes = try_join_all(members.iter().map(|(member, link)| async move {
@@ -95,7 +98,8 @@ async fn compare_once(members: &[(String, Link)], patience: Duration) -> Result<
                 .to_owned(),
         ));
     }
-    Ok(keys)
+    // A member can be behind because the others refuse it for its data.
+    Ok(behind.filter(|_| !matches!(keys, Keys::Different(_))).map_or(keys, Keys::NotCompared))
 }
 
 fn judge(revision: i64, hashes: &[Hash<'_>]) -> Keys {
