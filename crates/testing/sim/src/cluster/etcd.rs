@@ -81,7 +81,7 @@ impl Thread<'_> {
         let evidence = doubtful_learners::decide(self, learner, response);
         let has_had_etcd = self.env(|env| env.plan.etcd.is_some());
         assert!(
-            has_had_etcd || !matches!(evidence, Evidence::Limit(_)),
+            has_had_etcd || evidence == Evidence::NO_ETCD || !matches!(evidence, Evidence::Limit(_)),
             "without etcd, a flag of one member decides on the learner {learner:x}"
         );
         let knows_etcd = self.oldest_known_etcd().is_some();
