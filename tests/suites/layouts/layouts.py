@@ -41,7 +41,21 @@ from suites.layouts.holdings import (
     source,
     unpack_fixtures,
 )
-from suites.layouts.sandbox import ETCD, NEW, READY, RELEASED, WORK, Server, copy, enter, keys, put, run, started, variables
+from suites.layouts.sandbox import (
+    ETCD,
+    NEW,
+    READY,
+    RELEASED,
+    WORK,
+    Server,
+    copy,
+    enter,
+    keys,
+    put,
+    run,
+    started,
+    variables,
+)
 
 Result = TypeVar("Result")
 HERE = Path(__file__).resolve().parent
