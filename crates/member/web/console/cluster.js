@@ -352,8 +352,9 @@ function backups(leader) {
     `Revisions ${count(backup.oldest_revision)} to ${count(backup.revision)}. `,
     ...(backup.drill_time ? ['Last good restore drill: ', ago(backup.drill_time), '.'] : ['No restore drill yet.']),
   ];
+  const from = backup.oldest_time ? `from ${dateTime(backup.oldest_time)} ` : '';
   return [
-    line(`Restorable from ${dateTime(backup.oldest_time ?? 0)} up to `, ago(backup.time), '.'),
+    line(`Restorable ${from}up to `, ago(backup.time), '.'),
     h('p', { class: 'faint' }, ...details, ` Full backup: ${size(backup.size)}.`),
   ];
 }
