@@ -153,6 +153,11 @@ def run_trial(binary: pathlib.Path, count: int, script: pathlib.Path) -> int:
             return trial.run(site, count, script)
 
 
+def module_of(scenario: str) -> str:
+    """The name of its module, without the package."""
+    return SCENARIOS[scenario].__module__.rpartition(".")[2]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         "scripts/test/guides",
@@ -183,9 +188,9 @@ def main() -> None:
     if options.list:
         return
     modules = {"in_docker": "docker"} | dict.fromkeys(("accidents", "changing", "revoking", "unprepared"), "apply")
-    parts = {name: modules.get(SCENARIOS[name].__module__, "rest") for name in options.only or SCENARIOS}
+    parts = {name: modules.get(module_of(name), "rest") for name in options.only or SCENARIOS}
     names = [name for name, part in parts.items() if options.part in (None, part)]
-    in_containers = [SCENARIOS[name].__module__ in ("in_docker", "swapping") for name in names]
+    in_containers = [module_of(name) in ("in_docker", "swapping") for name in names]
     with (
         folder_in_memory() as packages,
         # A scenario mostly waits.
