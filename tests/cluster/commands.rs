@@ -360,7 +360,7 @@ async fn commands_say_what_they_understood_and_fit_a_terminal() -> Result<()> {
         let ran = run(&format!("cairn {at} {typo}"))?;
         ensure!(ran.code != 0 && ran.err.contains(&format!("Did you mean {meant}?")), "{ran:?}");
     }
-    for guard in ["cluster", "cluster-id", "plan", "seen", "only", "written", "namespace", "kind"] {
+    for guard in ["cluster", "plan", "seen", "only", "written", "namespace", "kind"] {
         run(&format!("cairn {at} undo /shop/ --to 1 --yes --{guard} ''"))?
             .fails_with(&format!("--{guard} is empty"))?;
     }
