@@ -3,14 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const OUTSIDE_DOCS: [&str; 7] = [
+const OUTSIDE_DOCS: [&str; 10] = [
     "README.md",
     "ARCHITECTURE.md",
+    ".github/CONTRIBUTING.md",
     ".github/SECURITY.md",
     "benches/README.md",
     "scripts/README.md",
     "tests/README.md",
+    "tests/correctness.md",
     "tests/known-etcd-bugs.md",
+    "tests/linearizability.md",
 ];
 
 /// The pages and headings that the releases since 0.7.0 name, each below the text that names it.
@@ -40,7 +43,7 @@ pub(crate) fn top() -> PathBuf {
 
 /// The Markdown files of the manual.
 pub(crate) fn pages_in_docs() -> Vec<PathBuf> {
-    let folders = ["docs", "docs/reference", "docs/contributing"];
+    let folders = ["docs", "docs/reference"];
     let entries = folders.into_iter().flat_map(|dir| fs::read_dir(top().join(dir)).unwrap());
     entries.map(|entry| entry.unwrap().path()).filter(|path| is_page(path)).collect()
 }

@@ -31,9 +31,6 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("cargo install ", "builds, and changes the machine"),
     ("kubectl ", "needs Kubernetes; scripts/test/kubeadm runs them"),
     ("helm upgrade ", "the same"),
-    ("cargo sim ", "builds, and takes its time"),
-    ("scripts/test/simulate ", "the same"),
-    ("scripts/test/histories ", "the same"),
     ("cairn check linearizability", "takes a minute; scripts/test/linearizability has the like"),
     ("scripts/package image", "needs Kubernetes; scripts/test/kubeadm installs the chart"),
     ("scripts/package wheel", "builds; scripts/test/wrappers installs and runs the wheel"),
@@ -74,14 +71,7 @@ const SESSIONS: &[&[&str]] = &[
     &["docs/reference/replicas.md"],
     &["docs/test-your-code.md"],
     &["cairn cert client root", "docs/reference/console.md"],
-    &[
-        "docs/kubernetes.md",
-        "docs/linearizability.md",
-        "docs/recipes.md",
-        "docs/reference/configuration.md",
-        "docs/contributing/README.md",
-        "docs/contributing/correctness.md",
-    ],
+    &["docs/kubernetes.md", "docs/linearizability.md", "docs/recipes.md", "docs/reference/configuration.md"],
 ];
 
 fn read(page: impl AsRef<Path>) -> String {

@@ -45,7 +45,6 @@ const DROPPED: &[(&str, &str)] = &[
 
 fn users_pages() -> Vec<PathBuf> {
     let mut pages = pages_in_docs();
-    pages.retain(|page| !page.starts_with(top().join("docs/contributing")));
     pages.push(top().join("README.md"));
     pages
 }
@@ -105,8 +104,8 @@ fn readmes() -> [String; 2] {
 #[test]
 fn pages_name_versions_and_keep_no_diary() {
     let mut wrong = Vec::new();
-    let others = ["README.md", "ARCHITECTURE.md"].map(|page| top().join(page));
-    for page in pages_in_docs().into_iter().chain(others) {
+    let others = ["ARCHITECTURE.md", ".github/CONTRIBUTING.md", "tests/correctness.md"];
+    for page in users_pages().into_iter().chain(others.map(|page| top().join(page))) {
         let text = fs::read_to_string(&page).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
         let lowercase = text.to_lowercase();
         let phrases = DIARY.iter().copied().filter(|phrase| lowercase.contains(phrase));

@@ -300,7 +300,8 @@ SUITES = {
              tools=[f"etcd-{version}" for version in HISTORY_ETCDS], gate=SERVER),
     ]),
     "manual": Suite(RUST, [Step(Tests("manual"), 0.4, LIGHT, ci=True)],
-                    paths="README.md ARCHITECTURE.md docs/ tests/README.md tests/reference.md tests/suites/guides/pages.py"),
+                    paths="README.md ARCHITECTURE.md .github/CONTRIBUTING.md docs/ tests/README.md tests/correctness.md "
+                          "tests/linearizability.md tests/reference.md tests/suites/guides/pages.py"),
     "memory": Suite(["production"], long=[
         Step("scripts/test/production --memory", 5, 1, "bounded"),
         Step("scripts/test/production --memory --planted", 5, 1, "planted"),
