@@ -55,7 +55,7 @@ const SESSIONS: &[&[&str]] = &[
     &[MEMBER, "docs/README.zh.md"],
     &["docs/getting-started.md"],
     &[MEMBER, "docs/keys.md"],
-    &[MEMBER, "docs/reference/http.md", "docs/reference/inspection.md", "docs/reference/access.md"],
+    &[MEMBER, "docs/reference/http.md", "docs/reference/inspection.md"],
     &[
         "docs/reference/clusters.md",
         // Ends the cluster of `--join`.
