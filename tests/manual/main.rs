@@ -37,7 +37,6 @@ const NOT_REPLAYED: &[(&str, &str)] = &[
     ("go mod edit ", "needs a Go module"),
     ("TEST_ASSET_ETCD=", "needs a controller; crates/cairn/tests/dev.rs starts a member as envtest does"),
     ("go tool pprof ", "needs Go, and takes its time"),
-    ("cairn --endpoints http://10.0.0.9", "needs four machines; tests/robustness/discovery.rs has the like"),
     ("export ETCD=127.0.0.1:2379", "builds, and so do those below; scripts/test/recipes runs them all"),
     ("discovery serve ", "the same"),
     ("python3 docs/recipes/", "the same"),
@@ -57,18 +56,11 @@ const SESSIONS: &[&[&str]] = &[
     &[MEMBER, "docs/keys.md"],
     &[MEMBER, "docs/reference/http.md", "docs/reference/inspection.md"],
     &[
-        "docs/reference/clusters.md",
-        // Ends the cluster of `--join`.
-        "kill -9 %1 %2 %3 && { wait %1 %2 %3; true; }",
-        // The backups and the snapshot that the page restores.
-        "cairn --backup-url file:///srv/backups --listen-peer-urls http://127.0.0.1:5380 \
-         --listen-client-urls http://127.0.0.1:5379 --advertise-client-urls http://127.0.0.1:5379 2> cairn.log &",
-        "cairn --endpoints 127.0.0.1:5379 backup now && cairn --endpoints 127.0.0.1:5379 snapshot save backup.db",
+        "cairn --backup-url file:///srv/backups 2> cairn.log &",
+        "cairn backup now && cairn snapshot save backup.db",
         "docs/reference/recovery.md",
-        "export ETCDCTL_DIAL_TIMEOUT=1m && ETCDCTL_COMMAND_TIMEOUT=1m cairn endpoint health",
         "docs/reference/proxies.md",
     ],
-    &["docs/reference/replicas.md"],
     &["docs/test-your-code.md"],
     &["cairn cert client root", "docs/reference/console.md"],
     &["docs/kubernetes.md", "docs/linearizability.md", "docs/recipes.md", "docs/reference/configuration.md"],

@@ -150,15 +150,13 @@ fn commands_have_one_spelling() {
     }
 }
 
-/// RHEL leaves `/usr/local/bin` out of that path.
+/// RHEL leaves `/usr/local/bin` out of that path. Who installs by hand adds a link, but `cairn apply` does not.
 #[test]
-fn no_command_relies_on_the_path_of_sudo() {
-    for page in users_pages() {
-        let text = fs::read_to_string(&page).unwrap();
-        for step in crate::page::blocks(&text).into_iter().flat_map(|block| block.steps) {
-            let relies = ["sudo cairn ", "sudo -u etcd cairn ", "sudo -u cairn cairn "];
-            assert!(!relies.iter().any(|words| step.command.contains(words)), "{}", page.display());
-        }
+fn no_command_for_the_machines_of_apply_relies_on_the_path_of_sudo() {
+    let text = fs::read_to_string(top().join("docs/production.md")).unwrap();
+    for step in crate::page::blocks(&text).into_iter().flat_map(|block| block.steps) {
+        let relies = ["sudo cairn ", "-u cairn cairn ", "cairn.env cairn "];
+        assert!(!relies.iter().any(|words| step.command.contains(words)), "{}", step.command);
     }
 }
 

@@ -6,7 +6,7 @@ from suites.common.suite import until
 from suites.guides.applying import Fleet, environment
 from suites.guides.deploying import SETTINGS
 from suites.guides.machines import Machine, Site
-from suites.guides.pages import RECOVER
+from suites.guides.pages import PRODUCTION, RECOVER
 
 HOSTILE = "sesame'; touch /pwned; $(touch /pwned) `touch /pwned` @ok@"
 
@@ -34,9 +34,9 @@ def accidents(site: Site) -> None:
         operator.run(f"cairn init 10.0.0.4 --dir third --backup-url file://{path}")
         cluster.refuse(reason, "--dir third --create --package cairn_*.deb")
     for part in ("cairn init", "--files-only"):
-        operator.execute(RECOVER.block("Restore all", part))
-    members[0].execute(RECOVER.block("Restore all", "systemd-run"))
-    operator.execute(RECOVER.block("Restore all", "check cluster"))
+        operator.execute(PRODUCTION.block("Restore all", part))
+    members[0].execute(PRODUCTION.block("Restore all", "systemd-run"))
+    operator.execute(PRODUCTION.block("Restore all", "check cluster"))
     cluster.check(members)
     return_old_machines(operator, old[:2], members[0])
 
@@ -47,9 +47,9 @@ def return_old_machines(operator: Machine, old: list[Machine], member: Machine) 
     until("the old cluster is reported", lambda: "OldClusterRuns" in operator.attempt("cairn status")[1], 120)
     (timeline,) = re.findall(r"timeline\s+(\w{16})", operator.execute(RECOVER.block("The old", "cairn status")))
     for machine in old:
-        machine.execute(RECOVER.block("The old", "disable").for_cairn_service())
+        machine.run("systemctl disable --now cairn")
     member.execute(RECOVER.block("The old", "retire").for_cairn_service().replace(r"\b[0-9a-f]{16}\b", timeline))
-    command = RECOVER.block("Restore all", "systemd-run").commands()[0]
+    command = PRODUCTION.block("Restore all", "systemd-run").commands()[0]
     assert "would restore" in member.run(f"{command} --dry-run")
 
 

@@ -7,7 +7,7 @@ import shlex
 from suites.common.suite import until
 from suites.guides.deploying import SETTINGS, download, link_package
 from suites.guides.machines import Machine, Site
-from suites.guides.pages import INSPECT, PRODUCTION, WITH_INIT, Block
+from suites.guides.pages import PRODUCTION, Block
 from suites.guides.witness import Witness, endpoints
 
 PASSWORD = "open 'sesame' $(touch /pwned)"
@@ -62,8 +62,9 @@ class Fleet:
     def create_idle(self, *settings: Block) -> list[Machine]:
         """The cluster of the production guide, with these edits of its folder. Nothing writes to it."""
         members = [self.site.add() for _ in range(3)]
-        for block in (PRODUCTION.block("Init"), *settings, PRODUCTION.block("Apply"), INSPECT.block(WITH_INIT)):
+        for block in (PRODUCTION.block("Init", "cairn init"), *settings, PRODUCTION.block("Apply")):
             self.operator.execute(block)
+        self.operator.run(". cairn-cluster/client.env")
         return members
 
     def apply(self, flags: str = "") -> str:

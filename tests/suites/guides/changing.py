@@ -7,7 +7,7 @@ from suites.common.suite import until
 from suites.guides.applying import PASSWORD, Fleet, environment, printed
 from suites.guides.deploying import SETTINGS, SETTINGS_BLOCK
 from suites.guides.machines import Machine, Site
-from suites.guides.pages import BY_HAND, CHANGE, PRODUCTION, RECOVER, REPLICAS, WITH_INIT
+from suites.guides.pages import BY_HAND, PRODUCTION, REPLICAS
 from suites.guides.witness import etcd_program
 
 
@@ -15,7 +15,7 @@ def production(site: Site) -> None:
     cluster, operator, machines = Fleet(site), site.operator, site.machines
     for _ in range(3):
         site.add().require_sudo_password(PASSWORD)
-    steps = printed(operator.execute(PRODUCTION.block("Init")))
+    steps = printed(operator.execute(PRODUCTION.block("Init", "cairn init")))
     create = PRODUCTION.block("Apply")
     assert steps.commands() == create.commands() + PRODUCTION.block("Check", "status").commands(), steps.text
     cluster.refuse("pass --create", "--package cairn_*.deb")
@@ -23,7 +23,7 @@ def production(site: Site) -> None:
     assert output.count("Password for sudo") == 1, output
     operator.execute(PRODUCTION.block("Check", "status"))
     operator.run(f"ln -s {os.environ['CAIRN_PROMETHEUS']} /usr/local/bin/prometheus")
-    operator.execute(PRODUCTION.block("Check", "prometheus"))
+    operator.run("prometheus --config.file cairn-cluster/prometheus/prometheus.yml 2> prometheus.log &")
     check_machines(machines)
     check_access(operator)
     cluster.start_writing()
@@ -31,26 +31,26 @@ def production(site: Site) -> None:
         assert reason in operator.attempt(f"command cairn apply <<< {typed}")[1], operator.output()
 
     renew(cluster)
-    operator.execute(CHANGE.block("Apply a setting"))
+    operator.execute(PRODUCTION.block("Edit a setting"))
     assert {environment(machine)["ETCD_QUOTA_BACKEND_BYTES"] for machine in machines} == {str(8 << 30)}
     api = "curl -fsS 127.0.0.1:9090/api/v1"
     until("all are scraped", lambda: operator.attempt(f"{api}/query?query=etcd_server_id")[1].count(":2381") == 3)
     assert "CairnCertificateExpires" in operator.run(f"{api}/rules")
 
     fourth, first_run = site.add(), environment(machines[0])["INVOCATION_ID"]
-    operator.execute(CHANGE.block("List a new machine"))
+    operator.execute(PRODUCTION.block("Add or remove", "--package"))
     cluster.lead(fourth)
-    operator.execute(CHANGE.block("Take a machine off"))
+    operator.execute(PRODUCTION.block("Add or remove", "--remove"))
     fourth.run("! systemctl is-enabled cairn && ! systemctl is-active cairn && ls /var/lib/cairn/member/cairn.redb")
     cluster.lead(machines[0])
     machines[2].run("systemctl stop cairn && rm -r /var/lib/cairn/member && ln -s member /var/lib/cairn/")
     cluster.refuse("10.0.0.3 is skipped: /var/lib/cairn/member is unreadable", "--overwrite 10.0.0.3")
     machines[2].power_off()
     fifth = site.add()
-    operator.execute(RECOVER.block("Replace a machine"))
-    machines[1].execute(RECOVER.block("Replace a disk", "sudo mv"))
+    operator.execute(PRODUCTION.block("Replace a machine"))
+    machines[1].execute(PRODUCTION.block("Replace a disk", "sudo mv"))
     cluster.refuse("is a member without data", "--package cairn_*.deb")
-    operator.execute(RECOVER.block("Replace a disk", "--overwrite"))
+    operator.execute(PRODUCTION.block("Replace a disk", "--overwrite"))
     assert environment(machines[0])["INVOCATION_ID"] == first_run, "a member has restarted"
     cluster.stop_writing()
     cluster.check([*machines[:2], fifth])
@@ -84,7 +84,7 @@ def check_access(operator: Machine) -> None:
 
 def renew(cluster: Fleet) -> None:
     operator, before, earlier = cluster.operator, cluster.states(), cluster.copy_folder()
-    operator.execute(CHANGE.block("Issue new"))
+    operator.execute(PRODUCTION.block("Issue new"))
     assert cluster.states() == before, "a member has restarted, or has other settings"
     assert not re.search("certificate|alert|x509", operator.run("cat errors"))
     for machine in cluster.site.machines:
@@ -98,7 +98,7 @@ def standbys(site: Site) -> None:
     """The cluster moves to its standbys, which are then lost."""
     cluster, operator = Fleet(site), site.operator
     first, second = cluster.create(), [site.add() for _ in range(3)]
-    operator.execute(REPLICAS.block(WITH_INIT, "--standby"))
+    operator.execute(PRODUCTION.block("Standbys", "--standby"))
     stale = cluster.copy_folder()
     operator.run("cairn init --promoted")
     cluster.refuse("lists it as a standby")
@@ -108,7 +108,7 @@ def standbys(site: Site) -> None:
     # A standby that joins by itself after the plan was printed needs another step than the planned one.
     voters = "cairn member list --endpoints https://10.0.0.4:2379 | grep -c ', started, .*, false$'"
     operator.run(f"{voters} | grep -x 3 # repeat until the other standbys have joined")
-    operator.execute(REPLICAS.block(WITH_INIT, "--promoted\n…\n$ cairn apply"))
+    operator.execute(PRODUCTION.block("Standbys", "--promoted\ncairn apply"))
     assert ["ETCD_REPLICA_OF" in environment(machine) for machine in site.machines] == [True] * 3 + [False] * 3
     cluster.refuse("newest copy", f"--dir {stale}")
     cluster.stop_writing()
@@ -117,14 +117,14 @@ def standbys(site: Site) -> None:
     for machine in second:
         machine.power_off()
     operator.execute(REPLICAS.block("Recover", "promote").replace(r"\bm1\b", "10.0.0.1"))
-    rebuild = REPLICAS.block(WITH_INIT, "--remove")
+    rebuild = PRODUCTION.block("Standbys", "--remove")
     operator.run(rebuild.commands()[0])
     second[0].power_on()
     output = cluster.fail("move the subdirectory `member`", "--dry-run")
     for machine in (*first[1:], second[0]):
         assert re.search(f"{machine.address} has .*move the subdirectory `member`", output), output
         machine.execute(REPLICAS.block("Recover", "sudo mv").for_cairn_service())
-    operator.execute(rebuild.replace(r"\A.*\n…\n", ""))
+    operator.execute(rebuild.replace(r"\A.*\n", ""))
     cluster.check(first)
 
 

@@ -4,26 +4,28 @@ import re
 
 from suites.common.suite import until
 from suites.guides.applying import Fleet
-from suites.guides.machines import Machine, Site, at_once
-from suites.guides.operating import DEFAULT_CLUSTER
-from suites.guides.pages import BACKUP, ERASE, INSPECT, SECURITY, TENANTS, TROUBLESHOOTING, UNDO, WITH_INIT, Block
+from suites.guides.machines import Machine, Site
+from suites.guides.migrated import DELETE_OLD_BACKUPS, LEAKED
+from suites.guides.operating import DEFAULT_CLUSTER, RESTORE_FILE, SET_ASIDE
+from suites.guides.pages import BACKUP, ERASE, INSPECT, SECURITY, TENANTS, TROUBLESHOOTING, UNDO, Block
+from suites.guides.recovering import FINISH, PREPARE, RESTORE, follow
 from suites.guides.witness import Witness
-
-LEAKED = "hunter2-leaked"
 
 
 def daily(site: Site) -> None:
     cluster, operator = Fleet(site), site.operator
     compress = Block("one member compresses", "", "echo ETCD_COMPRESSION=zstd >> cairn-cluster/10.0.0.1/cairn.env")
-    members = cluster.create_idle(TENANTS.block(WITH_INIT), compress)
+    keep = Block("all keep history", "", "echo ETCD_KEEP_HISTORY=6h >> cairn-cluster/cluster.env")
+    members = cluster.create_idle(keep, compress)
     cluster.lead(members[0])
     until("it has no problem", lambda: "Nothing needs" in operator.run("cairn status"))
     for block in (*TROUBLESHOOTING.blocks, *INSPECT.blocks):
         operator.execute(block)
     undo(operator, members[0])
     add_user, try_certificate = SECURITY.below("Users and roles")
-    for block in (add_user, SECURITY.block(WITH_INIT), try_certificate):
-        operator.execute(block)
+    operator.execute(add_user)
+    operator.run("cairn cert client ann --dir cairn-cluster/certs")
+    operator.execute(try_certificate)
     operator.execute(BACKUP.block("A snapshot"))
     operator.execute(TENANTS.block("Keep history", "tenant set"))
     operator.execute(TENANTS.block("Several"))
@@ -38,14 +40,12 @@ def undo(operator: Machine, member: Machine) -> None:
     assert operator.run(orders) == "order 1\norder 2\n"
 
     operator.run("cairn del /shop/orders --prefix")
-    operator.execute(BACKUP.block("Check", "backup now"))
-    member.execute(BACKUP.block("Check", "backup verify").for_cairn_service())
-    verify = BACKUP.block(WITH_INIT, "systemd-run")
-    member.execute(verify)
+    operator.execute(BACKUP.block("Check"))
+    # The service's settings have the URL.
+    as_service = RESTORE.commands()[0].partition("restore")[0]
+    assert "can be restored" in member.run(f"{as_service} backup verify")
     operator.run("cairn compact --physical 14")
     operator.execute(UNDO.block("From a backup", "scp"))
-    # The service's settings have the URL.
-    as_service = verify.commands()[0].removesuffix("backup verify")
     from_backup = UNDO.block("From a backup", "--backup-url").for_cairn_service()
     member.execute(
         from_backup.replace(r'sudo -u cairn ".*?" ', as_service).replace(r"--backup-url \S+", "--from-backup")
@@ -67,16 +67,15 @@ def erase_a_secret(operator: Machine, members: list[Machine]) -> None:
     operator.execute(ERASE.block("2."))
     for machine in members:
         machine.run(f"grep -rq {LEAKED} /var/lib/cairn/member/wal && grep -rq {LEAKED} /srv/backups")
-    at_once(members, ERASE.block("3.", "systemctl").for_cairn_service())
-    prepare, restore, start = ERASE.below(WITH_INIT)
-    operator.execute(prepare)
-    first.execute(restore)
-    operator.execute(start)
+    setting = ERASE.block("3.").replace(r"\| sudo tee.*", ">> cairn-cluster/cluster.env")
+    operator.run(f"scp -q clean.db {first.address}: && {setting.text}")
+    follow([SET_ASIDE, PREPARE, RESTORE_FILE.replace("backup.db", "clean.db"), FINISH], operator, members)
     witness.check_cluster(members, "https")
     assert DEFAULT_CLUSTER not in operator.run("cairn status")
-    verify, search = (block.for_cairn_service() for block in ERASE.below("6."))
-    first.execute(verify)
-    assert "/var/lib/cairn-leaked/" in first.run(search.commands()[-1]), "the search misses a copy"
+    operator.execute(ERASE.block("4.", "backup verify"))
+    first.run(DELETE_OLD_BACKUPS)
+    search = ERASE.block("4.", "grep").for_cairn_service()
+    assert "/var/lib/cairn-old/" in first.run(search.commands()[-1]), "the search misses a copy"
     for machine in members:
         machine.execute(search)
         assert machine.attempt(f"grep -rl -e {LEAKED} -e /app/ /var/lib/cairn /srv/backups") == (1, "")

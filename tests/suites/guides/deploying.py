@@ -8,10 +8,10 @@ from suites.guides.witness import Witness
 
 SETTINGS = "/etc/cairn/cairn.env"
 SECRET = secrets.token_hex(32)
-START = BY_HAND.block("Start by hand", "systemctl")
+START = BY_HAND.block("Start the members", "systemctl")
 ADD_USER = BY_HAND.block("Install", "useradd")
 SETTINGS_BLOCK = BY_HAND.block("Configure", "ETCD_JOIN")
-TEST = BY_HAND.block("Start by hand", "cairn status")
+TEST = BY_HAND.block("Start the members", "cairn status")
 
 
 def download(site: Site, machine: Machine, folder: str = "current") -> None:
@@ -96,18 +96,14 @@ def own_ca(site: Site) -> None:
 
 def configuration_file(site: Site) -> None:
     machines = [new_machine(site) for _ in range(3)]
-    first, *others = machines
     install_certificates(site)
     for machine in machines:
         machine.append("/etc/cairn/cairn.yaml", BY_HAND.block("Use", "data-dir"))
-        machine.append(SETTINGS, BY_HAND.block("Use", "ETCD_CONFIG_FILE"))
-    first.execute(BY_HAND.block("The secret file"))
-    first.run("cp -p /etc/cairn/secret . && chown cairn: /srv/backups")
-    for machine in others:
-        machine.run(f"cp -p {first.home}/secret /etc/cairn/")
+        machine.run(f"echo ETCD_CONFIG_FILE=/etc/cairn/cairn.yaml >> {SETTINGS} && chown cairn: /srv/backups")
+        machine.run(f"echo {SECRET} | install -o cairn -m 0400 /dev/stdin /etc/cairn/secret")
     at_once(machines, START)
     check_tls(site, Witness(site.operator))
-    first.run("test -d /var/lib/cairn/member && cairn backup now")
+    machines[0].run("test -d /var/lib/cairn/member && cairn backup now")
 
 
 def wal_elsewhere(site: Site) -> None:

@@ -37,6 +37,7 @@ ETCD_PEER_CLIENT_CERT_AUTH=true
 """
 MEMBER_ID = r"\b[0-9a-f]{16}\b"
 LEAKED = "hunter2-leaked"
+DELETE_OLD_BACKUPS = "find /srv/backups -mindepth 1 -maxdepth 1 ! -name erased-1 -exec rm -r {} +"
 
 
 def for_machine(block: Block, example: int, machine: Machine) -> Block:
@@ -130,8 +131,7 @@ def recover_migrated(site: Site) -> None:
     operator.execute(check)
     cluster.check()
 
-    operator.execute(BACKUP.block("Check", "backup now"))
-    first.execute(BACKUP.block("Check", "backup verify"))
+    operator.execute(BACKUP.block("Check"))
     restore_all(cluster)
 
     force, set_aside = RECOVER.below("Most")
@@ -170,7 +170,7 @@ def restore_all(cluster: Migrated) -> None:
     at_once(members, set_aside)
     output = first.execute(from_backups.replace("--name m1", "--initial-cluster-token production --name m1"))
     for machine in others:
-        machine.run('sudo -u etcd "$(command -v cairn)"' + re.findall(f"# on {machine.name}\n *cairn(.*)", output)[0])
+        machine.run("sudo -E -u etcd cairn" + re.findall(f"# on {machine.name}\n *cairn(.*)", output)[0])
     finish()
 
     operator.execute(RECOVER.block("The database is damaged"))
@@ -240,15 +240,17 @@ def erase_a_secret(cluster: Migrated) -> None:
     operator.run(f"cairn put /app/password {LEAKED} && cairn backup now")
     operator.execute(ERASE.block("1."))
     operator.execute(ERASE.block("2."))
-    for block in ERASE.below("3."):
-        at_once(members, block)
-    cluster.restore_file(ERASE.block("4.").replace("clean.db", f"{operator.home}/clean.db"))
-    at_once(members, ERASE.block("5.", "systemctl"))
-    operator.execute(ERASE.block("5.", "backup now"))
-    members[0].execute(ERASE.block("6.", "backup verify"))
+    at_once(members, ERASE.block("3."))
+    set_aside, _, from_file, start, check = RECOVER.below("All machines are lost")
+    at_once(members, set_aside)
+    cluster.restore_file(from_file.replace("backup.db", f"{operator.home}/clean.db"))
+    at_once(members, start)
+    operator.execute(check)
+    operator.execute(ERASE.block("4.", "backup verify"))
+    members[0].run(DELETE_OLD_BACKUPS)
     for machine in members:
-        machine.run(f"grep -rq {LEAKED} /var/lib/etcd-leaked")
-        machine.execute(ERASE.block("6.", "grep"))
+        machine.run(f"grep -rq {LEAKED} /var/lib/etcd-old")
+        machine.execute(ERASE.block("4.", "grep"))
         assert machine.attempt(f"grep -rl {LEAKED} /var/lib/etcd /srv/backups") == (1, "")
     operator.execute(INSPECT.block("Connect"))
     cluster.check()

@@ -16,13 +16,14 @@ from suites.guides.deploying import (
     new_machine,
 )
 from suites.guides.machines import Machine, Site, at_once
-from suites.guides.pages import BY_HAND, CHANGE, RECOVER, SECURITY, UPGRADE
+from suites.guides.pages import BY_HAND, CHANGE, PRODUCTION, SECURITY, UPGRADE
 from suites.guides.witness import Witness, endpoints
 
 DEFAULT_CLUSTER = "cdf818194e3a8c32"
 LOCAL = "127.0.0.1:2379"
-SET_ASIDE = RECOVER.block("Restore all", "sudo mv")
-RESCUE = RECOVER.block("Restore all", "snapshot restore")
+SET_ASIDE = PRODUCTION.block("Restore all", "sudo mv")
+RESTORE_FILE = PRODUCTION.block("Restore all", "snapshot restore")
+RESCUE = RESTORE_FILE.replace("backup.db", "/var/lib/cairn-old/cairn.redb")
 RESTART = BY_HAND.block("Accept both", "systemctl")
 
 
@@ -82,22 +83,20 @@ def grow(site: Site) -> None:
     first, witness = start_alone(site)
     others = [new_machine(site), new_machine(site)]
     configure(first, *others)
-    first.execute(CHANGE.block("Grow", "restart"))
+    first.execute(PRODUCTION.block("Grow"))
     for machine in others:
-        machine.execute(CHANGE.block("Grow", "enable"))
+        machine.execute(START)
     witness.check_cluster(site.machines)
     first.execute(TEST)
     first.run("systemctl stop cairn")
     witness.check(*endpoints(others))
 
     first.run("systemctl start cairn")
-    second, third = others
-    removal = CHANGE.block("Shrink", "member remove")
+    removal, disable = (block.for_cairn_service() for block in CHANGE.below("Remove a machine"))
     first.run(f"echo ETCD_JOIN={first.address} >> {SETTINGS} && echo ETCD_CLUSTER_SIZE=1 >> {SETTINGS}")
-    first.execute(removal)
-    third.execute(CHANGE.block("Shrink", "disable"))
-    first.run(removal.text.replace(third.name, second.name))
-    second.execute(CHANGE.block("Shrink", "disable"))
+    for machine in reversed(others):
+        first.run(removal.commands()[0].replace("m4", machine.name))
+        machine.execute(disable)
     first.run("systemctl restart cairn")
     witness.check_cluster([first])
 

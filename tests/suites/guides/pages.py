@@ -7,8 +7,9 @@ from suites.common.suite import ROOT
 
 WORKSTATION = "your workstation"
 WHERE = rf"\b[Oo]n\s\[?({WORKSTATION}|10\.0\.0\.\d|a member|one member|the survivor|that|each|every)"
-WITH_INIT = "With `cairn init`"
 ANY_HEADING = ""
+# The machines reach no bucket, so their share takes its place. scripts/test/backups tests buckets.
+BUCKET, SHARE = "s3://bucket(/etcd)?", "file:///srv/backups"
 
 
 @dataclasses.dataclass
@@ -18,9 +19,8 @@ class Block:
     place: str
     heading: str
     text: str
-    # The machine that the paragraph above names. A block that has it shows its output.
+    # The machine that the paragraph above names, or else the workstation. Empty if the block is exempt.
     where: str = ""
-    is_of_init: bool = False
     is_executed: bool = False
     # The block of the page, if this is a copy with other names.
     original: "Block | None" = None
@@ -33,13 +33,16 @@ class Block:
         return dataclasses.replace(self, text=re.sub(pattern, text, self.text), original=self.original or self)
 
     def for_cairn_service(self) -> "Block":
-        """The block with the names of the last column in "After the migration"."""
+        """The block with the names of `cairn.service`."""
         block = self.replace("/var/lib/etcd/default", "/var/lib/cairn")
         return block.replace("/etc/default/etcd", "/etc/cairn/cairn.env").replace(r"\betcd\b", "cairn")
 
+    def shows_output(self) -> bool:
+        return self.text.startswith("$ ")
+
     def steps(self) -> list[tuple[str, str]]:
         """Each command, with the output that the page shows for it."""
-        if self.text.startswith("$ "):
+        if self.shows_output():
             return re.findall(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", self.text, re.MULTILINE)
         # Indented lines and the end of a loop continue a command.
         return [(command, "") for command in re.split(r"\n(?! |done)", self.text.strip())]
@@ -50,7 +53,7 @@ class Block:
 
 class Page:
     def __init__(self, path: str, *exempt: str) -> None:
-        """Each block must say where it runs, except below the headings that begin as in `exempt`."""
+        """Each block must run where the page says, and print what it shows, except below the headings that begin as in `exempt`."""
         self.path = path
         self.blocks: list[Block] = []
         text = (ROOT / path).read_text()
@@ -62,13 +65,11 @@ class Page:
                 headings[len(found[1])] = found[2]
                 continue
             above = text[: found.start()]
-            block = Block(f"{path}:{len(above.splitlines()) + 1}", headings[max(headings)], found[3])
-            block.is_of_init = WITH_INIT in headings.values()
+            place = f"{path}:{len(above.splitlines()) + 1}"
+            block = Block(place, headings[max(headings)], re.sub(BUCKET, SHARE, found[3]))
             if not any(name.startswith(exempt) for name in headings.values()):
                 machines = re.findall(WHERE, above.rstrip().rpartition("\n\n")[2])
-                if not machines:
-                    raise LookupError(f"{block.place}: the paragraph above does not say where the block runs")
-                block.where = machines[-1]
+                block.where = machines[-1] if machines else WORKSTATION
             self.blocks.append(block)
 
     def below(self, heading: str) -> list[Block]:
@@ -91,7 +92,7 @@ GUIDES = [
     PRODUCTION := Page("docs/production.md"),
     INSPECT := Page("docs/inspect.md"),
     BACKUP := Page("docs/backup.md"),
-    CHANGE := Page("docs/change.md", "With `--join`"),
+    CHANGE := Page("docs/change.md"),
     UPGRADE := Page("docs/upgrade.md"),
     TROUBLESHOOTING := Page("docs/troubleshooting.md"),
     RECOVER := Page("docs/recover.md"),
@@ -117,12 +118,10 @@ def part_of(block: Block) -> str:
     """The part of the suite that must execute it."""
     if block in DOCKER.blocks:
         return "docker"
-    if block in PRODUCTION.blocks or "cairn init 10.0.0.4" in block.text:
-        return "apply"
-    if block.is_of_init and block in CHANGE.blocks + UPGRADE.blocks + REVOKE.blocks + REPLICAS.blocks:
-        return "apply"
-    headings = ["Install", "Copy", "Start", "Replace a disk", "Replace a machine"]
-    headings += ["All machines get new addresses", "The old machines return"]
+    if block in PRODUCTION.blocks:
+        in_rest = block.heading.startswith(("Continue from", "Restore all", "The cluster folder", "Grow"))
+        return "rest" if "backup.key" in block.text or (in_rest and "init 10.0.0.4" not in block.text) else "apply"
+    headings = ["Install", "Without `cairn apply`", "All machines get new addresses", "The old machines return"]
     return "apply" if block.heading in headings and block in BY_HAND.blocks + RECOVER.blocks else "rest"
 
 

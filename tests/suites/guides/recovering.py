@@ -5,14 +5,14 @@ import re
 from suites.guides.applying import Fleet
 from suites.guides.deploying import SECRET, SETTINGS, START, new_machine
 from suites.guides.machines import Machine, Site, at_once
-from suites.guides.operating import RESCUE, SET_ASIDE, require_passwords, start_cluster
-from suites.guides.pages import BACKUP, RECOVER, WITH_INIT, WORKSTATION, Block
+from suites.guides.operating import RESCUE, RESTORE_FILE, SET_ASIDE, require_passwords, start_cluster
+from suites.guides.pages import PRODUCTION, RECOVER, WORKSTATION, Block
 from suites.guides.witness import Witness, endpoints
 
 FORCE = RECOVER.block("Most", "FORCE_NEW_CLUSTER").for_cairn_service()
-PREPARE = RECOVER.block("Restore all", "--files-only")
-RESTORE = RECOVER.block("Restore all", "systemd-run")
-FINISH = RECOVER.block("Restore all", "check cluster")
+PREPARE = PRODUCTION.block("Restore all", "--files-only")
+RESTORE = PRODUCTION.block("Restore all", "systemd-run")
+FINISH = PRODUCTION.block("Restore all", "check cluster")
 
 
 def follow(blocks: list[Block], operator: Machine, members: list[Machine]) -> None:
@@ -29,7 +29,7 @@ def follow(blocks: list[Block], operator: Machine, members: list[Machine]) -> No
 def recover(site: Site) -> None:
     """The cluster of `cairn init`, with encrypted backups, goes through one recovery after another on the same machines."""
     cluster, operator = Fleet(site), site.operator
-    members = first, second, third = cluster.create_idle(BACKUP.block(WITH_INIT, "backup.key"))
+    members = first, second, third = cluster.create_idle(PRODUCTION.block("Init", "backup.key"))
     witness = Witness(operator)
     witness.check(*endpoints([third, second, first], "https"))
     # An NFS server with root_squash treats root as this user.
@@ -43,18 +43,18 @@ def recover(site: Site) -> None:
 
     recover_by(SET_ASIDE, PREPARE, RESTORE)
     operator.run("rm -r cairn-cluster")
-    recover_by(*RECOVER.below("The cluster folder is lost"), PREPARE, RESTORE)
+    recover_by(*PRODUCTION.below("The cluster folder is lost"), PREPARE, RESTORE)
     recover_by(SET_ASIDE, PREPARE, RESCUE)
     operator.execute(RECOVER.block("The database is damaged"))
     operator.run(f"scp -q rescued.db {first.address}:")
-    recover_by(SET_ASIDE, PREPARE, RESCUE.replace("/var/lib/cairn-old/cairn.redb", "rescued.db"))
+    recover_by(SET_ASIDE, PREPARE, RESTORE_FILE.replace("backup.db", "rescued.db"))
 
     third.power_off()
     first.execute(FORCE)
     second.execute(RECOVER.block("Most", "sudo mv").for_cairn_service())
     second.rebuild()
     members = [first, second, site.add()]
-    operator.execute(RECOVER.block("Continue from"))
+    operator.execute(PRODUCTION.block("Continue from"))
     witness.check_cluster(members, "https")
 
 

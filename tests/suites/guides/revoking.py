@@ -11,7 +11,7 @@ from suites.guides import applying
 from suites.guides.applying import printed
 from suites.guides.deploying import SETTINGS, install
 from suites.guides.machines import Machine, Site, in_background
-from suites.guides.pages import BY_HAND, PRODUCTION, REVOKE, UPGRADE, WITH_INIT, Block
+from suites.guides.pages import BY_HAND, PRODUCTION, Block
 from suites.guides.witness import etcd_program
 
 WEBSOCKET = (
@@ -28,7 +28,7 @@ class Fleet(applying.Fleet):
         self.members = members
         self.operator.execute(PRODUCTION.block("Connect"))
         self.add_administrator("ann")
-        self.operator.execute(REVOKE.block(WITH_INIT))
+        assert "shop" in self.operator.run("cairn cert list")
 
     def admits(self, pair: str, address: str, machine: Machine | None = None) -> bool:
         path = self.operator.home / pair
@@ -67,8 +67,8 @@ def revoke(site: Site) -> None:
     # `apply` continues what was begun by hand.
     members = [install(site, how) for how in ("apt install", "apt install", "tar -xf")]
     operator.run("cairn init 10.0.0.1 10.0.0.2 10.0.0.3")
-    operator.execute(BY_HAND.block("Copy"))
-    operator.execute(BY_HAND.block("Start", "ssh"))
+    for block in BY_HAND.below("Without"):
+        operator.execute(block)
     cluster.admit_users(members)
     cluster.start_writing()
     lose_a_key(cluster)
@@ -78,19 +78,21 @@ def revoke(site: Site) -> None:
         cluster.fail("10.0.0.3 is skipped")
         cluster.members[2].run("systemctl start ssh")
         until("a missed member is reported", lambda: "It rejects only" in operator.run("cairn status"))
-        operator.execute(REVOKE.block("Revoke an administrator"))
+        operator.run("cairn cert revoke root")
+        cluster.apply()
+        operator.run("cairn user delete ann")
     assert "It rejects only" not in operator.run("cairn status")
     lose_the_leader(site, cluster)
     with cluster.excluding("certs/root", "certs/load", "10.0.0.1/server") as old:
         for part in ("unused", ".key", "rm -r"):
-            operator.execute(REVOKE.block("Install new CAs", part))
+            operator.execute(PRODUCTION.block("Install new CAs", part))
             cluster.await_writes()
             cluster.hand_out()
             cluster.await_writes()
     for folder in (old, "cairn-cluster"):
         assert cluster.admits(f"{folder}/10.0.0.1/peer", "10.0.0.2:2380", cluster.members[0]) == (folder != old)
     assert not cluster.admits("certs/ann", MEMBER)
-    operator.execute(REVOKE.block("Install a new secret"))
+    operator.execute(PRODUCTION.block("Install a new secret"))
     for machine in cluster.members:
         assert machine.run(f". {SETTINGS}; echo $ETCD_CLUSTER_SECRET") == operator.run("echo $new")
     cluster.finish()
@@ -121,7 +123,7 @@ def lose_a_key(cluster: Fleet) -> None:
     with cluster.excluding("certs/shop") as old:
         operator.run("cairn init")
         assert not list(operator.home.glob("*.closed"))
-        operator.execute(REVOKE.block("Revoke a user"))
+        operator.execute(PRODUCTION.block("Revoke a user"))
     until("its connections close", lambda: len(list(operator.home.glob("*.closed"))) == len(held))
     closed = "closed a connection whose certificate was revoked"
     until("each is logged", lambda: (cluster.members[0].journal() + operator.run("cat proxy.log")).count(closed) == 4)
@@ -155,7 +157,7 @@ def lose_the_leader(site: Site, cluster: Fleet) -> None:
     later = cluster.await_writes()[-1]
     assert operator.run(f"ETCDCTL_ENDPOINTS=https://10.0.0.3:2379 cairn get {later} --consistency s") == ""
     cluster.members.append(site.add())
-    operator.execute(REVOKE.block("Revoke a machine"))
+    operator.execute(PRODUCTION.block("Revoke a machine"))
     operator.run(". cairn-cluster/client.env")
     lost.power_off()
     check_with_openssl(operator, "peer-ca", "cairn-cluster/10.0.0.1/peer", "cairn-cluster/10.0.0.3/peer")
@@ -165,13 +167,12 @@ def adopt(site: Site) -> None:
     """A cluster with a standby, set up by hand. With CAIRN_RELEASED_BIN, that release writes the folder and runs it."""
     cluster, operator, released = Fleet(site), site.operator, os.environ.get("CAIRN_RELEASED_BIN")
     members = [install(site, "apt install", "earlier") for _ in range(3)]
-    for machine in members:
-        machine.execute(BY_HAND.block("Install", "/srv/backups"))
+    members[0].run("install -d -o cairn -g cairn -m 0700 /srv/backups")
     operator.run(f"{released or 'cairn'} init 10.0.0.1 10.0.0.2 10.0.0.3 --backup-url file:///srv/backups")
     # The folder is reduced to what 0.5.0 wrote.
     operator.run("(cd cairn-cluster; rm -f */*.crl {.,certs}/*.json; sed -i /CRL_FILE/d *.env */*.env)")
-    operator.execute(BY_HAND.block("Copy"))
-    operator.execute(BY_HAND.block("Start", "ssh"))
+    for block in BY_HAND.below("Without"):
+        operator.execute(block)
     cluster.admit_users(members)
     cluster.start_writing()
     standby = install(site, "apt install", "earlier")
@@ -183,7 +184,7 @@ def adopt(site: Site) -> None:
         assert "Only a new CA" in operator.run("cairn cert revoke ann")
         cluster.apply(f"--overwrite {standby.address}")
     assert [cluster.admits(f"certs/{user}", f"{standby.address}:2379") for user in ("shop", "ann")] == [True, False]
-    operator.execute(UPGRADE.block(WITH_INIT))
+    operator.execute(PRODUCTION.block("Upgrade"))
     for machine in site.machines:
         machine.run(f"cmp /proc/$(systemctl show -P MainPID cairn)/exe {site.packages}/unpacked/usr/bin/cairn")
     if released:

@@ -88,7 +88,7 @@ class Shell(abc.ABC):
             except Exception as error:
                 error.add_note(f"in the block at {block.place}")
                 raise
-            if block.where and not matches(shown, output):
+            if block.where and block.shows_output() and not matches(shown, output):
                 self.differences.append(f"{block.place}: `{command}` printed\n{output}instead of\n{shown}")
         block.mark_executed()
         return output

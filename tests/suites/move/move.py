@@ -1,4 +1,4 @@
-"""Moves a cluster of three members to three replicas and back, as docs/reference/replicas.md describes, while clients use it.
+"""Moves a cluster of three members to three replicas and back, as docs/replicas.md describes, while clients use it.
 
   scripts/test/move                    etcd's Go client with the old, the new and all endpoints, with and without AutoSyncInterval
   scripts/test/move --kubernetes DIR   a real kube-apiserver instead; needs root. scripts/install/kubernetes prints DIR

@@ -72,7 +72,7 @@ class Deployment:
 
     def settings(self, name: str) -> dict[str, str]:
         """The manual's cairn.env as flags, with the changes that it gives for members that share a machine."""
-        text = MANUAL.replace("/etc/cairn", str(self.certs)).replace("/srv/backups", str(self.backups))
+        text = MANUAL.replace("/etc/cairn", str(self.certs)).replace("s3://bucket/etcd", f"file://{self.backups}")
         lines = re.findall(r"^ETCD_(\w+)=(.*)", text.replace("0.0.0.0", HOSTS[name]), re.MULTILINE)
         settings = {variable.lower().replace("_", "-"): value for variable, value in lines}
         # Kubernetes compacts by itself, and the secret has no flag.
