@@ -100,7 +100,7 @@ def test_publish(top: pathlib.Path) -> None:
             f"cairn-{VERSION}-linux-{arch}.image.tar",
             f"cairn_{VERSION}_{arch}.deb",
             f"cairn-etcd_{VERSION}_all.deb",
-            f"cairntest-{VERSION}-py3-none-manylinux_2_17_{machine}.manylinux2014_{machine}.whl",
+            f"cairntest-{VERSION}-py3-none-manylinux2014_{machine}.manylinux_2_17_{machine}.whl",
         ):
             (folder / name).write_text(f"{name} from {arch}")
 

@@ -214,6 +214,8 @@ def test_archive(package: pathlib.Path, earlier: Earlier, folder: pathlib.Path) 
 
 def test_wheel(package: pathlib.Path, earlier: Earlier, folder: pathlib.Path) -> None:
     """The command `cairn`. scripts/test/wrappers tests the fixtures."""
+    platforms = package.stem.rpartition("-")[2].split(".")
+    expect("the wheel's platform tags", platforms, sorted(platforms))
     run(sys.executable, "-m", "venv", str(folder))
     run(f"{folder}/bin/pip", "install", "--no-index", "--disable-pip-version-check", str(package))
     earlier.leave(folder / "default.etcd", 0)
