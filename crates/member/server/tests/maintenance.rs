@@ -231,6 +231,42 @@ fn a_compaction_shrinks_the_file() {
     }
 }
 
+/// etcd's alert `etcdDatabaseQuotaLowSpace` fires while the file has over 95% of the quota. Deleting a fifth of the keys does not make
+/// the file sparse, and three hours of checks would last longer than the test waits.
+#[test]
+fn the_file_leaves_the_quota_as_soon_as_the_data_have() {
+    const QUOTA: u64 = 16 << 20;
+    for (length, deleted_fifths) in [(300, 1), (10_000, 1), (10_000, 5)] {
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config {
+            quota_bytes: QUOTA.try_into().unwrap(),
+            space_interval: Duration::from_millis(200),
+            ..calm_config(directory.path().join("data"))
+        };
+        run_with(config, move |member| async move {
+            let mut numbers = 0..;
+            while member.backend().size_in_use() < QUOTA / 100 * 98 {
+                let puts = numbers.by_ref().take(100_000 / length).map(|number| PutRequest {
+                    key: format!("{}/{number:08}", number % 5).into(),
+                    value: vec![b'v'; length].into(),
+                    ..PutRequest::default()
+                });
+                let success = puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) }).collect();
+                member.propose(TxnRequest { success, ..TxnRequest::default() }).await.unwrap().unwrap();
+            }
+            member.backend().flush_all().unwrap();
+            let fires = || member.backend().size() * 100 > QUOTA * 95;
+            assert!(fires(), "{}", member.backend().size());
+            let (key, range_end) = ("0".into(), deleted_fifths.to_string().into());
+            let deletion = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
+            let revision = member.propose(deletion).await.unwrap().unwrap().revision;
+            member.propose(CompactionRequest { revision, physical: false }).await.unwrap().unwrap();
+            let what = format!("the alert ends with values of {length} bytes");
+            wait_for_within(Duration::from_secs(60), &what, async || (!fires()).then_some(())).await;
+        });
+    }
+}
+
 /// A few hundred entries are far below `--snapshot-count` and `--snapshot-catchup-entries`.
 #[test]
 #[ignore = "needs time"]

@@ -1,13 +1,14 @@
 //! Rewrites the store's file when much of it stays free, so that nobody has to call Defragment.
 //!
 //! Space that a rollout needed will be needed by the next one. So the file must be sparse for hours on end, unless the disk is
-//! short. Requests go on during a rewrite. If the process ends meanwhile, the old file is still in use.
+//! short or the file fills the quota. Requests go on during a rewrite. If the process ends meanwhile, the old file is still in use.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::Error;
 use backend::footprint::{self, Footprint};
+use duties::compaction::quota::{ROOM, percent};
 
 use crate::background;
 use crate::config::{Compression, Config};
@@ -19,6 +20,9 @@ const SPARSE_CHECKS: u32 = 1_080;
 
 /// The checks that are left out after a rewrite has failed or the process has ended during one: ten minutes.
 const RETRY_CHECKS: u32 = 60;
+
+/// The percentage of the quota from which etcd's alert `etcdDatabaseQuotaLowSpace` fires. It reads the file's size.
+const ALERT: u64 = 95;
 
 /// Rewrites a store of an earlier version, and then the file whenever that is due, until the member stops.
 pub(crate) async fn monitor(member: &Arc<Member>) {
@@ -47,6 +51,8 @@ struct Space {
     is_sparse: bool,
     /// Whether the disk has less than twice the room for a copy. Later there might be none.
     is_disk_short: bool,
+    /// Whether only its free space keeps the file near the quota.
+    is_needlessly_full: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -69,7 +75,7 @@ impl Schedule {
         self.sparse_checks = if space.is_sparse { self.sparse_checks.saturating_add(1) } else { 0 };
         self.retry_in = self.retry_in.saturating_sub(1);
         let patience = if space.is_disk_short { 1 } else { SPARSE_CHECKS };
-        if !space.is_of_earlier_format && self.sparse_checks <= patience {
+        if !space.is_of_earlier_format && !space.is_needlessly_full && self.sparse_checks <= patience {
             Decision::NotDue
         } else if self.retry_in > 0 {
             Decision::Skip(format!("{}; the next attempt is delayed", self.failure))
@@ -92,6 +98,9 @@ fn check(member: &Member, schedule: &mut Schedule) {
         is_of_earlier_format: file.is_of_earlier_format().unwrap_or(false),
         is_sparse: file.is_sparse(),
         is_disk_short: disk_free(member).is_some_and(|free| free < 2 * (needs.disk + DISK_RESERVE)),
+        // A copy has no free space, so one rewrite does not lead to the next.
+        is_needlessly_full: file.has_free_space()
+            && only_looks_full(member.backend().size(), member.backend().size_in_use(), member.quota()),
     };
     match schedule.decide(space) {
         Decision::NotDue => return member.jobs().not_due(Job::Defragmentation),
@@ -115,6 +124,11 @@ fn check(member: &Member, schedule: &mut Schedule) {
             schedule.fail(&error.to_string());
         }
     }
+}
+
+/// Whether a file of this size fires etcd's alert, although its data leave room for writes. A quota of 0 is none.
+fn only_looks_full(size: u64, in_use: u64, quota: u64) -> bool {
+    quota > 0 && percent(size, quota) >= ALERT && percent(in_use, quota) < ROOM
 }
 
 fn migrate(member: &Member) -> Result<(), Error> {
@@ -179,7 +193,12 @@ pub(crate) fn warn_of_decompression(config: &Config, data: Footprint) {
 mod tests {
     use super::*;
 
-    const SPARSE: Space = Space { is_of_earlier_format: false, is_sparse: true, is_disk_short: false };
+    const SPARSE: Space = Space {
+        is_of_earlier_format: false,
+        is_sparse: true,
+        is_disk_short: false,
+        is_needlessly_full: false,
+    };
 
     /// The number of checks before the one that rewrites, if one of `most` does.
     fn checks_until_rewrite(schedule: &mut Schedule, space: Space, most: u32) -> Option<u32> {
@@ -196,6 +215,14 @@ mod tests {
         assert_eq!(checks_until_rewrite(&mut schedule, SPARSE, 10_000), Some(SPARSE_CHECKS));
         let short = Space { is_disk_short: true, ..SPARSE };
         assert_eq!(checks_until_rewrite(&mut Schedule::default(), short, 10), Some(1));
+    }
+
+    #[test]
+    fn a_file_below_the_alert_or_with_data_near_the_quota_keeps_its_space() {
+        assert!(only_looks_full(100, 89, 100) && only_looks_full(95, 1, 100));
+        assert!(
+            !only_looks_full(94, 1, 100) && !only_looks_full(100, 90, 100) && !only_looks_full(100, 1, 0)
+        );
     }
 
     #[test]
