@@ -545,8 +545,11 @@ fn a_member_with_an_empty_disk_is_refused_under_its_old_id() {
         RunningMember::start(&setup, setup.listen(), config).err().unwrap().to_string()
     };
     let words = format!("member {id:x} has already been bootstrapped");
-    assert_eq!(refused(ClusterState::New), words);
-    assert!(refused(ClusterState::Existing).starts_with(&words));
+    let steps = format!("`cairn member remove {id:x}` and `cairn member add c --peer-urls={}`", setup.url);
+    for error in [ClusterState::New, ClusterState::Existing].map(refused) {
+        assert!(error.starts_with(&words) && error.contains(&steps), "{error}");
+        assert!(error.contains(&format!("{} is empty", setup.data_dir.display())), "{error}");
+    }
     let (stranger, listener) = MemberSetup::new(directory.path(), "d");
     let error = join(&stranger, listener, &[cluster, vec![stranger.clone()]].concat()).err().unwrap();
     assert!(error.to_string().ends_with(": member count is unequal"), "{error}");

@@ -93,7 +93,7 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
         let limit = config.bootstrap_timeout;
         let known = members::ask_any(&config.peer_tls, urls, limit, Failures::Expected, |_| true).ok();
         if known.is_some_and(|known| was_started(&known.members, id)) {
-            return Err(bootstrapped(id));
+            return Err(bootstrapped(config, id));
         }
     }
     let ids: Vec<u64> = members.keys().copied().collect();
@@ -107,8 +107,19 @@ fn create_cluster(config: &Config) -> Result<FirstStart, String> {
     })
 }
 
-fn bootstrapped(id: u64) -> String {
-    format!("member {id:x} has already been bootstrapped")
+/// Begins with etcd's words.
+fn bootstrapped(config: &Config, id: u64) -> String {
+    let name = &config.duties.name;
+    let urls = config.duties.initial_cluster.get(name).map(|urls| urls.join(",")).unwrap_or_default();
+    format!(
+        "member {id:x} has already been bootstrapped, but its data directory {} is empty. Check that its \
+         disk is mounted. If the data are lost, run `cairn member remove {id:x}` and `cairn member add {} \
+         --peer-urls={}`, and start the member with the settings that the second command prints. See \
+         docs/recover.md",
+        config.data_dir.display(),
+        tty::shell::quoted(name),
+        tty::shell::quoted(&urls)
+    )
 }
 
 fn was_started(members: &[Member], id: u64) -> bool {
@@ -136,10 +147,7 @@ fn join(config: &Config) -> Result<FirstStart, String> {
     if was_started(&known.members, own) {
         // A member with this id has given votes and acknowledgements that an empty disk does not have: it could vote
         // twice, and acknowledged entries could be lost.
-        return Err(format!(
-            "{}; remove it from the cluster and add it again, to join with an empty data directory",
-            bootstrapped(own)
-        ));
+        return Err(bootstrapped(config, own));
     }
     let learners = known.members.iter().filter(|member| member.is_learner).count();
     if learners > config.duties.learner_limit() {
