@@ -48,7 +48,7 @@ impl Cluster {
     /// If the cluster refuses it.
     pub async fn add(&mut self, system: System, learner: bool) -> Result<usize> {
         let through = self.running();
-        // As on etcd, a member cannot join before the first leader has set the cluster's version.
+        // etcd cannot join before the first leader has set the cluster's version.
         let has_version = |&index: &usize| {
             get(self.members[index].client.number(), "/version")
                 .is_ok_and(|response| !response.body.contains("not_decided"))

@@ -263,7 +263,12 @@ fn compatible<'a>(others: impl Iterator<Item = Option<&'a Versions>>, is_downgra
     let above = Version { minor: own.minor + 1, ..own };
     let known = if is_downgrading { above..=above } else { LOWEST..=own };
     let mut found = false;
-    for cluster in others.flatten().filter_map(|responses| Version::parse(&responses.etcdcluster)) {
+    for versions in others.flatten() {
+        let Some(cluster) = Version::parse(&versions.etcdcluster) else {
+            // A new cluster has no version until its leader has asked all members. It gets none above that of any member.
+            found |= Version::parse(&versions.etcdserver).is_some_and(|server| known.contains(&server));
+            continue;
+        };
         if !known.contains(&cluster) {
             tracing::warn!(
                 "remote-member-cluster-version" = %cluster,
@@ -373,5 +378,22 @@ mod tests {
         assert!(!ask(&[Some("2.3.0")], false));
         assert!(ask(&[Some("3.8.0")], true), "on its way down to ours");
         assert!(!ask(&[Some("3.7.0")], true));
+    }
+
+    #[test]
+    fn a_cluster_without_a_version_can_be_joined_if_it_cannot_get_a_later_one() {
+        let ask = |members: &[(&str, &str)]| {
+            let responses = Vec::from_iter(members.iter().map(|(server, cluster)| Versions {
+                etcdserver: (*server).to_owned(),
+                etcdcluster: (*cluster).to_owned(),
+                ..Versions::default()
+            }));
+            compatible(responses.iter().map(Some), false)
+        };
+        assert!(ask(&[("3.7.5", "not_decided")]));
+        assert!(ask(&[("3.8.0", "not_decided"), ("3.6.1", "not_decided")]));
+        assert!(ask(&[("3.8.0", "not_decided"), ("3.8.0", "3.7.0")]));
+        assert!(!ask(&[("3.8.0", "not_decided")]));
+        assert!(!ask(&[("3.7.5", "not_decided"), ("3.8.0", "3.8.0")]));
     }
 }
