@@ -308,6 +308,36 @@ async fn a_returning_member_does_not_disturb_the_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_command_that_takes_a_members_id_takes_its_name() -> Result<()> {
+    let plan = Plan { systems: vec![System::Cairn; 2], ..Plan::of(0) };
+    let mut cluster = Cluster::start(plan.flags(&["--strict-reconfig-check=false"])).await?;
+    let learner = cluster.add(System::Cairn, true).await?;
+    cluster.restart(learner).await?;
+    let endpoints = cluster.endpoints(&[0, 1]).join(",");
+    let cairn = |line: &str| {
+        let mut command = std::process::Command::new(tests::binary());
+        command.args(["--endpoints", &endpoints, "--command-timeout=1m", "--dial-timeout=1m"]);
+        crate::etcdctl::run(&mut command, line)
+    };
+    let id = format!("{:x}", cluster.id(learner));
+    let promoted = wait_for("its promotion", async || cairn("member promote m2").ok()).await?;
+    let updated = cairn(&format!("member update m2 --peer-urls={}", cluster.advertised_peer(learner)))?;
+    assert!(promoted.contains(&id) && updated.contains(&id), "{promoted}\n{updated}");
+    let follower = cluster.leader().await?.min(1) ^ 1;
+    cairn(&format!("move-leader m{follower}"))?;
+    assert_eq!(cluster.leader().await?, follower);
+    for line in
+        ["member promote", "member update --peer-urls=http://127.0.0.1:1", "member remove", "move-leader"]
+    {
+        let error = cairn(&format!("{line} m9")).err().context("an unknown name is accepted")?.to_string();
+        assert!(error.contains("no member has the name or the hexadecimal ID \"m9\""), "{error}");
+    }
+    assert!(cairn("member remove m2")?.contains(&id));
+    assert!(cairn("member remove m2 --if-exists")?.contains("nothing was removed"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_disk_was_wiped_is_refused() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;
     let load = Load::start(&cluster, &[0, 1, 2]);

@@ -69,8 +69,7 @@ const MEMBER_LIST: &str = r#"Lists all members in the cluster.
 
 The columns of the simple format are ID, status, name, peer URLs, client URLs, and whether the member is a learner."#;
 
-const MEMBER_PROMOTE: &str =
-    r#"Promotes a learner to a voting member. The learner must have caught up with the leader."#;
+const MEMBER_PROMOTE: &str = r#"Promotes a learner, given by its ID or name, to a voting member. The learner must have caught up with the leader."#;
 
 const COMPLETION: &str = r#"Prints a shell completion script for etcdctl.
 
@@ -197,6 +196,7 @@ static COMMANDS: [Command; 25] = [
     Command {
         usage: "move-leader <transferee-member-id>",
         short: "Transfers leadership to another etcd cluster member.",
+        long: "Transfers leadership to the member with this ID or name. The leader must be among the endpoints.",
         group: CLUSTER,
         run: Some(Run::Client(|call| Box::pin(cluster::move_leader(call)))),
         ..Command::NONE
@@ -269,6 +269,7 @@ static COMMANDS: [Command; 25] = [
             Command {
                 usage: "remove <memberID>",
                 short: "Removes a member from the cluster",
+                long: "Removes the member with this ID or name from the cluster.",
                 flags: &[switch("if-exists", "Succeed if the member does not exist")],
                 run: Some(Run::Client(|call| Box::pin(member::remove(call)))),
                 ..Command::NONE
@@ -276,6 +277,7 @@ static COMMANDS: [Command; 25] = [
             Command {
                 usage: "update <memberID> [options]",
                 short: "Updates a member in the cluster",
+                long: "Changes the peer URLs of the member with this ID or name.",
                 flags: &[text("peer-urls", "comma separated peer URLs for the updated member.")],
                 run: Some(Run::Client(|call| Box::pin(member::update(call)))),
                 ..Command::NONE

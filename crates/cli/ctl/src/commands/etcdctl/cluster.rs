@@ -7,10 +7,11 @@ use api::etcdserverpb::downgrade_request::DowngradeAction;
 use api::etcdserverpb::{
     AlarmRequest, AlarmResponse, DefragmentRequest, DowngradeRequest, MoveLeaderRequest, StatusRequest,
 };
-use go::{show_duration, uint};
+use go::show_duration;
 use tokio::time::Instant as Until;
 
 use super::endpoint::endpoints;
+use super::member;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::{Printable, line};
@@ -65,16 +66,17 @@ pub(crate) async fn defrag(mut call: Call) -> Result<(), Failure> {
 
 /// Finds the leader among the endpoints, since only it can transfer leadership.
 pub(crate) async fn move_leader(mut call: Call) -> Result<(), Failure> {
-    let [target] = &call.args[..] else {
+    let [target] = &call.args.clone()[..] else {
         return Err(Failure::args("move-leader command needs 1 argument"));
     };
-    let target_id = uint(target, 16).map_err(Failure::args)?;
     let (settings, output) = call.settings().await?;
     let until = Some(Until::now() + call.timeout());
     for endpoint in &settings.endpoints {
         let client = connect(&settings.at(endpoint)).await?;
         let status = client.ask(StatusRequest {}, until).await?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
+            let found = member::find(&call, &client, until, target).await?;
+            let target_id = found.ok_or_else(|| member::unknown(target))?;
             let answer = client.ask(MoveLeaderRequest { target_id }, until).await?;
             return output.show(&Printable::MoveLeader(status.leader, target_id, &answer));
         }

@@ -1,21 +1,73 @@
 //! `member add`, `remove`, `update`, `promote` and `list`.
 
 use api::etcdserverpb::{
-    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
-    StatusRequest,
+    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, StatusRequest,
 };
 use go::{quote, uint};
+use tokio::time::Instant;
 
 use super::kv::is_serializable;
+use crate::base::client::Client;
 use crate::base::command::Call;
 use crate::base::failure::Failure;
 use crate::base::output::{Format, Printable, line, text};
+use crate::connection::connected::Connected;
 
-/// The member id, which is the only argument.
-fn id(call: &Call) -> Result<u64, Failure> {
-    let [id] = &call.args[..] else { return Err(Failure::args("member ID is not provided")) };
-    uint(id, 16)
-        .map_err(|message| Failure::args(format!("bad member ID arg ({message}), expecting ID in Hex")))
+/// The member's ID or name, which is the only argument.
+fn argument(call: &Call) -> Result<String, Failure> {
+    let [word] = &call.args[..] else { return Err(Failure::args("member ID is not provided")) };
+    Ok(word.clone())
+}
+
+/// The ID that `word` stands for; none if it is neither a number nor a member's name. etcdctl accepts only IDs, but a name is easier to
+/// know for a lost machine. Under etcdctl's name, a number is always an ID.
+pub(super) async fn find(
+    call: &Call,
+    client: &Client,
+    until: Option<Instant>,
+    word: &str,
+) -> Result<Option<u64>, Failure> {
+    let number = uint(word, 16).ok();
+    if number.is_some() && call.program() != "cairn" {
+        return Ok(number);
+    }
+    // With an ID, the change itself reports why the cluster cannot make it.
+    let members = match client.ask(MemberListRequest { linearizable: number.is_none() }, until).await {
+        Err(_) if number.is_some() => return Ok(number),
+        list => list?.members,
+    };
+    choose(&members, word)
+}
+
+/// A name such as `db1` is also a number. A member that has never started has an empty name.
+fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
+    let number = uint(word, 16).ok();
+    if word.is_empty() || members.iter().any(|member| Some(member.id) == number) {
+        return Ok(number);
+    }
+    match Vec::from_iter(members.iter().filter(|member| member.name == word))[..] {
+        [] => Ok(number),
+        [member] => Ok(Some(member.id)),
+        _ => Err(Failure::args(format!(
+            "several members have the name {word:?}. Pass an ID, which `member list` shows"
+        ))),
+    }
+}
+
+/// The error for a word that [`find`] does not know.
+pub(super) fn unknown(word: &str) -> Failure {
+    Failure::args(format!(
+        "no member has the name or the hexadecimal ID {word:?}. `member list` shows both; a member that has \
+         never started has only an ID"
+    ))
+}
+
+/// Connects, and finds the member that the argument names.
+async fn connect_for(call: &mut Call, word: &str) -> Result<(Connected, Option<u64>), Failure> {
+    let connected = call.connect().await?;
+    let id = find(call, &connected.client, connected.until, word).await?;
+    Ok((connected, id))
 }
 
 fn peer_urls(call: &Call) -> Result<Vec<String>, Failure> {
@@ -61,30 +113,13 @@ pub(crate) async fn add(mut call: Call) -> Result<(), Failure> {
 
 /// With `--if-exists` the command can be repeated, as a job of Kubernetes may be.
 pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
-    let given = id(&call);
-    let may_be_gone = call.flags.is_set("if-exists");
-    let connected = match (&given, &call.args[..]) {
-        (Ok(_), _) | (_, [_]) => call.connect().await?,
-        _ => return given.map(|_| ()),
-    };
-    let id = match given {
-        Ok(id) => id,
-        // etcdctl accepts ids alone. Cairn also accepts names, which are easier to know for a lost machine.
-        Err(failure) => {
-            let Ok(list) = connected.ask(MemberListRequest { linearizable: true }).await else {
-                return Err(failure);
-            };
-            match list.members.iter().find(|member| member.name == call.args[0]) {
-                Some(member) => member.id,
-                None if may_be_gone => {
-                    return line(&format!(
-                        "Member {} is not in the cluster; nothing was removed",
-                        call.args[0]
-                    ));
-                }
-                None => return Err(failure),
-            }
+    let (word, may_be_gone) = (argument(&call)?, call.flags.is_set("if-exists"));
+    let (connected, id) = connect_for(&mut call, &word).await?;
+    let id = match id {
+        None if may_be_gone => {
+            return line(&format!("Member {word} is not in the cluster; nothing was removed"));
         }
+        id => id.ok_or_else(|| unknown(&word))?,
     };
     match connected.ask(MemberRemoveRequest { id }).await {
         Err(error) if may_be_gone && error.is(api::Error::MemberNotFound) => {
@@ -95,15 +130,17 @@ pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
 }
 
 pub(crate) async fn update(mut call: Call) -> Result<(), Failure> {
-    let (id, peer_ur_ls) = (id(&call)?, peer_urls(&call)?);
-    let connected = call.connect().await?;
+    let (word, peer_ur_ls) = (argument(&call)?, peer_urls(&call)?);
+    let (connected, id) = connect_for(&mut call, &word).await?;
+    let id = id.ok_or_else(|| unknown(&word))?;
     let answer = connected.ask(MemberUpdateRequest { id, peer_ur_ls }).await?;
     connected.show(&Printable::MemberUpdate(id, &answer))
 }
 
 pub(crate) async fn promote(mut call: Call) -> Result<(), Failure> {
-    let id = id(&call)?;
-    let connected = call.connect().await?;
+    let word = argument(&call)?;
+    let (connected, id) = connect_for(&mut call, &word).await?;
+    let id = id.ok_or_else(|| unknown(&word))?;
     let answer = match connected.ask(MemberPromoteRequest { id }).await {
         // A follower cannot forward a client's certificate, and not every leader relies on its check.
         Err(error) if error.is(api::Error::NotLeader) => {
@@ -127,4 +164,26 @@ pub(crate) async fn list(mut call: Call) -> Result<(), Failure> {
     let connected = call.connect().await?;
     let answer = connected.ask(MemberListRequest { linearizable }).await?;
     connected.show(&Printable::MemberList(&answer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_word_names_at_most_one_member() {
+        let members = [(0xa, "m1"), (0xb, "db1"), (0xc, "a"), (0xd, ""), (0xe, "twin"), (0xf, "twin")]
+            .map(|(id, name)| Member { id, name: name.to_owned(), ..Member::default() });
+        for (word, id) in [
+            ("m1", Some(0xa)),
+            ("db1", Some(0xb)),
+            ("a", Some(0xa)),
+            ("1", Some(1)),
+            ("m2", None),
+            ("", None),
+        ] {
+            assert_eq!(choose(&members, word).ok(), Some(id), "{word}");
+        }
+        assert!(choose(&members, "twin").is_err());
+    }
 }
