@@ -236,7 +236,12 @@ fn row(asked: &Row, newest: u64) -> Vec<String> {
         sheet::number(i64::try_from(behind).unwrap_or(i64::MAX)),
         sheet::size(one.db_size),
         sheet::size(one.db_size_in_use),
-        if one.quota == 0 { "none".to_owned() } else { sheet::size(one.quota) },
+        match one.quota {
+            // etcd 3.5 has a quota, but does not report it.
+            0 => of_cairn("none".to_owned()),
+            ..0 => "none".to_owned(),
+            quota => sheet::size(quota),
+        },
         of_cairn(sheet::size(one.disk_free)),
         of_cairn(sheet::number(one.connections)),
         of_cairn(sheet::number(one.watchers)),
@@ -551,6 +556,28 @@ mod tests {
         let expected = ["a", "b"]
             .map(|name| format!("- m81, m82: Tenant {name} has used 81%. [warning: TenantNearlyFull]"));
         assert_eq!(Vec::from_iter(page.lines().filter(|line| line.starts_with('-'))), expected);
+    }
+
+    #[test]
+    fn a_quota_that_etcd_does_not_report_is_not_shown_as_none() {
+        for (cairn_version, quota, shown) in
+            [("", 0, "-"), ("", -1, "none"), ("0.7.0", 0, "none"), ("", 2 << 30, &sheet::size(2 << 30))]
+        {
+            let member = Row {
+                name: String::new(),
+                endpoint: String::new(),
+                said: Ok(OverviewResponse {
+                    cairn_version: cairn_version.to_owned(),
+                    quota,
+                    ..Default::default()
+                }),
+                absence: None,
+                listed: Default::default(),
+            };
+            let sheet = table(&[member]);
+            let column = sheet.heads.iter().position(|head| *head == "quota");
+            assert_eq!(column.map(|column| sheet.rows[0][column].as_str()), Some(shown));
+        }
     }
 
     #[test]
