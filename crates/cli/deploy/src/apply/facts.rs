@@ -92,6 +92,8 @@ pub(super) struct Machine {
     pub status: String,
     /// The digest of the installed binary.
     pub binary: Option<String>,
+    /// The path that the unit starts.
+    pub command: String,
     /// Whether an archive can be installed, and whether a Debian package.
     pub accepts: [bool; 2],
     pub architecture: String,

@@ -18,6 +18,10 @@ use crate::files;
 use crate::folder::texts::BACKUP_URL;
 use crate::folder::{Files, SETTINGS};
 
+/// Where the packages install the binary.
+const ARCHIVE_BINARY: &str = "/usr/local/bin/cairn";
+const DEBIAN_BINARY: &str = "/usr/bin/cairn";
+
 /// `files` needs only the settings and the public ones.
 pub(super) fn config(files: &Files, mut digests: BTreeMap<String, String>) -> Result<Config, String> {
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
@@ -60,7 +64,7 @@ pub(super) fn machine(
     });
     let status =
         if process.is_some() { value(&unit, "StatusText").to_owned() } else { last_error(&get("log")) };
-    let (is_debian, is_missing) = (get("installed") == "/usr/bin/cairn", get("binary").is_empty());
+    let (is_debian, is_missing) = (get("installed") == DEBIAN_BINARY, get("binary").is_empty());
     let is_unfinished = is_debian && !get("package").ends_with(" installed") && !get("package").is_empty();
     let [resolved, own] = ["resolved", "addresses"]
         .map(|name| Vec::from_iter(get(name).split_whitespace().flat_map(str::parse::<IpAddr>)));
@@ -77,10 +81,8 @@ pub(super) fn machine(
             format!(": {}", status.replace(char::is_control, " "))
         },
         binary: (!is_missing && !is_unfinished).then(|| get("binary")),
-        accepts: [
-            is_missing || get("installed") == get("local") + "/cairn",
-            !get("apt").is_empty() && (is_missing || is_debian),
-        ],
+        accepts: accepts(&found),
+        command: get("command"),
         architecture: get("architecture"),
         systemd: get("systemd").split_whitespace().nth(1).and_then(|version| version.parse().ok()),
         uid: get("uid").parse().ok(),
@@ -111,6 +113,19 @@ pub(super) fn machine(
             };
     }
     Ok(machine)
+}
+
+/// Whether the service would run the binary of an archive, and that of a Debian package, once it is installed. The archive's replaces
+/// a link at its path, and leaves the link's target.
+fn accepts(found: &Files) -> [bool; 2] {
+    let get = |name| text(found, name).trim().to_owned();
+    let (is_debian, is_missing) = (get("installed") == DEBIAN_BINARY, get("binary").is_empty());
+    [
+        is_missing
+            || get("installed") == get("local") + "/cairn"
+            || get("command") == ARCHIVE_BINARY && !is_debian,
+        !get("apt").is_empty() && (is_missing || is_debian),
+    ]
 }
 
 /// `variables` are the environment of a machine that is yet to get its data.
@@ -292,6 +307,37 @@ mod tests {
             ("/share/cairn", "/share fuse.glusterfs /", true),
         ] {
             assert_eq!(is_mounted(folder, mount, "root"), expected, "{folder} on {mount}");
+        }
+    }
+
+    #[test]
+    fn a_package_is_accepted_if_the_service_would_run_its_binary() {
+        use super::super::facts::{Goal, Machine, Package};
+
+        let goal = Goal { packages: vec![Package::default()], ..Goal::default() };
+        for (command, installed, refusal) in [
+            ("/usr/local/bin/cairn", "/usr/local/bin/cairn", ""),
+            ("/usr/local/bin/cairn", "/opt/cairn-0.7.0/cairn", ""),
+            ("/usr/bin/cairn", "/usr/local/bin/cairn", ""),
+            ("/usr/local/bin/cairn", "/usr/bin/cairn", "needs Cairn's Debian package"),
+            ("/opt/cairn/cairn", "/opt/cairn/cairn", "runs /opt/cairn/cairn, which no package replaces"),
+        ] {
+            let found = [("command", command), ("installed", installed), ("local", "/usr/local/bin")];
+            let found = found.into_iter().chain([("binary", "digest"), ("apt", "/usr/bin/apt-get")]);
+            let machine = Machine {
+                accepts: super::accepts(
+                    &found.map(|(name, value)| (name.to_owned(), value.into())).collect(),
+                ),
+                command: command.to_owned(),
+                binary: Some("digest".to_owned()),
+                ..Machine::default()
+            };
+            let error = super::super::refusals::installation(&goal, &machine).err().unwrap_or_default();
+            assert!(
+                error.starts_with(refusal) && error.is_empty() == refusal.is_empty(),
+                "{installed}: {error}"
+            );
+            assert_eq!(super::super::refusals::installation(&Goal::default(), &machine), Ok(()));
         }
     }
 

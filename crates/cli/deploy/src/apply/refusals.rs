@@ -172,6 +172,12 @@ pub(super) fn installation(goal: &Goal, machine: &Machine) -> Result<(), String>
          own address, without NAT or an SSH alias"
     );
     refuse_if!(
+        !goal.packages.is_empty() && machine.accepts == [false; 2],
+        "runs {}, which no package replaces. Upgrade that file yourself, and leave out --package. Or let \
+         cairn.service start /usr/local/bin/cairn, where the archive installs the binary",
+        machine.command
+    );
+    refuse_if!(
         (machine.binary.is_none() || !goal.packages.is_empty()) && goal.package_for(machine).is_none(),
         "needs Cairn's {} for {}. Pass that file with --package",
         if machine.accepts[1] { "Debian package" } else { "archive" },

@@ -15,6 +15,7 @@ service_facts() {
   fact outdated grep -cxF "${invocation:-none}" /run/cairn-apply.restart
   fact binary binary_digest
   fact running readlink "$process/exe"
+  fact command printf %s "$binary"
   fact installed readlink -f "$binary"
   fact local readlink -f /usr/local/bin
   fact package dpkg-query --show --showformat="\${Status}" cairn
