@@ -71,3 +71,19 @@ fn a_machine_that_apply_has_revoked_can_be_listed_again_unless_the_operator_has_
         assert_eq!(output.contains("--reissue b"), !is_issued, "{output}");
     }
 }
+
+/// The real `ssh` reads its options and connects to nothing. Under another name, `RemoteCommand` is as unknown to it as to OpenSSH 7.4.
+#[test]
+#[ignore = "needs ssh"]
+fn the_options_of_ssh_suit_openssh_7_4_and_keep_what_the_user_ignores() {
+    let operator = Operator::after(
+        "cairn init 127.0.0.1; printf 'IgnoreUnknown UseKeychain\\nUseKeychain yes\\n' > config",
+    );
+    let ssh = r#"#!/bin/sh
+for word; do shift; set -- "$@" "$(printf %s "$word" | sed s/RemoteCommand/LaterOption/)"; done
+"$REAL" -G -F config "$@" > options 2>&1
+"#;
+    std::fs::write(operator.path("../ssh"), ssh).unwrap();
+    let options = operator.run("chmod +x ssh; export REAL=${CAIRN_SSH:-$(command -v ssh)} PATH=$PWD:$PATH; ! cairn apply --yes > /dev/null; cat options");
+    assert!(options.as_ref().unwrap().contains("connecttimeout 10\n"), "{options:?}");
+}

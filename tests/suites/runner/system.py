@@ -8,7 +8,7 @@ ones of scripts/soak. It first installs the tools that they need, and builds the
   scripts/test/system --changed origin/main      the suites whose paths have changed since, committed or not
 
 A test that lacks a tool or a privilege is reported as skipped, or as failed with CI=true. A Rust test declares them with
-#[ignore = "needs etcd, root"]; the needs are btrfs, etcd, prometheus, root, strace, and time, which is always met. A script exits with 77.
+#[ignore = "needs etcd, root"]; the needs are btrfs, etcd, prometheus, root, ssh, strace, and time, which is always met. A script exits with 77.
 The suites are the rows of tests/suites/runner/table.py. The output of each is kept in target/system.
 """
 

@@ -119,6 +119,11 @@ TOOLS = {
     "strace": Tool(
         ["scripts/install/strace"], "CAIRN_STRACE", pathlib.Path(shutil.which("strace") or "/usr/bin/strace")
     ),
+    "ssh": Tool(
+        ["scripts/install/debian", "openssh-client", "ssh"],
+        "CAIRN_SSH",
+        pathlib.Path(shutil.which("ssh") or CACHE / "ssh"),
+    ),
     "spin": Tool(["scripts/install/debian", "spin"]),
     "actionlint": Tool(["scripts/install/actionlint"]),
     "arm64": Tool(["scripts/install/arm64"], "CAIRN_ARM64_BIN", TARGET / "arm64/cairn"),
@@ -154,7 +159,7 @@ TOOLS = {
 }
 # The tools behind the needs of Rust tests.
 NEEDS = {"etcd": ["etcd", "etcd-3.5.1"], "root": [], "time": []}
-NEEDS |= {tool: [tool] for tool in ("btrfs", "prometheus", "strace")}
+NEEDS |= {tool: [tool] for tool in ("btrfs", "prometheus", "ssh", "strace")}
 RUST = [tool for tools in NEEDS.values() for tool in tools]
 
 BINARY = '--binary "$CAIRN_BIN"'

@@ -83,6 +83,8 @@ impl Session {
                 "-oConnectTimeout=10",
                 "-oServerAliveInterval=5",
                 "-oServerAliveCountMax=6",
+                // OpenSSH before 7.6 lacks the next option. A narrower pattern would replace the one in the user's configuration.
+                "-oIgnoreUnknown=*",
                 "-oRemoteCommand=none",
             ])
             .args((!user.is_empty()).then_some(["-l", user]).into_iter().flatten())
