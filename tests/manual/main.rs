@@ -10,6 +10,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod alerts;
+mod dependencies;
 mod links;
 mod matching;
 mod page;

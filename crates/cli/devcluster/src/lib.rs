@@ -4,7 +4,9 @@
 //! accepts the controls. The members' own ports do not have these routes, in this mode or any other.
 //!
 //! Controls run one at a time. Each returns only when a client can observe its effect: after a fault, when the remaining
-//! members have elected a leader and caught up, or have noticed that they lack a quorum.
+//! members have elected a leader and caught up, or have noticed that they lack a quorum. One effect is not awaited: a
+//! member that is resumed while its leader is partitioned can still read that leader's last heartbeats, and then reports a
+//! leader for up to two seconds.
 //!
 //! | module | contents |
 //! |---|---|
