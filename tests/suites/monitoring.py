@@ -1,10 +1,12 @@
-"""Lets Prometheus scrape a cluster: every panel of the dashboard has data, and the rules follow a restart and an outage.
+"""Lets Prometheus scrape a cluster: every panel of the dashboard has data, and the rules and colours follow a full quota, a
+restart and an outage.
 
   scripts/test/monitoring CAIRN "$(scripts/install/prometheus)"
 
 An alert counts once it is pending. scripts/test/alerts tests how long each one waits.
 """
 
+import contextlib
 import json
 import pathlib
 import re
@@ -18,6 +20,9 @@ from suites.common.members import Cluster, Member, absolute, fetch, initial_clus
 from suites.common.suite import ROOT, eventually, expect, free_port, until
 
 REFERENCE = ROOT / "docs/reference"
+PANELS = {panel["title"]: panel for panel in json.loads((REFERENCE / "dashboard.json").read_text())["panels"]}
+ETCD_QUERIES = ROOT / "tests/conformance/queries.json"
+QUOTA, VALUE = 16 << 20, b"v" * 100_000
 # These depend on the machine and its load.
 IGNORED = {"DiskSlow", "DiskSpaceLow", "BadLink", "ElectionsRepeat"}
 ADDRESS = f"127.0.0.1:{free_port()}"
@@ -27,10 +32,47 @@ def ask(path: str) -> Any:
     return json.loads(fetch(f"http://{ADDRESS}", f"/api/v1/{path}"))["data"]
 
 
-def wait_for_data(query: str) -> None:
+def values(query: str) -> list[float]:
     query = query.replace("$job", "cairn").replace("$__rate_interval", "5m")
-    path = f"query?query={urllib.parse.quote(query)}"
-    until(query, lambda: any(series["value"][1] != "NaN" for series in ask(path)["result"]))
+    found = [series["value"][1] for series in ask(f"query?query={urllib.parse.quote(query)}")["result"]]
+    return [float(value) for value in found if value != "NaN"]
+
+
+def wait_for_data(query: str) -> None:
+    until(query, lambda: bool(values(query)))
+
+
+def wait_for_colour(title: str, colour: str) -> None:
+    """Grafana takes the last threshold that the value has reached, and the first one if there is no value."""
+    panel = PANELS[title]
+    expect(panel["options"]["colorMode"] == "background", f"{title} has a colour")
+    first, *steps = panel["fieldConfig"]["defaults"]["thresholds"]["steps"]
+
+    def shown() -> str:
+        found = values(panel["targets"][0]["expr"])
+        return str([first, *(step for step in steps if found and found[0] >= step["value"])][-1]["color"])
+
+    until(f"{title} is {colour}", lambda: shown() == colour)
+
+
+def check_full_quota(member: Member) -> None:
+    """The dashboard and etcd's own alert follow a quota that is filled, and then freed by a fifth."""
+    alert = json.loads(ETCD_QUERIES.read_text())["alerts"]["etcdDatabaseQuotaLowSpace critical"].replace("etcd.*", "")
+    wait_for_colour("Quota used", "green")
+    keys = 0
+    with contextlib.suppress(RuntimeError):
+        while keys < 2 * QUOTA // len(VALUE):
+            member.call("kv/put", key=f"/full/{keys % 5}/{keys}".encode(), value=VALUE)
+            keys += 1
+    wait_for_colour("Quota used", "red")
+    wait_for_data(f"count({alert}) >= 3")
+    deleted = member.call("kv/deleterange", key=b"/full/0", range_end=b"/full/1")
+    member.cairn("compact", deleted["header"]["revision"])
+    until("etcd's alert ends", lambda: not values(alert))
+    deleted = member.call("kv/deleterange", key=b"/full/", range_end=b"/full0")
+    member.cairn("compact", deleted["header"]["revision"])
+    wait_for_colour("Quota used", "green")
+    member.cairn("alarm", "disarm")
 
 
 def wait_for_alerts(*names: str) -> None:
@@ -56,7 +98,9 @@ def check(cluster: Cluster, prometheus: str) -> None:
     tls = [f"--{flag}-file={folder}/init/10.0.0.1/{name}" for flag, name in names.items()]
 
     def launch(member: Member, *flags: str) -> Member:
-        return member.launch(*flags, *tls, f"--listen-client-urls={member.client},{local_url('https')}")
+        return member.launch(
+            *flags, *tls, f"--listen-client-urls={member.client},{local_url('https')}", f"--quota-backend-bytes={QUOTA}"
+        )
 
     members = cluster.add(3)
     for member in members:
@@ -76,6 +120,7 @@ def check(cluster: Cluster, prometheus: str) -> None:
     rules = (REFERENCE / "alerts.yml").read_text()
     for selector in ["sum(up) == 4", *set(re.findall(r"\b(?:cairn|etcd)_\w+(?:{.*?})?", rules))]:
         wait_for_data(selector)
+    check_full_quota(members[0])
     for process in members:
         process.restart()
     # A rate needs a scrape between two requests.
@@ -86,11 +131,14 @@ def check(cluster: Cluster, prometheus: str) -> None:
 
     members[2].kill()
     wait_for_alerts("MemberDown", "MemberDisconnected")
-    for panel in json.loads((REFERENCE / "dashboard.json").read_text())["panels"]:
+    for panel in PANELS.values():
         for target in panel["targets"]:
             wait_for_data(target["expr"])
+    wait_for_colour("Leader", "green")
     members[1].kill()
     wait_for_alerts("MemberDown", "MemberDisconnected", "NoLeader", "BackupMissing", "ReplicaBehind")
+    wait_for_colour("Leader", "red")
+    wait_for_colour("Age of the newest backup", "green")
     members[0].kill()
     replica.kill()
     wait_for_alerts("MemberDown", "ClusterDown", "ReplicaGone")
