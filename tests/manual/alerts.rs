@@ -5,44 +5,27 @@ use std::path::PathBuf;
 
 use api::problems::Kind;
 
-use crate::links::{links, top};
+use crate::links::{anchor, top};
+
+const INSTALLED_PAGE: &str = "file:///usr/share/doc/cairn/docs/monitoring.md";
 
 fn read(file: &str) -> String {
     fs::read_to_string(top().join(file)).unwrap()
 }
 
 #[test]
-fn the_page_on_monitoring_names_every_alert_and_its_file() {
-    let (page, text) = (top().join("docs/monitoring.md"), read("docs/monitoring.md"));
-    let linked: Vec<PathBuf> = links(&page).iter().map(|link| page.with_file_name(link)).collect();
-    let files = fs::read_dir(top().join("docs/reference")).unwrap().map(|entry| entry.unwrap().path());
-    let mut named = 0;
-    for file in files.filter(|file| file.to_str().unwrap().ends_with("alerts.yml")) {
-        assert!(linked.contains(&file), "the page has no link to {}", file.display());
-        for rule in fs::read_to_string(file).unwrap().split("- alert: ").skip(1) {
-            let alert = rule.lines().next().unwrap();
-            assert!(text.contains(&format!("`{alert}`")), "the page does not name `{alert}`");
-            named += 1;
-        }
-    }
-    assert!(named > 10, "only {named} alerts were found");
-}
-
-#[test]
-fn every_problem_has_its_alert_and_its_entry_in_the_manual() {
+fn every_problem_has_an_alert_that_links_to_a_section_that_names_it() {
     let (page, rules) = (read("docs/monitoring.md"), read("docs/reference/alerts.yml"));
     let rules: Vec<&str> = rules.split("- alert: Cairn").skip(1).collect();
+    let sections = Vec::from_iter(page.split("\n#").filter_map(|section| section.split_once('\n')));
     for kind in Kind::ALL {
         let (name, severity) = (kind.name(), kind.severity().name());
         let rule = rules.iter().find(|rule| rule.lines().next() == Some(name)).expect(name);
         assert!(rule.contains(&format!("severity: {severity}")) && rule.contains(kind.next_step()), "{rule}");
-        let wait = match rule.lines().find_map(|line| line.trim().strip_prefix("for: ")) {
-            Some(time) => format!("after {}", time.replace('m', " min").replace('h', " h")),
-            None => "at once".to_owned(),
-        };
-        let start = format!("- `Cairn{name}` ({severity}, {wait}): ");
-        let entry = page.lines().find(|line| line.starts_with(&start));
-        assert!(entry.is_some_and(|entry| entry.contains(kind.next_step())), "{start}{entry:?}");
+        let (_, link) = rule.split_once(&format!("runbook_url: \"{INSTALLED_PAGE}#")).expect(name);
+        let link = link.split('"').next().unwrap();
+        let section = sections.iter().find(|(heading, _)| anchor(heading.trim_start_matches('#')) == link);
+        assert!(section.is_some_and(|(_, text)| text.contains(&format!("`Cairn{name}`"))), "{name}: #{link}");
     }
     assert_eq!(rules.len(), Kind::ALL.len(), "an alert is not in the list of problems");
 }

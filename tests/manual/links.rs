@@ -65,7 +65,7 @@ pub(crate) fn links(page: &Path) -> Vec<String> {
 }
 
 /// The anchor that GitHub generates for a heading.
-fn anchor(heading: &str) -> String {
+pub(crate) fn anchor(heading: &str) -> String {
     let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }

@@ -109,7 +109,7 @@ NEEDS: tuple[tuple[str | tuple[str, ...], tuple[str, ...]], ...] = (
     (("auth.client.secureTransport", "auth.peer.secureTransport", "backup.existingClaim"), ()),
     ("service.replicaAnnotations", ("readReplicas=1",)),
     ("metrics.podMonitor.a", ("metrics.podMonitor.enabled=true",)),
-    ("metrics.prometheusRule.a", ("metrics.prometheusRule.enabled=true",)),
+    (("metrics.prometheusRule.a", "metrics.prometheusRule.r"), ("metrics.prometheusRule.enabled=true",)),
     ("auth.rbac.", ("auth.rbac.rootPassword=p",)),
     ("auth.certManager.", ("auth.certManager.issuerName=ca",)),
     (("auth.client.", "auth.peer."), ("auth.client.existingSecret=c", "auth.peer.existingSecret=p")),
@@ -190,6 +190,7 @@ def check(helm: pathlib.Path) -> None:
     check_readiness(helm)
     check_services(helm)
     check_alerts(helm)
+    check_links(helm)
     check_jobs(helm)
     check_job_metadata(helm)
     changed = check_every_value(helm)
@@ -219,6 +220,17 @@ def check_alerts(helm: pathlib.Path) -> None:
         (ignored,) = re.findall(r'replica!~"(.*?)"}\[1d]', rules["CairnReplicaGone"]["expr"])
         if [one for one in (pod, f"{name}-0", "standby") if re.fullmatch(ignored, one)] != [pod]:
             sys.exit(f"CairnReplicaGone ignores {ignored}")
+
+
+def check_links(helm: pathlib.Path) -> None:
+    """Every alert keeps its anchor, also in a page whose URL looks like the name of a metric."""
+    links = re.findall(r'runbook_url: "(.*)(#.*)"', (CHART / "alerts.yml").read_text())
+    for page in ("", "https://wiki.invalid/cairn_docs/monitoring.html"):
+        manifest = render(helm, "metrics.prometheusRule.enabled=true", f"metrics.prometheusRule.runbookUrl={page}")
+        (groups,) = re.findall(r"^  groups: (.*)", manifest, re.MULTILINE)
+        found = [rule["annotations"]["runbook_url"] for group in json.loads(groups) for rule in group["rules"]]
+        if found != [(page or default) + anchor for default, anchor in links]:
+            sys.exit(f"with the page {page!r}, the alerts link to {found}")
 
 
 def check_services(helm: pathlib.Path) -> None:

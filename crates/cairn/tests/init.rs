@@ -93,6 +93,25 @@ fn edits_survive_and_a_new_machine_gets_the_shared_ones() {
 }
 
 #[test]
+fn the_alerts_link_to_the_chosen_page_and_no_member_notices() {
+    let operator = Operator::after("cairn init a");
+    let (settings, installed) =
+        (operator.read("a/cairn.env"), "file:///usr/share/doc/cairn/docs/monitoring.md");
+    for (line, base) in [
+        ("true", installed),
+        ("cairn init --runbook-url https://wiki.invalid/a.html", "https://wiki.invalid/a.html"),
+        ("rm -r cairn-cluster/prometheus; cairn init", "https://wiki.invalid/a.html"),
+        ("cairn init --runbook-url=", installed),
+    ] {
+        operator.run(line).unwrap();
+        let rules = operator.read("prometheus/cairn-alerts.yml");
+        let links = rules.matches(&format!("runbook_url: \"{base}#")).count();
+        assert_eq!(links, api::problems::Kind::ALL.len(), "{line}");
+        assert_eq!(operator.read("a/cairn.env"), settings);
+    }
+}
+
+#[test]
 fn what_people_type_is_corrected() {
     let operator = Operator::after("cairn init a");
     let typed = "export AWS_KEY='hidden # x'\nETCD_QUOTA_BACKEND_BYTES=8GiB # more\nETCD_PRE_VOTE = yes\nETCD_LOG_LEVL=warn\nETCD_BACKUP_KEY_FILE=/key\n";
@@ -230,6 +249,8 @@ fn wrong_arguments_change_nothing() {
         ("--standby c", "a member and a standby"),
         ("--promoted", "no standbys"),
         ("--days 0", "--days"),
+        ("--runbook-url wiki/docs", "URL of a page"),
+        ("--runbook-url 'https://wiki.invalid/\"{{'", "URL of a page"),
         ("--backup-url /srv/backups", "file://"),
         ("--backup-url \"file:///a'b\"", "quote"),
     ] {

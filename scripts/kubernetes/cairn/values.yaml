@@ -115,6 +115,8 @@ metrics:
   prometheusRule:
     enabled: false
     additionalLabels: {}
+    # The URL of your copy of docs/monitoring.md, to which the alerts link. By default they name the file of the Debian package.
+    runbookUrl: ""
 
 serviceAccount:
   # An existing ServiceAccount for the members' pods.

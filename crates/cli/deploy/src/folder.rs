@@ -25,7 +25,6 @@ pub(crate) const SETTINGS: &str = "cairn.env";
 /// The user of kube-apiserver.
 pub(crate) const KUBERNETES: &str = "kubernetes";
 
-const ALERTS: &str = include_str!("../../../../docs/reference/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../docs/reference/dashboard.json");
 const CLIENT: &str = "client.env";
 const HISTORY: &str = "machines.json";
@@ -52,6 +51,9 @@ pub(crate) struct FolderHistory {
     /// `apply` has begun to create the cluster, and has not yet seen it with authentication.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_creating: bool,
+    /// `cairn init --runbook-url`. It is no part of `cluster.env`, whose changes restart the members.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub runbook_url: String,
 }
 
 impl FolderHistory {
@@ -185,7 +187,7 @@ impl Folder {
         }
         let prometheus = self.dir.join("prometheus");
         write(&prometheus, "prometheus.yml", &texts::prometheus(&members, &standbys), PUBLIC)?;
-        write(&prometheus, "cairn-alerts.yml", ALERTS, PUBLIC)?;
+        write(&prometheus, "cairn-alerts.yml", &texts::alerts(&self.history.runbook_url), PUBLIC)?;
         write(&prometheus, "dashboard.json", DASHBOARD, PUBLIC)
     }
 

@@ -12,7 +12,7 @@ use tls::Holder;
 use crate::cert;
 use crate::cert::record::{LOOPBACK, Owner};
 use crate::files::{self, PRIVATE, entries, write};
-use crate::folder::texts::{JOIN, STANDBYS};
+use crate::folder::texts::{JOIN, STANDBYS, runbook_url};
 use crate::folder::{DIR, Folder, KUBERNETES, keep_out_of_git, parse_hosts};
 use steps::Steps;
 
@@ -40,6 +40,7 @@ the settings, and issues no certificates to revoked users and machines.",
         flag("days", Kind::Uint, "730", "lifetime of the certificates"),
         DIR,
         switch("kubernetes", "leave compaction to kube-apiserver, and issue a certificate for it"),
+        text("runbook-url", "URL of your copy of docs/monitoring.md, to which the alerts link"),
         switch("promoted", "swap the members and the standbys, after `cairn replica promote`"),
         flag("reissue", Kind::Words, "", "issue new certificates to these revoked machines"),
         flag("remove", Kind::Words, "", "members or standbys to remove from the cluster"),
@@ -59,6 +60,9 @@ fn run(call: &Call) -> Result<String, Failure> {
     let renews = lists == known && !call.flags.is_given("remove") || call.flags.is_given("days");
     if call.flags.is_given("backup-url") {
         folder.shared.set_backup_url(call.flags.text("backup-url"))?;
+    }
+    if call.flags.is_given("runbook-url") {
+        folder.history.runbook_url = runbook_url(call.flags.text("runbook-url"))?;
     }
     let mut users = users(&certs);
     if call.flags.is_set("kubernetes") {

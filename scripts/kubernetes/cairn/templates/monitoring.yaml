@@ -45,5 +45,11 @@ spec:
   {{- /* Each rollout renames the pods of the read replicas. Kubernetes shortens the beginning of their names to 58 characters. */}}
   {{- $pods := printf "%s-replicas-" $name | trunc 58 }}
   {{- $rules = regexReplaceAll `(cairn_replica_current{[^}]*)}\[` $rules (printf `${1},replica!~"%s.*"}[` $pods) }}
-  groups: {{ ($rules | fromYaml).groups | toJson }}
+  {{- $groups := ($rules | fromYaml).groups }}
+  {{- with $page := .Values.metrics.prometheusRule.runbookUrl }}
+  {{- range $groups }}{{ range .rules }}
+  {{- $_ := set .annotations "runbook_url" (print $page (regexFind "#.*" .annotations.runbook_url)) }}
+  {{- end }}{{ end }}
+  {{- end }}
+  groups: {{ toJson $groups }}
 {{- end }}

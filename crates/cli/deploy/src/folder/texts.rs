@@ -18,6 +18,10 @@ pub(crate) const BACKUP_KEY: &str = "ETCD_BACKUP_KEY_FILE";
 /// A member needs no restart when these change.
 pub(crate) const FOR_JOINING: [&str; 4] = [JOIN, STANDBYS, STATE, "ETCD_CLUSTER_SIZE"];
 
+const ALERTS: &str = include_str!("../../../../../docs/reference/alerts.yml");
+/// Where the links in [`ALERTS`] lead: to the page that the Debian package installs.
+const RUNBOOK: &str = "file:///usr/share/doc/cairn/docs/monitoring.md";
+
 const DEFAULTS: &str = "\
 # The settings of all machines. Each flag of `cairn --help` has a variable.
 ETCD_CERT_FILE=/etc/cairn/server.crt
@@ -173,6 +177,23 @@ scrape_configs:
   - targets: {targets:?}
 "
     )
+}
+
+/// The value of `--runbook-url`, as the beginning of a link. An empty one stands for the default.
+pub(crate) fn runbook_url(given: &str) -> Result<String, Failure> {
+    // The link is inside a quoted string of YAML, which Prometheus expands as a template, and an anchor follows it.
+    let is_plain = given.chars().all(|c| c.is_ascii_graphic() && !"\"\\{}#".contains(c));
+    if !given.is_empty() && !(is_plain && given.contains("://")) {
+        return Err(Failure::args(
+            "--runbook-url must be the URL of a page, without a fragment. Percent-encode any space, quote or brace",
+        ));
+    }
+    Ok(given.to_owned())
+}
+
+/// `cairn-alerts.yml`, with links to a [`runbook_url`].
+pub(crate) fn alerts(runbook_url: &str) -> String {
+    ALERTS.replace(RUNBOOK, if runbook_url.is_empty() { RUNBOOK } else { runbook_url })
 }
 
 pub(crate) fn endpoints(hosts: &[String]) -> String {
