@@ -118,7 +118,8 @@ def check(cluster: Cluster, prometheus: str) -> None:
     files = [f"--config.file={folder}/config", f"--storage.tsdb.path={folder}/series"]
     cluster.start("prometheus", absolute(prometheus), *files, f"--web.listen-address={ADDRESS}")
     rules = (REFERENCE / "alerts.yml").read_text()
-    for selector in ["sum(up) == 4", *set(re.findall(r"\b(?:cairn|etcd)_\w+(?:{.*?})?", rules))]:
+    # A pattern, such as that for old releases, need not match a healthy cluster.
+    for selector in ["sum(up) == 4", *set(re.findall(r"\b(?:cairn|etcd)_\w+(?:{[^}~]*})?", rules))]:
         wait_for_data(selector)
     check_full_quota(members[0])
     for process in members:
