@@ -65,7 +65,7 @@ def check_full_quota(member: Member) -> None:
             member.call("kv/put", key=f"/full/{keys % 5}/{keys}".encode(), value=VALUE)
             keys += 1
     wait_for_colour("Quota used", "red")
-    wait_for_data(f"count({alert}) >= 3")
+    wait_for_data(f"count({alert}) == 3")
     deleted = member.call("kv/deleterange", key=b"/full/0", range_end=b"/full/1")
     member.cairn("compact", deleted["header"]["revision"])
     until("etcd's alert ends", lambda: not values(alert))
@@ -105,7 +105,7 @@ def check(cluster: Cluster, prometheus: str) -> None:
     members = cluster.add(3)
     for member in members:
         launch(member, initial_cluster(members), f"--backup-url=file://{folder}/backups")
-    run("tenant", "set", "shop", "--prefix=/shop/", "--quota=1MiB")
+    run("endpoint", "health")
     replica = launch(Member(cluster, "replica"), f"--replica-of={','.join(member.peer for member in members)}")
     replica.wait_until_ready()
     targets = [{"targets": [member.address for member in cluster.members.values()]}]
@@ -117,11 +117,14 @@ def check(cluster: Cluster, prometheus: str) -> None:
     (folder / "config").write_text(json.dumps(config))
     files = [f"--config.file={folder}/config", f"--storage.tsdb.path={folder}/series"]
     cluster.start("prometheus", absolute(prometheus), *files, f"--web.listen-address={ADDRESS}")
+    wait_for_data("sum(up) == 4")
+    # With a tenant, a full database would leave an alert for ten minutes.
+    check_full_quota(members[0])
+    run("tenant", "set", "shop", "--prefix=/shop/", "--quota=1MiB")
     rules = (REFERENCE / "alerts.yml").read_text()
     # A pattern, such as that for old releases, need not match a healthy cluster.
-    for selector in ["sum(up) == 4", *set(re.findall(r"\b(?:cairn|etcd)_\w+(?:{[^}~]*})?", rules))]:
+    for selector in set(re.findall(r"\b(?:cairn|etcd)_\w+(?:{[^}~]*})?", rules)):
         wait_for_data(selector)
-    check_full_quota(members[0])
     for process in members:
         process.restart()
     # A rate needs a scrape between two requests.

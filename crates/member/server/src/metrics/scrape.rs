@@ -201,7 +201,13 @@ fn health(member: &Member, to: &Readings) {
         raft.pending() as f64,
     );
     to.counter("etcd_server_leader_changes_seen_total", "Leader changes seen.", raft.leader_changes() as f64);
-    to.gauge("etcd_server_quota_backend_bytes", "The database quota in bytes.", member.quota() as f64);
+    // With 0, etcd's alerts would find a replica, which has no quota, over its quota.
+    let limit = if member.quota() == 0 { f64::INFINITY } else { member.quota() as f64 };
+    to.gauge(
+        "etcd_server_quota_backend_bytes",
+        "The database quota in bytes; infinite if there is none.",
+        limit,
+    );
     let used = quota::percent(member.backend().size_in_use(), member.quota());
     to.gauge(
         "cairn_server_data_damaged",
