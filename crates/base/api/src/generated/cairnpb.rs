@@ -369,6 +369,7 @@ pub struct LargestRequest {
     #[prost(bytes = "bytes", tag = "3")]
     pub from: ::prost::bytes::Bytes,
     /// Ranks the folders and keys directly below the prefix, as with `guess_folders`, instead of all single keys.
+    /// Their old versions then count too.
     #[prost(bool, tag = "4")]
     pub children: bool,
 }

@@ -54,7 +54,7 @@ impl Store {
     /// The biggest existing keys among those that were examined, biggest first.
     pub fn largest_keys(&self, query: &SearchQuery) -> Usage {
         self.find(query, |index| {
-            let mut largest = Largest::new(query.limit);
+            let mut largest = Largest::new(query.limit, |sizes| sizes.bytes);
             let next = scan(index, query, MAX_EXAMINED, |key, sizes| {
                 if largest.accepts(&sizes) {
                     largest.add(Part { name: Bytes::copy_from_slice(key), is_key: true, sizes });
@@ -65,7 +65,8 @@ impl Store {
         })
     }
 
-    /// The biggest folders and keys directly below the prefix among those that were examined, biggest first.
+    /// The biggest folders and keys directly below the prefix among those that were examined, biggest first. Old versions
+    /// count, also those of deleted keys, because they occupy the quota too.
     pub fn largest_children(&self, query: &SearchQuery) -> Usage {
         self.find(query, |index| {
             let mut page = UsageQuery {
@@ -78,7 +79,8 @@ impl Store {
                 from: query.from.clone(),
                 limit: 10_000,
             };
-            let (mut largest, mut examined, mut bytes) = (Largest::new(query.limit), 0, 0);
+            let mut largest = Largest::new(query.limit, |sizes| sizes.version_bytes);
+            let (mut examined, mut bytes) = (0, 0);
             loop {
                 let (parts, next) = usage::list(index, &page);
                 for part in parts {
@@ -163,31 +165,32 @@ impl Matcher {
 /// The biggest parts so far. Among equally big ones the first stays.
 struct Largest {
     limit: usize,
+    size: fn(&Sizes) -> u64,
     parts: Vec<Part>,
-    /// Parts up to this size cannot be among the results. Deleted keys have size 0.
+    /// Parts up to this size cannot be among the results.
     floor: u64,
 }
 
 impl Largest {
-    fn new(limit: usize) -> Self {
+    fn new(limit: usize, size: fn(&Sizes) -> u64) -> Self {
         assert!(limit > 0, "a query asks for at least one result");
-        Self { limit, parts: Vec::new(), floor: 0 }
+        Self { limit, size, parts: Vec::new(), floor: 0 }
     }
 
     fn accepts(&self, sizes: &Sizes) -> bool {
-        sizes.bytes > self.floor
+        (self.size)(sizes) > self.floor
     }
 
     fn add(&mut self, part: Part) {
         self.parts.push(part);
         if self.parts.len() >= 2 * self.limit {
             self.trim();
-            self.floor = self.parts[self.limit - 1].sizes.bytes;
+            self.floor = (self.size)(&self.parts[self.limit - 1].sizes);
         }
     }
 
     fn trim(&mut self) {
-        self.parts.sort_by_key(|part| Reverse(part.sizes.bytes));
+        self.parts.sort_by_key(|part| Reverse((self.size)(&part.sizes)));
         self.parts.truncate(self.limit);
     }
 
@@ -278,6 +281,9 @@ mod tests {
         let sized = |parts: Vec<Part>| -> Vec<(Bytes, u64)> {
             parts.into_iter().map(|part| (part.name, part.sizes.bytes)).collect()
         };
+        let with_old = |parts: Vec<Part>| -> Vec<(Bytes, u64)> {
+            parts.into_iter().map(|part| (part.name, part.sizes.version_bytes)).collect()
+        };
         let sorted = |mut all: Vec<(Bytes, u64)>, limit| {
             all.retain(|(_, bytes)| *bytes > 0);
             all.sort_by_key(|(_, bytes)| Reverse(*bytes));
@@ -298,7 +304,7 @@ mod tests {
                 limit: 10_000,
             });
             let largest = store.largest_children(&query(prefix, limit));
-            assert_eq!(sized(largest.parts), sorted(sized(children.parts), limit));
+            assert_eq!(with_old(largest.parts), sorted(with_old(children.parts), limit));
         }
     }
 
