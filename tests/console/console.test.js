@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdtemp, rm, writeFile } from 'node:fs/promises';
-import { createServer, request } from 'node:http';
+import { createServer } from 'node:http';
 import { connect } from 'node:http2';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -25,6 +25,7 @@ import {
   WIDE,
 } from './browser.js';
 import { BINARY, base64, cluster, freePorts, replica } from './members.js';
+import { nginx, OPERATOR } from './nginx.js';
 import { COMPRESSED, networkPolicy, pod, secret } from './objects.js';
 
 const SCHEMES = /** @type {const} */ (['light', 'dark']);
@@ -123,7 +124,10 @@ test('an operator looks at a cluster through a follower', async (t) => {
     const entry = page.getByRole('listitem').filter({ hasText: 'A client from 127.0.0.1 deleted 2 keys under /old/' });
     await entry.getByText('Details and undo').click();
     const command = (await entry.locator('code').textContent()) ?? '';
-    assert.match(command, /^cairn undo --to \d+ --seen \d+ --plan [0-9a-f]{8} \/old\/ --endpoints \S+ --cluster \w+$/);
+    assert.match(
+      command,
+      /^cairn undo --to \d+ --seen \d+ --plan [0-9a-f]{8} --include-leased \/old\/ --endpoints \S+ --cluster \w+$/,
+    );
     await leading.put('/old/c', 'x');
     await page.getByRole('link', { name: '/old/c' }).waitFor();
     assert.deepEqual(await page.locator('details[open] code').allTextContents(), [command], 'the open entry stays');
@@ -285,6 +289,8 @@ test('an operator looks at a cluster through a follower', async (t) => {
     await other.kill();
     await sees(page, 'cannot connect');
     await page.getByRole('row', { name: 'unreachable' }).waitFor();
+    const dead = `m${members.indexOf(other) + 1}`;
+    await problems(page, 'MemberDisconnected').locator('.title').getByText(dead, { exact: true }).waitFor();
     await pictures(page, 'member-down');
     await page.goto(`${console}#top`);
     await sees(page, 'These figures do not include member m');
@@ -472,7 +478,8 @@ test('root reads kept history, and other users what is not compacted for them', 
 test('printed commands work when they are pasted', async (t) => {
   const [member] = await cluster(t, 1);
   const keys = ["-it's/a", "-it's/b", 'other'];
-  for (const key of keys) await member.put(key, 'first');
+  const live = await member.call('lease/grant', { TTL: 600 });
+  for (const key of keys) await member.put(key, 'first', { lease: key === keys[0] ? live.ID : undefined });
   await member.put('other', 'second');
   await member.call('auth/user/add', { name: 'ann', options: { no_password: true } });
   await member.call('kv/deleterange', { key: base64('-'), range_end: base64('.') });
@@ -482,7 +489,7 @@ test('printed commands work when they are pasted', async (t) => {
   const page = await visit(t);
   await page.goto(`${member.url}/console/#log`);
   await sees(page, 'deleted 2 keys');
-  const [revocation, , deletion, change] = await page.locator('details code').allTextContents();
+  const [revocation, , deletion, change] = await page.locator('details .command code').allTextContents();
   const confirmed = (/** @type {string} */ line) => line.replace('cairn undo', 'cairn undo --yes');
   assert.throws(() => paste(confirmed(revocation)), /the lease is gone/);
   for (const line of [`${revocation} --without-lease`, deletion, change]) paste(confirmed(line));
@@ -540,6 +547,7 @@ test('the first screen has the restorable range, and the log finds a deletion am
   await page.getByRole('button', { name: 'Edit' }).click();
   await page.getByRole('dialog').getByLabel('Value').fill('{"a":1,"b":3}');
   await page.getByRole('button', { name: 'Review' }).click();
+  await page.getByRole('dialog').getByRole('insertion').waitFor();
   assert.deepEqual(await page.getByRole('dialog').getByRole('insertion').allTextContents(), ['+   "b": 3\n']);
   page.once('dialog', (question) => question.accept());
 
@@ -649,21 +657,37 @@ test('root edits, deletes and restores a key', async (t) => {
 
   await t.test('a write that came in between is not overwritten', async () => {
     await begin('Delete');
-    await dialog.waitFor();
+    await dialog.getByRole('deletion').getByText('size: 1').waitFor();
     await member.put('config', 'from another client');
     await sees(page, 'version 3');
     await press('Delete');
-    await sees(page, 'Nothing was written: the key has changed');
+    await sees(page, 'Nothing was written, because this has changed');
+    await dialog.getByRole('deletion').getByText('from another client').waitFor();
     await press('Cancel');
     assert.equal(String((await stored('config')).value), 'from another client');
   });
 
-  await t.test('a version whose lease has expired is not restored without it', async () => {
-    await member.call('lease/revoke', { ID });
+  await t.test('a version whose lease has expired is restored without it, but only on request', async () => {
     await page.goto(`${member.url}/console/#key:config?rev=2`);
     await begin('Restore this version');
+    await sees(page, 'The key gets lease');
+    await member.call('lease/revoke', { ID });
     await press('Restore');
-    await sees(page, 'Nothing was written: requested lease not found');
+    await sees(page, 'Without it, the key will never expire.');
+    assert.equal(String((await stored('config')).value), 'from another client');
+    await pictures(page, 'restore-without-lease');
+    await press('Restore without the lease');
+    await sees(page, 'version 4');
+    assert.deepEqual(await stored('config'), { value: Buffer.from('colour: red\nsize: 1'), lease: undefined });
+  });
+
+  await t.test('a restore shows the value that it overwrites', async () => {
+    const { header } = await member.put('allow', '');
+    await member.put('allow', '10.0.0.1');
+    await page.goto(`${member.url}/console/#key:allow?rev=${header.revision}`);
+    await sees(page, '(empty)');
+    await begin('Restore this version');
+    await dialog.getByRole('deletion').getByText('10.0.0.1').waitFor();
     await press('Cancel');
   });
 
@@ -692,28 +716,12 @@ test('root edits, deletes and restores a key', async (t) => {
   });
 });
 
-test('the console works behind a proxy with basic authentication and a path', async (t) => {
+test('the console works behind nginx with basic authentication and a path', async (t) => {
   const members = await cluster(t, 2, ['--bcrypt-cost=4']);
   const [member] = members;
-  // It publishes only the console, and passes its own Authorization header on, as nginx and HAProxy do.
-  const proxy = createServer((incoming, response) => {
-    const { method, headers, url = '' } = incoming;
-    if (headers.authorization !== `Basic ${base64('ops:pw')}`)
-      response.writeHead(401, { 'WWW-Authenticate': 'Basic' }).end();
-    else if (!url.startsWith('/prod/')) response.writeHead(404).end();
-    else {
-      const outgoing = request(`${member.url}/console/${url.slice('/prod/'.length)}`, { method, headers }, (upstream) =>
-        upstream.pipe(response.writeHead(upstream.statusCode ?? 502, upstream.headers)),
-      );
-      incoming.pipe(outgoing).on('error', () => response.destroy());
-    }
-  });
-  await once(proxy.listen(0, '127.0.0.1'), 'listening');
-  t.after(() => proxy.close().closeAllConnections());
-  const { port } = /** @type {import('node:net').AddressInfo} */ (proxy.address());
   await enableAuth(member);
-  const page = await visit(t, { httpCredentials: { username: 'ops', password: 'pw' } });
-  await page.goto(`http://127.0.0.1:${port}/prod/`);
+  const page = await visit(t, { httpCredentials: OPERATOR });
+  await page.goto(await nginx(t, member.url));
   await signIn(page, 'root', 'r');
   await sees(page, 'All 2 members are up');
   assert.equal(await page.getByText('cannot verify the user').count(), 0, 'the peer accepts the token');
@@ -752,7 +760,7 @@ async function withCertificates(t, ...flags) {
     clientCertificates: [{ origin, certPath: `${dir}/${user}.crt`, keyPath: `${dir}/${user}.key` }],
     ignoreHTTPSErrors: true,
   });
-  return { origin, browserOf };
+  return { dir, origin, browserOf };
 }
 
 test('a foreign page gains nothing from a certificate of --json-cert-users', async (t) => {
@@ -801,8 +809,8 @@ test('a foreign page gains nothing from a certificate of --json-cert-users', asy
   assert.deepEqual([all.status(), (await all.json()).kvs], [200, undefined]);
 });
 
-test('a client certificate signs its user in', async (t) => {
-  const { origin, browserOf } = await withCertificates(t);
+test('a client certificate signs its user in, but not the clients of a proxy', async (t) => {
+  const { dir, origin, browserOf } = await withCertificates(t);
   const open = async (/** @type {string} */ user) => {
     const page = await visit(t, browserOf(user));
     await page.goto(`${origin}/console/#cluster`);
@@ -818,6 +826,12 @@ test('a client certificate signs its user in', async (t) => {
   await page.getByRole('button', { name: 'Switch user' }).click();
   await signIn(page, 'root', 'r');
   await sees(page, 'The only member is up.');
+
+  const proxied = await visit(t, { httpCredentials: OPERATOR });
+  const asRoot = `proxy_ssl_certificate ${dir}/root.crt; proxy_ssl_certificate_key ${dir}/root.key;`;
+  await proxied.goto(`${await nginx(t, origin, asRoot)}#cluster`);
+  await signIn(proxied, 'ann', 'a');
+  await sees(proxied, 'More details need the role root');
 });
 
 test('users see what they may', async (t) => {
@@ -834,7 +848,7 @@ test('users see what they may', async (t) => {
     await sees(page, 'authentication failed, invalid user ID or password.');
     await picture(page, 'sign-in');
     await signIn(page, 'ann', 'a');
-    await sees(page, 'More details need the role root');
+    await sees(page, 'This list does not show which are up.');
     await page.getByRole('link', { name: 'the keys that you may read' }).click();
     await page.getByRole('link', { name: 'shop/a', exact: true }).click();
     await page.locator('pre').getByText('second').waitFor();
@@ -859,10 +873,10 @@ test('users see what they may', async (t) => {
     const { token } = await member.call('auth/authenticate', { name: 'root', password: 'r' });
     await member.call('auth/user/changepw', { name: 'root', password: 'new' }, token);
     await sees(page, 'Your session has expired');
-    await page.locator('pre').getByText('secret').waitFor();
+    assert.ok(await page.locator('pre').getByText('secret').isHidden());
     await page.getByLabel('Password').fill('new');
     await page.keyboard.press('Enter');
-    await page.getByRole('dialog').waitFor({ state: 'hidden' });
+    await page.locator('pre').getByText('secret').waitFor();
     await page.getByRole('link', { name: 'Cluster' }).click();
     await sees(page, 'The only member is up.');
   });

@@ -2,53 +2,12 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { enableAuth, names, paste, picture, pictures, sees, signIn, visit } from './browser.js';
+import { NARROW, names, paste, picture, pictures, sees, signIn, visit } from './browser.js';
 import { base64, cluster } from './members.js';
 import { pod, secret } from './objects.js';
+import { workplace } from './workplace.js';
 
 const MARKUP = `<img src=x onerror="window.hit='1'">`;
-
-/**
- * A member, and a page on which a user is signed in. Ann may read `shop/`, and write `shop/app/`.
- * @param {import('node:test').TestContext} t
- * @param {string} user
- */
-async function workplace(t, user) {
-  const flags = ['--enable-console-writes', '--bcrypt-cost=4', '--unsafe-no-fsync', '--max-txn-ops=20'];
-  const [member] = await cluster(t, 1, flags);
-  await enableAuth(member);
-  const { token } = await member.call('auth/authenticate', { name: 'root', password: 'r' });
-  const call = (/** @type {string} */ path, /** @type {object} */ request) => member.call(path, request, token);
-  const perm = { permType: 'WRITE', key: base64('shop/app/'), range_end: base64('shop/app0') };
-  await call('auth/role/grant', { name: 'reader', perm });
-  const page = await visit(t);
-  await page.goto(`${member.url}/console/`);
-  await signIn(page, user, user[0]);
-  await page.getByRole('button', { name: 'Sign out' }).waitFor();
-  const dialog = page.getByRole('dialog');
-  return {
-    page,
-    dialog,
-    call,
-    /** @type {(key: string, value: string | Buffer, lease?: string) => Promise<unknown>} */
-    put: (key, value, lease) => call('kv/put', { key: base64(key), value: base64(value), lease }),
-    /** @param {string} key */
-    stored: async (key) => {
-      const { kvs: [pair] = [] } = await call('kv/range', { key: base64(key) });
-      return pair && { value: Buffer.from(pair.value ?? '', 'base64').toString(), lease: pair.lease };
-    },
-    /** Opens a place, and waits until it has loaded. @param {string} place */
-    go: async (place) => {
-      await page.evaluate((place) => {
-        history.pushState(null, '', `#${place}`);
-        dispatchEvent(new HashChangeEvent('hashchange'));
-      }, place);
-      await page.locator('#loading').waitFor({ state: 'hidden' });
-    },
-    begin: (/** @type {string} */ name) => page.locator('main').getByRole('button', { name, exact: true }).click(),
-    press: (/** @type {string} */ name) => dialog.getByRole('button', { name, exact: true }).click(),
-  };
-}
 
 for (const user of ['root', 'ann']) {
   test(`${user} works with keys`, async (t) => {
@@ -69,8 +28,8 @@ for (const user of ['root', 'ann']) {
       await dialog.getByLabel('TTL').fill('1h30m');
       await pictures(page, `create-${user}`);
       await press('Review');
-      await press('Create');
-      await sees(page, 'Nothing was written: the key already exists.');
+      await sees(page, 'The key already exists.');
+      assert.equal((await call('lease/leases', {})).leases, undefined);
       await press('Back');
       await dialog.getByLabel('Key').fill(key);
       await press('Review');
@@ -115,7 +74,6 @@ for (const user of ['root', 'ann']) {
         await call('kv/txn', { success: keys.map((key) => ({ request_put: { key } })) });
       }
       await press('Delete 6 keys');
-      await press('Count again');
       await sees(page, 'This deletes 206 keys');
       await pictures(page, `delete-${user}`);
       await put(`${folder}taken`, 'a heartbeat');
@@ -128,6 +86,7 @@ for (const user of ['root', 'ann']) {
       await put(`${folder}taken`, 'newer');
       await press('Undo');
       await sees(page, '204 keys restored. 1 key skipped (lease expired). 1 key skipped (written again since).');
+      assert.deepEqual(await dialog.locator('pre').allTextContents(), [`${folder}session`, `${folder}taken`]);
       await press('Close');
       assert.deepEqual(await stored(key), before);
       assert.equal((await stored(`${folder}taken`)).value, 'newer');
@@ -139,8 +98,7 @@ for (const user of ['root', 'ann']) {
         await begin('Delete folder');
         await press('Delete 205 keys');
         const command = (await dialog.locator('code').textContent()) ?? '';
-        // Without the last flag, the command leaves the key with the TTL alone, and names that flag.
-        paste(command.replace('--user root', '--user root:r --yes --include-leased'));
+        paste(command.replace('--user root', '--user root:r --yes'));
         assert.equal((await stored(key)).value, MARKUP);
         await press('Close');
       });
@@ -255,17 +213,18 @@ test('the editor', async (t) => {
   await t.test('keeps a draft if another client writes first', async () => {
     await edit('old');
     await field.fill('draft');
-    await put(KEY, 'theirs');
     await press('Review');
+    await dialog.getByRole('deletion').getByText('old').waitFor();
+    await put(KEY, 'theirs');
     await press('Save');
-    await press('Compare with the current value');
+    await sees(page, 'Saving overwrites that change.');
     await dialog.getByRole('deletion').getByText('theirs').waitFor();
-    assert.equal(await save(), 'draft');
+    assert.equal(await save('Save anyway'), 'draft');
   });
 });
 
 test('a user without root gets only its keys, and only what works', async (t) => {
-  const { page, call, put, stored, go, begin, press } = await workplace(t, 'ann');
+  const { page, dialog, call, put, stored, go, begin, press } = await workplace(t, 'ann');
   const offered = () => page.locator('main').getByRole('button').allTextContents();
   const { ID } = await call('lease/grant', { TTL: 600 });
   for (const key of ['shop/app/item', 'shop/prices/item', 'shopping/item', 'other/item']) await put(key, 'x', ID);
@@ -304,12 +263,17 @@ test('a user without root gets only its keys, and only what works', async (t) =>
     assert.equal(await field.inputValue(), 'shop/app/');
     await field.fill('other/item');
     await press('Review');
+    await sees(page, 'the current state could not be read: permission denied.');
+    await press('Back');
+    await field.fill('shop/prices/new');
+    await press('Review');
     await press('Create');
     await sees(page, 'Nothing was written: permission denied.');
     await press('Back');
     await field.fill('shop/app/new');
     await press('Review');
     await press('Create');
+    await sees(page, 'version 1');
   });
 
   await t.test('it can undo the deletion of a key', async () => {
@@ -321,9 +285,104 @@ test('a user without root gets only its keys, and only what works', async (t) =>
     await press('Close');
   });
 
+  await t.test('it is warned of the keys that it could not restore, which root then restores', async () => {
+    await go('keys:shop/app/');
+    const own = await call('lease/grant', { TTL: 600 });
+    await put('shop/app/own', 'x', own.ID);
+    await begin('Delete folder');
+    await sees(page, 'You cannot undo this for 1 key');
+    assert.equal(await dialog.locator('.warning pre').textContent(), 'shop/app/item');
+    await pictures(page, 'undo-warning');
+    await press('Delete 3 keys');
+    await press('Undo');
+    await sees(page, '2 keys restored. 1 key skipped (permission denied).');
+    await sees(page, 'Root can restore them');
+    assert.equal(await dialog.locator('pre').textContent(), 'shop/app/item');
+    await pictures(page, 'undo-denied');
+    const root = await visit(t);
+    await root.goto(`${page.url().split('#')[0]}#log:shop/app/?only=deletions`);
+    await signIn(root, 'root', 'r');
+    const command = (await root.locator('details .command code').first().textContent()) ?? '';
+    paste(command.replace('--user root', '--user root:r --yes'));
+    assert.deepEqual(await stored('shop/app/item'), { value: 'x', lease: ID });
+    await press('Close');
+  });
+
+  await t.test('a full quota does not keep it from deleting keys with a lease', async () => {
+    const { header } = await call('maintenance/status', {});
+    await call('maintenance/alarm', { action: 'ACTIVATE', alarm: 'NOSPACE', memberID: header.member_id });
+    await go('keys:shop/app/');
+    await begin('Delete folder');
+    await press('Delete 3 keys');
+    await sees(page, 'Deleted 3 keys');
+    await press('Close');
+  });
+
   await t.test('signing out leaves nothing on the screen', async () => {
     await page.getByRole('button', { name: 'Sign out' }).click();
     assert.equal(await page.locator('main').textContent(), '');
+  });
+});
+
+test('long lists work on a phone and by keyboard', async (t) => {
+  const { page, call, put, go, begin } = await workplace(t, 'root');
+  for (let number = 0; number < 52; number++) {
+    await Promise.all([put(`long/a-key-with-a-long-name-${number}`, 'x'), put('busy', String(number))]);
+  }
+
+  await t.test('the footer hides no Tab stop', async () => {
+    await go('keys:long/');
+    const links = page.locator('tbody a');
+    await links.first().focus();
+    for (let stop = 1; stop < (await links.count()); stop++) {
+      await page.keyboard.press('Tab');
+      const gap = `document.querySelector('footer').getBoundingClientRect().top - document.activeElement.getBoundingClientRect().bottom`;
+      assert.ok(Number(await page.evaluate(gap)) >= 0, `stop ${stop}`);
+    }
+  });
+
+  await t.test('a name has the width of a phone', async () => {
+    await page.setViewportSize(NARROW);
+    const cell = await page.locator('td.name').first().boundingBox();
+    assert.ok(cell && cell.width > 0.75 * NARROW.width);
+    await pictures(page, 'long-names');
+  });
+
+  await t.test('a search says how old it is, and Back clears its field', async () => {
+    await go('keys');
+    await page.getByLabel('Name contains').fill('late');
+    await sees(page, 'No key matches');
+    await sees(page, /As of 20\d\d-/);
+    await put('late', 'x');
+    await begin('Update now');
+    await sees(page, '1 matching key');
+    await pictures(page, 'search-age');
+    await page.getByLabel('Name contains').focus();
+    await page.goBack();
+    await sees(page, '52 keys');
+    assert.equal(await page.getByLabel('Name contains').inputValue(), '');
+  });
+
+  await t.test('a history keeps the focus on its revision, and has further pages', async () => {
+    await go('key:busy');
+    const focused = page.locator('a:focus');
+    await page.locator('tbody a').first().focus();
+    const revision = await focused.textContent();
+    await put('busy', 'newest');
+    await sees(page, 'version 53');
+    assert.equal(await focused.textContent(), revision);
+    await page.getByRole('link', { name: 'Older versions' }).click();
+    await page.getByRole('row', { name: 'created' }).getByRole('link').click();
+    await page.locator('pre').getByText('0', { exact: true }).waitFor();
+    assert.equal((await names(page)).length, 3);
+    await sees(page, 'version 53');
+    await pictures(page, 'older-versions');
+  });
+
+  await t.test('a truncated hex dump names the size of its value', async () => {
+    await call('kv/put', { key: base64('binary'), value: base64(Buffer.alloc(49 * 1024)) });
+    await go('key:binary');
+    await sees(page, 'Show all 49 KiB');
   });
 });
 

@@ -65,10 +65,11 @@ test('an operator is on call for a cluster with passwords', async (t) => {
     await row(/jobs\/nightly holder bob from 127.0.0.1 (now|\d.* ago)/)
       .getByRole('button')
       .click();
-    await sees(page, 'bob from 127.0.0.1 holds jobs/nightly with this lease. Revoking the lease deletes 1 key.');
+    await sees(page, 'bob from 127.0.0.1 holds jobs/nightly with this lease.');
+    await sees(page, 'Revoking the lease deletes 1 key.');
     await m2.call('kv/put', { key: base64('jobs/state'), lease }, bob);
     await dialog.getByRole('button', { name: 'Revoke' }).click();
-    await sees(page, 'Nothing was revoked');
+    await sees(page, 'Nothing was written');
     assert.equal(await dialog.locator('pre').textContent(), `jobs/nightly/${BigInt(lease).toString(16)}\njobs/state`);
     await pictures(page, 'revoke');
     await dialog.getByRole('button', { name: 'Revoke' }).click();
@@ -83,6 +84,15 @@ test('an operator is on call for a cluster with passwords', async (t) => {
     await dialog.getByRole('button', { name: 'Revoke' }).click();
     await sees(page, 'already expired or been revoked');
     await dialog.getByRole('button', { name: 'Cancel' }).click();
+  });
+
+  await t.test('a user without root sees no state of a member that it cannot know', async (t) => {
+    const page = await visit(t);
+    await page.goto(`${m1.url}/console/#cluster`);
+    await signIn(page, 'bob', 'b');
+    await sees(page, 'voting member');
+    assert.doesNotMatch(await page.locator('main').innerText(), /follower/);
+    await pictures(page, 'members-without-root');
   });
 
   await t.test('a cut link is not a member that is down', async () => {

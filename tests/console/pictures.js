@@ -12,7 +12,6 @@ import { test } from 'node:test';
 import { setTimeout } from 'node:timers/promises';
 import { chromium } from 'playwright-core';
 import { ALONE, BINARY, base64, cluster, fillQuota } from './members.js';
-import { pod } from './objects.js';
 
 /** The charts get a point every ten seconds, and the first drill is due after a minute. */
 const LOAD_SECONDS = 90;
@@ -44,11 +43,6 @@ test('the console', async (t) => {
     await member.call('kv/range', { key: base64(order(step)) });
     await setTimeout(6 + 4 * Math.sin(step / 600));
   }
-  await member.put('/registry/pods/default/web', pod('nginx:1.28'));
-  await member.put('/registry/pods/default/web', pod('nginx:1.29'));
-  await member.put('/shop/stock/apples', '30');
-  await members[1].call('kv/deleterange', { key: base64(order(10)), range_end: base64(order(14)) });
-  await member.put('/shop/stock/apples', '29');
   for (const number of [1, 2, 3, 4]) {
     const lease = await member.call('lease/grant', { TTL: 100 + 7 * number });
     const instance = { address: `10.0.4.1${number}:8443`, version: '2.14.0' };
@@ -57,8 +51,6 @@ test('the console', async (t) => {
 
   for (const [name, place, text] of [
     ['cluster', 'cluster', 'All 3 members are up'],
-    ['key', 'key:/registry/pods/default/web?as=diff', 'nginx:1.29'],
-    ['log', 'log:/shop/', 'deleted 4 keys'],
     ['folder', 'keys:/services/checkout/', 'node-4'],
     ['editor', 'key:/services/checkout/config', 'version 1'],
   ]) {

@@ -5,7 +5,7 @@ import { mkdtemp, rm, writeFile } from 'node:fs/promises';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { test } from 'node:test';
-import { paste, pictures, problems, sees, visit } from './browser.js';
+import { names, paste, pictures, problems, sees, visit } from './browser.js';
 import { base64, cluster, fillQuota, replica } from './members.js';
 
 /**
@@ -28,6 +28,9 @@ test('an outage is the verdict, and one cause is one entry', async (t) => {
   await inBothSchemes(page, 'healthy');
 
   await t.test('the command of a full quota frees it, and only in this cluster', async (t) => {
+    await m1.put('kept/a', 'x'.repeat(200_000));
+    await m1.put('gone/a', 'x'.repeat(400_000));
+    await m1.call('kv/deleterange', { key: base64('gone/a') });
     await fillQuota(m1);
     await sees(page, 'Critical: QuotaReached');
     const entry = problems(page, 'Quota');
@@ -36,6 +39,11 @@ test('an outage is the verdict, and one cause is one entry', async (t) => {
     assert.equal(await entry.count(), 1);
     assert.doesNotMatch((await entry.textContent()) ?? '', /`/);
     await inBothSchemes(page, 'full-quota');
+    await entry.getByRole('link', { name: 'Show what occupies the space' }).click();
+    await sees(page, 'a compaction can free');
+    assert.deepEqual(await names(page), ['big', 'gone/ deleted', 'kept/']);
+    await pictures(page, 'largest');
+    await page.goBack();
     const line = (await command.textContent()) ?? '';
     const [other] = await cluster(t, 1);
     assert.throws(() => paste(line.replaceAll(m1.url, other.url)), /Error: .*cluster/);
@@ -84,4 +92,15 @@ test('after a restart, the holder of a lock is the client that renews its lease'
   await sees(page, 'An unknown client');
   await m2.call('lease/keepalive', { ID });
   await page.getByRole('row', { name: 'job holder A client from 127.0.0.1' }).waitFor();
+});
+
+test('a member that has died is not shown as healthy', async (t) => {
+  const [member] = await cluster(t, 1);
+  const page = await visit(t);
+  await page.goto(`${member.url}/console/`);
+  await sees(page, 'No problems');
+  await member.kill();
+  await sees(page, 'does not respond');
+  assert.doesNotMatch(await page.locator('main').innerText(), /No problems|is up/);
+  await pictures(page, 'own-member-down');
 });

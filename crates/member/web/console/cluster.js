@@ -113,6 +113,9 @@ function entry({ problem: { name, severity, subject, text, command }, reporters,
   // Every member reports a blocked repair, whose subject is the damaged one.
   const place = members.map(nameOf).find((one) => one === subject) ?? reporters[0];
   const urls = members.find((member) => nameOf(member) === place)?.client_urls;
+  // A member that sends no report is listed as the reporter of that.
+  const witnesses = reporters.join() === subject ? '' : `reported by ${reporters.join(', ')}`;
+  const largest = h('a', { href: address('keys', '', { by: 'size' }) }, 'Show what occupies the space');
   return h(
     'li',
     { class: `is-${severity}` },
@@ -121,9 +124,11 @@ function entry({ problem: { name, severity, subject, text, command }, reporters,
       { class: 'title' },
       h('span', { class: 'badge' }, severity),
       h('b', {}, name),
-      h('span', { class: 'faint' }, reporters.join(', ')),
+      subject && h('span', {}, subject),
+      h('span', { class: 'faint' }, witnesses),
     ),
     ...[text, ...details].map((line) => h('p', {}, ...withCode(line))),
+    name?.startsWith('Quota') && h('p', {}, largest),
     command && h('div', { class: 'command' }, ...problemCommand(command, place, urls)),
   );
 }
@@ -394,12 +399,12 @@ function keptHistory({ history, compact_revision }) {
 function withoutRoot({ members }, status) {
   const rows = members.map(({ ID, name, clientURLs, isLearner }) => [
     name || 'not started',
-    ID === status.leader ? 'leader' : isLearner ? 'learner' : 'follower',
+    ID === status.leader ? 'leader' : isLearner ? 'learner' : 'voting member',
     h('code', {}, clientURLs?.join(' ') ?? ''),
   ]);
   return [
     h('h1', {}, 'Cluster'),
-    h('p', { class: 'lead' }, counted(members.length, 'member')),
+    h('p', { class: 'lead' }, `${counted(members.length, 'member')}. This list does not show which are up.`),
     table('Members', [['Member'], ['Role'], ['Client URLs', 'wide']], rows),
     empty(
       'More details need the role root',

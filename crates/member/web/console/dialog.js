@@ -49,6 +49,8 @@ export function leave() {
 
 // A page cannot always keep Escape from closing a dialog, so the dialog is opened again instead.
 dialog.onclose = () => dialog.open || leave();
+// The second click of a double click would land on a button of the next step.
+dialog.addEventListener('click', (event) => event.detail > 1 && event.stopPropagation(), { capture: true });
 addEventListener('hashchange', leave);
 addEventListener('beforeunload', (event) => hasDraft() && event.preventDefault());
 
@@ -59,7 +61,7 @@ addEventListener('beforeunload', (event) => hasDraft() && event.preventDefault()
 export const buttons = (...others) => h('div', { class: 'buttons' }, button('Cancel', leave), ...others);
 
 /** A place for an error message. */
-export const alertLine = () => h('p', { role: 'alert', class: 'bad' });
+export const alertLine = (text = '') => h('p', { role: 'alert', class: 'bad' }, text);
 
 /** @param {unknown} error */
 export const reason = (error) => (error instanceof Refusal ? error.message : 'the member did not respond');

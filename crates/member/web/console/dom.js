@@ -1,6 +1,6 @@
 // Elements of the page. Whatever a key or a value says becomes text, never markup.
 
-import { address, dateTime, duration, name, typedBytes } from './text.js';
+import { address, count, dateTime, duration, name, typedBytes } from './text.js';
 
 /** @typedef {import('./messages').Child} Child */
 
@@ -189,11 +189,23 @@ export function partLink(prefix, part, set) {
  * @param {string} label
  * @param {[title: string, kind?: string][]} columns
  * @param {Child[][]} rows
+ * @param {string[]} [ids] With these, a row keeps its focus and its selection while others come and go.
  */
-export function table(label, columns, rows) {
+export function table(label, columns, rows, ids = []) {
   const heads = columns.map(([title, kind]) => h('th', { scope: 'col', class: kind }, title));
-  const body = rows.map((cells) => h('tr', {}, ...cells.map((cell, at) => h('td', { class: columns[at]?.[1] }, cell))));
+  const body = rows.map((cells, row) =>
+    h('tr', { 'data-id': ids[row] }, ...cells.map((cell, at) => h('td', { class: columns[at]?.[1] }, cell))),
+  );
   return h('table', { 'aria-label': label }, h('thead', {}, h('tr', {}, ...heads)), h('tbody', {}, ...body));
+}
+
+/** The most keys that a dialog lists. */
+const LISTED = 1000;
+
+/** The names of keys, a line each. @param {string[]} keys */
+export function keyList(keys) {
+  const rest = keys.length > LISTED ? [`and ${count(keys.length - LISTED)} more`] : [];
+  return h('pre', { tabindex: 0 }, [...keys.slice(0, LISTED).map(name), ...rest].join('\n'));
 }
 
 /**

@@ -2,28 +2,31 @@
 // still at the revision that the diff was made from.
 
 import { call, session } from './api.js';
-import { alertLine, buttons, close, explain, open, protect } from './dialog.js';
+import { confirm } from './confirm.js';
+import { alertLine, buttons, open, protect } from './dialog.js';
 import { diffView } from './diff.js';
-import { button, h, refresh, VERBATIM } from './dom.js';
+import { button, h, VERBATIM } from './dom.js';
 import { editor } from './editor.js';
 import { FORMATS } from './formats.js';
 import { address, count, decode, duration, encode, id, name, prefixEnd, typedBytes, typedSeconds } from './text.js';
-import { offerUndo } from './undo.js';
+import { offerUndo, undoWarning } from './undo.js';
 
 /** @typedef {import('./messages').Version} Version */
+/** @typedef {import('./messages').Plan} Plan */
+
+/** Returns versions as the user sees them. @typedef {(versions: Version[]) => Promise<string[]>} TextsOf */
 
 /**
- * A write that awaits confirmation.
+ * A write to one key.
  * @typedef {object} Change
- * @property {string} verb
+ * @property {string} title Of its button.
  * @property {() => object | Promise<object>} operation
  * @property {string[]} texts The values before and after it, as the user sees them.
  * @property {boolean} [isSame]
- * @property {string} [note]
+ * @property {boolean} [isDangerous]
+ * @property {import('./messages').Child} [note]
  * @property {string} [warning]
- * @property {() => void} [back] Returns to the editor.
- * @property {(newer: Version) => void} [retry] Reviews the change again, against a version that came in between.
- * @property {(revision: string) => void} [done]
+ * @property {(response: import('./messages').TxnResponse) => void} [done]
  */
 
 /** @type {Version} */
@@ -49,16 +52,21 @@ export function create(folder) {
     if (failure.textContent) return;
     const TTL = typedSeconds(ttlField.value);
     const put = { key: btoa(key()), value: btoa(encode(draft.text())) };
-    confirm(key(), MISSING, {
-      verb: 'Create',
-      // If the write fails, the lease has no keys and expires.
-      operation: async () => ({ request_put: { ...put, lease: TTL && (await call('lease/grant', { TTL })).ID } }),
-      texts: ['', draft.text()],
-      note: TTL ? `The key is deleted after ${duration(TTL)}, unless a client renews its lease.` : '',
-      warning: draft.warning(),
-      back: show,
-      done: () => location.assign(address('key', atob(put.key))),
-    });
+    const plan = async () => {
+      const current = await read(atob(put.key));
+      if (!current.deleted) return { content: [h('p', {}, 'The key already exists.')] };
+      const warning = draft.warning();
+      return planOf(atob(put.key), current, {
+        title: warning ? 'Create anyway' : 'Create',
+        // If the write fails, the lease has no keys and expires.
+        operation: async () => ({ request_put: { ...put, lease: TTL && (await call('lease/grant', { TTL })).ID } }),
+        texts: ['', draft.text()],
+        note: TTL > 0 && h('p', {}, `The key is deleted after ${duration(TTL)}, unless a client renews its lease.`),
+        warning,
+        done: () => location.assign(address('key', atob(put.key))),
+      });
+    };
+    confirm('Create', key(), plan, show);
   };
   const show = () => {
     open(
@@ -98,112 +106,118 @@ function describe({ start, end }) {
 export function edit(key, opened) {
   const textOf = (/** @type {Version} */ { value = '' }) => decode(atob(value)) ?? name(atob(value));
   const draft = editor(() => key, textOf(opened));
-  const review = (/** @type {Version} */ current) => {
+  const plan = async () => {
+    const current = await read(key);
     const before = textOf(current);
     const after = draft.text();
     // JSON is often stored on one line, in which a change cannot be found.
     const [old, fresh] = [before, after].map((text) => FORMATS.json.write(encode(text)));
     const put = { key: btoa(key), value: btoa(encode(after)), ignore_lease: !current.deleted };
-    confirm(key, current, {
-      verb: 'Save',
+    const overtaken = current.deleted
+      ? 'The key was deleted since you opened the editor. Saving creates it again, without a TTL.'
+      : 'The value has changed since you opened the editor. Saving overwrites that change.';
+    const isOvertaken = current.deleted || before !== textOf(opened);
+    const warning = `${isOvertaken ? overtaken : ''} ${draft.warning()}`.trim();
+    return planOf(key, current, {
+      title: warning ? 'Save anyway' : 'Save',
       operation: () => ({ request_put: put }),
       texts: old && fresh && old !== fresh ? [old, fresh] : [before, after],
-      isSame: before === after,
-      note: current.deleted ? 'The key was deleted. Saving creates it again, without a TTL.' : '',
-      warning: draft.warning(),
-      back: () => show(current),
-      retry: review,
+      isSame: !current.deleted && before === after,
+      warning,
     });
   };
-  const show = (/** @type {Version} */ current) => {
-    open('Edit', key, draft.element, buttons(button('Review', () => review(current), 'primary')));
+  const show = () => {
+    open('Edit', key, draft.element, buttons(button('Review', () => confirm('Save', key, plan, show), 'primary')));
     draft.focus();
   };
   protect(() => draft.text() !== textOf(opened));
-  show(opened);
+  show();
 }
 
 /**
  * @param {string} key
- * @param {Version} current
- * @param {string} text The current value as the user sees it.
+ * @param {TextsOf} textsOf
  */
-export function remove(key, current, text) {
+export function remove(key, textsOf) {
   const range = { start: key, end: `${key}\0` };
-  const { isRoot } = session;
-  confirm(key, current, {
-    verb: 'Delete',
-    operation: () => ({ request_delete_range: { key: btoa(key) } }),
-    texts: [text, ''],
-    note: isRoot ? 'You can restore the key from its history until that is compacted.' : '',
-    // Only root sees the history of a deleted key.
-    done: isRoot ? undefined : (revision) => offerUndo(range, revision, 1),
+  confirm('Delete', key, async () => {
+    const current = await read(key);
+    if (current.deleted) return { content: [h('p', {}, 'The key no longer exists.')] };
+    const { isRoot } = session;
+    return planOf(key, current, {
+      title: 'Delete',
+      isDangerous: true,
+      operation: () => ({ request_delete_range: { key: btoa(key) } }),
+      texts: await textsOf([current, MISSING]),
+      note: isRoot
+        ? h('p', {}, 'You can restore the key from its history until that is compacted.')
+        : await undoWarning(range),
+      // Only root sees the history of a deleted key.
+      done: isRoot ? undefined : (response) => offerUndo(range, response),
+    });
   });
 }
 
 /**
- * Writes an old version again, with its lease.
+ * Writes an old version again, with its lease if that still exists.
  * @param {string} key
- * @param {Version} current
  * @param {Version} old
- * @param {string[]} texts
+ * @param {TextsOf} textsOf
  */
-export function restore(key, current, old, texts) {
-  const lease = old.lease
-    ? `The key gets lease ${id(old.lease)} again. If that lease has expired, nothing is written.`
-    : current.lease && `The key is detached from lease ${id(current.lease)}.`;
-  confirm(key, current, {
-    verb: 'Restore',
-    operation: () => ({ request_put: { key: btoa(key), value: old.value, lease: old.lease } }),
-    texts,
-    isSame: !current.deleted && current.value === old.value,
-    note: `This writes the value of revision ${count(old.revision)} as a new version. ${lease ?? ''}`,
+export function restore(key, old, textsOf) {
+  confirm('Restore', key, async () => {
+    const current = await read(key);
+    const hasExpired = old.lease && Number((await call('lease/timetolive', { ID: old.lease })).TTL) < 0;
+    const lease = hasExpired ? undefined : old.lease;
+    const attachment = lease
+      ? `The key gets lease ${id(lease)} again.`
+      : current.lease && `The key is detached from lease ${id(current.lease)}.`;
+    return planOf(key, current, {
+      title: hasExpired ? 'Restore without the lease' : 'Restore',
+      operation: () => ({ request_put: { key: btoa(key), value: old.value, lease } }),
+      texts: await textsOf([current, old]),
+      isSame: !current.deleted && (current.value ?? '') === (old.value ?? ''),
+      note: h('p', {}, `This writes the value of revision ${count(old.revision)} as a new version. `, attachment),
+      warning: hasExpired ? `Lease ${id(old.lease)} has expired. Without it, the key will never expire.` : '',
+    });
   });
+}
+
+/**
+ * The current version of a key, with its value.
+ * @param {string} key
+ * @returns {Promise<Version>}
+ */
+async function read(key) {
+  /** @type {import('./messages').RangeResponse} */
+  const { header, kvs: [pair] = [] } = await call('kv/range', { key: btoa(key) });
+  return pair ? { ...pair, revision: pair.mod_revision, readAt: header?.revision } : MISSING;
 }
 
 /**
  * @param {string} key
  * @param {Version} current
  * @param {Change} change
+ * @returns {Plan}
  */
-function confirm(key, current, { verb, operation, texts, isSame = false, note, warning, back, retry, done }) {
-  const failure = alertLine();
-  const conflict = (/** @type {import('./messages').KeyValue | undefined} */ pair) => {
-    const why = current.deleted ? 'already exists' : 'has changed since you opened this dialog';
-    failure.textContent = `Nothing was written: the key ${why}.`;
-    const newer = pair ? { ...pair, revision: pair.mod_revision } : MISSING;
-    if (retry) submit.replaceWith(button('Compare with the current value', () => retry(newer), 'primary'));
-  };
-  const write = async () => {
-    submit.disabled = true;
-    // A key that does not exist has revision 0.
-    const compare = [{ key: btoa(key), target: 'MOD', mod_revision: current.deleted ? 0 : current.revision }];
-    try {
-      const request = { compare, success: [await operation()], failure: [{ request_range: { key: btoa(key) } }] };
-      const { succeeded, header, responses } = await call('kv/txn', request);
-      if (!succeeded) conflict(responses[0].response_range.kvs?.[0]);
-      // Otherwise the user has moved on, and the dialog may hold another draft.
-      else if (submit.isConnected) {
-        close();
-        done?.(header.revision);
-      }
-    } catch (error) {
-      failure.textContent = explain(error);
-    }
-    refresh();
-  };
-  const submit = button(warning ? `${verb} anyway` : verb, write, warning || verb === 'Delete' ? 'danger' : 'primary');
+function planOf(key, current, { title, operation, texts, isSame = false, isDangerous, note, warning, done }) {
+  // A key that does not exist has revision 0.
+  const compare = [{ key: btoa(key), target: 'MOD', mod_revision: current.revision }];
   const condition = current.deleted ? 'does not exist' : `is still at revision ${count(current.revision)}`;
-  open(
-    verb,
-    key,
-    diffView(texts[0], texts[1], isSame),
-    warning && h('p', { role: 'alert', class: 'warning' }, warning),
-    note && h('p', {}, note),
-    h('p', { class: 'faint' }, `Cluster ${id(session.clusterId)}. The write happens only if the key ${condition}.`),
-    failure,
-    buttons(back && button('Back', back), submit),
-  );
+  return {
+    content: [
+      diffView(texts[0], texts[1], isSame),
+      warning && h('p', { role: 'alert', class: 'warning' }, warning),
+      note,
+    ],
+    action: {
+      title,
+      isDangerous: isDangerous || Boolean(warning),
+      footnote: `The write happens only if the key ${condition}.`,
+      write: async () => call('kv/txn', { compare, success: [await operation()] }),
+      done,
+    },
+  };
 }
 
 /** What stands in place of the buttons, if the member allows no changes. */

@@ -97,10 +97,9 @@ function entryTable(at, entries) {
       ['Changed', 'number wide faint age'],
     ],
     rows,
+    entries.map(({ name }) => name),
   );
   element.className = 'values';
-  // A row keeps its focus and its selection while others come and go.
-  for (const [index, row] of [...element.tBodies[0].rows].entries()) row.dataset.id = entries[index].name;
   return element;
 }
 

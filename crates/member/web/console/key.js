@@ -26,17 +26,25 @@ export const key = {
   },
   show: async (place, signal) => {
     const revision = Number(place.set.get('rev') ?? 0);
-    const { versions, shown, previous, note } = await read(place.at, revision, signal);
-    const current = versions[0] ?? shown;
+    const before = session.isRoot ? Number(place.set.get('before')) || 0 : 0;
+    const { newest, versions, more, shown, previous, note } = await read(place.at, revision, before, signal);
+    const current = newest ?? shown;
+    const page = (before = '') => address('key', place.at, { ...Object.fromEntries(place.set), before });
     const ttl = current?.lease ? await timeToLive(current.lease, signal) : '';
     return [
       ...head(place.at, current, shown, ttl),
       shown
-        ? await valueSection(place, { current, shown, previous }, signal)
+        ? await valueSection(place, { current: current ?? shown, shown, previous }, signal)
         : current &&
           empty(`No value at revision ${count(revision)}`, 'The key did not exist yet, or that version is compacted.'),
       versions.length > 0 && h('h2', {}, 'History'),
       versions.length > 0 && history(place, versions, shown),
+      h(
+        'p',
+        { class: 'pages' },
+        before > 0 && h('a', { href: page() }, 'Newest versions'),
+        more && h('a', { href: page(versions.at(-1)?.revision) }, 'Older versions'),
+      ),
       h('p', { class: 'faint' }, note),
     ];
   },
@@ -49,23 +57,24 @@ export const key = {
 };
 
 /**
- * The versions of a key, the one that is asked for, and the one before it.
+ * The newest version of a key, a page of its versions, the one that is asked for, and the one before that.
  * @param {string} at
  * @param {number} revision 0 for the newest.
+ * @param {number} before The page has the versions before this revision; 0 for the first page.
  * @param {AbortSignal} signal
- * @returns {Promise<{ versions: Version[], shown?: Version, previous?: Version, note: string }>}
+ * @returns {Promise<{ newest?: Version, versions: Version[], more?: boolean, shown?: Version, previous?: Version, note: string }>}
  */
-async function read(at, revision, signal) {
+async function read(at, revision, before, signal) {
   const key = btoa(at);
   if (!session.isRoot) {
     const versions = await plainVersions(key, signal);
     const index = revision ? versions.findIndex((version) => Number(version.revision) <= revision) : 0;
     const note = 'Times, deletions and older versions need the role root.';
-    return { versions, shown: versions[index], previous: versions[index + 1], note };
+    return { newest: versions[0], versions, shown: versions[index], previous: versions[index + 1], note };
   }
   /** @type {import('./messages').History[]} */
   const [all, two] = await Promise.all([
-    call('inspect/history', { key, limit: VERSIONS }, signal),
+    call('inspect/history', { key, limit: VERSIONS, before }, signal),
     call('inspect/history', { key, limit: 2, with_values: true, before: revision && revision + 1 }, signal),
   ]);
   const [shown, next] = two.versions ?? [];
@@ -74,15 +83,17 @@ async function read(at, revision, signal) {
   const compacted = Number(all.compact_revision ?? 0);
   const end = compacted ? `Versions that were replaced before revision ${count(compacted)} are compacted.` : '';
   return {
+    newest: before ? await version(key, 0, signal) : all.versions?.[0],
     versions: all.versions ?? [],
+    more: all.more,
     shown,
     previous,
-    note: all.more ? `Only the newest ${VERSIONS} versions are listed.` : end,
+    note: all.more ? '' : end,
   };
 }
 
 /**
- * The version before a revision.
+ * The version before a revision, or the newest for 0.
  * @param {string} key
  * @param {number} before
  * @param {AbortSignal} signal
@@ -186,7 +197,7 @@ function head(at, current, shown, ttl) {
  * @param {Version[]} versions
  * @param {Version | undefined} shown
  */
-function history({ at }, versions, shown) {
+function history({ at, set }, versions, shown) {
   const rows = versions.map((version) => {
     const { revision, deleted, lease } = version;
     const what = deleted ? 'deleted' : version.version === '1' ? 'created' : 'changed';
@@ -194,7 +205,7 @@ function history({ at }, versions, shown) {
       h(
         'a',
         {
-          href: address('key', at, { rev: revision, as: 'diff' }),
+          href: address('key', at, { rev: revision, as: 'diff', before: set.get('before') ?? '' }),
           'aria-current': revision === shown?.revision && 'true',
         },
         count(revision),
@@ -205,5 +216,10 @@ function history({ at }, versions, shown) {
       lease ? h('a', { href: address('lease', id(lease)) }, id(lease)) : '',
     ];
   });
-  return table('History', [['Revision'], ['Time'], ['Change', 'word'], ['Stored', 'number'], ['Lease', 'wide']], rows);
+  return table(
+    'History',
+    [['Revision'], ['Time'], ['Change', 'word'], ['Stored', 'number'], ['Lease', 'wide']],
+    rows,
+    versions.map(({ revision }) => revision),
+  );
 }

@@ -2,16 +2,20 @@
 
 import { mayEdit, session, userName } from './api.js';
 import { removeFolder } from './deletion.js';
-import { button, crumbs, empty, h, searchForm } from './dom.js';
+import { button, crumbs, empty, h, refresh, searchForm } from './dom.js';
 import { create, readOnly } from './edit.js';
 import { search, values } from './folder.js';
 import { sizes } from './sizes.js';
 import { quotas } from './tenants.js';
-import { address, name, prefixEnd } from './text.js';
+import { address, dateTime, name, prefixEnd } from './text.js';
 
 /** @typedef {import('./messages').Place} Place */
 
 const VIEWS = { '': 'Values', name: 'Sizes and deleted keys', size: 'Largest first', keys: 'Largest single keys' };
+
+/** The seconds between two loads of a view. The others are searches and rankings, which scan the index. */
+const LIVE = /** @type {Record<string, number>} */ ({ '': 1, name: 5 });
+const SCAN = 30;
 
 /** Only root has a choice. @param {Place} place */
 function viewOf({ set }) {
@@ -22,8 +26,7 @@ function viewOf({ set }) {
 /** @type {import('./messages').Screen} */
 export const keys = {
   title: ({ at }) => (at ? name(at) : 'Keys'),
-  // Searches and rankings scan the index.
-  every: (place) => ({ '': 1, name: 5 })[viewOf(place)] ?? 30,
+  every: (place) => LIVE[viewOf(place)] ?? SCAN,
   command: (place) => {
     const view = viewOf(place);
     const operands = place.at ? [place.at] : [];
@@ -54,7 +57,12 @@ export const keys = {
       isFolder && mayEdit(at, prefixEnd(at)) && button('Delete folder', () => removeFolder(at)),
       session.editable.length > 0 && button('New key', () => create(at), 'primary'),
     );
-    const head = [h('div', { class: 'title' }, h('h1', {}, 'Keys'), buttons), form, crumbs(at, false)];
+    const head = [
+      h('div', { class: 'title' }, h('h1', {}, 'Keys'), buttons),
+      form,
+      crumbs(at, false),
+      !(view in LIVE) && age(),
+    ];
     if (!listing) return [...head, nothing(at, view)];
     const hasViews = session.isRoot && view !== 'search';
     return [
@@ -65,6 +73,12 @@ export const keys = {
     ];
   },
 };
+
+/** Says when a search or ranking was made. */
+function age() {
+  const words = `As of ${dateTime(String(Math.floor(Date.now() / 1000)))}, and updated every ${SCAN} s. `;
+  return h('p', { class: 'faint' }, words, button('Update now', refresh));
+}
 
 /**
  * @param {Place} place

@@ -26,7 +26,7 @@ export const locks = {
         preview(value),
         h('a', { class: 'key', href: address('lease', id(lease)) }, id(lease)),
         Number(ttl) < 0 ? 'unknown' : duration(Number(ttl)),
-        revokeButton(lease, `${client(author)} ${place ? 'waits for' : 'holds'} ${name(atob(lock))} with this lease.`),
+        revokeButton(lease, client(author)),
       ]),
     );
     const list = table(
@@ -42,6 +42,7 @@ export const locks = {
         ['', 'number'],
       ],
       rows,
+      locks.flatMap(({ waiters = [] }) => waiters.map(({ key }) => key)),
     );
     const flag = h('code', { class: 'word' }, '--enable-console-writes');
     return [

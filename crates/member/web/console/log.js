@@ -13,6 +13,9 @@ const ENTRIES = 50;
 const LOST_LEASE =
   'These keys had a lease and may be locks. Undo restores them only with --without-lease, and they then never expire.';
 
+const SKIPS_LOCKS = 'It skips the keys of locks and elections, and keys whose lease has expired.';
+const SKIPS_LEASED = 'It skips keys with a lease, which may be locks, unless you add --include-leased.';
+
 /** The most requests for one page: a response can be empty although older entries exist. */
 const REQUESTS = 10;
 
@@ -237,12 +240,16 @@ export function undoCommand(entry) {
   const containers = /^\/registry\/(namespaces|apiextensions\.k8s\.io\/customresourcedefinitions)\/([^/]+)$/;
   const container = total === 1 && deleted && containers.exec(prefix);
   const bound = ['--seen', revision, '--plan', plan.toString(16).padStart(8, '0')];
+  // As with the button Undo, deleted keys return with their live leases. The flag does not include the keys of locks.
+  const includesLeased = !container && !lease && Number(deleted) === total;
+  const flags = [...(total === 1 ? ['--exact'] : []), ...to, ...bound, ...(includesLeased ? ['--include-leased'] : [])];
   const command = container
     ? { words: ['cairn', 'undo', container[1] === 'namespaces' ? '--namespace' : '--crd', container[2], ...to] }
-    : { words: ['cairn', 'undo', ...(total === 1 ? ['--exact'] : []), ...to, ...bound], operands: [prefix] };
+    : { words: ['cairn', 'undo', ...flags], operands: [prefix] };
   return [
     lease && h('p', {}, LOST_LEASE),
     h('p', { class: 'faint' }, 'This command undoes the change. It shows its plan and asks before it writes:'),
     h('div', { class: 'command' }, ...commandLine(command)),
+    !container && !lease && h('p', { class: 'faint' }, includesLeased ? SKIPS_LOCKS : SKIPS_LEASED),
   ];
 }

@@ -242,8 +242,10 @@ function stall(words, isNew) {
 
 session.signIn = signIn;
 element('skip').onclick = () => main.querySelector('h1')?.focus();
-addEventListener('hashchange', () => {
+addEventListener('hashchange', ({ isTrusted }) => {
   hasMoved = true;
+  // A field keeps its text while it has the focus. That is right only if typing has changed the address.
+  if (isTrusted) /** @type {HTMLElement | null} */ (main.querySelector('input:focus'))?.blur();
   scrollTo(0, 0);
   open();
 });

@@ -201,6 +201,16 @@ export interface RangeResponse {
   more?: boolean;
 }
 
+export interface TxnResponse {
+  header: { revision: string };
+  succeeded?: boolean;
+  responses?: {
+    response_range?: RangeResponse;
+    response_delete_range?: { deleted?: string };
+    response_txn?: Omit<TxnResponse, 'header'>;
+  }[];
+}
+
 export interface Version {
   revision: string;
   /** Set by the console: the revision of the range that returned it. `revision` may be compacted for this user. */
@@ -298,6 +308,24 @@ export interface Listing {
   keys: number;
   summary: string;
   content: Child[];
+}
+
+/** A change that awaits confirmation. */
+export interface Plan {
+  /** What will change, or why nothing can. Its text must differ whenever the change does, and only then. */
+  content: Child[];
+  /** Missing if the change is not possible. */
+  action?: {
+    /** Of its button. */
+    title: string;
+    isDangerous: boolean;
+    footnote: string;
+    /** What must stay the same although `content` may not show all of it. */
+    unlisted?: unknown;
+    /** Does not succeed if its own condition finds a change that came after the last read. */
+    write: () => Promise<TxnResponse>;
+    done?: (response: TxnResponse) => void;
+  };
 }
 
 /** What the address names: a screen, the key or prefix it is about, and settings of the screen. */

@@ -1,58 +1,62 @@
-// Revokes a lease, after listing the keys that this deletes.
+// Revokes a lease, after listing the keys that this deletes and the locks that it releases.
 
 import { call, session } from './api.js';
-import { alertLine, buttons, close, explain, open, reason } from './dialog.js';
-import { button, h, refresh } from './dom.js';
-import { count, counted, id, name } from './text.js';
+import { confirm } from './confirm.js';
+import { button, h, keyList } from './dom.js';
+import { counted, id, isLockKey, name, prefixEnd } from './text.js';
 
-/** The most keys that the dialog lists. */
-const KEYS = 1000;
+/** The most locks of a lease that the dialog describes. Each is a request. */
+const LOCKS = 20;
+
+const STOP_FIRST = 'Stop its client first. The locks pass to the next waiters, even if that client still runs.';
 
 /**
  * @param {string} ID
- * @param {string} [owner] A sentence about the client that uses the lease.
+ * @param {string} [client] The client that uses the lease.
  */
-export const revokeButton = (ID, owner = '') =>
-  session.writes && session.isRoot && button('Revoke', () => review(ID, owner));
+export const revokeButton = (ID, client = 'A client') =>
+  session.writes && session.isRoot && button('Revoke', () => confirm('Revoke lease', id(ID), () => plan(ID, client)));
 
 /**
- * One step: lists the keys, or revokes the lease if it still has the confirmed ones.
  * @param {string} ID
- * @param {string} owner
- * @param {string[]} [confirmed]
+ * @param {string} client
+ * @returns {Promise<import('./messages').Plan>}
  */
-async function review(ID, owner, confirmed) {
-  const show = (/** @type {import('./messages').Child[]} */ ...content) => open('Revoke lease', id(ID), ...content);
-  const state = h('p', { role: 'status' }, 'Reading its keys…');
-  show(state, buttons());
-  const fail = (/** @type {string} */ textContent) => state.replaceWith(Object.assign(alertLine(), { textContent }));
-  /** @type {import('./messages').Lease | undefined} */
-  const lease = await call('lease/timetolive', { ID, keys: true }).catch((error) =>
-    fail(`Its keys could not be read: ${reason(error)}.`),
-  );
-  if (!lease || !state.isConnected) return;
-  if (Number(lease.TTL) < 0) return fail('The lease has already expired or been revoked.');
+async function plan(ID, client) {
+  /** @type {import('./messages').Lease} */
+  const lease = await call('lease/timetolive', { ID, keys: true });
+  if (Number(lease.TTL) < 0) return { content: [h('p', {}, 'The lease has already expired or been revoked.')] };
   const keys = (lease.keys ?? []).map((key) => atob(key)).sort();
-  if (JSON.stringify(keys) === JSON.stringify(confirmed)) {
-    state.textContent = 'Revoking…';
-    await call('lease/revoke', { ID }).then(
-      () => state.isConnected && close(),
-      (error) => fail(explain(error)),
-    );
-    return refresh();
-  }
-  const lines = keys.slice(0, KEYS).map(name);
-  if (keys.length > KEYS) lines.push(`and ${count(keys.length - KEYS)} more`);
-  show(
-    confirmed && h('p', { role: 'alert', class: 'bad' }, 'Nothing was revoked: the keys of the lease have changed.'),
-    h('p', {}, `${owner} Revoking the lease deletes `, h('b', {}, counted(keys.length, 'key')), '.'),
-    keys.length > 0 && h('pre', { tabindex: 0 }, lines.join('\n')),
-    h(
-      'p',
-      { class: 'warning' },
-      'Stop its client first. The locks pass to the next waiters, even if that client still runs.',
-    ),
-    h('p', { class: 'faint' }, `Cluster ${id(session.clusterId)}. A revocation cannot be undone.`),
-    buttons(button('Revoke', () => review(ID, owner, keys), 'danger')),
-  );
+  const locks = keys.filter((key) => isLockKey(key, ID)).slice(0, LOCKS);
+  return {
+    content: [
+      ...(await Promise.all(locks.map((key) => lockState(key, client)))),
+      h('p', {}, 'Revoking the lease deletes ', h('b', {}, counted(keys.length, 'key')), '.'),
+      keys.length > 0 && keyList(keys),
+      h('p', { class: 'warning' }, STOP_FIRST),
+    ],
+    action: {
+      title: 'Revoke',
+      isDangerous: true,
+      footnote: 'A revocation cannot be undone.',
+      unlisted: keys,
+      // A revocation cannot have a condition.
+      write: async () => ({ ...(await call('lease/revoke', { ID })), succeeded: true }),
+    },
+  };
+}
+
+/**
+ * Whether a key holds its lock or waits for it. The oldest key below the lock's name holds it.
+ * @param {string} key
+ * @param {string} client
+ */
+async function lockState(key, client) {
+  const lock = key.slice(0, key.lastIndexOf('/'));
+  const range = { key: btoa(`${lock}/`), range_end: btoa(prefixEnd(`${lock}/`)) };
+  const oldest = { sort_target: 'CREATE', sort_order: 'ASCEND', limit: 1, keys_only: true };
+  /** @type {import('./messages').RangeResponse} */
+  const { kvs } = await call('kv/range', { ...range, ...oldest });
+  const state = h('b', {}, kvs?.[0].key === btoa(key) ? 'holds' : 'waits for');
+  return h('p', {}, `${client} `, state, ` ${name(lock)} with this lease.`);
 }

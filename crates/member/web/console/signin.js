@@ -1,4 +1,4 @@
-// Asks for a user in a dialog above the screen, which stays as it is.
+// Asks for a user in a dialog above the screen, which is hidden until the dialog closes.
 
 import { authenticate, call, Refusal, session } from './api.js';
 import { h } from './dom.js';

@@ -24,7 +24,7 @@ export async function sizes({ at, set }, by, signal) {
   const from = set.get('from') ?? '';
   const list = (/** @type {string} */ prefix) =>
     isRanking
-      ? largest({ prefix, children: by === 'size' }, signal)
+      ? largest(prefix, by, signal)
       : call('inspect/usage', { prefix, from: btoa(from), limit: ROWS, guess_folders: true }, signal);
   /** @type {UsageResponse} */
   let usage = await list(btoa(at));
@@ -39,7 +39,7 @@ export async function sizes({ at, set }, by, signal) {
   const old = Number(total.old_bytes) ? `; a compaction can free ${size(total.old_bytes)}` : '';
   const next = atob(usage.next ?? '');
   const content = [
-    usageTable(at, usage.parts ?? [], total),
+    usageTable(at, usage.parts ?? [], total, by),
     isRanking &&
       next &&
       h('p', { class: 'bad' }, `Incomplete: keys from ${name(next)} on were not examined. Choose a longer prefix.`),
@@ -56,17 +56,19 @@ export async function sizes({ at, set }, by, signal) {
 
 /**
  * The largest keys or folders, merged from as many responses as it takes.
- * @param {{ prefix: string, children: boolean }} request
+ * @param {string} prefix
+ * @param {string} by
  * @param {AbortSignal} signal
  */
-async function largest(request, signal) {
+async function largest(prefix, by, signal) {
+  const request = { prefix, children: by === 'size' };
   /** @type {UsageResponse} */
   let all = {};
   for (let sent = 0; sent < REQUESTS && (!sent || all.next); sent++) {
     /** @type {UsageResponse} */
     const page = await call('inspect/largest', { ...request, from: all.next, limit: ROWS }, signal);
     const parts = [...(all.parts ?? []), ...(page.parts ?? [])];
-    all = { ...page, parts: parts.sort((one, other) => Number(other.bytes) - Number(one.bytes)).slice(0, ROWS) };
+    all = { ...page, parts: parts.sort((one, other) => weight(other, by) - weight(one, by)).slice(0, ROWS) };
   }
   return all;
 }
@@ -75,15 +77,15 @@ async function largest(request, signal) {
  * @param {string} at
  * @param {Usage[]} parts
  * @param {Usage} total
+ * @param {string} by
  */
-function usageTable(at, parts, total) {
+function usageTable(at, parts, total, by) {
   // The deleted keys of `cairn check cluster` are of no use to an operator.
   const listed = parts.filter((part) => Number(part.keys) || atob(part.name ?? '') !== 'cairn-check/');
   const rows = listed.map((part) => {
-    const link = partLink(at, part, { by: 'name' });
+    const link = partLink(at, part, { by });
     const old = Number(part.old_bytes) ? size(part.old_bytes) : '';
-    // Of current and old versions together, as in `cairn du`.
-    const share = stored(part) / (stored(total) || 1);
+    const share = weight(part, by) / (weight(total, by) || 1);
     const shown = h('span', { class: 'share' }, bar(share), percent(share));
     // Deleted keys stay in the index, and can be restored, until they are compacted.
     if (!Number(part.keys)) return [h('span', { class: 'deleted' }, link, ' deleted'), '', '', old, shown];
@@ -93,17 +95,21 @@ function usageTable(at, parts, total) {
     'Keys',
     [
       ['Name', 'name'],
-      ['Keys', 'number'],
+      ['Keys', 'number wide'],
       ['Stored', 'number'],
-      ['Old versions', 'number wide'],
+      ['Old versions', 'number'],
       ['Share', 'wide'],
     ],
     rows,
   );
 }
 
-/** @param {Usage} usage */
-const stored = ({ bytes = '0', old_bytes = '0' }) => Number(bytes) + Number(old_bytes);
+/**
+ * The size that decides both the order and the share. As in `cairn du`, it includes old versions, except for the largest single keys.
+ * @param {Usage} usage
+ * @param {string} by
+ */
+const weight = ({ bytes = '0', old_bytes = '0' }, by) => Number(bytes) + (by === 'keys' ? 0 : Number(old_bytes));
 
 /** @param {number} share */
 const percent = (share) => (share < 0.001 ? '< 0.1 %' : `${(share * 100).toFixed(share < 0.1 ? 1 : 0)} %`);

@@ -205,3 +205,10 @@ export const brief = (seconds) =>
  * @param {string | undefined} id
  */
 export const id = (id = '0') => BigInt.asUintN(64, BigInt(id)).toString(16);
+
+/**
+ * The key of a lock or an election ends with its lease in hexadecimal.
+ * @param {string} key
+ * @param {string} lease
+ */
+export const isLockKey = (key, lease) => [id(lease), BigInt(lease).toString(16)].some((hex) => key.endsWith(`/${hex}`));

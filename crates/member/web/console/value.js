@@ -7,7 +7,7 @@ import { edit, readOnly, remove, restore } from './edit.js';
 import { hasMixedLineEndings } from './editor.js';
 import { FORMATS, fitting } from './formats.js';
 import { coloured, languageOf, MAX_COLOURED } from './syntax.js';
-import { address, count, id, place, size } from './text.js';
+import { address, count, isLockKey, place, size } from './text.js';
 
 /** @typedef {import('./messages').Place} Place */
 /** @typedef {import('./messages').Version} Version */
@@ -78,7 +78,12 @@ export async function valueSection(place, versions, signal) {
       ? diffView(before, after, !shown.deleted && !previous?.deleted && shown.value === previous?.value)
       : h('pre', { tabindex: 0 }, isCut ? text.slice(0, LONG) : content),
     isCut &&
-      h('p', {}, 'The value is truncated. ', h('a', { href: link({ all: 'yes' }) }, `Show all ${size(text.length)}`)),
+      h(
+        'p',
+        {},
+        'The value is truncated. ',
+        h('a', { href: link({ all: 'yes' }) }, `Show all ${size(bytesOf(shown).length)}`),
+      ),
     rendered.yaml &&
       (isDiff || format === 'yaml') &&
       h(
@@ -133,37 +138,19 @@ function actions(place, { current, shown, previous }, isMasked) {
   // Deleting or restoring such a key could give a lock two holders.
   if ([current, source].some((version) => version?.lease && isLockKey(at, version.lease)))
     return [h('span', { class: 'faint' }, 'Keys of locks and elections cannot be changed here.')];
-  /** Calls `open` with the texts of some versions, unless they cannot be loaded; the screen then shows why. */
-  const withTexts = (/** @type {Version[]} */ all, /** @type {(texts: string[]) => void} */ open) => () =>
-    Promise.all(all.map(async (version) => (await render(place, version, undefined)).yaml)).then(
-      (yamls) => open(comparable(all, yamls)),
-      refresh,
-    );
+  /** @type {import('./edit.js').TextsOf} */
+  const textsOf = async (all) =>
+    comparable(all, await Promise.all(all.map(async (version) => (await render(place, version, undefined)).yaml)));
   if (!source || source.deleted) return [];
   if (source.revision !== current.revision) {
     const title = shown.deleted ? 'Restore the deleted value' : 'Restore this version';
-    return [
-      button(
-        title,
-        withTexts([current, source], (texts) => restore(at, current, source, texts)),
-      ),
-    ];
+    return [button(title, () => restore(at, source, textsOf))];
   }
   const bytes = bytesOf(shown);
   const isText = !isMasked && FORMATS.text.write(bytes) !== null;
   const obstacle = hasMixedLineEndings(bytes) && h('span', { class: 'faint' }, 'Mixed line endings cannot be edited.');
   return [
     isText && (obstacle || button('Edit', () => edit(at, shown), 'primary')),
-    button(
-      'Delete',
-      withTexts([shown], ([text]) => remove(at, shown, text)),
-    ),
+    button('Delete', () => remove(at, textsOf)),
   ];
 }
-
-/**
- * The key of a lock or an election ends with its lease in hexadecimal.
- * @param {string} key
- * @param {string} lease
- */
-const isLockKey = (key, lease) => [id(lease), BigInt(lease).toString(16)].some((hex) => key.endsWith(`/${hex}`));

@@ -28,7 +28,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The files by their names, with their types.
 #[rustfmt::skip]
-const FILES: [(&str, &str, &str); 33] = [
+const FILES: [(&str, &str, &str); 34] = [
     ("", HTML, include_str!("../console/index.html")),
     ("icon.svg", "image/svg+xml", include_str!("../console/icon.svg")),
     ("style.css", "text/css; charset=utf-8", include_str!("../console/style.css")),
@@ -37,6 +37,7 @@ const FILES: [(&str, &str, &str); 33] = [
     ("chart.js", SCRIPT, include_str!("../console/chart.js")),
     ("cluster.js", SCRIPT, include_str!("../console/cluster.js")),
     ("command.js", SCRIPT, include_str!("../console/command.js")),
+    ("confirm.js", SCRIPT, include_str!("../console/confirm.js")),
     ("deletion.js", SCRIPT, include_str!("../console/deletion.js")),
     ("dialog.js", SCRIPT, include_str!("../console/dialog.js")),
     ("diff.js", SCRIPT, include_str!("../console/diff.js")),
