@@ -245,7 +245,7 @@ SUITES = {
         Step("env -u CAIRN_CLUSTER_ETCD_BIN_DIR scripts/test/conformance --members 3", 7, 1, "three",
              builds="--test=conformance", release=True),
     ], paths="proto/ Cargo. scripts/install/etcd scripts/install/prometheus"),
-    "console": Suite(["chromium", "playwright", "proxies"], [Step("scripts/test/console", 4.9)],
+    "console": Suite(["chromium", "playwright", "proxies"], [Step("scripts/test/console", 5.4)],
                      paths="crates/member/grpc/src/inspect"),
     # The tests with needs of all test binaries that have no row.
     "crates": Suite(RUST, [Step(Tests("crates"), 2.3, LIGHT)],
