@@ -337,6 +337,33 @@ async fn every_command_that_takes_a_members_id_takes_its_name() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_name_that_is_also_a_number_is_an_id_only_for_etcdctl() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = tests::Server::start_configured(directory.path(), |client, peer| {
+        let flags = [
+            "--name=db1".to_owned(),
+            format!("--data-dir={}", directory.path().display()),
+            format!("--listen-client-urls={client}"),
+            format!("--advertise-client-urls={client}"),
+            format!("--listen-peer-urls={peer}"),
+        ];
+        (flags.to_vec(), Vec::new())
+    })?;
+    let run = |line: &str| {
+        let mut command = std::process::Command::new(tests::binary());
+        command.env("ETCDCTL_ENDPOINTS", server.endpoint());
+        crate::etcdctl::run(
+            command.env("ETCDCTL_DIAL_TIMEOUT", "1m").env("ETCDCTL_COMMAND_TIMEOUT", "1m"),
+            line,
+        )
+    };
+    run("move-leader db1")?;
+    let error = run("ctl move-leader db1").err().context("etcdctl takes a number for a name")?;
+    assert!(error.to_string().contains("bad leader transferee"), "{error}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_disk_was_wiped_is_refused() -> Result<()> {
     let mut cluster = Cluster::start(Plan::of(3)).await?;

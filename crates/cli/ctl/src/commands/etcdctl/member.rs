@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::kv::is_serializable;
 use crate::base::client::Client;
-use crate::base::command::Call;
+use crate::base::command::{Call, is_borrowed};
 use crate::base::failure::Failure;
 use crate::base::output::{Format, Printable, line, text};
 use crate::connection::connected::Connected;
@@ -29,7 +29,7 @@ pub(super) async fn find(
     word: &str,
 ) -> Result<Option<u64>, Failure> {
     let number = uint(word, 16).ok();
-    if number.is_some() && call.program() != "cairn" {
+    if number.is_some() && !is_borrowed(call.command()) {
         return Ok(number);
     }
     // With an ID, the change itself reports why the cluster cannot make it.
