@@ -42,7 +42,7 @@ later writes are kept. `--plan` is a checksum of the plan, which stops the comma
 const CONNECTION_FLAGS: &str = "      and those of `cairn options`, such as --endpoints, --user and -w";
 
 const METRICS: &str = "A member serves these Prometheus metrics at `/metrics`, whose `# HELP` lines also describe etcd's. Those keep their names, types and
-labels, with [some exceptions](../differences.md#metrics-and-profiling).
+labels, with [some exceptions](../differences.md#metrics-and-profiling). Without a quota, as on a replica, `etcd_server_quota_backend_bytes` is infinite.
 
 `cairn_backup_*` requires `--backup-url`, and is exported only by the leader. `cairn_repair_*` requires
 `--auto-repair`, and `cairn_access_log_*` requires `--access-log`. `cairn_disk_written_bytes_total` and
