@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::pair::Pair;
 
-/// The differences of `docs/differences.md`: a part of the case's name, and the starts of lines that only etcd (-) or only
+/// The differences in `tests/reference.md`: a part of the case's name, and the starts of lines that only etcd (-) or only
 /// Cairn (+) sends.
 const LISTED: &[(&str, &[&str])] = &[
     ("range of a long", WITH_LENGTH),

@@ -45,6 +45,10 @@
 //! A crash does not make a file shorter than its synced length. So a last segment that ends before the length in its
 //! first record was truncated, and is refused. A segment of an earlier release gets that record with its next batch.
 //!
+//! Three kinds of loss look like the regular end of the log: the truncation of a segment that could not be
+//! preallocated, a deleted last segment, and zeroed last records. They are detected only if the database or the
+//! commit index is ahead of the remaining log.
+//!
 //! A batch may have sectors of zeros of its own, and one flipped bit would then make it look torn. Behind such a
 //! batch the next mark is written at once. A sector that cannot be read is damage. A [`LogScrub`] finds damage while
 //! the log is in use.

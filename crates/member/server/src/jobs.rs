@@ -1,6 +1,35 @@
 //! The background jobs of a member: whether one fits, how often each has run, and why one is skipped.
 //!
-//! `docs/reference/background.md` lists their bounds. [`crate::background`] has their threads.
+//! [`crate::background`] has their threads, and `docs/reference/background.md` the bounds that operators plan with.
+//!
+//! # Bounds
+//!
+//! These are calculated from the sizes of the buffers. A *batch* is 1/80 of the memory limit, and at most 8 MiB. A *cache* is 1/32 of
+//! the limit, and at most 32 MiB. While a job reads the database, the file can grow by what clients write *meanwhile*, because the
+//! space that the job still reads cannot be reused.
+//!
+//! | job | memory | space in the data directory | data per sync at full speed |
+//! |---|---|---|---|
+//! | flush | one cache, at most 12 MiB | what it writes | 16 MiB |
+//! | compaction | two batches, and 16 bytes per removed version up to 32 MiB | two batches | one batch, or the removal of 8 MiB |
+//! | hash | 16 bytes per key, and the write buffer at its start | what is written meanwhile | |
+//! | scrub | 1 MiB, the dictionaries and twice the largest value | none | |
+//! | defragmentation | one cache, three batches, and 1/256 of the data | a copy | up to 20 MiB |
+//! | sending a snapshot | 2 MiB | what is written meanwhile | |
+//! | receiving a snapshot | one cache, four batches and a second index | the data, or twice that from etcd | up to 32 MiB |
+//! | full backup | 2 MiB | what is written meanwhile | 8 MiB |
+//! | incremental backup | 4 MiB, and three times the largest request | none | 8 MiB |
+//! | restore drill | a second index | 1.5 times the data | 8 MiB |
+//! | pruning | 1 MiB, and 1.5 KiB per kept increment | none | |
+//!
+//! An upload to a bucket sends two parts at a time, and needs 10 MiB more, or 1/4500 of a backup above 44 GiB. Compressed backups add
+//! several MiB, and a compressed database 16 MiB while it trains a dictionary.
+//!
+//! # After a crash
+//!
+//! A job may itself be the cause of a crash, so most are not repeated at once. A full backup, a drill, pruning and an automatic
+//! defragmentation wait for ten minutes, the hash of a compaction for the next compaction, and a scrub for `--scrub-interval`. A flush, a
+//! compaction and a snapshot for a member are repeated at once, since the cluster cannot do without them.
 
 use std::time::Duration;
 

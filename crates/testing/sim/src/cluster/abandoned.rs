@@ -1,7 +1,7 @@
 //! Runs in which the clients of locks and elections time out, retry with the same lease, and give up.
 //!
 //! - Requests that end at a member without a leader leave no task there, and write nothing later.
-//! - Once faults have ended, a client whose every request failed has no key, except as `docs/differences.md` states. A client
+//! - Once faults have ended, a client whose every request failed has no key, except as `tests/reference.md` states. A client
 //!   that has got its lock still has it, no task is left, and every lease without renewals has ended in time.
 
 use std::cell::RefCell;
