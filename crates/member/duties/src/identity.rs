@@ -22,6 +22,18 @@
 //! | `outdated` | members that its log has never added |
 //! | `machines` | a second cluster on its machines |
 //! | `standbys` | a standby that has replaced its cluster in a failover |
+//!
+//! # Limits
+//!
+//! - A clone that starts while the original is down counts as the member. The original is then an old copy.
+//! - An image from when the cluster had one voter serves until a later member connects. To give peers time for that, a single voter waits
+//!   250 ms after a restart, unless it has the default peer URL. If it has started from an image of etcd or an emptied directory, only a
+//!   quorum of later members stops it, and at least two.
+//! - Members compare the last 29 terms of their logs. Only the corruption checks find an older difference, or one under a leader of etcd.
+//! - An etcd directory of an earlier cluster is recognized only by a conflict between the logs, which a much longer log can hide.
+//! - If a restored etcd member catches up while a member of Cairn is down, that member cannot confirm the restore alone. It refuses etcd
+//!   until it has caught up from a third member.
+//! - Two clusters that cannot reach each other both serve. With `--initial-cluster`, only members that have always been alone find each other.
 
 mod decision;
 mod directories;

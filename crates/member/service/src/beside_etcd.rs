@@ -1,8 +1,21 @@
 //! Keeps requests out of the log that etcd's members would apply otherwise than Cairn's, or not survive.
 //!
 //! A request that Cairn rejects usually enters the log, and is rejected where it is applied. Some releases of etcd apply it all the same. So
-//! while a member runs etcd, these requests get their error before the log. `docs/reference/clusters.md` lists the releases. A cluster
-//! without etcd runs none of these checks.
+//! while a member runs etcd, these requests get their error before the log. A cluster without etcd runs none of these checks. Another
+//! client's request can still come between a check and its entry.
+//!
+//! `docs/reference/clusters.md` lists the bugs that patch releases have fixed. These remain:
+//!
+//! | etcd | what it does | Cairn |
+//! |---|---|---|
+//! | 3.5, 3.6 | checks the reads of a transaction only at the member that was asked | checks them before the log |
+//! | 3.5, 3.6 | accepts names of users and roles that are not UTF-8, with which 3.7 cannot start | stores them, but refuses to use or change them |
+//! | 3.5 | accepts writes once either of `NOSPACE` and `CORRUPT` is disarmed | does not imitate that |
+//! | 3.5 | stops at an alarm of an unknown type | refuses the alarm |
+//! | all | denies a range that ends before its key to some users with several permissions | denies such a transaction too |
+//! | all | reorders the permissions of a role with more than 12 (6 before Go 1.19), so a grant can add one instead of replacing it | revokes the old one first, which can cancel a watch |
+//! | all | stops at the update of a member to a peer URL that is no URL | refuses the update |
+//! | all | stops at a transaction that deletes an open range, and puts one of its keys with `ignore_value` | rejects it before the log |
 
 use std::sync::Arc;
 

@@ -1,7 +1,13 @@
 //! The plan: a pure function of the folder and the facts.
 //!
 //! Each step assumes that those before it have succeeded. So only the first rests on facts alone, and a run takes only that one before it
-//! observes and plans again.
+//! observes and plans again. The steps have this order:
+//!
+//! 1. Install new certificates on all machines, and then new revocation lists. This needs no quorum.
+//! 2. Start the stopped members together, with the new files and package, or create the cluster.
+//! 3. Remove dead members, add new ones singly, and remove living ones. Stop and revoke the removed machines, and start the standbys.
+//! 4. Restart the standbys, the followers and the leader: first all for the package, after a snapshot, and then for the settings.
+//! 5. Update the lists of machines, for which members need no restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 

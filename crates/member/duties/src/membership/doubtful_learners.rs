@@ -1,6 +1,15 @@
 //! Asks the other members whether etcd has added a [doubtful](apply::Doubts) learner.
 //!
 //! This is the only place where applying an entry depends on the network. The thread "apply" waits for [`ask`], and then calls [`decide`].
+//!
+//! Servers that join at the same time, as under k3s and Talos, leave such entries behind.
+//!
+//! | situation | the learner is added if |
+//! |---|---|
+//! | etcd responds, or else a member of Cairn that has applied the entry | that member lists it, or has removed it |
+//! | members run etcd, but none can say | the limit allows it: one for etcd 3.5, and otherwise this member's `--max-learners` |
+//! | none can say, but a silent member may be an etcd from before this member's restart | `--max-learners` allows it, or one more with `--auto-repair` |
+//! | no member runs etcd, and none has applied the entry | always, since Cairn checks the limit before the log |
 
 use std::sync::atomic::Ordering;
 

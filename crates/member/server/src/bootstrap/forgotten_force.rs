@@ -2,6 +2,9 @@
 //!
 //! To force again would remove the members that have joined since, with the writes that only they have. So a directory whose last
 //! start had the flag too, at the same addresses, first asks its members. A response shows that there is nothing to recover from.
+//!
+//! It waits up to a minute, or five seconds as one of two voters. It does not wait if the operator has deleted `member/forced`, or if the
+//! only other member has never started.
 
 use std::time::Duration;
 
