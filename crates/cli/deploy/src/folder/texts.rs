@@ -183,7 +183,8 @@ scrape_configs:
 pub(crate) fn runbook_url(given: &str) -> Result<String, Failure> {
     // The link is inside a quoted string of YAML, which Prometheus expands as a template, and an anchor follows it.
     let is_plain = given.chars().all(|c| c.is_ascii_graphic() && !"\"\\{}#".contains(c));
-    if !given.is_empty() && !(is_plain && given.contains("://")) {
+    let is_url = is_plain && given.contains("://");
+    if !given.is_empty() && !is_url {
         return Err(Failure::args(
             "--runbook-url must be the URL of a page, without a fragment. Percent-encode any space, quote or brace",
         ));
