@@ -51,6 +51,7 @@ mod terminal;
 mod tls;
 mod trial;
 mod undo;
+mod undo_backups;
 mod undo_kubernetes;
 mod upgrade;
 mod waits;

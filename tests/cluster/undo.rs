@@ -358,7 +358,13 @@ async fn a_compacted_prefix_comes_back_from_a_backup() -> Result<()> {
     let undo = format!("cairn undo /shop/ --to {good} --endpoints {}", server.endpoint());
     run(&undo)?.fails_with("--backup-url")?;
     let undo = format!("{undo} --backup-url {url}");
-    let plan = wait_for("the increment", async || run(&format!("{undo} --dry-run")).ok()?.ok().ok()).await?;
+    wait_for("the increment", async || run(&format!("{undo} --dry-run")).ok()?.ok().ok()).await?;
+    // This copy of the backups ends before the revisions at which the plans are made.
+    let (original, url) = (url.trim_start_matches("file://"), format!("{url}-copy"));
+    wait_for("a copy", async || run(&format!("cp -RT {original} {original}-copy")).ok()?.ok().ok()).await?;
+    let undo = format!("{undo}-copy");
+    put(client, "unrelated", "v").await?;
+    let plan = run(&format!("{undo} --dry-run"))?.ok()?;
     ensure!(plan.contains("200 would be put back, 1 changed, 1 deleted"), "{plan}");
     run(&format!("{undo} --backup-cluster 123 --yes"))?.fails_with("nothing was done")?;
     let elsewhere = tempfile::tempdir()?;

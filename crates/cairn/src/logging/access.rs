@@ -8,6 +8,15 @@
 //! The names are those of etcd's log where it has them. A call with one operation has it among its own fields, and one with several
 //! has a list of them. What does not fit into a line follows in others, so nothing is left out.
 //!
+//! | Field | Contains |
+//! |---|---|
+//! | `op` | `put`, `delete`, `range` or `watch`; missing if the request only names its keys |
+//! | `key`, `range_end`, `deleted` | the key or range, and the number of deleted keys; missing if the request was refused unread |
+//! | `ops`, `keys` | the executed operations of a transaction, or the keys that it names if it has executed none |
+//! | `forwarded-for`, `common-name` | the header of a proxy, and the name in the client's certificate |
+//! | `lease` | the lease that was granted or revoked; the leader logs an expiry with the method `lease-expired` |
+//! | `request` | a request that neither reads nor writes keys, such as `auth_user_add:<name:ann>` |
+//!
 //! A line that cannot be written is dropped and counted, and the server log reports that at most once a minute.
 
 use std::fmt::{Display, Write as _};

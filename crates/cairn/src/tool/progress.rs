@@ -1,19 +1,8 @@
 //! The progress of a subcommand, on a terminal.
 
-use std::time::{Duration, Instant};
-
-use api::human_size;
+pub(super) use ctl::progress::Line;
 
 use crate::offline::{Phase, Progress};
-
-/// How often the line is redrawn.
-const REDRAW: Duration = Duration::from_millis(100);
-
-/// The last line of standard error, if that is a terminal.
-pub(super) struct Line {
-    drawn: Option<Instant>,
-    is_shown: bool,
-}
 
 /// Calls `work` and shows its progress meanwhile. The line is erased at the end.
 pub(super) fn show_progress<T>(work: impl FnOnce(Progress<'_>) -> T) -> T {
@@ -26,45 +15,4 @@ pub(super) fn show_progress<T>(work: impl FnOnce(Progress<'_>) -> T) -> T {
         };
         line.draw(phase, done, total);
     })
-}
-
-impl Line {
-    pub(super) fn new() -> Line {
-        Line { drawn: None, is_shown: tty::stderr().is_screen() }
-    }
-
-    pub(super) fn draw(&mut self, phase: &str, done: u64, total: u64) {
-        if !self.is_shown {
-            return;
-        }
-        let is_due = self.drawn.is_none_or(|drawn| drawn.elapsed() >= REDRAW);
-        if is_due || done == 0 {
-            self.drawn = Some(Instant::now());
-            tty::stderr().progress(&text(phase, done, total));
-        }
-    }
-}
-
-impl Drop for Line {
-    fn drop(&mut self) {
-        if self.drawn.is_some() {
-            tty::stderr().progress("");
-        }
-    }
-}
-
-fn text(phase: &str, done: u64, total: u64) -> String {
-    let percent = done.saturating_mul(100).checked_div(total).unwrap_or(100);
-    format!("{phase}: {} of {} ({percent} %)", human_size(done), human_size(total))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_line_has_phase_bytes_and_percentage() {
-        assert_eq!(text("reading", 500_000, 2_000_000), "reading: 500 kB of 2.0 MB (25 %)");
-        assert_eq!(text("opening", 0, 0), "opening: 0 B of 0 B (100 %)");
-    }
 }

@@ -9,6 +9,7 @@ pub(crate) mod flags;
 pub(crate) mod log;
 pub(crate) mod output;
 pub(crate) mod password;
+pub mod progress;
 pub mod scratch;
 pub(crate) mod sheet;
 pub(crate) mod shell;

@@ -33,7 +33,7 @@ pub use base::flags::CONNECTION;
 pub use base::output::{require_redirection, table};
 pub use base::password::prompt as prompt_password;
 pub use base::sheet::readable;
-pub use base::{cleanup, default_signals, scratch};
+pub use base::{cleanup, default_signals, progress, scratch};
 pub use commands::data::backup_now::BACKUP_NOW;
 pub use commands::data::migrate::{MIGRATE_CLUSTER, MIGRATE_FINISH};
 pub use commands::etcdctl::ETCDCTL;

@@ -165,6 +165,11 @@ impl Store {
 }
 
 impl Choice {
+    /// The ID that the cluster has now. It differs from that of the backups after a restore with other members.
+    pub fn present_id(&self) -> u64 {
+        self.relatives.successor(self.archive.cluster).unwrap_or(self.archive.cluster)
+    }
+
     /// What the operator may not expect about the state that was found.
     pub fn doubts(&self, found: &RestorePoint) -> Vec<Doubt> {
         let cluster = self.archive.cluster;

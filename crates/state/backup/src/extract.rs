@@ -24,13 +24,16 @@ use crate::archive::Archive;
 use crate::changes::Changes;
 use crate::error::Error;
 use crate::planted::{Fault, is_planted};
-use crate::replay::{Base, read_pairs};
+use crate::replay::{Base, Progress, Replay, read_pairs};
 use crate::room::Room;
 use crate::search::{Reached, RestorePoint, Search, Until, Wanted, find};
 use crate::timeline::Route;
 
 /// With more inspected ranges, keeping all keys takes less time than comparing each with all ranges.
 const MAX_RANGES: usize = 64;
+
+/// Tells whether the values of a key are wanted.
+pub type Keeps<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// Returns the keys of a range in the wanted state, in order.
 ///
@@ -73,23 +76,37 @@ async fn read_by_any_route(
     }
 }
 
-async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Reached, Vec<KeyValue>), Error> {
-    let mut needed = Needed::default();
-    needed.values.ranges.push(range.clone());
+/// Opens the full backup of a route in memory. Of the `wanted` keys it has the values, and so will the entries that `Needed` reduces.
+pub(crate) async fn in_memory<'a>(
+    archive: &Archive,
+    route: &Route,
+    wanted: Keeps<'a>,
+    progress: Progress<'_>,
+) -> Result<(Replay<'static>, Needed<'a>), Error> {
+    let mut needed = Needed { wanted, compared: KeySet::default(), inspected: KeySet::default() };
     let mut increments = pin!(archive.read_increments(&route.log, Room::Unlimited.buffer_bytes() as u64));
-    while let Some(entries) = increments.try_next().await?.map(|increment| increment.entries) {
-        entries.iter().filter_map(request_of).for_each(|request| needed.add(&request));
+    let (mut done, total) = (0, route.log.iter().map(|part| part.size).sum());
+    for part in &route.log {
+        progress("scanning", done, total);
+        done += part.size;
+        let Some(increment) = increments.try_next().await? else { break };
+        increment.entries.iter().filter_map(request_of).for_each(|request| needed.add(&request));
     }
     let backend = Backend::open(Storage::memory(), Room::Unlimited.options()).map_err(Error::local)?;
     let mut state = backend.begin_receiving(backend::Target::memory()).map_err(Error::local)?;
     let mut rows = Rows { needed: &needed, current: HashMap::new(), last: Row::default() };
-    read_pairs(archive, &route.full, Room::Unlimited, &mut |_, _, _| {}, |bucket, key, value| {
+    read_pairs(archive, &route.full, Room::Unlimited, progress, |bucket, key, value| {
         if bucket == REVISIONS { rows.add(key, value) } else { state.put(bucket, key, value) }
     })
     .await?;
     rows.write(&mut state).map_err(|error| Error::damaged(&route.full.name, error))?;
-    let mut replay = Base::new(&route.full, backend, state)?.open(Room::Unlimited)?;
-    replay.follow(archive, &route.log, route.target, |entry| needed.reduce(entry), &mut |_, _, _| {}).await?;
+    Ok((Base::new(&route.full, backend, state)?.open(Room::Unlimited)?, needed))
+}
+
+async fn read(archive: &Archive, route: &Route, range: &KeyRange) -> Result<(Reached, Vec<KeyValue>), Error> {
+    let (wanted, progress): (_, Progress<'_>) = (|key: &[u8]| range.contains(key), &mut |_, _, _| {});
+    let (mut replay, needed) = in_memory(archive, route, &wanted, progress).await?;
+    replay.follow(archive, &route.log, route.target, |entry| needed.reduce(entry), progress).await?;
     let reached = replay.reached();
     let query = RangeQuery { revision: reached.state.revision, ..RangeQuery::new(range.clone()) };
     let found = replay.shared.store.range(&query).map_err(Error::local)?;
@@ -131,15 +148,20 @@ impl KeySet {
 }
 
 /// The keys that matter, beside those with a lease.
-#[derive(Default)]
-struct Needed {
-    /// With their values.
-    values: KeySet,
+pub(crate) struct Needed<'a> {
+    /// With their values, for the caller.
+    wanted: Keeps<'a>,
+    /// With their values, for transactions.
+    compared: KeySet,
     /// By their existence and their revisions.
     inspected: KeySet,
 }
 
-impl Needed {
+impl Needed<'_> {
+    fn has_value(&self, key: &[u8]) -> bool {
+        (self.wanted)(key) || self.compared.contains(key)
+    }
+
     fn add(&mut self, request: &InternalRaftRequest) {
         request.put.iter().for_each(|put| self.add_put(put));
         request.delete_range.iter().for_each(|delete| self.inspected.add(&delete.key, &delete.range_end));
@@ -158,7 +180,7 @@ impl Needed {
     fn add_txn(&mut self, txn: &TxnRequest) {
         for compare in &txn.compare {
             let is_of_value = compare.target == CompareTarget::Value as i32;
-            let set = if is_of_value { &mut self.values } else { &mut self.inspected };
+            let set = if is_of_value { &mut self.compared } else { &mut self.inspected };
             set.add(&compare.key, &compare.range_end);
         }
         for op in txn.success.iter().chain(&txn.failure) {
@@ -174,7 +196,7 @@ impl Needed {
     }
 
     /// Empties the values of other keys in an entry.
-    fn reduce(&self, entry: Entry) -> Entry {
+    pub(crate) fn reduce(&self, entry: Entry) -> Entry {
         let Some(mut request) =
             request_of(&entry).filter(|request| request.put.is_some() || request.txn.is_some())
         else {
@@ -186,7 +208,7 @@ impl Needed {
     }
 
     fn reduce_put(&self, put: &mut PutRequest) {
-        if !self.values.contains(&put.key) {
+        if !self.has_value(&put.key) {
             put.value = Bytes::new();
         }
     }
@@ -207,7 +229,7 @@ type Row = (Vec<u8>, Vec<u8>);
 
 /// The current row of each key that matters.
 struct Rows<'a> {
-    needed: &'a Needed,
+    needed: &'a Needed<'a>,
     current: HashMap<Vec<u8>, Row>,
     /// The newest row determines the revision, even if it is a deletion.
     last: Row,
@@ -222,7 +244,7 @@ impl Rows<'_> {
         name.clone_into(&mut self.last.0);
         record.clone_into(&mut self.last.1);
         let exists = name.len() == size_of::<RowKey>();
-        if exists && self.needed.values.contains(key) {
+        if exists && self.needed.has_value(key) {
             self.current.insert(key.to_vec(), self.last.clone());
         } else if exists && (lease != 0 || self.needed.inspected.contains(key)) {
             let pair = KeyValue { value: Bytes::new(), ..KeyValue::decode(record).map_err(|_| malformed())? };

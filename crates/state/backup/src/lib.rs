@@ -46,6 +46,7 @@
 //! | `unattended`, `liveness` | what a starting machine may restore, and whether a cluster still runs |
 //! | `search`, `times` | from a request to a route of objects |
 //! | `replay`, `extract`, `verify`, `thread` | from a route to a store or a snapshot, to keys, or to a verdict |
+//! | `history`, `observer` | which changes the backups have, and how `cairn log` and `cairn undo` follow them |
 //! | `saved_log` | the entries that a forced start or a promotion takes |
 //! | `changes` | what has changed within one revision |
 //! | `room` | how a drill stays within the memory and the disk of its member |
@@ -73,6 +74,7 @@ mod extract;
 #[cfg(any(test, feature = "simulated"))]
 mod failing_store;
 mod folder;
+mod history;
 mod http;
 mod increment;
 mod legacy;
@@ -80,6 +82,7 @@ mod liveness;
 mod manifest;
 mod members;
 mod objects;
+mod observer;
 mod origin;
 mod original;
 mod planted;
@@ -117,12 +120,14 @@ pub use changes::Changes;
 pub use choice::{Choice, Doubt, Store, described};
 pub use control::{Control, Status};
 pub use error::Error;
-pub use extract::{get, preview};
+pub use extract::{Keeps, get, preview};
 #[cfg(any(test, feature = "simulated"))]
 pub use failing_store::{FailingStore, Usage};
+pub use history::History;
 pub use manifest::{Full, Id, Manifest, Member, Parent, Part, Stored};
 pub use moments::{Moment, Moments, time_text, unix_time};
 pub use objects::{Objects, Pieces};
+pub use observer::{Observer, Written};
 pub use origin::{Failover, Origin, default_bump, state_digest};
 pub use original::Original;
 pub use predecessor::{Unrestored, unrestored};

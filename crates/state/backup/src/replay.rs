@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use apply::snapshot::{self, Received};
-use apply::{Machine, Options, Shared};
+use apply::{Applied, Machine, Options, Shared};
 use backend::pace;
 use backend::{Backend, Incoming, Receiving, Storage};
 use bytes::Bytes;
@@ -30,6 +30,7 @@ use crate::changes::{Changes, Summary};
 use crate::error::Error;
 use crate::extract::request_of;
 use crate::manifest::{Full, Part};
+use crate::observer::{self, Observer, Written};
 use crate::room::Room;
 use crate::search::{Reached, RestorePoint, Search, Wanted};
 use crate::timeline::{Route, Target};
@@ -280,7 +281,7 @@ impl<'a> Base<'a> {
         let prepared = snapshot::load(incoming, meta);
         machine.install(prepared.map_err(|failure| failed(&full.name, &failure))?).map_err(Error::local)?;
         let space = path.map(File::open).transpose().map_err(Error::local)?.map(SpaceGuard::new);
-        if let Room::Unlimited = room {
+        if let Room::Unlimited | Room::Search = room {
             backend.file().make_scratch();
         }
         let (changes, passed, writing) = Default::default();
@@ -315,6 +316,27 @@ impl<'a> Replay<'a> {
         progress: Progress<'_>,
     ) -> Result<Self, Error> {
         Base::download(archive, full, scratch, room.options(), room, progress).await?.open(room)
+    }
+
+    /// Opens a full backup in a temporary file. It never has a name, so nothing is left of it, however the process ends.
+    pub(crate) async fn unnamed(
+        archive: &Archive,
+        full: &Full,
+        progress: Progress<'_>,
+    ) -> Result<Self, Error> {
+        let (room, directory) = (Room::Search, std::env::temp_dir());
+        let refuse = |error| {
+            let directory = directory.display();
+            Error::Local(format!("cannot write to {directory}: {error}; set TMPDIR to another directory"))
+        };
+        let file = tempfile::tempfile().map_err(refuse)?;
+        let space = SpaceGuard::new(file.try_clone().map_err(refuse)?);
+        space.check_room(full.size).map_err(refuse)?;
+        let backend = Backend::open(Storage::memory(), room.options()).map_err(Error::local)?;
+        let state = backend::Target::unnamed(file).and_then(|target| backend.begin_receiving(target));
+        let mut state = state.map_err(Error::local)?;
+        read_pairs(archive, full, room, progress, |bucket, key, value| state.put(bucket, key, value)).await?;
+        Ok(Replay { space: Some(space), ..Base::new(full, backend, state)?.open(room)? })
     }
 
     /// Applies the increments of a route, and writes the result to the store.
@@ -360,6 +382,18 @@ impl<'a> Replay<'a> {
         adapt: impl Fn(Entry) -> Entry,
         progress: Progress<'_>,
     ) -> Result<(), Error> {
+        self.follow_with(archive, (log, target), adapt, None, progress).await
+    }
+
+    /// As [`Replay::follow`], and shows the revisions to an observer.
+    pub(crate) async fn follow_with(
+        &mut self,
+        archive: &Archive,
+        (log, target): (&[Part], Target),
+        adapt: impl Fn(Entry) -> Entry,
+        mut observer: Option<&mut dyn Observer>,
+        progress: Progress<'_>,
+    ) -> Result<(), Error> {
         let (mut done, total) = (0, log.iter().map(|part| part.size).sum());
         let mut steps = self.room.steps();
         self.room.check_increments(log)?;
@@ -376,7 +410,16 @@ impl<'a> Replay<'a> {
                 if entry.index.0 > self.applied().index && !target.ends_by(self.applied()) {
                     steps.advance(entry.size())?;
                     pace::worked(entry.size());
-                    self.advance(&adapt(entry), part, target)?;
+                    let entry = adapt(entry);
+                    if let Some(observer) = observer.as_mut().filter(|_| observer::may_compact(&entry)) {
+                        observer.before_compaction(&self.shared.store)?;
+                    }
+                    let applied = self.advance(&entry, part, target)?;
+                    if let Some(observer) = &mut observer
+                        && let Some(written) = Written::of(&entry, &applied, &increment.moments, part)
+                    {
+                        observer.written(&self.shared.store, written)?;
+                    }
                 }
             }
             if self.passed.is_none() {
@@ -396,22 +439,23 @@ impl<'a> Replay<'a> {
     }
 
     /// Applies an entry on the way to `target`.
-    fn advance(&mut self, entry: &Entry, part: &Part, target: Target) -> Result<(), Error> {
+    fn advance(&mut self, entry: &Entry, part: &Part, target: Target) -> Result<Applied, Error> {
         let state = self.applied();
-        if target == Target::Revision(state.revision) {
+        let applied = if target == Target::Revision(state.revision) {
             self.seal()?;
             let (rows, before) = (self.rows(), Summary::of(&self.shared));
-            self.apply(entry, part)?;
+            let applied = self.apply(entry, part)?;
             if self.applied().revision > state.revision {
                 self.passed = Some((state, rows));
-                return Ok(());
+                return Ok(applied);
             }
             let request = request_of(entry).unwrap_or_default();
             self.changes.note(state.index, &before, &Summary::of(&self.shared), &request);
+            applied
         } else {
-            self.apply(entry, part)?;
-        }
-        self.make_room()
+            self.apply(entry, part)?
+        };
+        self.make_room().map(|()| applied)
     }
 
     /// Empties a full write buffer. While another thread does that, the buffer may grow to twice its size.
@@ -434,7 +478,7 @@ impl<'a> Replay<'a> {
         self.writing.take().map_or(Ok(()), WriteBehind::wait)
     }
 
-    fn apply(&mut self, entry: &Entry, part: &Part) -> Result<(), Error> {
+    fn apply(&mut self, entry: &Entry, part: &Part) -> Result<Applied, Error> {
         let (index, term) = self.machine.applied();
         if entry.index != index.next() || entry.term < term {
             let why = format!(
@@ -443,7 +487,7 @@ impl<'a> Replay<'a> {
             );
             return Err(Error::damaged(&part.name, why));
         }
-        self.machine.apply(entry, Duration::ZERO).map(drop).map_err(|failure| failed(&part.name, &failure))
+        self.machine.apply(entry, Duration::ZERO).map_err(|failure| failed(&part.name, &failure))
     }
 
     fn is_buffer_full(&self) -> bool {

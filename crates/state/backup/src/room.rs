@@ -34,6 +34,8 @@ const INCREMENT_COPIES: usize = 2;
 pub enum Room<'a> {
     /// It has the process to itself.
     Unlimited,
+    /// The same for a search, which is to need no more memory than a restore although it also makes a list.
+    Search,
     /// It runs within a member. The function gets the bytes of memory that are about to be allocated, and returns the reason
     /// if the replay must end.
     Shared(&'a dyn Fn(usize) -> Result<(), String>),
@@ -71,6 +73,7 @@ impl<'a> Room<'a> {
     pub(crate) fn buffer_bytes(self) -> usize {
         match self {
             Room::Unlimited => 16 * STEP,
+            Room::Search => 4 * STEP,
             Room::Shared(_) => STEP,
         }
     }
@@ -81,6 +84,7 @@ impl<'a> Room<'a> {
         // A machine may have room for its data only compressed. A drill has no memory to train a dictionary.
         match self {
             Room::Unlimited => backend::Options { compresses: true, ..options },
+            Room::Search => backend::Options { cache_bytes: 2 * STEP, flush_bytes: 2 * STEP, ..options },
             Room::Shared(_) => backend::Options { cache_bytes: STEP, flush_bytes: STEP, ..options },
         }
     }
@@ -88,7 +92,7 @@ impl<'a> Room<'a> {
     /// Checks that a state can be loaded, which cannot be interrupted.
     pub(crate) fn check_state(self, state: &Incoming<'_>) -> Result<(), Error> {
         match self {
-            Room::Unlimited => Ok(()),
+            Room::Unlimited | Room::Search => Ok(()),
             Room::Shared(_) => self.check(state_memory(state).map_err(Error::local)?),
         }
     }
@@ -104,7 +108,7 @@ impl<'a> Room<'a> {
 
     fn check(self, memory: usize) -> Result<(), Error> {
         match self {
-            Room::Unlimited => Ok(()),
+            Room::Unlimited | Room::Search => Ok(()),
             Room::Shared(check) => check(memory + STEP).map_err(Error::Skipped),
         }
     }

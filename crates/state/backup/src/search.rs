@@ -284,7 +284,7 @@ impl<'a> Search<'a> {
             Until::Newest | Until::Time(_) => Target::Entry(known.map_or(0, |state| state.index)),
         };
         // Without any readable route, the replay names the key that is missing.
-        let unusable: Defects = self.lacking_keys(timeline).chain(defects.clone()).collect();
+        let unusable: Defects = lacking_keys(self.archive, timeline).chain(defects.clone()).collect();
         let route = timeline.route(target, &unusable).or_else(|| timeline.route(target, defects));
         let route = route.ok_or_else(|| refuse(None))?;
         let moment = match known {
@@ -309,23 +309,6 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// The objects of a timeline that are encrypted with a key which was not given.
-    fn lacking_keys<'b>(&'b self, timeline: &'b Timeline) -> impl Iterator<Item = (String, String)> {
-        let tails = timeline.tail_parts().map(|part| (part.name.as_str(), part.stored.as_ref()));
-        timeline.manifests().flat_map(|manifest| manifest.objects()).chain(tails).filter_map(
-            |(name, stored)| {
-                let key = stored?.key.as_ref().filter(|key| !self.archive.keys.has(key))?;
-                Some((
-                    name.to_owned(),
-                    format!(
-                        "{name} is encrypted with the key {key}, which is not in --key-file or \
-                         --backup-key-file"
-                    ),
-                ))
-            },
-        )
-    }
-
     /// The noted state that is nearest to the target of a route. It gives the target its time.
     async fn noted_state(&self, route: &Route) -> Result<Moment, Error> {
         let Some((last, earlier)) = route.log.split_last() else { return Ok(route.full.moment()) };
@@ -341,6 +324,21 @@ impl<'a> Search<'a> {
             Target::Revision(revision) => Moment { revision, ..state },
         })
     }
+}
+
+/// The objects of a timeline that are encrypted with a key which was not given.
+pub(crate) fn lacking_keys(archive: &Archive, timeline: &Timeline) -> impl Iterator<Item = (String, String)> {
+    let tails = timeline.tail_parts().map(|part| (part.name.as_str(), part.stored.as_ref()));
+    timeline.manifests().flat_map(|manifest| manifest.objects()).chain(tails).filter_map(|(name, stored)| {
+        let key = stored?.key.as_ref().filter(|key| !archive.keys.has(key))?;
+        Some((
+            name.to_owned(),
+            format!(
+                "{name} is encrypted with the key {key}, which is not in --key-file or \
+                         --backup-key-file"
+            ),
+        ))
+    })
 }
 
 /// Why the cluster may have had a later state with the revision that a route leads to.

@@ -81,7 +81,7 @@ impl Route {
     }
 
     /// The state after its last object.
-    pub(crate) fn end(&self) -> Moment {
+    pub fn end(&self) -> Moment {
         self.log.last().map_or(self.full.moment(), Part::end)
     }
 }
@@ -149,7 +149,7 @@ impl Timeline {
         parts
     }
 
-    fn fulls<'a>(&'a self, defects: &'a Defects) -> impl DoubleEndedIterator<Item = &'a Full> {
+    pub(crate) fn fulls<'a>(&'a self, defects: &'a Defects) -> impl DoubleEndedIterator<Item = &'a Full> {
         self.manifests().map(|manifest| &manifest.full).filter(|full| !defects.contains_key(&full.name))
     }
 
@@ -215,7 +215,7 @@ impl Timeline {
 }
 
 /// The increments that continue the log after entry `index` without a gap. `parts` is sorted by the first entry.
-fn following<'a>(mut parts: &[&'a Part], mut index: u64) -> impl Iterator<Item = &'a Part> {
+pub(crate) fn following<'a>(mut parts: &[&'a Part], mut index: u64) -> impl Iterator<Item = &'a Part> {
     std::iter::from_fn(move || {
         let (candidates, later) = parts.split_at(parts.partition_point(|part| part.first <= index + 1));
         let next =

@@ -20,16 +20,26 @@ const KIND: Flag = flag(
 );
 const EXACT: Flag = switch("exact", "only the key with this name, not all keys with this prefix");
 const EXCLUDE: Flag = text("exclude", "leave out the keys with this prefix; can be repeated");
+const BACKUP_URL: Flag = text("backup-url", "read the scheduled backups at this URL");
+const FROM_BACKUP: Flag = switch("from-backup", "read the scheduled backups at $ETCD_BACKUP_URL");
+const KEY_FILE: Flag = text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)");
+const BACKUP_CLUSTER: Flag = text("backup-cluster", "read the backups of the cluster with this ID");
+const TIMELINE: Flag = text("timeline", "ID of the timeline in the backups, if the cluster has several");
 
 const LOG: &str = r#"Lists the revisions that changed keys with a prefix, the newest first, each with
 its author and the command that undoes it.
 
 A member remembers the authors of the last 100,000 writes that it served, until
-it restarts. Compacted revisions cannot be listed, unless the members keep them
-with --keep-history."#;
+it restarts. It cannot list compacted revisions, unless it keeps them with
+--keep-history.
+
+With --backup-url, the command lists the changes in the backups, and needs no
+running cluster. It names each period whose changes the backups lack. It needs
+room for a copy of the database in $TMPDIR, and leaves no file there."#;
 
 const LOG_EXAMPLE: &str = r#"  cairn log /shop/ --since "10 minutes ago"
   cairn log --namespace shop --deletions
+  cairn log /shop/ --since yesterday --backup-url s3://bucket/path
   cairn log --follow --exclude /registry/leases/"#;
 
 const HISTORY: &str = r#"Shows the versions of a key that have not been compacted, newest first."#;
@@ -44,10 +54,11 @@ const UNDO: &str = r#"Restores all keys under a prefix to their state at a revis
 
 With --namespace, --crd or --kind, the prefix is Kubernetes' --etcd-prefix,
 /registry/ by default. If you leave out --to, --namespace and --crd undo the
-deletion of that namespace or definition. Deleted objects are restored as they
-were before their deletion began. If the deletion is still under way, the
-command waits until Kubernetes has deleted nothing for 10 seconds, and also
-puts back what was deleted meanwhile.
+deletion of that namespace or definition; with --backup-url, also one that is
+compacted. Deleted objects are restored as they were before their deletion
+began. If the deletion is still under way, the command waits until Kubernetes
+has deleted nothing for 10 seconds, and also puts back what was deleted
+meanwhile.
 
 If Kubernetes may be unable to use an object, the plan says why, and nothing is
 written without --force.
@@ -74,6 +85,7 @@ Each key changes atomically. 128 keys or more need several transactions, so
 clients can see some of them before the rest."#;
 
 const UNDO_EXAMPLE: &str = r#"  cairn undo --namespace shop
+  cairn undo --namespace shop --backup-url s3://bucket/path
   cairn undo --tenant blue --crd widgets.example.com
   cairn undo --namespace shop --kind secrets --to "2 minutes ago"
   cairn undo /shop/ --to 1234 --yes
@@ -106,6 +118,11 @@ pub(crate) static COMMANDS: &[Command] = &[
             EXCLUDE,
             switch("keys", "list the first ten keys of each entry"),
             EXACT,
+            BACKUP_URL,
+            FROM_BACKUP,
+            KEY_FILE,
+            BACKUP_CLUSTER,
+            TIMELINE,
         ],
         run: Some(Run::Client(|call| Box::pin(log::log(call)))),
         ..Command::NONE
@@ -159,7 +176,7 @@ pub(crate) static COMMANDS: &[Command] = &[
             EXCLUDE,
             EXACT,
             switch("yes", "write without asking"),
-            switch("force", "also write the Kubernetes objects that the plan holds back as unusable"),
+            switch("force", "write the plan in spite of unusable Kubernetes objects or a gap in the backups"),
             switch("dry-run", "only print the plan, also on a terminal"),
             text("seen", "the revision or time at which the plan was made; keys written later are skipped")
                 .hidden(),
@@ -181,14 +198,11 @@ pub(crate) static COMMANDS: &[Command] = &[
                 "include-leased",
                 "also write keys that have or would get a live lease; they may be locks",
             ),
-            text("backup-url", "read the keys from the scheduled backups at this URL"),
-            switch("from-backup", "read the keys from the scheduled backups at $ETCD_BACKUP_URL"),
-            text("key-file", "encryption key of the backups (default $ETCD_BACKUP_KEY_FILE)"),
-            text("backup-cluster", "use the backups of the cluster with this ID instead of this cluster's"),
-            text(
-                "timeline",
-                "ID of the timeline in the backups, if several timelines contain the time or revision",
-            ),
+            BACKUP_URL,
+            FROM_BACKUP,
+            KEY_FILE,
+            BACKUP_CLUSTER,
+            TIMELINE,
             flag(
                 "max-txn-ops",
                 Kind::Uint32,

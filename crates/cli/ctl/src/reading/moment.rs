@@ -6,6 +6,7 @@ use api::cairnpb::{DiffRequest, Difference, MomentRequest, MomentResponse, Overv
 use when::Time;
 
 use crate::base::client::Error;
+use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::connection::cluster::Cluster;
 use crate::connection::differences;
@@ -27,6 +28,15 @@ pub(crate) enum Moment {
     Time(Time),
 }
 
+impl From<Moment> for backup::Until {
+    fn from(moment: Moment) -> backup::Until {
+        match moment {
+            Moment::Revision(revision) => backup::Until::Revision(revision),
+            Moment::Time(time) => backup::Until::Time(time.seconds),
+        }
+    }
+}
+
 /// A flag with a revision or a time as its value.
 #[derive(Clone, Copy)]
 pub(crate) struct Typed<'a> {
@@ -34,7 +44,12 @@ pub(crate) struct Typed<'a> {
     pub(crate) text: &'a str,
 }
 
-impl Typed<'_> {
+impl<'a> Typed<'a> {
+    /// None if the flag is not given.
+    pub(crate) fn of(call: &'a Call, flag: &'a str) -> Option<Typed<'a>> {
+        Some(Typed { flag, text: call.flags.text(flag) }).filter(|typed| !typed.text.is_empty())
+    }
+
     /// The revision that the flag names by its number or by a time.
     pub(crate) async fn revision(self, cluster: &Cluster) -> Result<i64, Failure> {
         match self.parse(cluster).await? {
@@ -85,21 +100,35 @@ impl Typed<'_> {
 
     /// Parses the value. A time must be in the past.
     pub(crate) async fn parse(self, cluster: &Cluster) -> Result<Moment, Failure> {
+        // The members' clocks date the revisions, so "10 minutes ago" must not depend on this machine's.
+        let overview =
+            if number(self.text).is_none() { cluster.ask(OverviewRequest {}).await.ok() } else { None };
+        let moment = self.parse_at(overview.map_or_else(now, |member| member.clock / 1_000))?;
+        if let Moment::Time(time) = moment
+            && self.is_now()
+        {
+            self.echo(time, &format!("revision {}", cluster.revision));
+            return Ok(Moment::Revision(cluster.revision));
+        }
+        Ok(moment)
+    }
+
+    /// Whether it means the newest revision, although that may be of the running second.
+    pub(crate) fn is_now(self) -> bool {
+        self.text.trim().eq_ignore_ascii_case("now")
+    }
+
+    /// As [`Typed::parse`], at the time `now`.
+    pub(crate) fn parse_at(self, now: i64) -> Result<Moment, Failure> {
         let Typed { flag, text } = self;
         match number(text) {
             Some(revision @ 1..) => return Ok(Moment::Revision(revision)),
             Some(_) => return Err(Failure::args(format!("--{flag}: revisions begin at 1"))),
             None => {}
         }
-        // The members' clocks date the revisions, so "10 minutes ago" must not depend on this machine's.
-        let now = cluster.ask(OverviewRequest {}).await.map_or_else(|_| now(), |member| member.clock / 1_000);
         let time = when::parse(text, now).map_err(|error| Failure::args(format!("--{flag}: {error}")))?;
         if time.seconds > now {
             return Err(Failure::args(format!("--{flag} {text:?} means {time}, which is in the future")));
-        }
-        if text.trim().eq_ignore_ascii_case("now") {
-            self.echo(time, &format!("revision {}", cluster.revision));
-            return Ok(Moment::Revision(cluster.revision));
         }
         Ok(Moment::Time(time))
     }
@@ -147,8 +176,8 @@ pub(crate) async fn out_of_range(cluster: &Cluster, error: Error) -> Failure {
     if error.is(api::Error::Compacted)
         && let Ok(overview) = cluster.ask(OverviewRequest {}).await
     {
-        let advice =
-            "a backup may contain the older revisions: see `cairn undo --backup-url` and `cairn backup get`";
+        let advice = "a backup may contain the older revisions: see `cairn log --backup-url`, `cairn undo \
+                      --backup-url` and `cairn backup get`";
         let oldest = overview.compact_revision;
         return Failure::new(
             ERROR,

@@ -17,20 +17,40 @@ pub(crate) fn is_object(value: &[u8]) -> bool {
     kubernetes::is_encrypted(value) || kubernetes::metadata(value).is_some()
 }
 
-/// The newest version of a key before a revision, or of all for 0. None also where histories cannot be read: on etcd, and without
-/// the role root. An undo from a backup works there.
-pub(crate) async fn newest(cluster: &Cluster, key: &[u8], before: i64) -> Result<Option<Version>, Failure> {
-    let request = HistoryRequest { key: Bytes::copy_from_slice(key), with_values: true, limit: 1, before };
-    match cluster.ask(request).await {
-        Ok(mut page) => Ok(page.versions.pop()),
-        Err(error) if is_unknown_call(&error) || error.is(api::Error::PermissionDenied) => Ok(None),
-        Err(error) => Err(failure(error)),
+/// Where the versions of keys are: in a cluster, or in what was read from its backups.
+pub(crate) trait Versions {
+    /// The newest version of a key before a revision, or of all for 0.
+    async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure>;
+}
+
+impl Versions for Cluster {
+    /// None also where histories cannot be read: on etcd, and without the role root. An undo from a backup works there.
+    async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure> {
+        let request =
+            HistoryRequest { key: Bytes::copy_from_slice(key), with_values: true, limit: 1, before };
+        match self.ask(request).await {
+            Ok(mut page) => Ok(page.versions.pop()),
+            Err(error) if is_unknown_call(&error) || error.is(api::Error::PermissionDenied) => Ok(None),
+            Err(error) => Err(failure(error)),
+        }
+    }
+}
+
+impl Versions for mvcc::Store {
+    async fn newest(&self, key: &[u8], before: i64) -> Result<Option<Version>, Failure> {
+        let found = self.versions(&mvcc::VersionsQuery { key, before, limit: 1, records: Some(usize::MAX) });
+        Ok(found.map_err(|error| error.to_string())?.versions.first().map(|newest| Version {
+            revision: newest.info.mod_revision.main,
+            deleted: newest.tombstone,
+            value: newest.record.as_ref().map(|record| record.decode().value).unwrap_or_default(),
+            ..Version::default()
+        }))
     }
 }
 
 /// Whether a folder has the Namespace `default`, which every API server creates and none deletes.
-pub(crate) async fn is_root(cluster: &Cluster, folder: &[u8]) -> Result<bool, Failure> {
-    let found = newest(cluster, &Container::namespace(folder, "default").key(), 0).await?;
+pub(crate) async fn is_root(versions: &impl Versions, folder: &[u8]) -> Result<bool, Failure> {
+    let found = versions.newest(&Container::namespace(folder, "default").key(), 0).await?;
     Ok(found.is_some_and(|version| is_object(&version.value)))
 }
 

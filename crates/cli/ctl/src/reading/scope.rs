@@ -8,7 +8,8 @@ use bytes::Bytes;
 use go::text;
 use kubernetes::{Container, Path, ROOT, Selection};
 
-use super::{roots, usage};
+use super::roots::{self, Versions};
+use super::usage;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::{sheet, shell};
@@ -17,7 +18,7 @@ use crate::connection::differences;
 use crate::connection::link::failure;
 
 /// The keys that a command line names.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Scope {
     pub(crate) prefix: Bytes,
     pub(crate) is_exact: bool,
@@ -65,26 +66,39 @@ impl Scope {
 
     /// Adds what only the cluster knows: the prefix of `--tenant`, and the API server's root.
     pub(crate) async fn resolve(&mut self, call: &Call, cluster: &Cluster) -> Result<(), Failure> {
-        let name = call.flags.text("tenant");
         let tenants = match cluster.link().overview().await {
-            Err(error) if name.is_empty() && error.is(api::Error::PermissionDenied) => Vec::new(),
+            Err(error) if !call.flags.is_given("tenant") && error.is(api::Error::PermissionDenied) => {
+                Vec::new()
+            }
             overview => overview.map_err(failure)?.tenants,
         };
-        let tenant = named(&tenants, name)?;
+        self.locate(call, &tenants, cluster).await?.inspect(|note| eprintln!("{note}"));
+        Ok(())
+    }
+
+    /// As [`Scope::resolve`], in any state. Returns what to tell the user.
+    pub(crate) async fn locate(
+        &mut self,
+        call: &Call,
+        tenants: &[Tenant],
+        versions: &impl Versions,
+    ) -> Result<Option<String>, Failure> {
+        let name = call.flags.text("tenant");
+        let (tenant, mut note) = (named(tenants, name)?, None);
         if let Some(tenant) = tenant.filter(|_| call.args.is_empty()) {
             self.prefix = tenant.prefix.clone();
         }
         let folder = [self.prefix.strip_suffix(b"/").unwrap_or(&self.prefix), b"/"].concat();
-        let root = self.root_above(cluster, &folder).await?;
+        let root = self.root_above(versions, &folder).await?;
         // `--etcd-prefix=/cp1` means /cp1/, and not /cp10/ too. A printed command keeps its keys.
         let is_whole = root == Some(&folder[..]) || tenants.iter().any(|one| one.prefix == folder);
         let is_literal = self.is_exact || self.prefix.is_empty() || call.flags.is_given("plan");
         if is_whole && !is_literal && self.prefix != folder {
-            eprintln!(
+            note = Some(format!(
                 "Using the prefix {}, with a trailing slash, because that is the prefix of a tenant or a \
                  Kubernetes API server.",
                 sheet::key(&folder)
-            );
+            ));
             self.prefix = folder.clone().into();
         }
         if tenant.is_some_and(|tenant| !self.prefix.starts_with(&tenant.prefix)) {
@@ -101,20 +115,23 @@ impl Scope {
             None if self.is_of_objects() && !is_default => self.selection.root = folder,
             None => {}
         }
-        self.check_names(cluster).await;
-        Ok(())
+        Ok(note)
     }
 
     /// The longest root at or above a folder. The folder itself is one if the selected container is or was stored in it.
-    async fn root_above<'f>(&self, cluster: &Cluster, folder: &'f [u8]) -> Result<Option<&'f [u8]>, Failure> {
+    async fn root_above<'f>(
+        &self,
+        versions: &impl Versions,
+        folder: &'f [u8],
+    ) -> Result<Option<&'f [u8]>, Failure> {
         if let Some(selected) = self.container() {
             let key = Container { root: folder.to_vec(), ..selected }.key();
-            if roots::newest(cluster, &key, 0).await?.is_some() {
+            if versions.newest(&key, 0).await?.is_some() {
                 return Ok(Some(folder));
             }
         }
         for candidate in roots::candidates(folder) {
-            if roots::is_root(cluster, candidate).await? {
+            if roots::is_root(versions, candidate).await? {
                 return Ok(Some(candidate));
             }
         }
@@ -161,7 +178,7 @@ impl Scope {
 
     /// Warns of a namespace or a kind that no stored object has, since a misspelled one would look as if nothing had changed. It is
     /// no error, because a backup may have such objects.
-    async fn check_names(&self, cluster: &Cluster) {
+    pub(crate) async fn check_names(&self, cluster: &Cluster) {
         let Selection { root, namespace, kinds, .. } = &self.selection;
         if !self.selection.is_of_objects() {
             return;

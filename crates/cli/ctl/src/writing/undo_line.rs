@@ -1,7 +1,6 @@
 //! The printed command that reverses or resumes a change.
 
 use crate::base::shell::word;
-use crate::connection::cluster::Cluster;
 
 /// An `undo` command. It is bound to a cluster, to fixed revisions, and to the keys that differ between them.
 pub(crate) struct UndoLine<'a> {
@@ -17,12 +16,13 @@ pub(crate) struct UndoLine<'a> {
 }
 
 impl UndoLine<'_> {
-    pub(crate) fn text(&self, cluster: &Cluster) -> String {
+    /// `connection` has the flags that lead to the cluster.
+    pub(crate) fn text(&self, connection: &str) -> String {
         // No argument can contain a NUL. The part before it is a prefix of the same keys.
         let prefix = self.prefix.split(|byte| *byte == 0).next().unwrap_or_default();
         let mut flags = vec![format!("--to {} --seen {} --plan {:08x}", self.to, self.seen, self.plan)];
         flags.extend((self.is_exact && prefix == self.prefix).then(|| "--exact".to_owned()));
-        flags.extend(self.flags.iter().chain([&cluster.flags]).cloned());
+        flags.extend(self.flags.iter().cloned().chain([connection.to_owned()]));
         flags.extend(self.is_confirmed.then(|| "--yes".to_owned()));
         match prefix.starts_with(b"-") {
             true => format!("cairn undo {} -- {}", flags.join(" "), word(prefix)),

@@ -163,7 +163,7 @@ fn variable(name: &str) -> String {
 ///
 /// # Errors
 /// `etcdctl` has a flag in both places, which etcd's refuses too.
-fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Failure> {
+pub(crate) fn environment(flags: &mut Flags, is_etcdctl: bool) -> Result<(), Failure> {
     let known: Vec<_> =
         flags.known().iter().copied().filter(|flag| crate::base::flags::is_inherited(flag)).collect();
     let is_bound = flags.known().iter().any(|flag| flag.name == "cluster" && !flag.is_switch())

@@ -27,6 +27,7 @@ pub(super) async fn diff(mut call: Call) -> Result<(), Failure> {
     let cluster = Cluster::connect(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "diff")?;
     scope.resolve(&call, &cluster).await?;
+    scope.check_names(&cluster).await;
     let (key, range_end) = scope.range();
     let typed = |flag| Typed { flag, text: call.flags.text(flag) };
     let from_revision = typed("from").revision(&cluster).await?;

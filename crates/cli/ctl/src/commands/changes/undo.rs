@@ -4,14 +4,20 @@
 //! difference between two fixed revisions, `--seen` and `--to`. It is therefore the same for a dry run, for the command that the
 //! dry run prints, and for the command that resumes an interrupted run. What the plan was made from is a landmark of the cluster, so no
 //! other history is written to after a reconnect.
+//!
+//! With `--backup-url`, the versions of the selected keys are first collected from the backups (`search`, `past`). The same rules then
+//! get their answers from that collection instead of the cluster (`history`), so both sources give the same plan.
 
 mod backup;
 mod beginning;
 mod deletions;
+mod history;
 mod objects;
 mod obstacles;
+mod past;
 mod report;
 mod reverse;
+mod search;
 mod sweep;
 mod target;
 
@@ -26,12 +32,15 @@ use go::text;
 use kubernetes::Container;
 
 use self::backup::Backup;
+use self::beginning::Deletion;
+use self::history::History;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::{output, sheet, shell};
 use crate::connection::cluster::Cluster;
 use crate::connection::landmark::{self, Landmark};
 use crate::connection::link::failure;
+use crate::reading::backups::Location;
 use crate::reading::moment::{self, Typed};
 use crate::reading::scope::Scope;
 use crate::reading::tenants;
@@ -58,27 +67,31 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
             "undo needs exactly one prefix, or --tenant, --namespace, --crd or --kind; {hint}"
         )));
     };
-    let from_backup = reads_backup(&call);
-    let finds_target = scope.container().is_some() && !from_backup && !call.flags.is_given("to");
+    let finds_target = scope.container().is_some() && !call.flags.is_given("to");
     if call.flags.text("to").is_empty() && !finds_target {
         return Err(Failure::args("undo needs --to with a revision or a time"));
     }
     consent::check_flags(&call)?;
-    let for_backups =
-        ["key-file", "backup-cluster", "timeline"].into_iter().find(|flag| call.flags.is_given(flag));
-    if let Some(flag) = for_backups.filter(|_| !from_backup) {
-        return Err(Failure::args(format!("--{flag} needs --backup-url or --from-backup")));
-    }
-    if call.flags.is_given("only") && from_backup {
+    let location = Location::of(&call)?;
+    if call.flags.is_given("only") && location.is_some() {
         return Err(Failure::args("--only cannot be combined with --backup-url or --from-backup"));
     }
     let cluster = Cluster::connect_to_voter(&mut call).await?;
     let is_json = sheet::is_json(&cluster.output, "undo")?;
     consent::announce(&cluster).await?;
     scope.resolve(&call, &cluster).await?;
-    let mut undo = Undo::plan(&call, &cluster, scope, is_json).await?;
+    let reads_backups = location.is_some();
+    if !reads_backups {
+        scope.check_names(&cluster).await;
+    }
+    let mut undo = Undo::plan(&call, &cluster, scope, location, is_json).await?;
+    // The backups have names that the cluster has forgotten.
+    if reads_backups && undo.steps.is_empty() {
+        undo.scope.check_names(&cluster).await;
+    }
     undo.check_found().await?;
     undo.check_obstacles().await?;
+    undo.check_gap().await?;
     let shown = match consent::obtain(&call, &cluster, is_json, &undo).await? {
         Consent::InAdvance => BTreeMap::new(),
         Consent::Answered => {
@@ -91,8 +104,40 @@ pub(super) async fn undo(mut call: Call) -> Result<(), Failure> {
     undo.run(&shown).await
 }
 
-fn reads_backup(call: &Call) -> bool {
-    call.flags.is_set("from-backup") || call.flags.is_given("backup-url")
+/// The revision whose state is wanted, and the backups if they were read for it. `seen` is the revision of `--seen`.
+async fn target(
+    call: &Call,
+    cluster: &Cluster,
+    scope: &Scope,
+    location: Option<Location>,
+    seen: Option<i64>,
+) -> Result<(i64, Option<Backup>), Failure> {
+    let (history, typed) = (History::Cluster(cluster), Typed::of(call, "to"));
+    if let Some(location) = location {
+        // The backups may not have a recent deletion yet.
+        let own = scope.container().filter(|_| typed.is_none() && !location.is_chosen());
+        let is_recent = match own {
+            Some(one) => matches!(
+                beginning::of_container(history, &one, cluster.revision).await,
+                Ok(Deletion::Began(_))
+            ),
+            None => false,
+        };
+        if !is_recent {
+            let backup = Backup::read(call, cluster, scope, location, seen).await?;
+            return Ok((backup.to, Some(backup)));
+        }
+    }
+    let to = match typed {
+        Some(typed) => Some(typed.revision(cluster).await?),
+        None => None,
+    };
+    // A printed command keeps its revisions.
+    let is_fixed = to.is_some_and(|to| seen.is_some() || to > cluster.revision);
+    match scope.container().filter(|_| !is_fixed) {
+        Some(container) => Ok((target::find(history, &container, to).await?, None)),
+        None => Ok((to.unwrap_or(cluster.revision), None)),
+    }
 }
 
 /// A planned undo.
@@ -103,7 +148,7 @@ struct Undo<'a> {
     scope: Scope,
     /// The revision whose state is wanted.
     to: i64,
-    /// That state, with `--backup-url`.
+    /// That state and those around it, with `--backup-url`.
     backup: Option<Backup>,
     /// The last revision that is undone.
     seen: i64,
@@ -129,35 +174,26 @@ impl<'a> Undo<'a> {
         call: &'a Call,
         cluster: &'a Cluster,
         scope: Scope,
+        location: Option<Location>,
         is_json: bool,
     ) -> Result<Self, Failure> {
-        let typed = Typed { flag: "to", text: call.flags.text("to") };
-        let (to, backup) = if reads_backup(call) {
-            let backup = target::in_backups(call, cluster, &scope, typed).await?;
-            (backup.revision, Some(backup))
-        } else if let Some(container) = scope.container().filter(|_| typed.text.is_empty()) {
-            (target::in_history(cluster, &container, None).await?, None)
-        } else {
-            let to = typed.revision(cluster).await?;
-            // A printed command keeps its revisions.
-            match scope.container().filter(|_| !call.flags.is_given("seen") && to <= cluster.revision) {
-                Some(container) => (target::in_history(cluster, &container, Some(to)).await?, None),
-                None => (to, None),
-            }
+        let given = match Typed::of(call, "seen").filter(|typed| typed.text != "0") {
+            Some(typed) => Some(typed.revision(cluster).await?),
+            None => None,
         };
+        let (to, backup) = target(call, cluster, &scope, location, given).await?;
         // Reading a backup can take long.
         let current = if backup.is_some() { deletions::revision(cluster).await? } else { cluster.revision };
-        let given = match call.flags.text("seen") {
-            "" | "0" => current,
-            text => Typed { flag: "seen", text }.revision(cluster).await?,
-        };
+        let given = given.unwrap_or(current);
         if given > current {
             return Err(Failure::args(format!(
                 "--seen: revision {given} does not exist yet; the current revision is {current}"
             )));
         }
-        // A backup outlives `--seen`. If the plan for the present has the same checksum, the keys that exist have not changed.
-        let is_compacted = backup.is_some() && is_compacted(cluster, given).await;
+        // Neither the cluster nor the backups may have `--seen`. If the plan for the present has the same checksum, the keys that
+        // exist have not changed.
+        let is_compacted =
+            backup.as_ref().is_some_and(|backup| backup.seen.is_none()) && is_compacted(cluster, given).await;
         let seen = if is_compacted { current } else { given };
         let revisions = |flag: &str, after: i64, last: i64| {
             Revisions::parse(call.flags.text(flag), after + 1..=last).ok_or_else(|| {
@@ -211,7 +247,12 @@ impl<'a> Undo<'a> {
         undo.keep_only().await?;
         undo.scope.find_roots(cluster, undo.steps.iter().filter_map(|step| step.wanted.as_ref())).await?;
         undo.stopped.extend(sweep::possibly_stopped(&undo.scope, &undo.steps));
-        objects::skip_terminating_versions(undo.history(), &mut undo.steps, &undo.rules).await?;
+        objects::skip_terminating_versions(
+            History::of(cluster, undo.backup.as_ref()),
+            &mut undo.steps,
+            &undo.rules,
+        )
+        .await?;
         undo.mark_later_writes().await?;
         undo.add_overwritten().await?;
         // An absent key may have been created and deleted again in the compacted revisions.
@@ -241,9 +282,35 @@ impl<'a> Undo<'a> {
         Ok(())
     }
 
-    /// The cluster, if the wanted versions are from its history.
-    fn history(&self) -> Option<&'a Cluster> {
-        self.backup.is_none().then_some(self.cluster)
+    /// Where the wanted versions are from.
+    fn history(&self) -> History<'_> {
+        History::of(self.cluster, self.backup.as_ref())
+    }
+
+    /// The backups, if only they have the revision that was seen.
+    fn compacted(&self) -> Option<&Backup> {
+        self.backup.as_ref().filter(|backup| backup.seen == Some(self.seen))
+    }
+
+    /// Refuses to put back a key that may have been created and deleted again in revisions that nobody has any more.
+    async fn check_gap(&self) -> Result<(), Failure> {
+        let revives = |step: &Step| step.action == Action::PutBack && !self.overwritten.contains(&step.key);
+        let Some(last) = self.compacted().map(|backup| backup.past.last) else { return Ok(()) };
+        if !self.steps.iter().any(revives) || !is_compacted(self.cluster, last).await {
+            return Ok(());
+        }
+        let gap = format!(
+            "the changes that followed revision {last} are compacted, and the backups lack them, so a missing key \
+             may have been created and deleted again"
+        );
+        if self.call.flags.is_set("force") {
+            eprintln!("Note: {gap}.");
+            return Ok(());
+        }
+        self.show()?;
+        let advice = "If that revision is recent, run `cairn backup now` and repeat the command. To put the keys back \
+                      anyway, add --force";
+        Err(Failure::new(ERROR, format!("nothing was done: {gap}. {advice}")))
     }
 
     /// The refusal of a command whose `--seen` is compacted.
@@ -300,9 +367,12 @@ impl<'a> Undo<'a> {
             }
         };
         if let Some(backup) = &self.backup {
-            let DiffRequest { key, range_end, .. } = request;
-            let live = RangeRequest { key, range_end, revision: self.seen, ..RangeRequest::default() };
-            backup.differences(self.cluster, live).await?.into_iter().for_each(add);
+            match backup.seen == Some(self.seen) {
+                true => backup.past.differences(self.seen, self.to).for_each(add),
+                false => {
+                    backup.differences(self.cluster, self.seen, self.to).await?.into_iter().for_each(add)
+                }
+            }
         } else {
             moment::differences(self.cluster, request.clone(), |part| {
                 part.into_iter().for_each(&mut add);
@@ -370,7 +440,9 @@ impl<'a> Undo<'a> {
         if self.seen == self.current {
             return Ok(());
         }
-        moment::differences(self.cluster, self.request(self.seen, self.current), |part| {
+        let request = self.request(self.seen, self.current);
+        let backup = self.backup.as_ref().filter(|backup| backup.seen == Some(self.seen));
+        let mut mark = |part: Vec<Difference>| {
             for later in &part {
                 let step = plan::position(&self.steps, later).map(|at| &mut self.steps[at]);
                 if let Some(step) = step.filter(|step| step.action.writes()) {
@@ -378,8 +450,21 @@ impl<'a> Undo<'a> {
                 }
             }
             Ok(())
-        })
-        .await?;
+        };
+        if let Some(backup) = backup {
+            let back = backup.differences(self.cluster, self.current, self.seen).await?.into_iter();
+            mark(
+                back.map(|Difference { before, after }| Difference { before: after, after: before })
+                    .collect(),
+            )?;
+            for step in self.steps.iter_mut().filter(|step| step.action == Action::PutBack) {
+                if backup.past.is_deleted_after(&step.key, self.seen) {
+                    step.overtaken_by(None);
+                }
+            }
+        } else {
+            moment::differences(self.cluster, request, mark).await?;
+        }
         self.deletions().mark(&mut self.steps, self.current).await.map(drop)
     }
 
@@ -423,7 +508,7 @@ impl<'a> Undo<'a> {
     /// What a key was at `--to`.
     async fn wanted(&self, key: &Bytes) -> Result<Option<api::mvccpb::KeyValue>, Failure> {
         match &self.backup {
-            Some(backup) => Ok(backup.pairs.get(key).cloned()),
+            Some(backup) => Ok(backup.past.at(key, self.to).cloned()),
             None => self.read(key, self.to).await,
         }
     }
@@ -466,7 +551,8 @@ impl<'a> Undo<'a> {
         );
         flags.splice(..0, self.scope.flags());
         let (prefix, is_exact) = (&self.scope.prefix, self.scope.is_exact);
-        UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }.text(self.cluster)
+        UndoLine { prefix, is_exact, to, seen, plan: sum.value(), flags, is_confirmed }
+            .text(&self.cluster.flags)
     }
 
     /// The most steps in the first request.

@@ -1,170 +1,212 @@
-//! `undo --backup-url`: reads the wanted state from scheduled backups instead of the cluster's history.
+//! `undo --backup-url`: reads the wanted state from scheduled backups, and compares it with the running cluster.
 
-use std::collections::BTreeMap;
-
-use ::backup::{Doubt, Error, Id, Keys, Objects, RestorePoint, Store, Until, Wanted};
+use ::backup::{Choice, Doubt, Error, RestorePoint, Store, Until, Wanted};
 use api::KeyRange;
 use api::cairnpb::Difference;
 use api::etcdserverpb::RangeRequest;
 use api::mvccpb::KeyValue;
-use bytes::Bytes;
-use go::text;
+use api::undo::PlanSum;
+use kubernetes::Container;
 
+use super::beginning::{self, Deletion};
+use super::history::History;
+use super::past::{Past, Watched};
+use super::search::{self, Goal};
+use super::{is_compacted, target};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
-use crate::base::shell;
 use crate::connection::cluster::Cluster;
 use crate::connection::landmark::{self, Landmark};
 use crate::connection::link::failure;
+use crate::reading::backups::Location;
 use crate::reading::moment::{self, Moment, Typed};
+use crate::reading::roots::Versions as _;
+use crate::reading::scope::Scope;
 
-/// A range of keys as a backup has it.
+/// The selected keys as the backups have them.
 pub(super) struct Backup {
-    pub(super) revision: i64,
-    pub(super) pairs: BTreeMap<Bytes, KeyValue>,
+    pub(super) past: Past,
+    /// The revision whose state is wanted.
+    pub(super) to: i64,
+    /// The revision of `--seen`, if the cluster has compacted it and the backups have it.
+    pub(super) seen: Option<i64>,
     /// The flags that lead a printed command to the same backups.
     pub(super) flags: Vec<String>,
 }
 
+impl<'a> History<'a> {
+    /// The backups if they were read, or else the cluster.
+    pub(super) fn of(cluster: &'a Cluster, backup: Option<&'a Backup>) -> History<'a> {
+        backup.map_or(History::Cluster(cluster), |backup| History::Backups(&backup.past))
+    }
+}
+
 impl Backup {
-    /// Reads the range of `keys` at the moment that `to` names. A state that the cluster never had needs `--timeline`.
+    /// Reads the keys at `--to`, or before the deletion of the selected container. A state that the cluster never had needs
+    /// `--timeline`.
     pub(super) async fn read(
         call: &Call,
         cluster: &Cluster,
-        to: Typed<'_>,
-        keys: RangeRequest,
+        scope: &Scope,
+        location: Location,
+        seen: Option<i64>,
     ) -> Result<Backup, Failure> {
-        let range = KeyRange::from_request(&keys.key, &keys.range_end);
-        let setting = |flag: &'static str, variable: &str| match call.flags.text(flag) {
-            "" => std::env::var(variable).unwrap_or_default(),
-            given => given.to_owned(),
+        let mut watched = Watched::of(scope);
+        let typed = match Typed::of(call, "to") {
+            Some(typed) => Some((typed, typed.parse(cluster).await?)),
+            None => None,
         };
-        let (url, key_file) =
-            (setting("backup-url", "ETCD_BACKUP_URL"), setting("key-file", "ETCD_BACKUP_KEY_FILE"));
-        if url.is_empty() {
-            return Err(Failure::args(
-                "--from-backup needs the backups' location in --backup-url or ETCD_BACKUP_URL",
-            ));
+        // A printed command keeps its revisions.
+        let container = scope.container().filter(|_| typed.is_none() || seen.is_none());
+        let is_active = match &container {
+            Some(container) if typed.is_none() => is_active(cluster, container).await?,
+            _ => false,
+        };
+        let seen = match seen {
+            Some(seen) if is_compacted(cluster, seen).await => Some(seen),
+            _ => None,
+        };
+        let wanted = Wanted {
+            timeline: location.timeline,
+            until: typed.map_or(Until::Newest, |(_, moment)| moment.into()),
+        };
+        let (own, source) = (cluster.id, location.clone());
+        let read = async move || {
+            let (choice, found) = choose(&source, own, wanted).await?;
+            let timeline = found.as_ref().map(|found| found.timeline).or(wanted.timeline);
+            let mut backups = ::backup::History::open(&choice.archive, Wanted { timeline, ..wanted }).await?;
+            let to = found.map(|found| found.moment.revision);
+            watched.anchors.extend(to.into_iter().chain(seen));
+            let goal = match to {
+                Some(to) => Goal::State { to, to_the_end: seen.is_some() },
+                None if is_active => Goal::EarlierDeletion,
+                None => Goal::Deletion,
+            };
+            let searched = search::search(&mut backups, watched, goal).await;
+            Ok((choice.archive.cluster, backups, to, searched))
+        };
+        let nothing_done = |why: String| Failure::new(ERROR, format!("nothing was done: {why}"));
+        let (id, backups, to, searched) =
+            ::backup::on_thread(read).await.map_err(|error| nothing_done(error.to_string()))?;
+        let past = searched.map_err(|failure| nothing_done(failure.message.unwrap_or_default()))?;
+        if let Some(((typed, Moment::Time(time)), to)) = typed.zip(to) {
+            typed.echo(time, &format!("revision {to}"));
         }
-        // The backups of another cluster are only used if it is named, or if this one has replaced it.
-        let named = call.flags.text("backup-cluster");
-        let id = match named {
-            "" => cluster.id,
-            named => u64::from_str_radix(named, 16)
-                .map_err(|_| Failure::args(format!("--backup-cluster: {named:?} is not a cluster ID")))?,
-        };
-        let timeline = Some(call.flags.text("timeline")).filter(|timeline| !timeline.is_empty());
-        let timeline: Option<Id> = timeline.map(str::parse).transpose().map_err(Failure::args)?;
-        let moment = to.parse(cluster).await?;
-        let until = match moment {
-            Moment::Revision(revision) => Until::Revision(revision),
-            Moment::Time(time) => Until::Time(time.seconds),
-        };
-        // Printed commands end up in logs.
-        let is_secret = api::secrets::is_secret("backup-url", &url);
-        let wanted = Wanted { timeline, until };
-        let place = if is_secret { String::new() } else { format!(" at {url}") };
-        let source = Source {
-            url: url.clone(),
-            key_file: key_file.clone(),
-            place,
-            cluster: id,
-            is_named: !named.is_empty(),
-        };
-        let read = ::backup::on_thread(async move || source.read(wanted, &range).await).await;
-        let (id, found, pairs) =
-            read.map_err(|why| Failure::new(ERROR, format!("nothing was done: {why}")))?;
-        let named = if id == cluster.id { named.to_owned() } else { format!("{id:x}") };
-        let (revision, timeline) = (found.moment.revision, found.timeline.to_string());
-        match moment {
-            Moment::Time(time) => to.echo(time, &format!("revision {revision}")),
-            Moment::Revision(wanted) if wanted == revision => {}
-            Moment::Revision(wanted) => {
-                let message = format!(
-                    "nothing was done: reading the backups returned revision {revision}, not the requested \
-                     revision {wanted}; choose another --to"
-                );
-                return Err(Failure::new(ERROR, message));
+        let history = History::Backups(&past);
+        let to = match (container, to) {
+            (Some(container), None) if is_active => {
+                return Err(nothing_done(target::not_deleted(
+                    &container,
+                    &beginning::last_of(history, &container).await?,
+                )));
             }
-        }
-        let given = [
-            ("backup-url", if is_secret { "" } else { url.as_str() }),
-            ("key-file", &key_file),
-            ("backup-cluster", &named),
-            ("timeline", &timeline),
-        ];
-        let given = given.into_iter().filter(|(_, value)| !value.is_empty());
-        let given = given.map(|(flag, value)| format!("--{flag} {}", shell::word(&text::bytes(value))));
-        let backup = Backup {
-            revision,
-            pairs: pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect(),
-            flags: is_secret.then(|| "--from-backup".to_owned()).into_iter().chain(given).collect(),
-        };
-        if id == cluster.id && backup.is_of_other_history(cluster, keys).await? {
-            let what = format!(
-                "revision {revision} in the backups belongs to another history: this cluster never had that \
-                 state, which can happen after a restore"
-            );
-            if !call.flags.is_given("timeline") {
-                let advice = format!(
-                    "To use the cluster's own history, leave out --backup-url and --from-backup. To use the \
-                     backups anyway, add --timeline {timeline}"
+            (Some(container), None)
+                if matches!(
+                    beginning::of_container(history, &container, past.last).await?,
+                    Deletion::None | Deletion::Compacted
+                ) =>
+            {
+                return Err(search::not_found(&backups, &past, &container));
+            }
+            (Some(container), Some(to)) if history.newest(&container.key(), to + 1).await?.is_none() => {
+                let name = target::title(&container);
+                eprintln!(
+                    "The {name} did not exist at revision {to}. If it was deleted by then, leave out --to, or \
+                     choose an earlier --to."
                 );
-                return Err(Failure::new(ERROR, format!("nothing was done: {what}. {advice}")));
+                to
+            }
+            (Some(container), to) => target::find(history, &container, to).await?,
+            (None, to) => to.unwrap_or(past.last),
+        };
+        // With another checksum, `--seen` is a revision of another history.
+        let seen =
+            seen.filter(|seen| (to..=past.last).contains(seen) && has_given_sum(call, &past, *seen, to));
+        let (timeline, is_named) = (backups.timeline.id, location.timeline.is_some());
+        let named = location.cluster.or((id != own).then_some(id));
+        let backup = Backup { past, to, seen, flags: location.with(named, Some(timeline)).flags() };
+        if id == own && backup.is_of_other_history(cluster).await? {
+            let what = format!(
+                "revision {to} in the backups belongs to another history: this cluster never had that state, \
+                 which can happen after a restore"
+            );
+            if seen.is_some() {
+                return Err(nothing_done(format!(
+                    "{what}. So it has no such change to undo; check --endpoints"
+                )));
+            }
+            if !is_named {
+                return Err(nothing_done(format!(
+                    "{what}. To use the cluster's own history, leave out --backup-url and --from-backup. To use the \
+                     backups anyway, add --timeline {timeline}"
+                )));
             }
             eprintln!("Note: {what}.");
         }
         Ok(backup)
     }
 
-    /// Whether the cluster's keys in the range of `request` show that it never had this state.
-    async fn is_of_other_history(&self, cluster: &Cluster, request: RangeRequest) -> Result<bool, Failure> {
-        let (link, mut count, mut differs) = (cluster.link(), 0, false);
-        let then = RangeRequest { revision: self.revision, ..request.clone() };
+    /// The request for the whole range at a revision.
+    fn keys(&self, revision: i64) -> RangeRequest {
+        let (key, range_end) = self.past.watched.scope.range();
+        RangeRequest { key, range_end, revision, ..RangeRequest::default() }
+    }
+
+    /// Whether the cluster's keys show that it never had the wanted state.
+    async fn is_of_other_history(&self, cluster: &Cluster) -> Result<bool, Failure> {
+        let (link, then, mut count, mut differs) = (cluster.link(), self.keys(self.to), 0, false);
+        let range = KeyRange::from_request(&then.key, &then.range_end);
         let compare = |live: KeyValue| {
-            count += 1;
+            count += usize::from(self.past.watched.has(&live.key));
             differs |= self.contradicts(&live);
         };
         match landmark::read_keys(&link, then, compare).await {
-            Ok(_) => Ok(differs || count != self.pairs.len()),
+            Ok(_) => {
+                Ok(differs
+                    || count != self.past.pairs(self.to).filter(|pair| range.contains(&pair.key)).count())
+            }
             Err(error) if error.is(api::Error::FutureRev) => Ok(true),
             // The keys that have existed since then still tell.
             Err(error) if error.is(api::Error::Compacted) => {
                 let compare = |live: KeyValue| differs |= self.contradicts(&live);
-                landmark::read_keys(&link, request, compare).await.map_err(failure)?;
+                landmark::read_keys(&link, self.keys(0), compare).await.map_err(failure)?;
                 Ok(differs)
             }
             Err(error) => Err(failure(error)),
         }
     }
 
-    /// Whether a version of a key from this revision or a later one cannot follow from this state.
+    /// Whether a version of a key from the wanted revision or a later one cannot follow from the wanted state.
     fn contradicts(&self, live: &KeyValue) -> bool {
         let is_origin = |stored: &KeyValue| {
             let is_same = (stored.mod_revision, &stored.value) == (live.mod_revision, &live.value);
-            stored.create_revision == live.create_revision && (is_same || live.mod_revision > self.revision)
+            stored.create_revision == live.create_revision && (is_same || live.mod_revision > self.to)
         };
-        live.create_revision <= self.revision && !self.pairs.get(&live.key).is_some_and(is_origin)
+        live.create_revision <= self.to
+            && self.past.watched.has(&live.key)
+            && !self.past.at(&live.key, self.to).is_some_and(is_origin)
     }
 
-    /// The differences from the live keys that `request` reads to those of the backup, in the order of keys. The live keys
-    /// become a landmark of the cluster.
+    /// The differences from the selected keys of the cluster at revision `from` to those of the backups at `to`, in the order of
+    /// keys. The cluster's keys become its landmark.
     pub(super) async fn differences(
         &self,
         cluster: &Cluster,
-        request: RangeRequest,
+        from: i64,
+        to: i64,
     ) -> Result<Vec<Difference>, Failure> {
-        let (mut wanted, mut found) = (self.pairs.values().peekable(), Vec::new());
+        let is_selected = |pair: &&KeyValue| self.past.watched.selects(&pair.key);
+        let (mut wanted, mut found) = (self.past.pairs(to).filter(is_selected).peekable(), Vec::new());
         let deleted = |pair: &KeyValue| Difference { before: None, after: Some(pair.clone()) };
         let compare = |live: KeyValue| {
             found.extend(std::iter::from_fn(|| wanted.next_if(|pair| pair.key < live.key)).map(deleted));
             let after = wanted.next_if(|pair| pair.key == live.key);
-            if after != Some(&live) {
+            if after != Some(&live) && is_selected(&&live) {
                 found.push(Difference { before: Some(live), after: after.cloned() });
             }
         };
-        match landmark::read_keys(&cluster.link(), request.clone(), compare).await {
-            Ok(sum) => cluster.remember(Landmark::Keys(request, sum)),
+        match landmark::read_keys(&cluster.link(), self.keys(from), compare).await {
+            Ok(sum) => cluster.remember(Landmark::Keys(self.keys(from), sum)),
             Err(error) => return Err(moment::out_of_range(cluster, error).await),
         }
         found.extend(wanted.map(deleted));
@@ -172,69 +214,68 @@ impl Backup {
     }
 }
 
-/// Where the backups of a cluster are.
-struct Source {
-    url: String,
-    key_file: String,
-    /// The URL for a message.
-    place: String,
-    cluster: u64,
-    is_named: bool,
+/// Whether a container exists in the cluster, and nothing shows that it is being deleted.
+async fn is_active(cluster: &Cluster, container: &Container) -> Result<bool, Failure> {
+    let request = RangeRequest { key: container.key().into(), ..RangeRequest::default() };
+    let Some(pair) = cluster.ask(request).await.map_err(failure)?.kvs.pop() else { return Ok(false) };
+    let deletion = beginning::of_container(History::Cluster(cluster), container, cluster.revision).await;
+    Ok(!beginning::is_terminating(&pair.value) && matches!(deletion, Ok(Deletion::None) | Err(_)))
 }
 
-impl Source {
-    /// The cluster's ID in the wanted state, that state, and its keys in `range`. What the operator may not expect is printed.
-    async fn read(
-        &self,
-        wanted: Wanted,
-        range: &KeyRange,
-    ) -> Result<(u64, RestorePoint, Vec<KeyValue>), Error> {
-        let (root, keys) = (Objects::open(&self.url, &tls::Client::default())?, Keys::read(&self.key_file)?);
-        root.warnings().iter().for_each(|warning| eprintln!("{warning}"));
-        let (store, mut id) =
-            (Store { root, keys, cluster: None, report: |text| eprintln!("{text}") }, self.cluster);
-        if !self.is_named {
-            match store.id_with(id, wanted).await {
-                Ok(found) => id = found,
-                Err(others) => others.iter().for_each(|id| {
-                    eprintln!(
-                        "The backups of a related cluster cover this revision or time. To read them, add \
-                         --backup-cluster {id:x}"
-                    )
-                }),
-            }
+/// Whether the differences between two revisions of the backups match `--plan`, if that is given.
+fn has_given_sum(call: &Call, past: &Past, seen: i64, to: i64) -> bool {
+    let mut sum = PlanSum::default();
+    past.differences(seen, to).for_each(|difference| landmark::add_difference(&mut sum, &difference));
+    !call.flags.is_given("plan")
+        || u32::from_str_radix(call.flags.text("plan"), 16).is_ok_and(|given| sum.matches(given))
+}
+
+/// The backups of the running cluster `own`, and the wanted state unless that is the newest. What the operator may not expect is
+/// printed.
+async fn choose(
+    location: &Location,
+    own: u64,
+    wanted: Wanted,
+) -> Result<(Choice, Option<RestorePoint>), Error> {
+    let (store, mut id) = (location.open()?, location.cluster.unwrap_or(own));
+    // The backups of another cluster are only used if it is named, or if this one has replaced it.
+    if location.cluster.is_none() {
+        match store.id_with(own, wanted).await {
+            Ok(found) => id = found,
+            Err(others) => others.iter().for_each(|id| {
+                eprintln!(
+                    "The backups of a related cluster cover this revision or time. To read them, add \
+                     --backup-cluster {id:x}"
+                )
+            }),
         }
-        if id != self.cluster {
+        if id != own {
             eprintln!(
                 "The requested revision or time is from before a restore, when the cluster had the ID {id:x}."
             );
         }
-        eprintln!("Reading the backups of cluster {id:x}{}", self.place);
-        let choice =
-            Store { cluster: Some(id), ..store }.choose(wanted).await.map_err(|error| match error {
-                Error::NotCovered(why) => Error::NotCovered(format!(
-                    "{why} for cluster {id:x}; to read the backups of another cluster, add --backup-cluster"
-                )),
-                error => error,
-            })?;
-        let (found, pairs) = ::backup::get(&choice.archive, wanted, range).await?;
-        for doubt in choice.doubts(&found) {
-            match doubt {
-                Doubt::Earlier(_, timeline) | Doubt::Retired(_, timeline) => {
-                    eprintln!(
-                        "The keys are read from timeline {timeline}, an earlier history of this cluster, not \
-                         from its current history."
-                    )
-                }
-                Doubt::Unencrypted(name) => {
-                    eprintln!(
-                        "The backup file {name} is not encrypted, so the encryption key cannot prove that \
-                         the file is authentic."
-                    )
-                }
-                doubt => eprintln!("{doubt}"),
-            }
-        }
-        Ok((id, found, pairs))
     }
+    eprintln!("Reading {}", location.title(id));
+    let choice = Store { cluster: Some(id), ..store }.choose(wanted).await.map_err(|error| match error {
+        Error::NotCovered(why) => Error::NotCovered(format!(
+            "{why} for cluster {id:x}; to read the backups of another cluster, add --backup-cluster"
+        )),
+        error => error,
+    })?;
+    if wanted.until == Until::Newest {
+        return Ok((choice, None));
+    }
+    let found = ::backup::find(&choice.archive, wanted).await?;
+    for doubt in choice.doubts(&found) {
+        match doubt {
+            Doubt::Earlier(_, timeline) | Doubt::Retired(_, timeline) => eprintln!(
+                "The keys are read from timeline {timeline}, an earlier history of this cluster, not from its \
+                 current history."
+            ),
+            // The search may begin with another full backup, and all states with one revision have the same keys.
+            Doubt::Unencrypted(_) | Doubt::Hidden(..) => {}
+            doubt => eprintln!("{doubt}"),
+        }
+    }
+    Ok((choice, Some(found)))
 }

@@ -8,22 +8,20 @@
 //!
 //! If several writes remain, the operator chooses.
 
-use api::cairnpb::{DiffRequest, HistoryRequest, LogRequest, Version};
+use api::cairnpb::{HistoryRequest, Version};
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 use kubernetes::{Container, Path};
 
+use super::history::History;
 use crate::base::failure::Failure;
-use crate::connection::cluster::Cluster;
-use crate::connection::differences;
-use crate::connection::link::failure;
-use crate::reading::{moment, roots};
+use crate::reading::roots::Versions as _;
 
 /// The versions with values in one response.
 const PAGE: u32 = 16;
 
 /// The seconds within which Kubernetes is assumed to act on a mark.
-const SOON: i64 = 300;
+pub(super) const SOON: i64 = 300;
 
 /// The resources that are nearly always marked before they are deleted, and those that rarely are.
 const MARKED: [&str; 3] = ["pods", "persistentvolumeclaims", "persistentvolumes"];
@@ -46,11 +44,11 @@ pub(super) enum Deletion {
 }
 
 /// The deletion of an object with readable values, as of revision `at`.
-pub(super) async fn of_object(cluster: &Cluster, key: &Bytes, at: i64) -> Result<Deletion, Failure> {
+pub(super) async fn of_object(history: History<'_>, key: &Bytes, at: i64) -> Result<Deletion, Failure> {
     let (mut before, mut began) = (at + 1, None);
     loop {
         let request = HistoryRequest { key: key.clone(), with_values: true, limit: PAGE, before };
-        let page = cluster.ask(request).await.map_err(failure)?;
+        let page = history.versions(request).await?;
         for version in page.versions {
             if !version.deleted && !is_terminating(&version.value) {
                 return Ok(began.map_or(Deletion::None, Deletion::Began));
@@ -65,21 +63,21 @@ pub(super) async fn of_object(cluster: &Cluster, key: &Bytes, at: i64) -> Result
 
 /// The deletion of a container, encrypted or not, as of revision `at`.
 pub(super) async fn of_container(
-    cluster: &Cluster,
+    history: History<'_>,
     container: &Container,
     at: i64,
 ) -> Result<Deletion, Failure> {
     let key = Bytes::from(container.key());
     let request = HistoryRequest { key: key.clone(), with_values: true, limit: 2, before: at + 1 };
-    let page = cluster.ask(request).await.map_err(failure)?;
+    let page = history.versions(request).await?;
     let stored = page.versions.iter().find(|version| !version.deleted);
     if !stored.is_some_and(|version| kubernetes::is_encrypted(&version.value)) {
-        return of_object(cluster, &key, at).await;
+        return of_object(history, &key, at).await;
     }
-    let versions = versions_since(cluster, &key, 0).await?;
+    let versions = versions_since(history, &key, 0).await?;
     let mut lives = versions.split_inclusive(|version| version.deleted);
     let life = lives.rfind(|life| life[0].revision <= at).unwrap_or_default();
-    let mut marks = possible_marks(cluster, container, life, page.compact_revision).await?;
+    let mut marks = possible_marks(history, container, life, page.compact_revision).await?;
     // The revision just before a possible mark is how the operator chooses that one.
     let is_chosen = marks.iter().any(|mark| mark.revision == at + 1);
     if is_chosen || marks.first().is_none_or(|first| first.revision > at) {
@@ -95,33 +93,33 @@ pub(super) async fn of_container(
 }
 
 /// The newest deletion of a container, even if it exists again.
-pub(super) async fn last_of(cluster: &Cluster, container: &Container) -> Result<Deletion, Failure> {
+pub(super) async fn last_of(history: History<'_>, container: &Container) -> Result<Deletion, Failure> {
     let request = HistoryRequest { key: container.key().into(), with_values: true, limit: 0, before: 0 };
-    let versions = cluster.ask(request).await.map_err(failure)?.versions;
+    let versions = history.versions(request).await?.versions;
     match versions.iter().find(|version| version.deleted || is_terminating(&version.value)) {
-        Some(version) => of_container(cluster, container, version.revision).await,
+        Some(version) => of_container(history, container, version.revision).await,
         None => Ok(Deletion::None),
     }
 }
 
 /// The versions that can have begun a container's deletion, among those from its creation to its deletion or the present.
 async fn possible_marks(
-    cluster: &Cluster,
+    history: History<'_>,
     container: &Container,
     life: &[Version],
     compacted: i64,
 ) -> Result<Vec<Version>, Failure> {
     let end = life.last().filter(|last| last.deleted);
-    let until = end.map_or(cluster.revision, |end| end.revision);
+    let until = end.map_or(history.revision(), |end| end.revision);
     let created = life.first().map_or(0, |first| first.create_revision);
     let account = match container.default_account() {
-        Some(key) => roots::newest(cluster, &key, until + 1).await?,
+        Some(key) => history.newest(&key, until + 1).await?,
         None => None,
     };
     let has_account = account.as_ref().is_some_and(|account| !account.deleted);
     let swept = account.filter(|one| one.deleted && one.revision > created).map(|one| one.revision);
     let is_by_kubernetes = match end {
-        Some(end) => !has_account && !is_bulk(cluster, end.revision).await?,
+        Some(end) => !has_account && !history.is_bulk(end.revision).await?,
         None => swept.is_some(),
     };
     let is_update = |one: &&Version| one.version > 1 && one.revision < swept.unwrap_or(until);
@@ -136,7 +134,7 @@ async fn possible_marks(
         }
         marks.push(update.clone());
         if !is_compacted {
-            let objects = lost(cluster, container, update.revision - 1, until).await?;
+            let objects = history.lost(container, update.revision - 1, until).await?;
             last_creation = objects.iter().map(|pair| pair.create_revision).fold(last_creation, i64::max);
         }
     }
@@ -150,36 +148,17 @@ async fn possible_marks(
 /// The revision that deleted an encrypted object, if this version is likely to have the mark: it is the last, and the deletion
 /// followed soon or its resource is [`MARKED`].
 pub(super) async fn likely_end(
-    cluster: &Cluster,
+    history: History<'_>,
     path: &Path<'_>,
     pair: &KeyValue,
 ) -> Result<Option<i64>, Failure> {
     if pair.version == 1 || path.is_one_of(&UNMARKED) {
         return Ok(None);
     }
-    let versions = versions_since(cluster, &pair.key, pair.mod_revision).await?;
+    let versions = versions_since(history, &pair.key, pair.mod_revision).await?;
     let [own, next, ..] = &versions[..] else { return Ok(None) };
     let is_likely = next.deleted && (path.is_one_of(&MARKED) || is_soon(own, next));
     Ok(is_likely.then_some(next.revision))
-}
-
-/// The objects of a container that exist at one revision and not at a later one, without values.
-pub(super) async fn lost(
-    cluster: &Cluster,
-    container: &Container,
-    from_revision: i64,
-    to_revision: i64,
-) -> Result<Vec<KeyValue>, Failure> {
-    let (key, range_end) = differences::range(&container.prefix().into(), false);
-    let request = DiffRequest { key, range_end, from_revision, to_revision, keys_only: true };
-    let mut objects = Vec::new();
-    moment::differences(cluster, request, |part| {
-        let deleted = part.into_iter().filter(|one| one.after.is_none()).filter_map(|one| one.before);
-        objects.extend(deleted.filter(|pair| container.holds(&pair.key)));
-        Ok(())
-    })
-    .await?;
-    Ok(objects)
 }
 
 /// True also if a time is unknown.
@@ -187,19 +166,13 @@ fn is_soon(earlier: &Version, later: &Version) -> bool {
     earlier.time == 0 || later.time - earlier.time <= SOON
 }
 
-/// Whether a revision deleted several keys, as `etcdctl del --prefix` does. An API server deletes one at a time.
-pub(super) async fn is_bulk(cluster: &Cluster, revision: i64) -> Result<bool, Failure> {
-    let request = LogRequest { from_revision: revision, to_revision: revision, ..LogRequest::default() };
-    Ok(cluster.ask(request).await.map_err(failure)?.entries.iter().any(|entry| entry.deleted > 1))
-}
-
 /// The versions of a key from a revision on, without values. The oldest is first.
-async fn versions_since(cluster: &Cluster, key: &Bytes, first: i64) -> Result<Vec<Version>, Failure> {
+async fn versions_since(history: History<'_>, key: &Bytes, first: i64) -> Result<Vec<Version>, Failure> {
     let mut versions: Vec<Version> = Vec::new();
     let mut before = 0;
     loop {
         let request = HistoryRequest { key: key.clone(), with_values: false, limit: 0, before };
-        let page = cluster.ask(request).await.map_err(failure)?;
+        let page = history.versions(request).await?;
         before = page.versions.last().map_or(0, |oldest| oldest.revision);
         versions.extend(page.versions.into_iter().filter(|version| version.revision >= first));
         if !page.more || before <= first {

@@ -9,9 +9,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kubernetes::Metadata;
 
 use super::beginning::{self, Deletion, is_terminating};
+use super::history::History;
 use crate::base::failure::Failure;
-use crate::connection::cluster::Cluster;
-use crate::reading::roots;
+use crate::reading::roots::Versions as _;
 use crate::reading::scope::Scope;
 use crate::writing::plan::{Action, Rules, Step};
 
@@ -22,9 +22,9 @@ const CONCURRENT: usize = 16;
 const MAX_DEPTH: usize = 16;
 
 /// Makes the steps that would bring back a terminating object write the version from before its deletion began. Without that
-/// version they write nothing, unless `--overwrite` names the key. A backup has no earlier versions.
+/// version they write nothing, unless `--overwrite` names the key.
 pub(super) async fn skip_terminating_versions(
-    history: Option<&Cluster>,
+    history: History<'_>,
     steps: &mut [Step],
     rules: &Rules,
 ) -> Result<(), Failure> {
@@ -36,11 +36,8 @@ pub(super) async fn skip_terminating_versions(
     let lookups = steps.iter_mut().filter(revives_terminating).map(|step| async move {
         let Some(wanted) = step.wanted.as_mut() else { return Ok(()) };
         let mut unmarked = None;
-        if let Some(cluster) = history
-            && let Deletion::Began(mark) =
-                beginning::of_object(cluster, &step.key, wanted.mod_revision).await?
-        {
-            unmarked = roots::newest(cluster, &step.key, mark).await?;
+        if let Deletion::Began(mark) = beginning::of_object(history, &step.key, wanted.mod_revision).await? {
+            unmarked = history.newest(&step.key, mark).await?;
         }
         match unmarked {
             Some(version) => {

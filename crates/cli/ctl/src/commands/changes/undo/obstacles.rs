@@ -86,9 +86,7 @@ impl Undo<'_> {
     /// Finds the obstacles that lie in the history. These do not change.
     pub(super) async fn past_obstacles(&self) -> Result<Obstacles, Failure> {
         let mut found = Obstacles::default();
-        if self.backup.is_none() {
-            remains::find(self, &self.objects(), &mut found).await?;
-        }
+        remains::find(self, &self.objects(), &mut found).await?;
         Ok(found)
     }
 
@@ -121,7 +119,10 @@ impl Undo<'_> {
 
     /// The command that undoes the deletion of a container.
     fn command_for(&self, container: &Container) -> String {
-        format!("{} {}", shell::undo_container(container), self.cluster.flags)
+        let backup = self.backup.iter().flat_map(|backup| backup.flags.clone());
+        let words =
+            [shell::undo_container(container)].into_iter().chain(backup).chain([self.cluster.flags.clone()]);
+        Vec::from_iter(words).join(" ")
     }
 }
 

@@ -57,7 +57,12 @@ impl Undo<'_> {
         let only = self.written.flag("only").filter(|_| !foreign.is_empty());
         let flags = only.into_iter().chain(has_leases.then(|| "--include-leased".to_owned())).collect();
         let line = self.line(to, seen, sum, flags, !tty::stdout().is_terminal());
-        let wider = if left.is_empty() { String::new() } else { self.reverse_all(left.len(), seen).await? };
+        // The cluster cannot return to a compacted revision.
+        let wider = if left.is_empty() || self.compacted().is_some() {
+            String::new()
+        } else {
+            self.reverse_all(left.len(), seen).await?
+        };
         Ok(format!("{wider}To undo this undo: {line}\n"))
     }
 

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use kubernetes::{Container, Path, is_encrypted};
 use tokio::time::{Instant, sleep};
 
+use super::history::History;
 use super::{Undo, beginning, deletions, objects};
 use crate::base::failure::{ERROR, Failure, INTERRUPTED};
 use crate::base::signals::Signals;
@@ -129,7 +130,12 @@ impl Undo<'_> {
             }
             sleep(POLL).await;
         }
-        objects::skip_terminating_versions(self.history(), &mut self.steps, &self.rules).await?;
+        objects::skip_terminating_versions(
+            History::of(self.cluster, self.backup.as_ref()),
+            &mut self.steps,
+            &self.rules,
+        )
+        .await?;
         objects::order(&mut self.steps, &self.scope);
         self.check_quota().await
     }

@@ -75,7 +75,7 @@ impl Reverse {
         let is_confirmed = !tty::stdout().is_terminal();
         let line =
             UndoLine { prefix: &prefix, is_exact: false, to, seen, plan: sum.value(), flags, is_confirmed };
-        format!("To undo it: {}\n", line.text(cluster))
+        format!("To undo it: {}\n", line.text(&cluster.flags))
     }
 }
 

@@ -9,9 +9,10 @@ use super::{Object, Obstacles, Undo};
 use crate::base::failure::Failure;
 use crate::base::sheet;
 use crate::commands::changes::undo::beginning::{self, Deletion};
+use crate::commands::changes::undo::history::History;
 use crate::commands::changes::undo::target::title;
 use crate::connection::cluster::Cluster;
-use crate::reading::roots;
+use crate::reading::roots::{self, Versions as _};
 
 const OWNER: &str =
     "Undo the deletion of its owner too: use --namespace with a --to from before the owner was deleted.";
@@ -53,9 +54,10 @@ fn deleted_with(key: &[u8]) -> String {
 /// Why a container cannot take objects now.
 async fn absence(undo: &Undo<'_>, container: &Container) -> Result<Option<String>, Failure> {
     let key = container.key();
-    let is_deleted = match roots::newest(undo.cluster, &key, 0).await? {
+    let is_deleted = match undo.cluster.newest(&key, 0).await? {
         Some(newest) if !newest.deleted => {
-            let deletion = beginning::of_container(undo.cluster, container, newest.revision).await?;
+            let deletion =
+                beginning::of_container(History::Cluster(undo.cluster), container, newest.revision).await?;
             return Ok((!matches!(deletion, Deletion::None)).then(|| deleted_with(&key)));
         }
         Some(_) => true,
@@ -80,7 +82,7 @@ async fn lost_owner(
         }
         for key in &keys {
             if !newest.contains_key(key) {
-                newest.insert(key.clone(), roots::newest(cluster, key, 0).await?);
+                newest.insert(key.clone(), cluster.newest(key, 0).await?);
             }
         }
         let stored = keys.iter().find_map(|key| Some((key, newest.get(key)?.as_ref()?)));

@@ -41,12 +41,12 @@ pub(super) async fn find(
     for Object { wanted, path, .. } in encrypted {
         // The deletion of a container, which began after `--to`, explains that of its objects.
         let is_explained = Container::around(path).iter().any(|one| containers.contains(one));
-        if !is_explained && let Some(end) = beginning::likely_end(undo.cluster, path, wanted).await? {
+        if !is_explained && let Some(end) = beginning::likely_end(undo.history(), path, wanted).await? {
             by_end.insert(end, wanted);
         }
     }
     for (end, wanted) in by_end {
-        if !beginning::is_bulk(undo.cluster, end).await? {
+        if !undo.history().is_bulk(end).await? {
             found.add(&wanted.key, format!("{MAY_BE_MARKED} at revision {}", wanted.mod_revision), EARLIER);
         }
     }
@@ -64,13 +64,13 @@ async fn incomplete(
         return Ok((!undo.overwritten.contains(&wanted.key)).then(|| "stays marked for deletion".to_owned()));
     }
     let scope = &undo.scope;
-    let intact = match beginning::of_container(undo.cluster, container, undo.to).await? {
+    let intact = match beginning::of_container(undo.history(), container, undo.to).await? {
         Deletion::None if container.root.starts_with(&scope.prefix) => return Ok(None),
         Deletion::None => undo.to,
         Deletion::Began(revision) if !is_encrypted(&wanted.value) => revision - 1,
         _ => return Ok(Some(MAY_BE_MARKED.to_owned())),
     };
-    let mut missing = beginning::lost(undo.cluster, container, intact, undo.current).await?;
+    let mut missing = undo.history().lost(container, intact, undo.current).await?;
     missing.retain(|pair| {
         let is_spared = scope.path(pair).is_some_and(|path| path.is_lease() || path.is_event());
         !is_spared && scope.contains(&pair.key) && !listed.contains(&pair.key)

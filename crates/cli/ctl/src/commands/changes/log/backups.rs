@@ -1,0 +1,302 @@
+//! `log --backup-url`: lists the changes in the backups, without a cluster.
+//!
+//! A replay yields the oldest revision first, and the list begins with the newest. So the entries of a replay wait in a file without a
+//! name, and are printed when it has ended. Making an entry reads old values, so with a limit that is put off until a compaction or
+//! the end of the replay. By then, newer revisions have displaced most of them.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::ops::{Range, RangeInclusive};
+use std::os::unix::fs::FileExt as _;
+
+use api::cairnpb::{LogEntry, LogRequest, LogResponse, Tenant};
+use apply::Shared;
+use backup::{Error, History, Observer, Until, Wanted, Written, described};
+use changes::Filter;
+use futures_util::FutureExt as _;
+use mvcc::Store;
+use prost::Message as _;
+
+use super::printer::Printer;
+use super::{PAGE, limit, offer_next_page, request, since_too_late};
+use crate::base::client::settings;
+use crate::base::command::Call;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::output::Output;
+use crate::base::progress::Line;
+use crate::base::shell;
+use crate::connection::cluster::wanted_cluster;
+use crate::reading::backups::{Location, check_encrypted};
+use crate::reading::moment::{self, Moment, Typed};
+use crate::reading::scope::Scope;
+
+pub(super) async fn log(call: Call, scope: Scope, location: Location) -> Result<(), Failure> {
+    backup::on_thread(async move || Ok(list(call, scope, location).await)).await?
+}
+
+async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Failure> {
+    let named = wanted_cluster(&call)?;
+    // Before the environment is merged into the flags.
+    let connection = shell::connection_flags(&call.flags);
+    settings::environment(&mut call.flags, false)?;
+    let parse =
+        |flag| Typed::of(&call, flag).map(|typed| Ok::<_, Failure>((typed, typed.parse_at(moment::now())?)));
+    let (since, until) = (parse("since").transpose()?, parse("until").transpose()?);
+    let wanted = Wanted {
+        timeline: location.timeline,
+        until: until.map_or(Until::Newest, |(_, moment)| moment.into()),
+    };
+    let choice =
+        backup::Store { cluster: location.cluster.or(named), ..location.open()? }.choose(wanted).await?;
+    let history = History::open(&choice.archive, wanted).await?;
+    let (id, timeline) = (choice.archive.cluster, &history.timeline);
+    eprintln!("Reading {}, which end with {}.", location.title(id), described(timeline.last()));
+    if !timeline.is_latest {
+        eprintln!("These are the changes of timeline {}, an earlier history of this cluster.", timeline.id);
+    }
+
+    let target = named.unwrap_or(choice.present_id());
+    let timeline = Some(timeline.id).filter(|_| !history.others.is_empty());
+    let mut flags = location.with((id != target).then_some(id), timeline).flags();
+    flags.push(format!("--cluster {target:x}"));
+    if call.flags.is_given("endpoints") {
+        flags
+            .push(format!("--endpoints {}", shell::word(call.flags.words("endpoints").join(",").as_bytes())));
+    }
+    let printer = Printer::new(&call, &Output::new(&call.flags)?, flags.join(" ") + &connection)?;
+
+    let last = history.timeline.last().revision;
+    let until = if let Some(until) = until { revision(&history, until).await?.min(last) } else { last };
+    let after = if let Some(since) = since { revision(&history, since).await? } else { 0 };
+    if after > until {
+        return Err(since_too_late(after, until));
+    }
+    let mut listing = Listing { call: &call, history, scope, request: None, printer };
+    listing.read_back(after.max(1), until).await
+}
+
+/// The revision that `--since` or `--until` names. A time whose revision is not known widens the listing to the next known one.
+async fn revision(history: &History, (typed, moment): (Typed<'_>, Moment)) -> Result<i64, Failure> {
+    let time = match moment {
+        Moment::Revision(revision) => return Ok(revision),
+        Moment::Time(_) if typed.is_now() => return Ok(history.timeline.last().revision),
+        Moment::Time(time) => time,
+    };
+    if let Ok(revision) = history.revision_at(time.seconds).await? {
+        typed.echo(time, &format!("revision {revision}"));
+        return Ok(revision);
+    }
+    let listed = |is_later| history.listed().filter(move |state| (state.time >= time.seconds) == is_later);
+    let revision = match typed.flag {
+        "since" => listed(false).map(|state| state.revision).max().unwrap_or(1),
+        _ => listed(true).map(|state| state.revision).min().unwrap_or(history.timeline.last().revision),
+    };
+    typed.echo(
+        time,
+        &format!("the backups do not have the revision at that time, so revision {revision} is used"),
+    );
+    Ok(revision)
+}
+
+struct Listing<'a> {
+    call: &'a Call,
+    history: History,
+    /// As the command line has it.
+    scope: Scope,
+    /// What that means in the newest state, once a replay has reached it.
+    request: Option<LogRequest>,
+    printer: Printer,
+}
+
+impl Listing<'_> {
+    /// Prints the entries after revision `after` and up to `until`, and names the periods that are missing.
+    async fn read_back(&mut self, after: i64, mut until: i64) -> Result<(), Failure> {
+        let (has_since, first) = (self.call.flags.is_given("since"), self.history.first());
+        let mut left = limit(self.call);
+        // Without a limit, one replay is quicker than several.
+        let mut earlier = if left == usize::MAX { usize::MAX } else { 0 };
+        let mut missing = self.history.broken.clone();
+        missing.iter().for_each(|why| eprintln!("Changes may be missing: {why}."));
+        while until > after.max(first.revision) && left > 0 {
+            let reached = self.history.last_change(until).unwrap_or(first.revision).max(after);
+            if reached < until {
+                let gap = self.history.gap(reached, until);
+                eprintln!("Not listed: {gap}.");
+                // Retention leaves gaps between old backups, as compaction ends a history.
+                let is_damage = self.history.damage(reached, until).is_some();
+                missing.extend((has_since || is_damage).then_some(gap));
+                until = reached;
+                continue;
+            }
+            let route = self.history.route(until - 1, until, earlier, after)?;
+            let begin = route.full.revision.max(after);
+            if self.print(&route, begin + 1..=until, &mut left).await? {
+                (until, earlier) = (begin, earlier.saturating_mul(2).saturating_add(1));
+            }
+        }
+        if left > 0 && until <= first.revision {
+            if first.revision > after {
+                let beginning = format!("the backups begin with {}", described(first));
+                eprintln!("Older changes are not listed: {beginning}.");
+                missing.extend(has_since.then_some(beginning));
+            }
+            if first.revision > after || after == 1 {
+                self.offer_timelines();
+            }
+        }
+        match missing.first() {
+            Some(why) => Err(Failure::new(ERROR, format!("the list of changes is incomplete: {why}"))),
+            None => Ok(()),
+        }
+    }
+
+    fn offer_timelines(&self) {
+        for (id, end) in &self.history.others {
+            eprintln!(
+                "For the changes of another timeline, which ends with {}, add --timeline {id}",
+                described(*end)
+            );
+        }
+        let parent = self.history.timeline.newest().parent.map(|parent| parent.timeline);
+        if let Some(id) = parent.filter(|parent| self.history.others.iter().all(|(id, _)| id != parent)) {
+            eprintln!("For the changes before the cluster was restored, add --timeline {id}");
+        }
+    }
+
+    /// Replays a route, and prints at most `left` entries of these revisions. False if they must be read again.
+    async fn print(
+        &mut self,
+        route: &backup::Route,
+        revisions: RangeInclusive<i64>,
+        left: &mut usize,
+    ) -> Result<bool, Failure> {
+        let (call, request) = (self.call, self.request.clone());
+        let (filter, pending, pages) = Default::default();
+        let mut search =
+            Search { call, scope: &self.scope, request, filter, revisions, limit: *left, pending, pages };
+        let mut line = Line::new();
+        let replayed = self
+            .history
+            .replay(route, &mut search, &mut |what, done, total| line.draw(what, done, total))
+            .await;
+        drop(line);
+        let state = match replayed {
+            Ok(state) => state,
+            Err(error) => {
+                eprintln!("{}; continuing without that file.", self.history.avoid(error)?);
+                return Ok(false);
+            }
+        };
+        if self.request.is_none() {
+            let mut scope = self.scope.clone();
+            scope.locate(call, &tenants(&state), &state.store).await?.inspect(|note| eprintln!("{note}"));
+            self.printer.assume_roots(&scope, tenants(&state));
+            self.request = Some(super::request(call, &scope));
+            // The tenant or the API server is newer than the full backup.
+            if self.request != search.request {
+                return Ok(false);
+            }
+        }
+        check_encrypted(&self.history, route);
+        search.before_compaction(&state.store)?;
+        while let Some(entries) = search.pages.pop()? {
+            self.printer.find_roots(&state.store, &entries).await?;
+            for entry in entries.iter().rev() {
+                self.printer.print(entry)?;
+                *left -= 1;
+                if *left == 0 {
+                    offer_next_page(entry.revision - 1);
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn tenants(state: &Shared) -> Vec<Tenant> {
+    let cluster = state.cluster.get();
+    let all = cluster.tenancy.tenants().iter();
+    all.map(|one| Tenant { name: one.name.clone(), prefix: one.prefix.clone(), ..Tenant::default() })
+        .collect()
+}
+
+/// Collects the newest entries of one replay.
+struct Search<'a> {
+    call: &'a Call,
+    scope: &'a Scope,
+    /// If it is not known yet, the state of the full backup suggests it.
+    request: Option<LogRequest>,
+    filter: Option<Filter>,
+    revisions: RangeInclusive<i64>,
+    limit: usize,
+    /// The entries that still lack their keys.
+    pending: VecDeque<LogEntry>,
+    pages: Pages,
+}
+
+impl Observer for Search<'_> {
+    fn begin(&mut self, state: &Shared) -> Result<(), Error> {
+        let mut scope = self.scope.clone();
+        // A store never makes its reader wait.
+        if self.request.is_none()
+            && let Some(Ok(_)) = scope.locate(self.call, &tenants(state), &state.store).now_or_never()
+        {
+            self.request = Some(request(self.call, &scope));
+        }
+        self.filter = self.request.as_ref().map(Filter::of);
+        Ok(())
+    }
+
+    fn written(&mut self, store: &Store, written: Written<'_>) -> Result<(), Error> {
+        let passes =
+            |filter: &Filter| written.events.iter().any(|event| filter.passes(&event.key, event.tombstone));
+        if self.revisions.contains(&written.revision) && self.filter.as_ref().is_some_and(passes) {
+            self.pending.push_back(written.circumstances());
+            if self.pending.len() > self.limit {
+                self.pending.pop_front();
+            }
+        }
+        if self.pending.len() == PAGE { self.before_compaction(store) } else { Ok(()) }
+    }
+
+    fn before_compaction(&mut self, store: &Store) -> Result<(), Error> {
+        let Some(filter) = self.filter.as_ref().filter(|_| !self.pending.is_empty()) else { return Ok(()) };
+        let complete = |LogEntry { revision, time, author, lease, lease_expired, .. }| {
+            let entry = filter.entry(store, revision).map_err(|error| Error::Local(error.to_string()))?;
+            Ok(LogEntry { time, author, lease, lease_expired, ..entry })
+        };
+        let entries = self.pending.drain(..).map(complete).collect::<Result<_, Error>>()?;
+        self.pages
+            .push(entries)
+            .map_err(|error| Error::Local(format!("cannot write a temporary file: {error}")))
+    }
+}
+
+/// A stack of pages, in a temporary file without a name.
+#[derive(Default)]
+struct Pages {
+    file: Option<File>,
+    places: Vec<Range<u64>>,
+}
+
+impl Pages {
+    fn push(&mut self, entries: Vec<LogEntry>) -> io::Result<()> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(tempfile::tempfile()?),
+        };
+        let start = file.stream_position()?;
+        file.write_all(&LogResponse { entries, ..LogResponse::default() }.encode_to_vec())?;
+        self.places.push(start..file.stream_position()?);
+        Ok(())
+    }
+
+    fn pop(&mut self) -> io::Result<Option<Vec<LogEntry>>> {
+        let Some((file, place)) = self.file.as_ref().zip(self.places.pop()) else { return Ok(None) };
+        let mut bytes = vec![0; (place.end - place.start) as usize];
+        file.read_exact_at(&mut bytes, place.start)?;
+        Ok(Some(LogResponse::decode(&bytes[..])?.entries))
+    }
+}

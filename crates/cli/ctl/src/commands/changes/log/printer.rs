@@ -1,0 +1,186 @@
+//! Prints the entries of `log`, each with the command that undoes it.
+
+use api::cairnpb::{Author, LogEntry, Tenant};
+use api::tenants::is_compaction_counter;
+use bytes::Bytes;
+use go::json_string;
+use kubernetes::{Container, ROOT};
+use when::Time;
+
+use crate::base::command::Call;
+use crate::base::failure::Failure;
+use crate::base::output::{self, Output, line};
+use crate::base::{sheet, shell};
+use crate::reading::roots::{self, Versions};
+use crate::reading::scope::Scope;
+use crate::writing::undo_line::UndoLine;
+
+pub(super) struct Printer {
+    /// The flags that lead a printed command to the cluster, and to the backups if the entries are from those.
+    flags: String,
+    is_json: bool,
+    with_keys: bool,
+    /// The heading above the last entry.
+    day: String,
+    /// What may be the `--etcd-prefix` of an API server.
+    roots: Vec<Bytes>,
+}
+
+impl Printer {
+    pub(super) fn new(call: &Call, output: &Output, flags: String) -> Result<Printer, Failure> {
+        let (is_json, with_keys) = (sheet::is_json(output, "log")?, call.flags.is_set("keys"));
+        Ok(Printer { flags, is_json, with_keys, day: String::new(), roots: vec![ROOT.into()] })
+    }
+
+    /// Notes the roots that the command line and the tenants suggest.
+    pub(super) fn assume_roots(&mut self, scope: &Scope, tenants: Vec<Tenant>) {
+        let prefixes = tenants.into_iter().map(|tenant| tenant.prefix);
+        self.roots
+            .extend(prefixes.filter(|prefix| prefix.ends_with(b"/") && !prefix.starts_with(ROOT.as_bytes())));
+        self.roots.push(scope.selection.root.clone().into());
+    }
+
+    /// Notes the roots of the containers that these entries delete.
+    pub(super) async fn find_roots(
+        &mut self,
+        versions: &impl Versions,
+        entries: &[LogEntry],
+    ) -> Result<(), Failure> {
+        for Container { root, .. } in entries.iter().filter_map(deleted_container) {
+            let root = Bytes::from(root);
+            if !self.roots.contains(&root) && roots::is_root(versions, &root).await? {
+                self.roots.push(root);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn print(&mut self, entry: &LogEntry) -> Result<(), Failure> {
+        let undo = self.undo(entry);
+        if self.is_json {
+            let json = output::message("cairnpb.LogEntry", entry);
+            let undo = undo.map(|undo| format!(",\"undo\":{}", json_string(&undo))).unwrap_or_default();
+            return line(&format!("{}{undo}}}", json.strip_suffix('}').unwrap_or(&json)));
+        }
+        let mut text = String::new();
+        let time = (entry.time > 0).then(|| Time::local(entry.time));
+        if let Some(day) =
+            time.map(|time| format!("{} {}", time.date(), time.zone())).filter(|day| *day != self.day)
+        {
+            text += &format!("{day}\n");
+            self.day = day;
+        }
+        let clock = time.map_or("--:--:--".to_owned(), |time| time.clock());
+        text += &format!("{clock} revision {}, {}\n", entry.revision, sentence(entry));
+        if self.with_keys && keys(entry) > 1 {
+            for one in &entry.keys {
+                let sign = ['-', '+', '~'][one.version.clamp(0, 2) as usize];
+                text += &format!("    {sign} {}\n", sheet::key(&one.key));
+            }
+            let more = keys(entry) - entry.keys.len() as i64;
+            text.extend((more > 0).then(|| format!("    and {} more\n", sheet::number(more))));
+        }
+        if undo.is_some() && entry.lease != 0 {
+            text += "    These keys had a lease, and may be locks. The undo restores them only if you add \
+                     --without-lease, and they then never expire.\n";
+        }
+        text.extend(undo.map(|undo| format!("    undo: {undo}\n")));
+        output::text(&text)
+    }
+
+    /// The command that undoes an entry. On a terminal it asks first.
+    fn undo(&self, entry: &LogEntry) -> Option<String> {
+        // The contents of a container were deleted in earlier revisions. `undo` finds the first of them, and shows its plan.
+        if let Some(container) = deleted_container(entry)
+            && self.roots.iter().any(|root| *root == container.root)
+        {
+            let undo = shell::undo_container(&container);
+            return Some(format!("{undo} --to {} {}", entry.revision - 1, self.flags));
+        }
+        let line = UndoLine {
+            prefix: &entry.prefix,
+            is_exact: keys(entry) == 1,
+            to: entry.revision - 1,
+            seen: entry.revision,
+            plan: entry.plan,
+            flags: Vec::new(),
+            // Keys that come back without their lease stay forever, which needs a decision.
+            is_confirmed: entry.lease == 0 && !tty::stdout().is_terminal(),
+        };
+        let is_counter = keys(entry) == 1 && is_compaction_counter(&entry.prefix);
+        (!entry.only_locks && !is_counter).then(|| line.text(&self.flags))
+    }
+}
+
+fn deleted_container(entry: &LogEntry) -> Option<Container> {
+    Container::at(&entry.prefix).filter(|_| (entry.deleted, keys(entry)) == (1, 1))
+}
+
+fn keys(entry: &LogEntry) -> i64 {
+    entry.created + entry.changed + entry.deleted
+}
+
+/// For example `ann from 10.0.0.7 deleted 30 keys under /shop/orders/`.
+fn sentence(entry: &LogEntry) -> String {
+    let counts = [("created", entry.created), ("changed", entry.changed), ("deleted", entry.deleted)];
+    let done = counts.into_iter().filter(|(_, count)| *count > 0);
+    let mut what: Vec<String> =
+        done.clone().map(|(verb, count)| format!("{verb} {}", sheet::number(count))).collect();
+    let prefix = sheet::key(&entry.prefix);
+    let what = match (keys(entry), done.clone().next()) {
+        (1, Some((verb, _))) => format!("{verb} {prefix}"),
+        _ => {
+            let last = what.pop().unwrap_or_default();
+            let first = if what.is_empty() { String::new() } else { format!("{} and ", what.join(", ")) };
+            let noun =
+                if done.clone().next_back().is_some_and(|(_, count)| count == 1) { "key" } else { "keys" };
+            let place = if entry.prefix.is_empty() { String::new() } else { format!(" under {prefix}") };
+            format!("{first}{last} {noun}{place}")
+        }
+    };
+    let Author { user, address, user_agent } = entry.author.clone().unwrap_or_default();
+    let who = match (sheet::name(&user).as_str(), sheet::name(&address).as_str()) {
+        ("", "") => String::new(),
+        (one, "") | ("", one) => format!("{one} "),
+        (user, address) => format!("{user} from {address} "),
+    };
+    let cause = match entry.lease {
+        0 => String::new(),
+        lease if entry.lease_expired => format!("lease {lease:016x} expired and "),
+        lease => format!("revoked lease {lease:016x} and "),
+    };
+    let agent = user_agent.split(' ').next().filter(|agent| !agent.is_empty()).map(sheet::name);
+    let notes: Vec<String> = entry.only_locks.then(|| "lock".to_owned()).into_iter().chain(agent).collect();
+    let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
+    format!("{who}{cause}{what}{notes}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_is_one_sentence() {
+        let entry = |[created, changed, deleted]: [i64; 3], prefix: &'static str, by: [&str; 3]| {
+            let [user, address, user_agent] = by.map(str::to_owned);
+            let author = Some(Author { user, address, user_agent });
+            LogEntry { created, changed, deleted, prefix: prefix.into(), author, ..LogEntry::default() }
+        };
+        let expired =
+            LogEntry { lease: 10, lease_expired: true, only_locks: true, ..entry([0, 0, 1], "l/a", [""; 3]) };
+        for (entry, expected) in [
+            (
+                entry([0, 0, 30], "/shop/", ["ann", "10.0.0.7", ""]),
+                "ann from 10.0.0.7 deleted 30 keys under /shop/",
+            ),
+            (entry([0, 1, 0], "a b", ["", "::1", "x/1 y/2"]), "::1 changed \"a b\" (x/1)"),
+            (
+                entry([2, 1_000, 1], "", ["\x1b[2J", "", ""]),
+                "\\x1b[2J created 2, changed 1,000 and deleted 1 key",
+            ),
+            (expired, "lease 000000000000000a expired and deleted l/a (lock)"),
+        ] {
+            assert_eq!(sentence(&entry), expected);
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Decides which part of the backups `undo` replays. It begins with the last full backup before the wanted state, or with the newest
+//! one, and goes further back until it has the beginning of each deletion that the undo reverses.
+
+use backup::{Error, Route};
+use kubernetes::{Container, is_encrypted};
+
+use super::beginning::{self, Deletion, SOON, is_terminating};
+use super::history::History;
+use super::past::{Past, Watched};
+use super::target::title;
+use crate::base::failure::{ERROR, Failure};
+use crate::base::progress::Line;
+use crate::base::sheet;
+use crate::reading::backups::check_encrypted;
+
+/// What an undo looks for.
+#[derive(Clone, Copy)]
+pub(super) enum Goal {
+    /// The state of a revision. With `to_the_end`, also what has happened to its keys ever since.
+    State { to: i64, to_the_end: bool },
+    /// The deletion that has left the selected container deleted or terminating.
+    Deletion,
+    /// Its last deletion, although it exists.
+    EarlierDeletion,
+}
+
+/// Collects the history that a goal needs, as far as the backups have it.
+pub(super) async fn search(
+    backups: &mut backup::History,
+    mut watched: Watched,
+    goal: Goal,
+) -> Result<Past, Failure> {
+    let end = backups.timeline.last().revision;
+    // The replay passes the first revision, and ends after the second.
+    let (mut passed, mut until) = match goal {
+        Goal::State { to, to_the_end: true } => (to, end),
+        // What Kubernetes did soon afterwards shows whether it was deleting an object.
+        Goal::State { to, .. } => {
+            let time = backups.listed().filter(|state| state.revision >= to).map(|state| state.time).min();
+            let later = backups.listed().filter(|state| time.is_some_and(|time| state.time > time + SOON));
+            (to, later.map(|state| state.revision).min().unwrap_or(end).max(to + 1))
+        }
+        Goal::Deletion | Goal::EarlierDeletion => (end, end),
+    };
+    let mut earlier = 0;
+    loop {
+        let route = backups.route(passed, until, earlier, 0)?;
+        let past = match replay(backups, &route, &watched).await {
+            Ok(past) => past,
+            Err(error) => {
+                eprintln!("{}; continuing without that file.", backups.avoid(error)?);
+                continue;
+            }
+        };
+        let (history, first) = (History::Backups(&past), route.full.revision);
+        let deletion = match (&watched.container, goal) {
+            (None, _) => Deletion::None,
+            (Some(container), Goal::State { to, .. }) => {
+                beginning::of_container(history, container, to).await?
+            }
+            (Some(container), Goal::Deletion) => {
+                beginning::of_container(history, container, past.last).await?
+            }
+            (Some(container), Goal::EarlierDeletion) => beginning::last_of(history, container).await?,
+        };
+        let has_earlier = backups.last_change(first) == Some(first);
+        let exists = watched.container.as_ref().is_some_and(|one| past.at(&one.key(), past.last).is_some());
+        let mut is_cut = matches!(deletion, Deletion::Compacted)
+            || watched.container.as_ref().is_some_and(|one| may_be_marked(&past, one));
+        let to = match (deletion, goal) {
+            (Deletion::Began(mark), _) => Some(mark - 1),
+            (_, Goal::State { to, .. }) => Some(to),
+            (Deletion::None, _)
+                if !is_cut && (!exists || matches!(goal, Goal::EarlierDeletion)) && has_earlier =>
+            {
+                (passed, until, earlier) = (first - 1, first, 2 * earlier + 1);
+                continue;
+            }
+            _ => None,
+        };
+        // An object that was being deleted comes back as it was before.
+        let known = watched.whole.len();
+        for pair in to.into_iter().flat_map(|to| past.pairs(to)) {
+            if past.is_deleted_after(&pair.key, pair.mod_revision)
+                && watched.selects(&pair.key)
+                && is_terminating(&pair.value)
+            {
+                is_cut |= !watched.whole.insert(pair.key.clone())
+                    && matches!(
+                        beginning::of_object(history, &pair.key, pair.mod_revision).await?,
+                        Deletion::Compacted
+                    );
+            }
+        }
+        if is_cut && has_earlier {
+            (passed, earlier) = (first - 1, earlier / 2);
+        } else if watched.whole.len() == known {
+            check_encrypted(backups, &route);
+            return Ok(past);
+        }
+    }
+}
+
+async fn replay(backups: &backup::History, route: &Route, watched: &Watched) -> Result<Past, Error> {
+    let (mut past, mut line) = (Past::new(watched.clone(), route.full.moment()), Line::new());
+    let progress = &mut |what: &str, done, total| line.draw(what, done, total);
+    backups.replay_in_memory(route, &|key| watched.has(key), &mut past, progress).await?;
+    Ok(past)
+}
+
+/// Whether the version of an encrypted container in the full backup can be the one that began its deletion: it was written again
+/// soon, or it is a Namespace that had lost its default ServiceAccount.
+fn may_be_marked(past: &Past, container: &Container) -> bool {
+    let (key, first) = (container.key(), past.first);
+    let has_account =
+        |one: &Container| one.default_account().is_none_or(|key| past.at(&key, first.revision).is_some());
+    let is_swept = !has_account(container) && has_account(&Container::namespace(&container.root, "default"));
+    past.at(&key, first.revision).is_some_and(|pair| pair.version > 1 && is_encrypted(&pair.value))
+        && (is_swept || past.is_written_by(&key, first.time + SOON))
+}
+
+/// The refusal if `past`, which ended a search, has no beginning of a container's deletion.
+pub(super) fn not_found(backups: &backup::History, past: &Past, container: &Container) -> Failure {
+    let (name, first) = (title(container), past.first.revision);
+    let gap = backups.last_change(first).unwrap_or(backups.first().revision);
+    let why = if past.at(&container.key(), past.last).is_some_and(|pair| !is_terminating(&pair.value)) {
+        format!(
+            "{name} was not deleted up to revision {}, where the backups end. Run `cairn backup now` and repeat \
+             the command, or give --to",
+            past.last
+        )
+    } else {
+        let limit = if gap < first {
+            backups.gap(gap, first)
+        } else {
+            format!("they begin with {}", backup::described(past.first))
+        };
+        format!(
+            "the start of a deletion of {name} was not found in the backups under {}, and {limit}. Check the \
+             name, or give --to with a revision or time at which it existed",
+            sheet::key(&container.root)
+        )
+    };
+    Failure::new(ERROR, format!("nothing was done: {why}"))
+}

@@ -1,0 +1,182 @@
+//! The changes that the backups of one timeline have.
+//!
+//! Only a replay shows what an entry has changed, and a replay runs forwards from a full backup. A search for the newest change of
+//! some kind therefore replays the increments after the newest full backup, and then ever longer periods before it. So it reads
+//! each increment once, and few of the full backups.
+
+use apply::Shared;
+use moments::{Moment, time_text};
+
+use crate::archive::Archive;
+use crate::catalog::Catalog;
+use crate::error::Error;
+use crate::extract::{Keeps, in_memory};
+use crate::manifest::{Full, Id, Part};
+use crate::observer::Observer;
+use crate::replay::{Progress, Replay};
+use crate::search::{Wanted, choose, lacking_keys};
+use crate::timeline::{Defects, Route, Target, Timeline, following};
+use crate::times;
+
+/// A timeline, and what is known to be wrong with its objects.
+pub struct History {
+    archive: Archive,
+    /// The timeline.
+    pub timeline: Timeline,
+    /// The other timelines of the cluster with their last states, the oldest first.
+    pub others: Vec<(Id, Moment)>,
+    /// Describes the manifests that are damaged or missing. They may have listed further changes.
+    pub broken: Vec<String>,
+    defects: Defects,
+}
+
+impl History {
+    /// Lists the timeline that has the wanted state, or else the latest one.
+    ///
+    /// # Errors
+    /// The bucket failed, there are no backups, or the operator must choose.
+    pub async fn open(archive: &Archive, wanted: Wanted) -> Result<History, Error> {
+        let catalog = Catalog::load(archive).await?;
+        let timelines = catalog.timelines();
+        let timeline = choose(&catalog, &timelines, wanted)?.clone();
+        let others = timelines.iter().filter(|other| other.id != timeline.id);
+        Ok(History {
+            archive: archive.clone(),
+            others: others.map(|other| (other.id, other.last())).collect(),
+            broken: catalog.broken_manifests().map(str::to_owned).collect(),
+            defects: lacking_keys(archive, &timeline).chain(catalog.defects(&timeline)).collect(),
+            timeline,
+        })
+    }
+
+    /// The state of the oldest full backup.
+    pub fn first(&self) -> Moment {
+        self.timeline.extent().0
+    }
+
+    /// The revision that was current at a time. The inner error says why that is not known.
+    ///
+    /// # Errors
+    /// The bucket failed.
+    pub async fn revision_at(&self, time: i64) -> Result<Result<i64, String>, Error> {
+        let state = times::state_at(&self.archive, &self.timeline, time, &self.defects).await?;
+        Ok(state.map(|state| state.revision))
+    }
+
+    /// The states at the ends of all objects, in no order.
+    pub fn listed(&self) -> impl Iterator<Item = Moment> {
+        let fulls = self.timeline.manifests().map(|manifest| manifest.full.moment());
+        self.timeline.parts(&Defects::new()).into_iter().map(Part::end).chain(fulls)
+    }
+
+    /// The newest revision up to `until` that a replay can pass.
+    pub fn last_change(&self, until: i64) -> Option<i64> {
+        let ranges = self.timeline.ranges(&self.defects).into_iter();
+        ranges.rev().find_map(|(from, to)| Some(to.revision.min(until)).filter(|last| *last > from.revision))
+    }
+
+    /// Why an object with changes after revision `after` and up to `until` cannot be used.
+    pub fn damage(&self, after: i64, until: i64) -> Option<&str> {
+        let parts = self.timeline.parts(&Defects::new());
+        // The increment that has `until` may end later.
+        let last = parts.iter().map(|part| part.revision).filter(|end| *end >= until).min().unwrap_or(until);
+        let parts =
+            parts.iter().filter(|part| (after + 1..=last).contains(&part.revision)).map(|part| &part.name);
+        let fulls = self.timeline.manifests().map(|manifest| &manifest.full);
+        let fulls = fulls.filter(|full| (after..=until).contains(&full.revision)).map(|full| &full.name);
+        parts.chain(fulls).find_map(|name| self.defects.get(name)).map(String::as_str)
+    }
+
+    /// Names the revisions after `after` and up to `until`, which no replay can pass, and says why.
+    pub fn gap(&self, after: i64, until: i64) -> String {
+        let from = self.listed().filter(|state| state.revision <= after).map(|state| state.time).max();
+        let to = self.listed().filter(|state| state.revision >= until).map(|state| state.time).min();
+        let times = from.zip(to).map(|(from, to)| format!(" ({} to {})", time_text(from), time_text(to)));
+        let why = self.damage(after, until).unwrap_or("they have only full backups of that period");
+        format!(
+            "the backups lack the changes of revisions {} to {until}{}: {why}",
+            after + 1,
+            times.unwrap_or_default()
+        )
+    }
+
+    /// A route that passes the state of `revision`, and continues to revision `until` or to the next gap. It begins with the last
+    /// full backup before that state, or so many `earlier` as no gap prevents; but with none before the last one that has revision
+    /// `floor`.
+    ///
+    /// # Errors
+    /// No route passes that state.
+    pub fn route(&self, revision: i64, until: i64, earlier: usize, floor: i64) -> Result<Route, Error> {
+        let missing = || Error::NotCovered(self.gap(revision - 1, revision));
+        let has_state = |(from, to): &(Moment, Moment)| (from.revision..=to.revision).contains(&revision);
+        let (from, to) =
+            self.timeline.ranges(&self.defects).into_iter().rfind(has_state).ok_or_else(missing)?;
+        let is_before =
+            |full: &&Full| (from.index..=to.index).contains(&full.index) && full.revision <= revision;
+        let fulls: Vec<&Full> = self.timeline.fulls(&self.defects).filter(is_before).collect();
+        let needless = fulls.iter().rposition(|full| full.revision <= floor).unwrap_or(0);
+        let full =
+            fulls[needless..].iter().rev().take(earlier.saturating_add(1)).next_back().ok_or_else(missing)?;
+        let mut route = Route { full: (*full).clone(), log: Vec::new(), target: Target::Entry(full.index) };
+        for part in following(&self.timeline.parts(&self.defects), full.index) {
+            if route.end().revision >= until {
+                break;
+            }
+            route.log.push(part.clone());
+            route.target = Target::Entry(part.last);
+        }
+        Ok(route)
+    }
+
+    /// Whether a key was given, and the full backup of a route needs none.
+    pub fn is_unencrypted(&self, route: &Route) -> bool {
+        self.archive.keys.encrypts() && route.full.stored.as_ref().is_some_and(|stored| stored.key.is_none())
+    }
+
+    /// Excludes the object that a replay has found damaged or missing from later routes, and returns the cause.
+    ///
+    /// # Errors
+    /// `error` is of another kind.
+    pub fn avoid(&mut self, error: Error) -> Result<String, Error> {
+        let Some(name) = error.object().filter(|name| !self.defects.contains_key(*name)) else {
+            return Err(error);
+        };
+        let why = if error.is_missing() { format!("{name} is missing") } else { error.to_string() };
+        self.defects.insert(name.to_owned(), why.clone());
+        Ok(why)
+    }
+
+    /// Replays a route with all keys and values, as a restore does, in a temporary file without a name. Returns the last state.
+    ///
+    /// # Errors
+    /// An object is damaged or missing, or the disk or the observer failed.
+    pub async fn replay(
+        &self,
+        route: &Route,
+        observer: &mut dyn Observer,
+        progress: Progress<'_>,
+    ) -> Result<Shared, Error> {
+        let mut replay = Replay::unnamed(&self.archive, &route.full, progress).await?;
+        observer.begin(&replay.shared)?;
+        let way = (&route.log[..], route.target);
+        replay.follow_with(&self.archive, way, |entry| entry, Some(observer), progress).await?;
+        Ok(replay.shared)
+    }
+
+    /// Replays a route in memory. Only the `wanted` keys are sure to be there, and to have their values.
+    ///
+    /// # Errors
+    /// An object is damaged or missing, or the observer failed.
+    pub async fn replay_in_memory(
+        &self,
+        route: &Route,
+        wanted: Keeps<'_>,
+        observer: &mut dyn Observer,
+        progress: Progress<'_>,
+    ) -> Result<(), Error> {
+        let (mut replay, needed) = in_memory(&self.archive, route, wanted, progress).await?;
+        observer.begin(&replay.shared)?;
+        let way = (&route.log[..], route.target);
+        replay.follow_with(&self.archive, way, |entry| needed.reduce(entry), Some(observer), progress).await
+    }
+}
