@@ -2,6 +2,7 @@
 
 `pods` has 100,000 values of 10 kB, and `small` 2 million of 200 bytes. `hour` has 100,000 of 1 kB, and increments with an hour of
 500 updates per second and a compaction every five minutes. Values compress to about a half. The peak memory is that of the command.
+The searches run `cairn log` on the same backups: for the deletions of a namespace, of which there are none, and for the ten newest changes.
 The exit code is 1 if a target is missed. The targets for time apply without --scale and --cold.
 """
 
@@ -35,6 +36,12 @@ ETCD, SNAPSHOT, RESTORE, GET = (
 )
 # The most that a restore may write, in sizes of the backups.
 MOST_WRITTEN = 1.2
+SEARCHES = {
+    "`cairn log --namespace shop --deletions`": ["--namespace=shop", "--deletions"],
+    "`cairn log --limit 10`": ["--limit=10"],
+}
+# The longest that a search may take, in times of a restore. It may need no more memory.
+SLOWEST_SEARCH = 1.5
 CLIENTS = 50
 PATIENCE = 1_800
 
@@ -185,6 +192,8 @@ def compare(site: Site, options: argparse.Namespace) -> Iterator[str]:
             jobs[SNAPSHOT + suffix] = [cairn, *restore], cairn
             jobs[RESTORE + suffix] = [cairn, "restore", url], cairn
             jobs[GET + suffix] = [cairn, "backup", "get", url, key(2)], None
+    for name, flags in SEARCHES.items():
+        jobs[name] = [options.cairn, "log", f"--backup-url={url}", *flags], None
     rounds = [{name: site.measure(*job, options.cold) for name, job in jobs.items()} for _ in range(options.rounds)]
     costs = {name: Cost(*map(statistics.median, zip(*(one[name] for one in rounds), strict=True))) for name in jobs}
     full = max(path.stat().st_size for path in site.backups.glob("*/full/*"))
@@ -196,6 +205,11 @@ def compare(site: Site, options: argparse.Namespace) -> Iterator[str]:
         print(f"| {name} | {seconds:.1f} | {ratio:.2f} | {cpu:.1f} | {written / 1e6:,.0f} | {peak / 1e6:,.0f} |")
         if options.scale == 1 and not options.cold and ratio > site.shape.targets.get(name, ratio):
             yield f"{name} takes more than {site.shape.targets[name]} times as long as etcd"
+    for name in SEARCHES:
+        if costs[name].seconds > SLOWEST_SEARCH * costs[RESTORE].seconds:
+            yield f"{name} takes more than {SLOWEST_SEARCH} times as long as {RESTORE}"
+        if costs[name].peak_bytes > costs[RESTORE].peak_bytes:
+            yield f"{name} needs more memory than {RESTORE}"
     if site.shape.targets and costs[RESTORE].written_bytes > MOST_WRITTEN * (full + increments):
         yield f"{RESTORE} writes more than {MOST_WRITTEN} times the data"
 
