@@ -18,13 +18,18 @@ pub(crate) const MAGIC: &[u8] = b"k8s\0";
 /// Messages that are nested deeper are shown in base64, which bounds the stack.
 const MAX_DEPTH: usize = 32;
 
-/// The object in an envelope. None if the envelope is damaged or names no kind.
-pub(crate) fn object(envelope: &[u8]) -> Option<Map<String, Value>> {
-    let envelope = wire::fields(envelope)?;
+/// The API version, the kind and the encoded object in an envelope. None if it is damaged or names no kind.
+pub(crate) fn envelope(bytes: &[u8]) -> Option<(&str, &str, &[u8])> {
+    let envelope = wire::fields(bytes)?;
     let type_meta = wire::fields(wire::bytes(&envelope, 1))?;
     let api_version = str::from_utf8(wire::bytes(&type_meta, 1)).ok()?;
     let kind = str::from_utf8(wire::bytes(&type_meta, 2)).ok().filter(|kind| !kind.is_empty())?;
-    let content = wire::bytes(&envelope, 2);
+    Some((api_version, kind, wire::bytes(&envelope, 2)))
+}
+
+/// The object in an [`envelope`].
+pub(crate) fn object(bytes: &[u8]) -> Option<Map<String, Value>> {
+    let (api_version, kind, content) = envelope(bytes)?;
     let fields = schema::message(api_version, kind).unwrap_or(schema::UNKNOWN_KIND);
     let mut object = message(content, fields, 0)
         .unwrap_or_else(|| Map::from_iter([("undecodable".to_owned(), base64(content))]));

@@ -11,6 +11,7 @@
 //! | `decode` | protobuf and schema to a JSON tree; unknown fields keep their numbers |
 //! | `mask` | hides the contents of Secrets |
 //! | `yaml` | prints the tree |
+//! | `metadata` | reads only the UID, the owners and the deletion mark |
 //! | `keys` | splits keys, and selects them by namespace and kind |
 //! | `container` | Namespaces and definitions, and the keys of their objects |
 //!
@@ -23,6 +24,7 @@ mod decode;
 pub mod fuzzing;
 mod keys;
 mod mask;
+mod metadata;
 mod schema;
 #[cfg(test)]
 mod tests;
@@ -37,6 +39,7 @@ use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline, group_diff_ops
 
 pub use container::Container;
 pub use keys::{Path, ROOT, Selection};
+pub use metadata::{Metadata, Owner, metadata};
 
 /// The prefix of a value that the API server has encrypted. The provider's name follows.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -65,30 +68,6 @@ pub struct Rendered {
     pub has_secrets: bool,
 }
 
-/// The part of an object's metadata that decides whether Kubernetes keeps it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Metadata {
-    /// Its unique ID.
-    pub uid: String,
-    /// It is deleted if none of its owners exists.
-    pub owners: Vec<Owner>,
-    /// Whether it has a `deletionTimestamp`.
-    pub is_terminating: bool,
-}
-
-/// An entry of `ownerReferences`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Owner {
-    /// Its unique ID.
-    pub uid: String,
-    /// Such as `apps/v1`.
-    pub api_version: String,
-    /// Such as `Deployment`.
-    pub kind: String,
-    /// Its name, in the namespace of the dependent or in the cluster.
-    pub name: String,
-}
-
 /// Whether the API server has encrypted a value, which hides its metadata.
 pub fn is_encrypted(value: &[u8]) -> bool {
     value.starts_with(ENCRYPTED)
@@ -111,23 +90,6 @@ pub fn service_addresses(value: &[u8]) -> BTreeSet<String> {
     let ports = list("ports").map(|port| &port["nodePort"]).chain([&spec["healthCheckNodePort"]]);
     let ports = ports.filter_map(Value::as_i64).filter(|port| *port != 0);
     ips.chain(ports.map(|port| format!("node port {port}"))).collect()
-}
-
-/// The metadata of a stored value. None if it is not a Kubernetes object, or encrypted.
-pub fn metadata(value: &[u8]) -> Option<Metadata> {
-    let Stored::Object(object) = Stored::parse(value)? else { return None };
-    let metadata = object.get("metadata")?;
-    let text = |of: &Value, name: &str| of.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let owner = |of: &Value| {
-        let [uid, api_version, kind, name] = ["uid", "apiVersion", "kind", "name"].map(|name| text(of, name));
-        (!uid.is_empty()).then_some(Owner { uid, api_version, kind, name })
-    };
-    let owners = metadata.get("ownerReferences").and_then(Value::as_array);
-    Some(Metadata {
-        uid: text(metadata, "uid"),
-        owners: owners.into_iter().flatten().filter_map(owner).collect(),
-        is_terminating: metadata.get("deletionTimestamp").is_some_and(Value::is_string),
-    })
 }
 
 /// Whether [`render`] gives a text when it hides secrets.

@@ -67,6 +67,42 @@ fn protobuf_renders_like_the_json_that_kubernetes_writes() {
 }
 
 #[test]
+fn the_metadata_is_that_of_the_whole_object_in_either_encoding() {
+    let mut compared = 0;
+    for path in samples() {
+        let json = std::fs::read(path.with_extension("json")).unwrap();
+        let whole = &serde_json::from_slice::<Value>(&json).unwrap()["metadata"];
+        let Some(owners) = whole["ownerReferences"].as_array() else { continue };
+        let owner = |of: &Value| {
+            let fields =
+                ["uid", "apiVersion", "kind", "name"].map(|name| of[name].as_str().unwrap().to_owned());
+            let [uid, api_version, kind, name] = fields;
+            Owner { uid, api_version, kind, name }
+        };
+        let expected = Metadata {
+            uid: whole["uid"].as_str().unwrap().to_owned(),
+            owners: owners.iter().map(owner).collect(),
+            is_terminating: whole["deletionTimestamp"].is_string(),
+        };
+        for value in [json, std::fs::read(&path).unwrap()] {
+            assert_eq!(metadata(&value).as_ref(), Some(&expected), "{}", path.display());
+        }
+        compared += 1;
+    }
+    assert!(compared >= 6);
+    let bare = Metadata { uid: String::new(), owners: Vec::new(), is_terminating: false };
+    let zero_time = stored("v1", "Pod", &[&field(1, &[&field(9, &[])])]);
+    let nulls =
+        br#"{"kind":"A","apiVersion":"v1","metadata":{"deletionTimestamp":null,"ownerReferences":null}}"#;
+    assert_eq!([metadata(&zero_time), metadata(nulls)], [Some(bare.clone()), Some(bare)]);
+    for other in
+        [&br#"{"apiVersion":"v1","metadata":{}}"#[..], br#"{"kind":"A","metadata":{}}"#, b"k8s:enc:a:v1:b:"]
+    {
+        assert_eq!(metadata(other), None);
+    }
+}
+
+#[test]
 fn a_pod_has_field_names_and_a_line_diff() {
     let pod = |image: &str| {
         let container =
