@@ -83,6 +83,7 @@ pub(super) async fn import(mut call: Call) -> Result<(), Failure> {
         cluster: &cluster,
         source: &source,
         is_json,
+        may_read_all: tenants.is_some(),
         decisions: Vec::with_capacity(source.count),
         bytes: 0,
         largest: None,
@@ -104,6 +105,8 @@ struct Import<'a> {
     cluster: &'a Cluster,
     source: &'a Source,
     is_json: bool,
+    /// False if the overview was denied, which only root gets.
+    may_read_all: bool,
     /// In the order of the file.
     decisions: Vec<Decision>,
     /// What the writes add to the database.
@@ -119,7 +122,8 @@ struct Import<'a> {
 
 impl<'a> Import<'a> {
     fn probe(&self) -> Probe<'a> {
-        Probe { cluster: self.cluster, source: self.source, batch: write::batch(&self.call.flags) }
+        let Import { cluster, source, may_read_all, .. } = *self;
+        Probe { cluster, source, batch: write::batch(&self.call.flags), may_read_all }
     }
 
     async fn plan(&mut self) -> Result<(), Failure> {

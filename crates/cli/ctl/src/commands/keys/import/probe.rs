@@ -1,4 +1,4 @@
-//! The requests of an import that change nothing. They name single keys, so they need no permission for the keys in between.
+//! The requests of an import that change nothing. None depends on a permission for the keys between those of the file.
 
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
@@ -32,11 +32,16 @@ pub(super) struct Probe<'a> {
     pub(super) source: &'a Source,
     /// The most keys in a request.
     pub(super) batch: usize,
+    /// Whether the user may be allowed to read all keys.
+    pub(super) may_read_all: bool,
 }
 
 impl Probe<'_> {
     /// What these keys are now.
     pub(super) async fn read(&self, entries: &[Entry]) -> Result<Vec<Option<Found>>, Failure> {
+        if self.may_read_all && self.is_vacant(entries).await {
+            return Ok(vec![None; entries.len()]);
+        }
         let request = |entries: &[Entry]| {
             let reads =
                 entries.iter().map(|entry| RangeRequest { key: entry.key.clone(), ..Default::default() });
@@ -54,6 +59,15 @@ impl Probe<'_> {
             ));
         }
         Ok(found)
+    }
+
+    /// Whether the range from the least to the greatest of these keys is empty, as in an import to a new prefix.
+    async fn is_vacant(&self, entries: &[Entry]) -> bool {
+        let keys = || entries.iter().map(|entry| &entry.key);
+        let Some((least, greatest)) = keys().min().zip(keys().max()) else { return true };
+        let (key, range_end) = (least.clone(), [greatest, &b"\0"[..]].concat().into());
+        let count = RangeRequest { key, range_end, count_only: true, ..Default::default() };
+        self.cluster.ask(count).await.is_ok_and(|range| range.count == 0)
     }
 
     /// Fails unless the user may write these keys.

@@ -27,12 +27,15 @@ pub(super) struct Scanner<'a> {
     /// The current chunk, in UTF-8.
     text: Vec<u8>,
     at: usize,
+    /// The buffer for the text of one value.
+    item: Vec<u8>,
     pub(super) line: u64,
 }
 
 impl<'a> Scanner<'a> {
     pub(super) fn new(input: &'a mut dyn Read) -> Scanner<'a> {
-        Scanner { input, decoder: Some(encoding_rs::UTF_8.new_decoder()), text: Vec::new(), at: 0, line: 1 }
+        let decoder = Some(encoding_rs::UTF_8.new_decoder());
+        Scanner { input, decoder, text: Vec::new(), at: 0, item: Vec::new(), line: 1 }
     }
 
     pub(super) fn flaw(&self, why: impl Into<String>) -> Flaw {
@@ -40,7 +43,7 @@ impl<'a> Scanner<'a> {
     }
 
     fn read(&mut self, most: u64) -> Result<Vec<u8>, Flaw> {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(most as usize);
         let result: io::Result<usize> = Read::take(&mut *self.input, most).read_to_end(&mut bytes);
         result.map(|_| bytes).map_err(|error| self.flaw(go::system_words(&error)))
     }
@@ -121,7 +124,8 @@ impl<'a> Scanner<'a> {
     pub(super) fn value(&mut self) -> Result<Value, Flaw> {
         self.peek()?;
         let mut extent = Extent::default();
-        let mut bytes = Vec::new();
+        let mut bytes = std::mem::take(&mut self.item);
+        bytes.clear();
         while !extent.is_complete && bytes.len() < LONGEST && self.fill()? {
             let rest = &self.text[self.at..];
             let length = extent.measure(rest);
@@ -148,7 +152,7 @@ impl<'a> Scanner<'a> {
         if value.as_object().is_some_and(|fields| fields.len() < extent.fields) {
             return Err(self.flaw("this entry has the same field twice"));
         }
-        self.line += extent.lines;
+        (self.line, self.item) = (self.line + extent.lines, bytes);
         Ok(value)
     }
 }
