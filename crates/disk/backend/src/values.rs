@@ -163,6 +163,7 @@ pub(crate) fn mark_dead(transaction: &WriteTransaction, spans: &[Span]) -> Resul
     let mut values = transaction.open_table(VALUES).map_err(failed)?;
     let mut dead = transaction.open_table(DEAD_VALUES).map_err(failed)?;
     let last = values.last().map_err(failed)?.map(|(number, bytes)| (number.value(), bytes.value().len()));
+    let mut emptied = Vec::new();
     for (block, bytes) in blocks {
         crate::pace::worked(bytes);
         let before = dead.get(block).map_err(failed)?.map_or(0, |count| count.value() as usize);
@@ -174,11 +175,15 @@ pub(crate) fn mark_dead(transaction: &WriteTransaction, spans: &[Span]) -> Resul
             )));
         }
         if now == length {
-            values.remove(block).map_err(failed)?;
+            emptied.push(block);
             dead.remove(block).map_err(failed)?;
         } else {
             dead.insert(block, now as u32).map_err(failed)?;
         }
+    }
+    // Removing a single block rewrites the page above it.
+    for run in emptied.chunk_by(|block, next| block + 1 == *next) {
+        values.retain_in(run[0]..=run[run.len() - 1], |_, _| false).map_err(failed)?;
     }
     Ok(())
 }
