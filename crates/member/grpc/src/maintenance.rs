@@ -22,8 +22,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Response, Status};
 
-use crate::messages::{RpcOutput, stream_body};
-use crate::status;
+use crate::messages::{RpcOutput, framed};
+use crate::{outgoing, status};
 
 /// Computes a hash in its turn, on a background thread, since it reads the whole store.
 async fn hash_in_turn<T: Send + 'static>(
@@ -213,9 +213,10 @@ pub(crate) async fn snapshot(
         caller.check_again(&*member).map_err(status::of)?;
         let Piece { bytes, remaining, version } = piece.map_err(status::backup)?;
         call.record(|details| details.bytes += bytes.len());
-        Ok(SnapshotResponse { header: None, remaining_bytes: remaining, blob: bytes, version })
+        // tonic's encoder would copy each piece again as its buffer grows.
+        framed(&SnapshotResponse { header: None, remaining_bytes: remaining, blob: bytes, version })
     });
-    Ok(RpcOutput::Body(stream_body(responses)))
+    Ok(RpcOutput::Body(outgoing::body(responses)))
 }
 
 pub(crate) async fn move_leader(

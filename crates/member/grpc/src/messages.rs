@@ -121,16 +121,9 @@ impl RpcOutput {
     pub(crate) fn stream<M: Message + 'static>(
         messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
     ) -> Self {
-        Self::Body(stream_body(messages))
+        let encoder = ProstEncoder::<M>::new(buffers());
+        Self::Body(Body::new(EncodeBody::new_server(encoder, messages, None, Default::default(), None)))
     }
-}
-
-/// The gRPC body of a stream of responses.
-pub(crate) fn stream_body<M: Message + 'static>(
-    messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
-) -> Body {
-    let encoder = ProstEncoder::<M>::new(buffers());
-    Body::new(EncodeBody::new_server(encoder, messages, None, Default::default(), None))
 }
 
 /// The gRPC body of a successful call with one framed response.
