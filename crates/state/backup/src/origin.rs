@@ -63,7 +63,8 @@ impl Origin {
 /// # Errors
 /// The store cannot be read.
 pub fn state_digest(state: &Shared) -> Result<String, mvcc::ReadError> {
-    let keys = state.store.hash_kv(0)?;
+    // Each row has the checksum of its value, so the values need not be read again.
+    let keys = state.store.hash_kv_with(0, backend::LongValues::Unread)?;
     let (leases, alarms) = (state.lessor.lock().stored(), state.alarms.get());
     let mut numbers =
         vec![keys.hash.into(), keys.revision, keys.compact_revision, state.auth.revision().cast_signed()];
