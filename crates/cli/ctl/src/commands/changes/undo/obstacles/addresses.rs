@@ -24,6 +24,9 @@ pub(super) async fn find(
     for object in objects.iter().filter(|one| one.path.is_one_of(&["services"])) {
         by_folder.entry(object.path.folder()).or_default().push(object);
     }
+    if by_folder.is_empty() {
+        return Ok(());
+    }
     // The Services that end up in the wanted state had no conflict in it.
     let undone = undo.steps.iter().filter(|step| step.action.writes() || step.action == Action::AlreadyDone);
     let undone: BTreeSet<&Bytes> = undone.map(|step| &step.key).collect();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::cairnpb::Version;
-use kubernetes::Container;
+use kubernetes::{Container, Path};
 
 use super::{Object, Obstacles, Undo};
 use crate::base::failure::Failure;
@@ -25,13 +25,15 @@ pub(super) async fn find(
     let planned: BTreeSet<&[u8]> = objects.iter().map(|one| &one.wanted.key[..]).collect();
     let mut containers: BTreeMap<Container, Vec<_>> = BTreeMap::new();
     let mut owners = BTreeMap::new();
-    for object in objects.iter().filter(|one| one.step.revives) {
-        let key = &object.wanted.key;
-        for container in Container::around(&object.path) {
-            containers.entry(container).or_default().push(key);
+    let revived = Vec::from_iter(objects.iter().filter(|one| one.step.revives));
+    for run in revived.chunk_by(|one, next| Path { name: next.path.name, ..one.path } == next.path) {
+        for container in Container::around(&run[0].path) {
+            containers.entry(container).or_default().extend(run.iter().map(|one| &one.wanted.key));
         }
+    }
+    for object in revived {
         if let Some(owner) = lost_owner(undo.cluster, object, &planned, &mut owners).await? {
-            found.add(key, deleted_with(&owner), OWNER);
+            found.add(&object.wanted.key, deleted_with(&owner), OWNER);
         }
     }
     containers.retain(|one, _| !planned.contains(&one.key()[..]) && !undo.stopped.contains(one));

@@ -1,6 +1,6 @@
 //! Finds the plans that undo only the end of a deletion.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
@@ -20,7 +20,6 @@ pub(super) async fn find(
     objects: &[Object<'_>],
     found: &mut Obstacles,
 ) -> Result<(), Failure> {
-    let listed: BTreeSet<&Bytes> = undo.steps.iter().map(|step| &step.key).collect();
     let mut containers = undo.stopped.clone();
     let mut encrypted = Vec::new();
     for object in objects {
@@ -31,7 +30,7 @@ pub(super) async fn find(
         if !object.step.revives && !undo.stopped.contains(&container) {
             continue;
         }
-        if let Some(reason) = incomplete(undo, &container, object.wanted, &listed).await? {
+        if let Some(reason) = incomplete(undo, &container, object.wanted).await? {
             let advice = format!("Undo the whole deletion: {}", undo.command_for(&container));
             found.add(&object.wanted.key, reason, &advice);
         }
@@ -58,7 +57,6 @@ async fn incomplete(
     undo: &Undo<'_>,
     container: &Container,
     wanted: &KeyValue,
-    listed: &BTreeSet<&Bytes>,
 ) -> Result<Option<String>, Failure> {
     if beginning::is_terminating(&wanted.value) {
         return Ok((!undo.overwritten.contains(&wanted.key)).then(|| "stays marked for deletion".to_owned()));
@@ -70,10 +68,11 @@ async fn incomplete(
         Deletion::Began(revision) if !is_encrypted(&wanted.value) => revision - 1,
         _ => return Ok(Some(MAY_BE_MARKED.to_owned())),
     };
+    let listed = |key: &Bytes| undo.steps.binary_search_by(|step| step.key.cmp(key)).is_ok();
     let mut missing = undo.history().lost(container, intact, undo.current).await?;
     missing.retain(|pair| {
         let is_spared = scope.path(pair).is_some_and(|path| path.is_lease() || path.is_event());
-        !is_spared && scope.contains(&pair.key) && !listed.contains(&pair.key)
+        !is_spared && scope.contains(&pair.key) && !listed(&pair.key)
     });
     let count = sheet::count(missing.len(), "object", "objects");
     Ok(missing.first().map(|one| {
