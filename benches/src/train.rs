@@ -58,7 +58,7 @@ const SPARSE: Shape = (3, 1);
 const FEW: Shape = (6, 2);
 const MANY: Shape = (24, 12);
 
-/// Runs the load on one member, and on three with TLS between them. All members exit normally, since that writes their profiles.
+/// Runs the load on one member and on three with TLS between them, and then every command and interface. All members exit normally, since that writes their profiles.
 pub(crate) fn run(program: &Program) -> Result<()> {
     for members in [1, 3] {
         let began = Instant::now();
@@ -87,7 +87,7 @@ pub(crate) fn run(program: &Program) -> Result<()> {
         server.stop()?;
         println!("trained a cluster of {members} in {:.0} s", began.elapsed().as_secs_f64());
     }
-    Ok(())
+    crate::interfaces::train(program).context("commands and interfaces")
 }
 
 /// How to reach the members.

@@ -1,5 +1,6 @@
 //! Reads and runs the lines of `commands.txt`, which describes them.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
@@ -23,6 +24,9 @@ use crate::procfs::cpu_time;
 
 /// The reference for Cairn's own commands.
 const LISTING: &str = "cairn get --prefix {prefix}";
+
+/// The variables that commands get. An instrumented binary needs the last.
+const INHERITED: [&str; 3] = ["PATH", "TMPDIR", "LLVM_PROFILE_FILE"];
 
 const TIME_LIMIT: Duration = Duration::from_secs(300);
 
@@ -260,7 +264,8 @@ impl<'a> Run<'a> {
         }
         let (directory, errors) = (self.directory.path(), tempfile::tempfile()?);
         command.args(words.split(' ')).current_dir(directory);
-        command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "TMPDIR"));
+        let is_inherited = |name: &OsString| INHERITED.iter().any(|inherited| name == inherited);
+        command.env_clear().envs(std::env::vars_os().filter(|(name, _)| is_inherited(name)));
         command.stdin(stdin).stdout(File::create(directory.join(output))?).stderr(errors.try_clone()?);
         let child = command.spawn().with_context(|| format!("cannot run {command:?}"))?;
         interrupt::remember(child.id(), None);

@@ -152,7 +152,11 @@ impl Job {
                 let proxy = Process::spawn(&program.binary, &words, &[])?;
                 proxy.ready_when(testkit::TIMEOUT, || calls::count_keys(port.address(), "/none/").is_ok())?;
                 let probe = Probe { pids: vec![proxy.id()], data_dirs: Vec::new() };
-                self.time(stage, port.address(), &probe, || Ok(()))
+                let time = self.time(stage, port.address(), &probe, || Ok(()))?;
+                // An instrumented proxy writes its profile when it exits.
+                proxy.signal(Signal::TERM)?;
+                proxy.wait()?;
+                Ok(time)
             }
         }
     }

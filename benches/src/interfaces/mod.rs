@@ -23,7 +23,7 @@ mod web;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::process::Program;
 use commands::Line;
@@ -35,6 +35,10 @@ use table::Outcome;
 /// A short job is repeated until it has used this much CPU time, or has run this often. The median counts.
 const ENOUGH_TIME: Duration = Duration::from_millis(100);
 const ENOUGH_RUNS: usize = 5;
+
+/// The inputs of the training differ from those that are measured.
+const TRAINING_SEED: u64 = 1_000;
+const TRAINING_SCALE: f64 = 0.07;
 
 /// The parameters of the measurement.
 pub(crate) struct Task {
@@ -104,13 +108,22 @@ impl Row {
         if matches!(self.kind(), "server" | "both") { product } else { Product::Cairn }
     }
 
+    /// The rows of a group share their servers.
+    fn group(&self) -> (Size, Setup, String) {
+        (self.size, self.setup, self.kind().to_owned())
+    }
+
+    fn run(&self, task: &Task, product: Product, stage: &mut Stage<'_>) -> Result<Duration> {
+        match &self.work {
+            Work::Command(line, format) => line.measure(task, product, format.as_deref(), stage),
+            Work::Job(job) => job.measure(task.program(product), stage),
+        }
+    }
+
     fn measure(&self, task: &Task, product: Product, stage: &mut Stage<'_>) -> Result<Duration> {
         let mut times = Vec::new();
         while times.len() < ENOUGH_RUNS && times.iter().sum::<Duration>() < ENOUGH_TIME {
-            times.push(match &self.work {
-                Work::Command(line, format) => line.measure(task, product, format.as_deref(), stage)?,
-                Work::Job(job) => job.measure(task.program(product), stage)?,
-            });
+            times.push(self.run(task, product, stage)?);
         }
         times.sort();
         Ok(times[times.len() / 2])
@@ -132,12 +145,11 @@ pub(crate) fn run(task: &Task) -> Result<bool> {
         rows.iter().for_each(|row| println!("{}", row.name()));
         return Ok(true);
     }
-    let group = |row: &Row| (row.size, row.setup, row.kind().to_owned());
-    rows.sort_by_key(group);
+    rows.sort_by_key(Row::group);
     let mut outcomes: Vec<Outcome> = rows.iter().map(|row| Outcome::new(&row.job, row.name())).collect();
     for round in 0..task.rounds {
         let mut outcomes = outcomes.iter_mut();
-        for rows in rows.chunk_by(|one, other| group(one) == group(other)) {
+        for rows in rows.chunk_by(|one, other| one.group() == other.group()) {
             let input = Input::new(rows[0].size, task)?;
             let mut stages = [None, None];
             for (row, outcome) in rows.iter().zip(&mut outcomes) {
@@ -164,6 +176,36 @@ pub(crate) fn run(task: &Task) -> Result<bool> {
         std::fs::write(page, table::publish(&std::fs::read_to_string(page)?, &outcomes)?)?;
     }
     Ok(outcomes.iter().all(Outcome::has_succeeded))
+}
+
+/// Runs the rows once with Cairn alone and with small inputs, for [`crate::train`].
+pub(crate) fn train(cairn: &Program) -> Result<()> {
+    let task = Task {
+        etcd: cairn.clone(),
+        cairn: cairn.clone(),
+        rows: Vec::new(),
+        skipped: Vec::new(),
+        rounds: 1,
+        seed: TRAINING_SEED,
+        scale: TRAINING_SCALE,
+        pods: None,
+        commands: None,
+        page: None,
+        lists: false,
+    };
+    let mut rows = rows(None)?;
+    // The checks last a minute.
+    rows.retain(|row| !row.job.starts_with("ctl/check-"));
+    rows.sort_by_key(Row::group);
+    for rows in rows.chunk_by(|one, other| one.group() == other.group()) {
+        let input = Input::new(rows[0].size, &task)?;
+        let mut stage = Stage::start(cairn, rows[0].setup, &input)?;
+        for row in rows {
+            row.run(&task, Product::Cairn, &mut stage).with_context(|| row.name())?;
+        }
+        stage.server.stop()?;
+    }
+    Ok(())
 }
 
 /// All rows, with the commands in this text or else in `commands.txt`.
