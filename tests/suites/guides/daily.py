@@ -19,8 +19,10 @@ def daily(site: Site) -> None:
     members = cluster.create_idle(keep, compress)
     cluster.lead(members[0])
     until("it has no problem", lambda: "Nothing needs" in operator.run("cairn status"))
+    # The variables of `client.env` stay. A migrated cluster's jobs run the block that sets others.
     for block in (*TROUBLESHOOTING.blocks, *INSPECT.blocks):
-        operator.execute(block)
+        if block != INSPECT.block("Connect"):
+            operator.execute(block)
     undo(operator, members[0])
     add_user, try_certificate = SECURITY.below("Users and roles")
     operator.execute(add_user)
