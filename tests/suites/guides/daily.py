@@ -49,6 +49,8 @@ def undo(operator: Machine, member: Machine) -> None:
     operator.run("cairn compact --physical 14")
     operator.execute(UNDO.block("From a backup", "scp"))
     from_backup = UNDO.block("From a backup", "--backup-url").for_cairn_service()
+    # This is the second deletion.
+    from_backup = from_backup.replace("11 --seen 12", "13 --seen 14").replace("revision 11", "revision 13")
     member.execute(
         from_backup.replace(r'sudo -u cairn ".*?" ', as_service).replace(r"--backup-url \S+", "--from-backup")
     )
