@@ -350,7 +350,7 @@ fn interfaces_command() -> Command {
             path("pods", "FILE").help("the values of the pods, from benches/store-pods [default: generated]"),
         )
         .arg(path("commands", "FILE").help("use it instead of benches/src/interfaces/commands.txt"))
-        .arg(path("page", "FILE").conflicts_with("rows").help("rewrite the tables of docs/benchmarks.md"))
+        .arg(path("page", "FILE").conflicts_with("rows").help("rewrite the tables of benches/results.md"))
 }
 
 fn interfaces_task(matches: &ArgMatches) -> Result<interfaces::Task> {

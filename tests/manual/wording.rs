@@ -199,11 +199,11 @@ fn both_readmes_link_to_the_same_files() {
 /// A row that links to the benchmarks copies its cells from one row there.
 #[test]
 fn the_readmes_figures_are_those_of_the_benchmarks() {
-    let benchmarks = fs::read_to_string(top().join("docs/benchmarks.md")).unwrap();
+    let benchmarks = fs::read_to_string(top().join("benches/results.md")).unwrap();
     let [english, _] = readmes();
     let rows = english.lines().filter(|line| line.starts_with('|'));
     // The results follow the load and the measure.
-    let results = rows.filter_map(|row| row.split_once("benchmarks.md#")?.1.splitn(3, '|').nth(2));
+    let results = rows.filter_map(|row| row.split_once("results.md#")?.1.splitn(3, '|').nth(2));
     let mut checked = 0;
     for cells in results {
         let has_all = |line: &str| figures(cells).iter().all(|figure| figures(line).contains(figure));

@@ -137,7 +137,7 @@ mod tests {
             outcome("ctl/del", "a", None),
             outcome("own/ls", "a", Some(30)),
         ];
-        let page = publish(include_str!("../../../docs/benchmarks.md"), &outcomes).unwrap();
+        let page = publish(include_str!("../../results.md"), &outcomes).unwrap();
         let rows = "| `ctl/del/a` | | | failed for Cairn |\n\
                     | `ctl/get/b` | 10.0 | 20.0 | **2.00** |\n\
                     | The 1 of 4 rows at or below 0.5, median | | | 0.20 |\n\n";

@@ -1,4 +1,4 @@
-"""Measures Cairn beside etcd, and rewrites the main tables of docs/benchmarks.md. Run it on an idle machine.
+"""Measures Cairn beside etcd, and rewrites the main tables of benches/results.md. Run it on an idle machine.
 
 Each load is written as soon as it is measured. If one fails, its cells say so, the others still run, and the exit code
 is 1.
@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from suites.common.members import Cluster, Member
 from suites.common.suite import ROOT
 
-PAGE = ROOT / "docs/benchmarks.md"
+PAGE = ROOT / "benches/results.md"
 SERVERS = ["etcd", "cairn"]
 
 
@@ -143,7 +143,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--driver", help="the binary of `cargo measure` [default: it is built]")
     parser.add_argument("--older", help="an earlier Cairn, with which `defrag` is also compared")
     parser.add_argument("--gigabytes", type=float, default=1, help="the data of `new-member` [default: 1]")
-    parser.add_argument("--page", type=pathlib.Path, default=PAGE, help="[default: docs/benchmarks.md]")
+    parser.add_argument("--page", type=pathlib.Path, default=PAGE, help="[default: benches/results.md]")
     parser.add_argument("--quick", action="store_true", help="one round of one second, to test on a copy of the page")
     options = parser.parse_args()
     if unknown := set(options.names).difference(names, *names.values()):
