@@ -213,7 +213,7 @@ groups:
     labels: { severity: critical }
     annotations:
       summary: "A member signs with an RSA key that a timing attack can reveal."
-      description: "Replace the key with an RSA key of 2048 to 4096 bits, or an ECDSA P-256 key."
+      description: "Replace the key with an RSA key of 2048, 3072 or 4096 bits, or an ECDSA P-256 key."
       runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#certificates"
   - alert: CairnCertificateExpires
     expr: cairn_problem{name="CertificateExpires"} == 1

@@ -78,7 +78,7 @@ problems! {
     NotCompacted: Warning, "cairn du", "Compact, or set `--auto-compaction-retention`.";
     StillCompressed: Warning, "cairn ctl defrag --command-timeout 1h", "Run `cairn ctl defrag --command-timeout 1h`.";
 
-    KeyUnsafe: Critical, "cairn status", "Replace the key with an RSA key of 2048 to 4096 bits, or an ECDSA P-256 key.";
+    KeyUnsafe: Critical, "cairn status", "Replace the key with an RSA key of 2048, 3072 or 4096 bits, or an ECDSA P-256 key.";
     CertificateExpires: Error, "cairn check cluster", "Renew the certificates before they expire (`cairn init`, then `cairn apply`). Members reload the files without a restart.";
     CertificateReloadFails: Error, "journalctl -u cairn -u etcd -n 100", "Correct the file before the next restart.";
     SecretDiffers: Error, "cairn status", "Give all members the same cluster secret (`cairn apply`).";

@@ -143,7 +143,7 @@ impl PrivateKey {
     pub fn weakness(&self) -> Option<&'static str> {
         matches!(self.signer, Signer::Rsa(_)).then_some(
             "signing with this RSA key is not constant-time, so a timing attack could reveal the key \
-             (RUSTSEC-2023-0071). Replace it with an RSA key of 2048 to 4096 bits, or an ECDSA P-256 key",
+             (RUSTSEC-2023-0071). Replace it with an RSA key of 2048, 3072 or 4096 bits, or an ECDSA P-256 key",
         )
     }
 
