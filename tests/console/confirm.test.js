@@ -68,6 +68,26 @@ test('no confirmation writes what it has not shown', async (t) => {
     }
   }
 
+  await t.test(
+    'a folder that has only lost keys, and a key that was written with its value, need no second click',
+    async () => {
+      for (const key of ['queue/1', 'queue/2', 'beat']) await put(key, 'up');
+      await go('keys:queue/');
+      await begin('Delete folder');
+      await sees(page, 'deletes 2 keys');
+      await remove('queue/1');
+      await press('Delete 2 keys');
+      await sees(page, 'Deleted 1 key');
+      await press('Close');
+      await openers.Delete('beat');
+      await dialog.getByRole('deletion').getByText('up').waitFor();
+      await put('beat', 'up');
+      await press('Delete');
+      await dialog.waitFor({ state: 'hidden' });
+      assert.equal((await call('kv/range', { key: base64('beat') })).kvs, undefined);
+    },
+  );
+
   await t.test('a double click presses one button', async () => {
     await put('twice/a', 'x');
     await go('keys:twice/');

@@ -7,7 +7,8 @@ import { id } from './text.js';
 
 /** @typedef {import('./messages').Plan} Plan */
 
-const CHANGED = 'Nothing was written, because this has changed meanwhile. Check it again.';
+const CHANGED =
+  'Nothing was written, because this has changed meanwhile. Check it again, or stop a client that keeps changing it.';
 
 /**
  * Shows a plan and asks for its confirmation. The plan is then read again, and is carried out only if it says the same.
@@ -22,7 +23,7 @@ export function confirm(verb, key, read, back) {
     const { content, action } = await read();
     const footnote = action && h('p', { class: 'faint' }, `Cluster ${id(session.clusterId)}. ${action.footnote}`);
     const view = h('div', {}, ...content, footnote);
-    return { view, action, facts: JSON.stringify([view.textContent, action?.unlisted]) };
+    return { view, action, facts: JSON.stringify([action?.mayShrink || view.textContent, action?.unlisted]) };
   };
   const unreadable = (/** @type {unknown} */ error) =>
     `Nothing was written, because the current state could not be read: ${reason(error)}.`;

@@ -32,16 +32,20 @@ async function plan(prefix) {
   const lines = entries.map((one) => name(atob(one.name)) + (one.is_key ? '' : `…  (${counted(one.keys, 'key')})`));
   const rest = entries.reduce((rest, one) => rest - Number(one.keys), Number(keys));
   if (rest > 0) lines.push(`and ${count(rest)} more`);
+  const warning = await undoWarning(range);
   return {
     content: [
       h('p', {}, 'This deletes ', h('b', {}, counted(keys, 'key')), ': all that begin with this prefix.'),
       h('pre', { tabindex: 0 }, lines.join('\n')),
-      await undoWarning(range),
+      warning,
     ],
     action: {
       title: `Delete ${counted(keys, 'key')}`,
       isDangerous: true,
-      footnote: 'The next step offers an undo.',
+      footnote: 'The next step offers an undo, which needs free space below the quota.',
+      // Queues and sessions lose keys all the time.
+      mayShrink: true,
+      unlisted: warning?.textContent,
       write: () => call('kv/txn', { compare, success: [{ request_delete_range: all }] }),
       done: (response) => offerUndo(range, response),
     },

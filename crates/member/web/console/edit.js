@@ -1,5 +1,5 @@
-// Creates, edits, deletes or restores one key. The user reviews a diff and confirms it, and the write happens only if the key is
-// still at the revision that the diff was made from.
+// Creates, edits, deletes or restores one key. The user reviews a diff and confirms it, and the write happens only if the key
+// still has the value and the lease that the diff was made from.
 
 import { call, session } from './api.js';
 import { confirm } from './confirm.js';
@@ -201,9 +201,14 @@ async function read(key) {
  * @returns {Plan}
  */
 function planOf(key, current, { title, operation, texts, isSame = false, isDangerous, note, warning, done }) {
-  // A key that does not exist has revision 0.
-  const compare = [{ key: btoa(key), target: 'MOD', mod_revision: current.revision }];
-  const condition = current.deleted ? 'does not exist' : `is still at revision ${count(current.revision)}`;
+  const condition = current.deleted ? 'does not exist' : 'still has this value';
+  const write = async () => {
+    // A heartbeat writes the same value again. A key that does not exist has revision 0.
+    const now = await read(key);
+    const isEqual = now.deleted === current.deleted && now.value === current.value && now.lease === current.lease;
+    const compare = [{ key: btoa(key), target: 'MOD', mod_revision: (isEqual ? now : current).revision }];
+    return call('kv/txn', { compare, success: [await operation()] });
+  };
   return {
     content: [
       diffView(texts[0], texts[1], isSame),
@@ -214,7 +219,7 @@ function planOf(key, current, { title, operation, texts, isSame = false, isDange
       title,
       isDangerous: isDangerous || Boolean(warning),
       footnote: `The write happens only if the key ${condition}.`,
-      write: async () => call('kv/txn', { compare, success: [await operation()] }),
+      write,
       done,
     },
   };

@@ -320,6 +320,8 @@ export interface Plan {
     title: string;
     isDangerous: boolean;
     footnote: string;
+    /** `write` affects nothing that `content` lacks, so it may proceed with less. Only `unlisted` is compared. */
+    mayShrink?: boolean;
     /** What must stay the same although `content` may not show all of it. */
     unlisted?: unknown;
     /** Does not succeed if its own condition finds a change that came after the last read. */
