@@ -320,7 +320,7 @@ async fn a_compacted_deletion_is_found_and_undone_alone() -> Result<()> {
         ensure!(temporary.path().metadata()?.modified()? == touched && contents(&folder) == before);
         run(&format!("TMPDIR=/nonexistent cairn log {backups}"))?.fails_with("set TMPDIR")?;
         let without_key = run(&format!("cairn log --backup-url file://{}", folder.display()))?;
-        without_key.fails_with("--key-file")
+        without_key.fails_with("the backups need their key in --key-file")
     };
     let site = site.forget(client, search).await?;
     let client = &mut site.server.client().await?;
@@ -341,7 +341,13 @@ async fn a_compacted_deletion_is_found_and_undone_alone() -> Result<()> {
     site.cairn(&namespace.replace("shop", "shpo"))?.fails_with("Check the name")?;
     // The backups do not have this deletion yet.
     client.delete("/blue/namespaces/shop", None).await?;
-    ensure!(site.cairn(&namespace)?.ok()?.contains("1 put back"));
+    let plan = site.cairn(&namespace.replace("--yes", "--dry-run"))?.ok()?;
+    let write = printed_after(&plan, "To write it: ")?;
+    ensure!(run(&write.replace("--yes", "--dry-run"))?.ok()?.contains("1 would be put back"));
+    // The printed command outlasts a compaction.
+    put(client, "later", "v").await?;
+    let _site = site.forget(client, |_| Ok(())).await?;
+    ensure!(run(&write)?.ok()?.contains("1 put back"));
     Ok(())
 }
 

@@ -34,17 +34,21 @@ impl History {
     /// Lists the timeline that has the wanted state, or else the latest one.
     ///
     /// # Errors
-    /// The bucket failed, there are no backups, or the operator must choose.
+    /// The bucket failed, there are no backups that the keys open, or the operator must choose.
     pub async fn open(archive: &Archive, wanted: Wanted) -> Result<History, Error> {
         let catalog = Catalog::load(archive).await?;
         let timelines = catalog.timelines();
         let timeline = choose(&catalog, &timelines, wanted)?.clone();
+        let locked: Defects = lacking_keys(archive, &timeline).collect();
+        if let Some(why) = locked.values().next().filter(|_| timeline.fulls(&locked).next().is_none()) {
+            return Err(Error::NotCovered(format!("the backups need their key in --key-file: {why}")));
+        }
         let others = timelines.iter().filter(|other| other.id != timeline.id);
         Ok(History {
             archive: archive.clone(),
             others: others.map(|other| (other.id, other.last())).collect(),
             broken: catalog.broken_manifests().map(str::to_owned).collect(),
-            defects: lacking_keys(archive, &timeline).chain(catalog.defects(&timeline)).collect(),
+            defects: locked.into_iter().chain(catalog.defects(&timeline)).collect(),
             timeline,
         })
     }

@@ -115,11 +115,10 @@ async fn target(
     let (history, typed) = (History::Cluster(cluster), Typed::of(call, "to"));
     if let Some(location) = location {
         // The backups may not have a recent deletion yet.
-        let own = scope.container().filter(|_| typed.is_none() && !location.is_chosen());
-        let is_recent = match own {
+        let is_recent = match scope.container().filter(|_| !location.is_chosen()) {
             Some(one) => matches!(
                 beginning::of_container(history, &one, cluster.revision).await,
-                Ok(Deletion::Began(_))
+                Ok(Deletion::Began(mark)) if typed.is_none_or(|typed| typed.text.parse() == Ok(mark - 1))
             ),
             None => false,
         };
@@ -150,6 +149,8 @@ struct Undo<'a> {
     to: i64,
     /// That state and those around it, with `--backup-url`.
     backup: Option<Backup>,
+    /// The flags for the backups. A printed command has them also if they were not read, since a compaction may precede it.
+    source: Vec<String>,
     /// The last revision that is undone.
     seen: i64,
     /// The current revision when the plan was made.
@@ -181,7 +182,9 @@ impl<'a> Undo<'a> {
             Some(typed) => Some(typed.revision(cluster).await?),
             None => None,
         };
-        let (to, backup) = target(call, cluster, &scope, location, given).await?;
+        let (to, backup) = target(call, cluster, &scope, location.clone(), given).await?;
+        let source = backup.as_ref().map(|backup| backup.flags.clone());
+        let source = source.or(location.map(|location| location.flags())).unwrap_or_default();
         // Reading a backup can take long.
         let current = if backup.is_some() { deletions::revision(cluster).await? } else { cluster.revision };
         let given = given.unwrap_or(current);
@@ -225,6 +228,7 @@ impl<'a> Undo<'a> {
             scope,
             to,
             backup,
+            source,
             seen,
             current,
             only,
@@ -295,7 +299,8 @@ impl<'a> Undo<'a> {
     /// Refuses to put back a key that may have been created and deleted again in revisions that nobody has any more.
     async fn check_gap(&self) -> Result<(), Failure> {
         let revives = |step: &Step| step.action == Action::PutBack && !self.overwritten.contains(&step.key);
-        let Some(last) = self.compacted().map(|backup| backup.past.last) else { return Ok(()) };
+        let Some(backup) = self.compacted() else { return Ok(()) };
+        let last = backup.past.last;
         if !self.steps.iter().any(revives) || !is_compacted(self.cluster, last).await {
             return Ok(());
         }
@@ -308,9 +313,14 @@ impl<'a> Undo<'a> {
             return Ok(());
         }
         self.show()?;
-        let advice = "If that revision is recent, run `cairn backup now` and repeat the command. To put the keys back \
-                      anyway, add --force";
-        Err(Failure::new(ERROR, format!("nothing was done: {gap}. {advice}")))
+        let advice = match backup.is_latest {
+            true => "If that revision is recent, run `cairn backup now` and repeat the command",
+            false => "That timeline has ended, for example by a restore",
+        };
+        Err(Failure::new(
+            ERROR,
+            format!("nothing was done: {gap}. {advice}. To put the keys back anyway, add --force"),
+        ))
     }
 
     /// The refusal of a command whose `--seen` is compacted.
@@ -539,7 +549,7 @@ impl<'a> Undo<'a> {
             .filter(|name| self.call.flags.is_set(name));
         let mut flags: Vec<String> = switches.map(|name| format!("--{name}")).collect();
         flags.extend(self.overwritten.iter().map(|key| format!("--overwrite {}", shell::word(key))));
-        flags.extend(self.backup.iter().flat_map(|backup| backup.flags.clone()));
+        flags.extend_from_slice(&self.source);
         flags.extend(self.only.flag("only").into_iter().chain(self.written.flag("written")));
         flags
     }

@@ -32,6 +32,8 @@ pub(super) struct Backup {
     pub(super) seen: Option<i64>,
     /// The flags that lead a printed command to the same backups.
     pub(super) flags: Vec<String>,
+    /// Whether the cluster still adds to their timeline.
+    pub(super) is_latest: bool,
 }
 
 impl<'a> History<'a> {
@@ -124,7 +126,8 @@ impl Backup {
             seen.filter(|seen| (to..=past.last).contains(seen) && has_given_sum(call, &past, *seen, to));
         let (timeline, is_named) = (backups.timeline.id, location.timeline.is_some());
         let named = location.cluster.or((id != own).then_some(id));
-        let backup = Backup { past, to, seen, flags: location.with(named, Some(timeline)).flags() };
+        let (flags, is_latest) = (location.with(named, Some(timeline)).flags(), backups.timeline.is_latest);
+        let backup = Backup { past, to, seen, flags, is_latest };
         if id == own && backup.is_of_other_history(cluster).await? {
             let what = format!(
                 "revision {to} in the backups belongs to another history: this cluster never had that state, \

@@ -131,7 +131,7 @@ pub(super) fn not_found(backups: &backup::History, past: &Past, container: &Cont
         )
     } else {
         let limit = if gap < first {
-            backups.gap(gap, first)
+            format!("{}. `cairn log` also lists the deletions before that gap", backups.gap(gap, first))
         } else {
             format!("they begin with {}", backup::described(past.first))
         };

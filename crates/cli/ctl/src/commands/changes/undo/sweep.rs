@@ -68,8 +68,7 @@ impl Undo<'_> {
         if self.stopped.is_empty() {
             return Ok(());
         }
-        let backup = self.backup.iter().flat_map(|backup| backup.flags.clone());
-        let flags: Vec<String> = self.scope.flags().into_iter().chain(backup).collect();
+        let flags = [self.scope.flags(), self.source.clone()].concat();
         let exact = if self.scope.is_exact { " --exact" } else { "" };
         let (prefix, flags) = (shell::word(&self.scope.prefix), flags.join(" "));
         let rest = format!("cairn undo {prefix}{exact} {flags} --to {} {}", self.to, self.cluster.flags);
