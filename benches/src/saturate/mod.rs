@@ -23,6 +23,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::ClientConfig;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::PrivateKeyDer;
 use testkit::Random;
 
@@ -151,8 +152,11 @@ pub(crate) fn require_tls_with(
     let mut roots = rustls::RootCertStore::empty();
     roots.add(authority.der().clone())?;
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+    // rustls would offer P-384 first, which few other clients do, and which costs several times as much.
     #[expect(deprecated, reason = "ring is the only provider")]
-    let mut config = ClientConfig::builder()
+    let provider = CryptoProvider { kx_groups: vec![ring::kx_group::X25519], ..ring::default_provider() };
+    let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate.der().clone()], key)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
