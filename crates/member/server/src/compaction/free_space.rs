@@ -1,7 +1,7 @@
 //! Rewrites the store's file when much of it stays free, so that nobody has to call Defragment.
 //!
 //! Space that a rollout needed will be needed by the next one. So the file must be sparse for hours on end, unless the disk is
-//! short or the file fills the quota. Requests go on during a rewrite. If the process ends meanwhile, the old file is still in use.
+//! short or a full quota has been cleared. Requests go on during a rewrite. If the process ends meanwhile, the old file is still in use.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,6 +53,8 @@ struct Space {
     is_disk_short: bool,
     /// Whether only its free space keeps the file near the quota.
     is_needlessly_full: bool,
+    /// Whether its data are near the quota too, or the alarm says that they were.
+    is_full: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -65,6 +67,8 @@ enum Decision {
 #[derive(Default)]
 struct Schedule {
     sparse_checks: u32,
+    /// Whether the file was rewritten since its data were last full. Steady updates let it grow to the quota again and again.
+    has_shrunk: bool,
     /// The checks until the next attempt, and why the last one failed.
     retry_in: u32,
     failure: String,
@@ -75,7 +79,9 @@ impl Schedule {
         self.sparse_checks = if space.is_sparse { self.sparse_checks.saturating_add(1) } else { 0 };
         self.retry_in = self.retry_in.saturating_sub(1);
         let patience = if space.is_disk_short { 1 } else { SPARSE_CHECKS };
-        if !space.is_of_earlier_format && !space.is_needlessly_full && self.sparse_checks <= patience {
+        self.has_shrunk &= !space.is_full;
+        let is_cleared = space.is_needlessly_full && !self.has_shrunk;
+        if !space.is_of_earlier_format && !is_cleared && self.sparse_checks <= patience {
             Decision::NotDue
         } else if self.retry_in > 0 {
             Decision::Skip(format!("{}; the next attempt is delayed", self.failure))
@@ -93,14 +99,14 @@ impl Schedule {
 fn check(member: &Member, schedule: &mut Schedule) {
     let file = member.backend().file();
     let needs = Needs { memory: file.defragment_memory(), disk: copy_bytes(member) };
+    let (in_use, quota) = (member.backend().size_in_use(), member.quota());
     let space = Space {
         // A store that cannot be read ends the member.
         is_of_earlier_format: file.is_of_earlier_format().unwrap_or(false),
         is_sparse: file.is_sparse(),
         is_disk_short: disk_free(member).is_some_and(|free| free < 2 * (needs.disk + DISK_RESERVE)),
-        // A copy has no free space, so one rewrite does not lead to the next.
-        is_needlessly_full: file.has_free_space()
-            && only_looks_full(member.backend().size(), member.backend().size_in_use(), member.quota()),
+        is_needlessly_full: file.has_free_space() && only_looks_full(member.backend().size(), in_use, quota),
+        is_full: quota > 0 && percent(in_use, quota) >= ALERT || member.shared().alarms.get().no_space(),
     };
     match schedule.decide(space) {
         Decision::NotDue => return member.jobs().not_due(Job::Defragmentation),
@@ -116,7 +122,10 @@ fn check(member: &Member, schedule: &mut Schedule) {
     }
     warn_of_decompression(member.config(), file.footprint());
     match if space.is_of_earlier_format { migrate(member) } else { give_back(member) } {
-        Ok(()) => member.jobs().completed(Job::Defragmentation),
+        Ok(()) => {
+            schedule.has_shrunk = true;
+            member.jobs().completed(Job::Defragmentation);
+        }
         // A client's Defragment is doing the same.
         Err(Error::Busy) => {}
         Err(error) => {
@@ -198,6 +207,7 @@ mod tests {
         is_sparse: true,
         is_disk_short: false,
         is_needlessly_full: false,
+        is_full: false,
     };
 
     /// The number of checks before the one that rewrites, if one of `most` does.
@@ -223,6 +233,17 @@ mod tests {
         assert!(
             !only_looks_full(94, 1, 100) && !only_looks_full(100, 90, 100) && !only_looks_full(100, 1, 0)
         );
+    }
+
+    #[test]
+    fn a_file_that_grows_to_the_quota_again_is_rewritten_only_after_its_data_have() {
+        let grown = Space { is_needlessly_full: true, ..Space::default() };
+        let mut schedule = Schedule::default();
+        assert_eq!(checks_until_rewrite(&mut schedule, grown, 1), Some(0));
+        schedule.has_shrunk = true;
+        assert_eq!(checks_until_rewrite(&mut schedule, grown, 2 * SPARSE_CHECKS), None);
+        assert_eq!(schedule.decide(Space { is_full: true, ..Space::default() }), Decision::NotDue);
+        assert_eq!(checks_until_rewrite(&mut schedule, grown, 1), Some(0));
     }
 
     #[test]
