@@ -43,7 +43,10 @@ pub(super) async fn find(
 /// A name such as `db1` is also a number. A member that has never started has an empty name.
 fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
     let number = uint(word, 16).ok();
-    if word.is_empty() || members.iter().any(|member| Some(member.id) == number) {
+    if word.is_empty() {
+        return Err(unknown(word));
+    }
+    if members.iter().any(|member| Some(member.id) == number) {
         return Ok(number);
     }
     match Vec::from_iter(members.iter().filter(|member| member.name == word))[..] {
@@ -174,16 +177,11 @@ mod tests {
     fn a_word_names_at_most_one_member() {
         let members = [(0xa, "m1"), (0xb, "db1"), (0xc, "a"), (0xd, ""), (0xe, "twin"), (0xf, "twin")]
             .map(|(id, name)| Member { id, name: name.to_owned(), ..Member::default() });
-        for (word, id) in [
-            ("m1", Some(0xa)),
-            ("db1", Some(0xb)),
-            ("a", Some(0xa)),
-            ("1", Some(1)),
-            ("m2", None),
-            ("", None),
-        ] {
+        for (word, id) in
+            [("m1", Some(0xa)), ("db1", Some(0xb)), ("a", Some(0xa)), ("1", Some(1)), ("m2", None)]
+        {
             assert_eq!(choose(&members, word).ok(), Some(id), "{word}");
         }
-        assert!(choose(&members, "twin").is_err());
+        assert!(choose(&members, "twin").is_err() && choose(&members, "").is_err());
     }
 }
