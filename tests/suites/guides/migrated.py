@@ -231,7 +231,7 @@ def undo_from_a_backup(cluster: Migrated) -> None:
     operator.run("cairn backup now && cairn del /shop/orders --prefix")
     lend, undo = UNDO.below("From a backup")
     operator.execute(lend)
-    cluster.members[0].execute(undo.replace("--to 11", f"--to {revision}"))
+    cluster.members[0].execute(undo.replace("--to 11 --seen 12", f"--to {revision} --seen {revision + 1}"))
     assert operator.run("cairn get /shop/orders --prefix --print-value-only") == "one\ntwo\n"
 
 
