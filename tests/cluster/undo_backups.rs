@@ -334,6 +334,8 @@ async fn a_compacted_deletion_is_found_and_undone_alone() -> Result<()> {
     run(&printed_after(&undone.out, "To undo this undo: ")?)?.ok()?;
     assert_eq!(count(client, "/app/").await?, 2);
 
+    let alone = format!("undo /blue/namespaces/shop --tenant blue --exact --to 4 --yes {}", site.backups);
+    site.cairn(&alone)?.fails_with("Kubernetes may be unable to use 1 object")?;
     let namespace = format!("undo --tenant blue --namespace shop --yes {}", site.backups);
     let undone = site.cairn(&namespace)?;
     ensure!(!undone.err.contains("No stored object") && undone.ok()?.contains("2 put back"));
@@ -397,6 +399,30 @@ async fn a_period_without_changes_in_the_backups_is_named() -> Result<()> {
     let url = site.backups.split(' ').next().context("the URL")?;
     run(&format!("cairn backup prune --keep 1 {url}"))?.ok()?;
     log("--since 2")?.fails_with("the backups begin with")?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_before_a_full_backup_does_not_change_a_later_state() -> Result<()> {
+    let site = Site::start().await?;
+    let client = &mut site.server.client().await?;
+    put(client, "/registry/secrets/shop/db", "old").await?;
+    put(client, "/registry/pods/shop/p", &object("")).await?;
+    // The search goes back for the version before this one.
+    put(client, "/registry/pods/shop/p", &object(r#""deletionTimestamp":"2026-01-01T00:00:00Z""#)).await?;
+    let site = site.forget(client, |_| Ok(())).await?;
+    wait_for("a second full backup", async || site.cairn("backup now").ok()?.ok().ok()).await?;
+    let increment = site.files("log").pop().context("an increment")?;
+    let client = &mut site.server.client().await?;
+    put(client, "/registry/secrets/shop/db", "wanted").await?;
+    client.delete("/registry/", Some(DeleteOptions::new().with_prefix())).await?;
+    let site = site.forget(client, |_| Ok(())).await?;
+    let mut bytes = fs::read(&increment)?;
+    *bytes.last_mut().context("a byte")? ^= 1;
+    fs::write(&increment, bytes)?;
+    let undone = site.cairn(&format!("undo /registry/ --to 5 --yes {}", site.backups))?;
+    ensure!(undone.err.contains("is damaged"), "{undone:?}");
+    assert_eq!(site.cairn("get /registry/secrets/shop/db --print-value-only")?.ok()?, "wanted\n");
     Ok(())
 }
 

@@ -82,10 +82,10 @@ impl History {
     /// Why an object with changes after revision `after` and up to `until` cannot be used.
     pub fn damage(&self, after: i64, until: i64) -> Option<&str> {
         let parts = self.timeline.parts(&Defects::new());
-        // The increment that has `until` may end later.
+        // The increment that has `until` may end later, and one that raises no revision also breaks the chain.
         let last = parts.iter().map(|part| part.revision).filter(|end| *end >= until).min().unwrap_or(until);
         let parts =
-            parts.iter().filter(|part| (after + 1..=last).contains(&part.revision)).map(|part| &part.name);
+            parts.iter().filter(|part| (after..=last).contains(&part.revision)).map(|part| &part.name);
         let fulls = self.timeline.manifests().map(|manifest| &manifest.full);
         let fulls = fulls.filter(|full| (after..=until).contains(&full.revision)).map(|full| &full.name);
         parts.chain(fulls).find_map(|name| self.defects.get(name)).map(String::as_str)
@@ -111,7 +111,8 @@ impl History {
     /// # Errors
     /// No route passes that state.
     pub fn route(&self, revision: i64, until: i64, earlier: usize, floor: i64) -> Result<Route, Error> {
-        let missing = || Error::NotCovered(self.gap(revision - 1, revision));
+        let reached = self.last_change(revision).unwrap_or(revision).min(revision - 1);
+        let missing = || Error::NotCovered(self.gap(reached, revision));
         let has_state = |(from, to): &(Moment, Moment)| (from.revision..=to.revision).contains(&revision);
         let (from, to) =
             self.timeline.ranges(&self.defects).into_iter().rfind(has_state).ok_or_else(missing)?;

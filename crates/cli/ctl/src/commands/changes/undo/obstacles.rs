@@ -119,10 +119,9 @@ impl Undo<'_> {
 
     /// The command that undoes the deletion of a container.
     fn command_for(&self, container: &Container) -> String {
-        let backup = self.backup.iter().flat_map(|backup| backup.flags.clone());
         let words =
-            [shell::undo_container(container)].into_iter().chain(backup).chain([self.cluster.flags.clone()]);
-        Vec::from_iter(words).join(" ")
+            [vec![shell::undo_container(container)], self.source.clone(), vec![self.cluster.flags.clone()]];
+        words.concat().join(" ")
     }
 }
 

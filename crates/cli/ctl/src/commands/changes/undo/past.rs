@@ -13,7 +13,7 @@ use api::mvccpb::KeyValue;
 use apply::Shared;
 use backup::{Error, Moment, Observer, Written};
 use bytes::Bytes;
-use kubernetes::Container;
+use kubernetes::{Container, Path};
 use mvcc::{RangeQuery, Record, Store};
 
 use crate::reading::scope::Scope;
@@ -54,9 +54,13 @@ impl Watched {
     }
 
     /// Whether a key is collected. All objects of a container show when its deletion began, and the other Namespaces show whether
-    /// the cluster had this history.
+    /// the cluster had this history. A container that is selected by its key must not come back without its objects.
     pub(super) fn has(&self, key: &[u8]) -> bool {
-        let Some(container) = &self.container else { return self.selects(key) };
+        let Some(container) = &self.container else {
+            let is_in_selected = |path| Container::around(&path).iter().any(|one| self.selects(&one.key()));
+            return self.selects(key)
+                || Path::parse(&self.scope.selection.root, key).is_some_and(is_in_selected);
+        };
         container.holds(key)
             || self.whole.contains(key)
             || Container::at(key).is_some_and(|one| one.is_namespace)

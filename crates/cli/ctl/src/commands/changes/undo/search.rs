@@ -13,6 +13,9 @@ use crate::base::progress::Line;
 use crate::base::sheet;
 use crate::reading::backups::check_encrypted;
 
+/// The next step if the last deletion is not found. A search does not pass a gap, which may hide a later one.
+const OTHERS: &str = "`cairn log` lists the deletions that the backups have, also in earlier timelines";
+
 /// What an undo looks for.
 #[derive(Clone, Copy)]
 pub(super) enum Goal {
@@ -42,9 +45,21 @@ pub(super) async fn search(
         }
         Goal::Deletion | Goal::EarlierDeletion => (end, end),
     };
-    let mut earlier = 0;
+    // `extended` has the revisions of a replay that is repeated from an earlier full backup.
+    let (mut earlier, mut extended, mut is_blocked) = (0, None, false);
     loop {
-        let route = backups.route(passed, until, earlier, 0)?;
+        let route = backups.route(passed, until, earlier, 0);
+        if let Some((first, last)) = extended
+            && !route.as_ref().is_ok_and(|route| route.end().revision >= last)
+        {
+            // A damaged file lies between the two full backups.
+            (passed, earlier, extended, is_blocked) = (first, 0, None, true);
+            continue;
+        }
+        let route = route.map_err(|gap| match goal {
+            Goal::State { .. } => Failure::from(gap),
+            _ => Failure::new(ERROR, format!("{gap}. {OTHERS}")),
+        })?;
         let past = match replay(backups, &route, &watched).await {
             Ok(past) => past,
             Err(error) => {
@@ -63,7 +78,7 @@ pub(super) async fn search(
             }
             (Some(container), Goal::EarlierDeletion) => beginning::last_of(history, container).await?,
         };
-        let has_earlier = backups.last_change(first) == Some(first);
+        let has_earlier = !is_blocked && backups.last_change(first) == Some(first);
         let exists = watched.container.as_ref().is_some_and(|one| past.at(&one.key(), past.last).is_some());
         let mut is_cut = matches!(deletion, Deletion::Compacted)
             || watched.container.as_ref().is_some_and(|one| may_be_marked(&past, one));
@@ -73,7 +88,7 @@ pub(super) async fn search(
             (Deletion::None, _)
                 if !is_cut && (!exists || matches!(goal, Goal::EarlierDeletion)) && has_earlier =>
             {
-                (passed, until, earlier) = (first - 1, first, 2 * earlier + 1);
+                (passed, until, earlier, extended) = (first - 1, first, 2 * earlier + 1, None);
                 continue;
             }
             _ => None,
@@ -93,7 +108,7 @@ pub(super) async fn search(
             }
         }
         if is_cut && has_earlier {
-            (passed, earlier) = (first - 1, earlier / 2);
+            (passed, earlier, extended) = (first - 1, earlier / 2, Some((first, past.last)));
         } else if watched.whole.len() == known {
             check_encrypted(backups, &route);
             return Ok(past);
@@ -131,13 +146,13 @@ pub(super) fn not_found(backups: &backup::History, past: &Past, container: &Cont
         )
     } else {
         let limit = if gap < first {
-            format!("{}. `cairn log` also lists the deletions before that gap", backups.gap(gap, first))
+            backups.gap(gap, first)
         } else {
             format!("they begin with {}", backup::described(past.first))
         };
         format!(
             "the start of a deletion of {name} was not found in the backups under {}, and {limit}. Check the \
-             name, or give --to with a revision or time at which it existed",
+             name, or give --to with a revision or time at which it existed. {OTHERS}",
             sheet::key(&container.root)
         )
     };
