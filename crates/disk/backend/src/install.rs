@@ -54,15 +54,6 @@ impl Target<'_> {
         let medium = Box::new(redb::backends::InMemoryBackend::new());
         Target::Custom { medium, install: Box::new(|| Ok(())) }
     }
-
-    /// An empty file without a name, which the end of the process deletes.
-    ///
-    /// # Errors
-    /// The file cannot be used.
-    pub fn unnamed(file: std::fs::File) -> Result<Target<'static>, Error> {
-        let medium = Box::new(redb::backends::FileBackend::new(file).map_err(failed)?);
-        Ok(Target::Custom { medium, install: Box::new(|| Ok(())) })
-    }
 }
 
 impl std::fmt::Debug for Target<'_> {

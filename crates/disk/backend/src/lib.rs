@@ -108,6 +108,7 @@ pub mod second_name;
 mod sync_step;
 mod tables;
 mod tombstones;
+mod unnamed;
 mod values;
 mod view;
 mod write_behind;
