@@ -76,6 +76,8 @@ def main() -> None:
             test_archive(archive, earlier, top / "archive")
             test_image(image, earlier, top / "image")
             test_wheel(wheel, earlier, top / "wheel")
+            if options.binary:
+                test_install(options.binary, top / "cargo")
             if options.git:
                 test_git(earlier, top / "git")
             test_upgrade(top / "upgrade")
@@ -90,6 +92,17 @@ def main() -> None:
             for mounted in ("debian/root", "debian/above"):
                 subprocess.run(["umount", "--lazy", top / mounted], check=False, capture_output=True)
     finish()
+
+
+def test_install(binary: pathlib.Path, home: pathlib.Path) -> None:
+    """The README's installation also replaces a binary that is running."""
+    install = ["env", f"CARGO_HOME={home}", str(ROOT / "scripts/package"), "--install", f"--binary={binary}"]
+    installed = str(home / "bin/cairn")
+    expect("the installed path", run(*install).strip(), installed)
+    with serving(installed, cwd=home):
+        run(*install)
+        expect("a put", run(installed, "put", "key", "value"), "OK\n")
+    print("scripts/package --install: ok", flush=True)
 
 
 def run(*command: str, cwd: pathlib.Path | None = None, fails: bool = False, timeout: int | None = PATIENCE) -> str:
