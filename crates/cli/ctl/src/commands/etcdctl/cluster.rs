@@ -76,7 +76,7 @@ pub(crate) async fn move_leader(mut call: Call) -> Result<(), Failure> {
         let status = client.ask(StatusRequest {}, until).await?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
             let found = member::find(&call, &client, until, target).await?;
-            let target_id = found.ok_or_else(|| member::unknown(target))?;
+            let target_id = found.ok_or_else(|| member::unknown(&call, target))?;
             let answer = client.ask(MoveLeaderRequest { target_id }, until).await?;
             return output.show(&Printable::MoveLeader(status.leader, target_id, &answer));
         }

@@ -44,7 +44,7 @@ pub(super) async fn find(
 fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
     let number = uint(word, 16).ok();
     if word.is_empty() {
-        return Err(unknown(word));
+        return Err(Failure::args("member ID is not provided"));
     }
     if members.iter().any(|member| Some(member.id) == number) {
         return Ok(number);
@@ -58,8 +58,14 @@ fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
     }
 }
 
-/// The error for a word that [`find`] does not know.
-pub(super) fn unknown(word: &str) -> Failure {
+/// The error for a word that [`find`] does not know. Under etcdctl's name, it has etcdctl's text.
+pub(super) fn unknown(call: &Call, word: &str) -> Failure {
+    if let (Err(why), false) = (uint(word, 16), call.program() == "cairn") {
+        return Failure::args(match call.command().usage.starts_with("move-leader") {
+            true => why,
+            false => format!("bad member ID arg ({why}), expecting ID in Hex"),
+        });
+    }
     Failure::args(format!(
         "no member has the name or the hexadecimal ID {word:?}. `member list` shows both; a member that has \
          never started has only an ID"
@@ -122,7 +128,7 @@ pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
         None if may_be_gone => {
             return line(&format!("Member {word} is not in the cluster; nothing was removed"));
         }
-        id => id.ok_or_else(|| unknown(&word))?,
+        id => id.ok_or_else(|| unknown(&call, &word))?,
     };
     match connected.ask(MemberRemoveRequest { id }).await {
         Err(error) if may_be_gone && error.is(api::Error::MemberNotFound) => {
@@ -135,7 +141,7 @@ pub(crate) async fn remove(mut call: Call) -> Result<(), Failure> {
 pub(crate) async fn update(mut call: Call) -> Result<(), Failure> {
     let (word, peer_ur_ls) = (argument(&call)?, peer_urls(&call)?);
     let (connected, id) = connect_for(&mut call, &word).await?;
-    let id = id.ok_or_else(|| unknown(&word))?;
+    let id = id.ok_or_else(|| unknown(&call, &word))?;
     let answer = connected.ask(MemberUpdateRequest { id, peer_ur_ls }).await?;
     connected.show(&Printable::MemberUpdate(id, &answer))
 }
@@ -143,7 +149,7 @@ pub(crate) async fn update(mut call: Call) -> Result<(), Failure> {
 pub(crate) async fn promote(mut call: Call) -> Result<(), Failure> {
     let word = argument(&call)?;
     let (connected, id) = connect_for(&mut call, &word).await?;
-    let id = id.ok_or_else(|| unknown(&word))?;
+    let id = id.ok_or_else(|| unknown(&call, &word))?;
     let answer = match connected.ask(MemberPromoteRequest { id }).await {
         // A follower cannot forward a client's certificate, and not every leader relies on its check.
         Err(error) if error.is(api::Error::NotLeader) => {
