@@ -67,7 +67,7 @@ enum Decision {
 #[derive(Default)]
 struct Schedule {
     sparse_checks: u32,
-    /// Whether the file was rewritten since its data were last full. Steady updates let it grow to the quota again and again.
+    /// Whether the file was rewritten near the quota since its data were last full. Steady updates let it grow to the quota again and again.
     has_shrunk: bool,
     /// The checks until the next attempt, and why the last one failed.
     retry_in: u32,
@@ -123,7 +123,7 @@ fn check(member: &Member, schedule: &mut Schedule) {
     warn_of_decompression(member.config(), file.footprint());
     match if space.is_of_earlier_format { migrate(member) } else { give_back(member) } {
         Ok(()) => {
-            schedule.has_shrunk = true;
+            schedule.has_shrunk |= space.is_needlessly_full;
             member.jobs().completed(Job::Defragmentation);
         }
         // A client's Defragment is doing the same.
