@@ -7,8 +7,9 @@ use anyhow::{Result, ensure};
 use etcd_client::{Client, GetOptions, Permission, PutOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::Distance;
 use tests::support::get;
-use tests::{Cluster, Plan, Server};
+use tests::{Cluster, Links, Plan, Port, Server};
 
 use crate::commands::{Ran, count, on_terminal, printed_after, put, run, type_and_wait, until_question};
 
@@ -381,6 +382,22 @@ async fn an_export_has_one_revision_although_keys_change_meanwhile() -> Result<(
     let export = desk.ok(&format!("export / | {{ read -r; {delete}; cat; }}"))?;
     ensure!(export.starts_with("1\n") && export.contains("\"/29\""));
     assert_eq!(desk.ok("export / --max-recv-bytes 30000")?.matches("\"key\"").count(), 19);
+    Ok(())
+}
+
+/// The pages grow to 128 keys before the large values begin, and so many of those take five seconds.
+#[test]
+fn an_export_over_a_slow_link_survives_large_values_after_small_ones() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    for (folder, keys, length) in [("a", 112, 1), ("b", 128, 50_000)] {
+        desk.file(&Vec::from_iter((0..keys).map(|n| format!("/{folder}/{n}"))), &"v".repeat(length))?;
+        desk.ok("import f --yes")?;
+    }
+    let links = Links::over(Distance { bits_per_second: Some(10_000_000), ..Distance::default() })?;
+    let front = Port::reserve()?;
+    desk.server.add_front(&links, &front)?;
+    let export = run(&format!("cairn export / --endpoints {} --command-timeout 3s", front.url()))?.ok()?;
+    assert_eq!(export.matches("\"key\"").count(), 240);
     Ok(())
 }
 

@@ -142,6 +142,14 @@ impl Server {
         self.stopped.members[0].client.number()
     }
 
+    /// Makes `front` lead to the client port over one of `links`.
+    ///
+    /// # Errors
+    /// If it cannot listen there.
+    pub fn add_front(&self, links: &Links, front: &Port) -> Result<()> {
+        links.add_front(0, front, &self.stopped.members[0].client)
+    }
+
     /// The port for peers.
     pub fn peer_port(&self) -> u16 {
         self.stopped.members[0].peer.number()

@@ -60,6 +60,8 @@ impl<'a> Pages<'a> {
                 Err(error) if is_too_long(&error) && self.request.limit > 1 => {
                     self.request.limit = (self.request.limit / 16).max(1);
                 }
+                // The same on a slow link. The time of the next page shows how many fit.
+                Err(Error::Late) if self.request.limit > 1 => self.request.limit = 1,
                 response => break response?,
             }
         };
