@@ -90,6 +90,10 @@ impl Schedule {
         }
     }
 
+    fn succeed(&mut self, space: Space) {
+        self.has_shrunk |= space.is_needlessly_full;
+    }
+
     fn fail(&mut self, failure: &str) {
         self.retry_in = RETRY_CHECKS;
         self.failure = failure.to_owned();
@@ -123,7 +127,7 @@ fn check(member: &Member, schedule: &mut Schedule) {
     warn_of_decompression(member.config(), file.footprint());
     match if space.is_of_earlier_format { migrate(member) } else { give_back(member) } {
         Ok(()) => {
-            schedule.has_shrunk |= space.is_needlessly_full;
+            schedule.succeed(space);
             member.jobs().completed(Job::Defragmentation);
         }
         // A client's Defragment is doing the same.
@@ -239,8 +243,13 @@ mod tests {
     fn a_file_that_grows_to_the_quota_again_is_rewritten_only_after_its_data_have() {
         let grown = Space { is_needlessly_full: true, ..Space::default() };
         let mut schedule = Schedule::default();
-        assert_eq!(checks_until_rewrite(&mut schedule, grown, 1), Some(0));
-        schedule.has_shrunk = true;
+        schedule.succeed(SPARSE);
+        assert_eq!(
+            checks_until_rewrite(&mut schedule, grown, 1),
+            Some(0),
+            "after a rewrite far from the quota"
+        );
+        schedule.succeed(grown);
         assert_eq!(checks_until_rewrite(&mut schedule, grown, 2 * SPARSE_CHECKS), None);
         assert_eq!(schedule.decide(Space { is_full: true, ..Space::default() }), Decision::NotDue);
         assert_eq!(checks_until_rewrite(&mut schedule, grown, 1), Some(0));
