@@ -55,7 +55,7 @@ pub struct Call {
     pub args: Vec<String>,
     /// The whole command line, without the program's name.
     pub(crate) line: Vec<String>,
-    /// The root of the tree of commands.
+    /// The root of the tree that defines the command. That is etcdctl's for those that `cairn` borrows.
     pub(crate) root: &'static Command,
     /// The command, after those above it.
     pub(crate) path: Vec<&'static Command>,
@@ -69,7 +69,7 @@ impl Call {
 
     /// `cairn`, `etcdctl` or `etcdutl`.
     pub fn program(&self) -> &'static str {
-        self.root.name()
+        self.path.first().copied().unwrap_or(self.root).name()
     }
 
     /// Whether it is one of [`group::KEYS`].
