@@ -156,6 +156,27 @@ fn a_user_gets_nested_tenants_but_not_one_with_a_longer_name() {
 }
 
 #[test]
+fn prefixes_nest_behind_a_colon() {
+    let desk = Desk::after(&[
+        "tenant set app --prefix app: --quota 1MiB --user ann",
+        "tenant set cache --prefix app:cache: --quota 1MiB",
+    ]);
+    assert!(!desk.ok("status").contains("TenantsOverlap"));
+}
+
+#[test]
+fn a_new_user_gets_all_keys_of_the_stored_prefix() {
+    let desk = Desk::after(&[
+        "user add root:a",
+        "user add ann:a",
+        "tenant set jobs --prefix /jobs --quota 1MiB",
+        "tenant set jobs --user ann",
+        "auth enable",
+    ]);
+    desk.ok("put /jobs-1 a --user ann:a");
+}
+
+#[test]
 fn another_overlap_is_refused_with_a_step_that_helps_and_changes_nothing() {
     let desk = Desk::after(&[
         "tenant set app --prefix app --quota 1MiB --user ann",

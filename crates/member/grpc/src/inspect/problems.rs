@@ -217,7 +217,8 @@ fn history(member: &Member, overview: &OverviewResponse, found: &mut Found) {
         let problem =
             Kind::TenantsOverlap.with(format!("The {overlap}, so user {user} gets the keys of both."));
         // Not as the problem's command, to which `status` and the console add a `--user` that would name the tenant's user.
-        found.0.push(problem.instead(format!("Run `{command}`.")).about(&overlap.outer.name));
+        let step = format!("Run `{command}`, after moving any of its keys that lie outside that prefix.");
+        found.0.push(problem.instead(step).about(&overlap.outer.name));
     }
     found.add(Kind::TenantShortOfSpace, about_slowed_tenants(&overview.tenants));
     found.add(Kind::TenantShortensHistory, overview.history_warning());

@@ -25,8 +25,9 @@ use crate::connection::link::{failure, is_unknown_call};
 const FULLEST: usize = 10;
 
 const SET: &str = r#"Creates a tenant, or changes it. A new one needs --prefix and --quota. Flags that
-are left out keep their values. Prefixes may nest behind a slash. With a user, a
-new prefix such as /shop becomes /shop/, so that it does not cover /shop2.
+are left out keep their values. Prefixes may nest behind a slash or a colon.
+With a user, a new prefix such as /shop becomes /shop/, so that it does not
+cover /shop2.
 
 At its quota, the tenant's new keys are refused with "database space exceeded".
 No alarm is raised, and its keys can still be deleted.

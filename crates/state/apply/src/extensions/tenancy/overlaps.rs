@@ -7,7 +7,9 @@ use tty::shell::word;
 
 use super::{Tenant, Tenants};
 
-/// A tenant with a user, and one inside its prefix that is not nested behind a slash, as with `/cp1` and `/cp10`.
+/// A tenant with a user, and one inside its prefix by accident, as with `/cp1` and `/cp10`.
+///
+/// Nesting is on purpose behind a slash, or behind the colon with which the outer prefix ends. Other separators occur in names.
 #[derive(Clone, Copy, Debug)]
 pub struct Overlap<'a> {
     /// The tenant with the shorter prefix.
@@ -68,7 +70,7 @@ impl Tenants {
         });
         nested.filter(|Overlap { outer, inner }| {
             let is_apart = inner.prefix.get(outer.prefix.len()).is_some_and(|next| *next != b'/');
-            is_apart && !outer.prefix.ends_with(b"/") && !outer.user.is_empty()
+            is_apart && !matches!(outer.prefix.last(), Some(b'/' | b':')) && !outer.user.is_empty()
         })
     }
 

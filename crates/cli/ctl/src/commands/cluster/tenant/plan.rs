@@ -62,7 +62,7 @@ impl Change {
     pub(super) fn new(tenants: &Tenants, mut request: ChangeTenantRequest) -> Result<Change, String> {
         let before = tenants.named(&request.name).cloned();
         let user = request.user.as_ref().or(before.as_ref().map(|before| &before.user));
-        if let Some(prefix) = request.prefix.as_ref().or(before.as_ref().map(|before| &before.prefix))
+        if let Some(prefix) = &request.prefix
             && user.is_some_and(|user| !user.is_empty())
             && before.as_ref().is_none_or(|before| before.user.is_empty() || before.prefix != *prefix)
             // That is how --etcd-prefix is written, to which kube-apiserver adds a slash too.
