@@ -316,6 +316,9 @@ def check_wishes(helm: pathlib.Path) -> None:
     wishes = [f"auth.{kind}.enableAuthentication=true" for kind in ("client", "peer")]
     wishes += ["auth.rbac.allowNoneAuthentication=false", "auth.rbac.create=true", "auth.token.type=jwt"]
     wishes += ["auth.rbac.rootPassword=", "auth.rbac.existingSecret=", "auth.peer.useAutoTLS=true"]
+    wishes += [f"backup.retention=5,{rule},backup.url=gs://b" for rule in ("newest=9", "all=2d", "daily=7,weekly=4")]
+    if '"--backup-retention=all=2d,daily=7"' not in render(helm, "backup.url=gs://b", r"backup.retention=all=2d\,daily=7"):
+        sys.exit("a retention with escaped commas is not passed on")
     render(helm, "auth.rbac.rootPassword=", "allowRemoval.rootPassword=true")
     render(helm, "auth.peer.useAutoTLS=false", "auth.token.enabled=false")
     chance = random.Random(1)
@@ -329,7 +332,10 @@ def check_wishes(helm: pathlib.Path) -> None:
             message = str(error).partition("\n")[2]
             if wish.split("=")[0] not in message:
                 raise
+            # The release keeps the advised values, so they must not make it ignore a later password.
             render(helm, wish, *advised(message))
+            if "CAIRN_ROOT_" not in render(helm, wish, *advised(message), "auth.rbac.rootPassword=p"):
+                sys.exit(f"after the advice for {wish}, a password has no effect")
         else:
             sys.exit(f"{wish} is accepted")
 

@@ -87,7 +87,8 @@ backup:
   url: ""
   # Instead of url: a PersistentVolumeClaim for backups. With more than one member it must be ReadWriteMany.
   existingClaim: ""
-  # The flags --backup-schedule, --backup-retention, --backup-compression and --backup-drill-schedule. Empty means Cairn's default.
+  # The flags --backup-schedule, --backup-retention, --backup-compression and --backup-drill-schedule. Empty means Cairn's default,
+  # except that existing backups keep their retention. With --set, write each comma as `\,`.
   schedule: ""
   retention: ""
   compression: ""

@@ -9,6 +9,15 @@
   {{- fail (printf "this chart has no value %s. Check the spelling in values.yaml. To drop a value that the release has stored, add --set %s=" (join ", " .) (join "= --set " .)) -}}
 {{- end -}}
 
+{{- /* With --set, each rule after a comma becomes a value of its own. Backups that it was to keep would be deleted. */ -}}
+{{- $split := list -}}
+{{- range list "newest" "all" "daily" "weekly" -}}
+  {{- if include "cairn.given" (get $.Values .) }}{{ $split = append $split . }}{{ end -}}
+{{- end -}}
+{{- if and $split (include "cairn.given" .Values.backup.retention) -}}
+  {{- fail (printf "Helm has split backup.retention at its commas. Escape them, as in --set 'backup.retention=newest=5\\,daily=7'. To drop a value that the release has stored, add --set %s=" (join "= --set " $split)) -}}
+{{- end -}}
+
 {{- range $kind := list "client" "peer" -}}
   {{- $wanted := (get $.Values.auth $kind).enableAuthentication -}}
   {{- if and (include "cairn.given" $wanted) (ne (toString $wanted) "false") (not (include "cairn.certificates" (dict "root" $ "kind" $kind))) -}}
@@ -26,7 +35,7 @@
   {{- /* Those values also have `existingSecret: ""`. Either alone is empty because of an unset variable. */ -}}
   {{- $isOff := or (eq (toString $rbac.create) "false") (eq (toString ($.Values.allowRemoval | default dict).rootPassword) "true") -}}
   {{- if and (not $isOff) (ne (kindIs "string" $rbac.rootPassword) (kindIs "string" $rbac.existingSecret)) -}}
-    {{- fail "auth.rbac.rootPassword or auth.rbac.existingSecret is empty. Set it, or add --set auth.rbac.create=false" -}}
+    {{- fail "auth.rbac.rootPassword or auth.rbac.existingSecret is empty. Set it, or add --set auth.rbac.rootPassword= --set auth.rbac.existingSecret=" -}}
   {{- end -}}
   {{- if and (eq (toString $rbac.create) "true") (kindIs "invalid" $rbac.rootPassword) -}}
     {{- fail (printf "auth.rbac.create=true %s, or add --set auth.rbac.create=" $advice) -}}

@@ -56,7 +56,7 @@ backup-retention:
   what: the retention of backups
   values: backup.retention
   within: backup-url
-  end: --set backup.retention=RULES with the rules that you want
+  end: --set 'backup.retention=RULES' with the rules that you want, and a backslash before each comma
 restore-if-empty:
   what: the automatic restore of backups
   values: backup.restoreIfEmpty
