@@ -15,7 +15,7 @@
   {{- if include "cairn.given" (get $.Values .) }}{{ $split = append $split . }}{{ end -}}
 {{- end -}}
 {{- if and $split (include "cairn.given" .Values.backup.retention) -}}
-  {{- fail (printf "Helm has split backup.retention at its commas. Escape them, as in --set 'backup.retention=newest=5\\,daily=7'. To drop a value that the release has stored, add --set %s=" (join "= --set " $split)) -}}
+  {{- fail (printf "Helm has split backup.retention at its commas. Give it again with escaped commas, as in --set 'backup.retention=newest=5\\,daily=7'. Then, to drop the parts that the release has stored, add --set %s=" (join "= --set " $split)) -}}
 {{- end -}}
 
 {{- range $kind := list "client" "peer" -}}
