@@ -351,8 +351,9 @@ impl<'a> Generator<'a> {
     fn downgrade(&mut self) -> Vec<Request> {
         let request =
             |action: DowngradeAction, version| of(DowngradeRequest { action: action.into(), version });
-        // Cairn shares no cluster with 3.4.
-        let lower = if self.etcd < (3, 6, 0) { 3 } else { self.etcd.1 - 1 };
+        // Beside etcd 3.5, every target is refused, since Cairn shares no cluster with 3.4. Just after an upgrade the cluster's version
+        // is still 3.4, and etcd would accept 3.3 and then exit.
+        let lower = if self.etcd < (3, 6, 0) { 2 } else { self.etcd.1 - 1 };
         let version = format!("3.{}", self.random.pick(&[lower, lower, self.etcd.1, 9]));
         let action =
             self.random.pick(&[DowngradeAction::Validate, DowngradeAction::Enable, DowngradeAction::Enable]);
