@@ -327,13 +327,16 @@ fn a_member_without_a_quorum_does_not_report_that_it_is_ready() {
     let manager = std::os::unix::net::UnixDatagram::bind(directory.path().join("notify")).unwrap();
     let _member = Member { process, manager };
     let read_log = || std::fs::read_to_string(&log).unwrap_or_default();
-    testkit::wait_until("it accepts clients", || std::os::unix::net::UnixStream::connect(&socket).is_ok());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let answer = runtime.block_on(metrics(&socket, None));
-    assert!(answer.contains("\netcd_server_has_leader 0\n"), "{answer}\n{}", read_log());
     testkit::wait_until("it logs the timeout", || {
         read_log().contains("timed out waiting for the ready notification")
     });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let mut answer = String::new();
+    testkit::wait_until("it accepts clients", || {
+        answer = runtime.block_on(metrics(&socket, None));
+        !answer.starts_with("HTTP/1.1 503")
+    });
+    assert!(answer.contains("\netcd_server_has_leader 0\n"), "{answer}\n{}", read_log());
     let logged = read_log();
     assert!(!logged.contains("ready to serve client requests"), "{logged}");
 }
