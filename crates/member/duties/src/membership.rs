@@ -135,6 +135,16 @@ pub async fn add(
     peer_urls: &[String],
     is_learner: bool,
 ) -> Result<(Member, Vec<Member>), ChangeError> {
+    add_in(host, None, peer_urls, is_learner).await
+}
+
+/// As [`add`]. With a term, only the leader of that term does it.
+pub(crate) async fn add_in(
+    host: &impl MembershipHost,
+    only_in: Option<Term>,
+    peer_urls: &[String],
+    is_learner: bool,
+) -> Result<(Member, Vec<Member>), ChangeError> {
     let peer_urls = checked_urls(peer_urls).ok_or(ChangeError::BadUrls)?;
     // etcd hashes the time in place of the cluster's token, so a URL that is removed and added again gets another ID.
     let id = ids::member_id(&peer_urls, &host.unix_time().to_string());
@@ -148,7 +158,7 @@ pub async fn add(
         );
     })?;
     let kind = if is_learner { ChangeKind::AddLearnerNode } else { ChangeKind::AddNode };
-    let members = change(host, kind, id, &apply::to_json(&added)).await?;
+    let members = change(host, kind, id, &apply::to_json(&added), only_in).await?;
     Ok((added, members))
 }
 
@@ -173,6 +183,11 @@ fn check_addition(host: &impl MembershipHost, is_learner: bool) -> Result<(), Ch
 
 /// Removes a member, which may be this one.
 pub async fn remove(host: &impl MembershipHost, id: u64) -> Changed {
+    remove_in(host, None, id).await
+}
+
+/// As [`remove`]. With a term, only the leader of that term does it.
+pub(crate) async fn remove_in(host: &impl MembershipHost, only_in: Option<Term>, id: u64) -> Changed {
     check_removal(host, id).inspect_err(|error| {
         tracing::warn!(
             "local-member-id" = format!("{:x}", host.id()),
@@ -181,7 +196,7 @@ pub async fn remove(host: &impl MembershipHost, id: u64) -> Changed {
             "rejecting member remove request"
         );
     })?;
-    change(host, ChangeKind::RemoveNode, id, &[]).await
+    change(host, ChangeKind::RemoveNode, id, &[], only_in).await
 }
 
 fn check_removal(host: &impl MembershipHost, id: u64) -> Result<(), ChangeError> {
@@ -230,7 +245,7 @@ pub async fn update(host: &impl MembershipHost, id: u64, peer_urls: &[String]) -
         }
     }
     let updated = Member { id, peer_urls, ..Member::default() };
-    change(host, ChangeKind::UpdateNode, id, &apply::to_json(&updated)).await
+    change(host, ChangeKind::UpdateNode, id, &apply::to_json(&updated), None).await
 }
 
 /// Promotes a learner to a voter. Only the leader knows how much of the log a learner has, so other members forward the
@@ -308,7 +323,7 @@ async fn try_to_promote(host: &impl MembershipHost, id: u64) -> Changed {
         return Err(ChangeError::NotEnoughStarted);
     }
     let context = ChangeContext { member: Member { id, ..Member::default() }, is_promote: true };
-    change(host, ChangeKind::AddNode, id, &apply::to_json(&context)).await
+    change(host, ChangeKind::AddNode, id, &apply::to_json(&context), None).await
 }
 
 /// Checks that a learner is connected and has nearly all of the leader's log.
@@ -387,8 +402,7 @@ pub(crate) async fn remove_for_repair(
     id: u64,
     repair: &Repair,
 ) -> Changed {
-    let change = Change { kind: ChangeKind::RemoveNode, node: NodeId(id) };
-    change_with(host, change, &apply::to_json(repair), host.settings().max_learners, Some(term)).await
+    change(host, ChangeKind::RemoveNode, id, &apply::to_json(repair), Some(term)).await
 }
 
 /// Adds the learner for which a repair has reserved a place, if the cluster then has at most `max_learners`.
@@ -401,8 +415,14 @@ pub(crate) async fn add_successor(
     change_with(host, change, &apply::to_json(&repair.learner()), max_learners, None).await
 }
 
-async fn change(host: &impl MembershipHost, kind: ChangeKind, id: u64, context: &[u8]) -> Changed {
-    change_with(host, Change { kind, node: NodeId(id) }, context, host.settings().max_learners, None).await
+async fn change(
+    host: &impl MembershipHost,
+    kind: ChangeKind,
+    id: u64,
+    context: &[u8],
+    only_in: Option<Term>,
+) -> Changed {
+    change_with(host, Change { kind, node: NodeId(id) }, context, host.settings().max_learners, only_in).await
 }
 
 async fn change_with(

@@ -84,6 +84,8 @@ pub async fn admit(
     leader: &impl MembershipHost,
     request: &JoinRequest,
 ) -> Result<Vec<Member>, JoinRequestError> {
+    // The verdict holds only in this term: the next leader may admit another machine while this member still waits.
+    let term = Some(raft::Term(leader.raft().term()));
     if !leader.raft().is_leader() {
         return Err(JoinRequestError::NotLeader);
     }
@@ -110,10 +112,10 @@ pub async fn admit(
                 "peer-urls" = request.peer_urls.join(","),
                 "removing a dead member, because its machine asks to join again with an empty data directory"
             );
-            membership::remove(leader, id).await?;
+            membership::remove_in(leader, term, id).await?;
         }
     }
-    let (learner, members) = match membership::add(leader, &request.peer_urls, true).await {
+    let (learner, members) = match membership::add_in(leader, term, &request.peer_urls, true).await {
         Err(error @ ChangeError::Unhealthy) => {
             let cluster = leader.cluster();
             let advice = about_dead(&cluster, cluster.voters(), |id| uptime(leader, id));
