@@ -10,7 +10,7 @@
 //!
 //! - No member starts twice without data. So there is one cluster, and no vote is forgotten.
 //! - After each change of the configuration a quorum of the voters has its data.
-//! - One learner joins at a time.
+//! - No machine is admitted beside a learner. A repair may begin beside one.
 //!
 //! In runs of every kind a learner has most of the log before it is promoted.
 
@@ -421,6 +421,12 @@ impl JoinDriver<'_> {
         })
     }
 
+    /// True if a repair has added this member.
+    fn is_repaired(&self, id: NodeId) -> bool {
+        let mut members = self.world.slots.iter().filter_map(|slot| slot.member());
+        members.any(|member| member.shared().cluster.get().repair_that_added(id.0).is_some())
+    }
+
     // ---- checks -----------------------------------------------------------------------------
 
     /// Checks the configurations that a member has just applied first.
@@ -457,7 +463,13 @@ impl JoinDriver<'_> {
                 self.world.repairs().check_roles(index, &conf)?;
                 continue;
             }
-            ensure!(conf.learners.len() < 2, "since entry {index} two join at once: {:?}", conf.learners);
+            let is_admission =
+                conf.learners.iter().any(|id| !before.learners.contains(id) && !self.is_repaired(*id));
+            ensure!(
+                !is_admission || conf.learners.len() < 2,
+                "since entry {index} two join at once: {:?}",
+                conf.learners
+            );
         }
         Ok(())
     }
