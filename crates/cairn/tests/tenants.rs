@@ -157,10 +157,10 @@ fn a_user_gets_nested_tenants_but_not_one_with_a_longer_name() {
 
 #[test]
 fn prefixes_nest_behind_a_colon() {
-    let desk = Desk::after(&[
-        "tenant set app --prefix app: --quota 1MiB --user ann",
-        "tenant set cache --prefix app:cache: --quota 1MiB",
-    ]);
+    let desk = Desk::after(&["tenant set cache --prefix app:cache: --quota 1MiB"]);
+    let line = "tenant set app --quota 1MiB --user ann --prefix app";
+    assert!(desk.refusal(line).ends_with("; use --prefix app:\n"));
+    desk.ok(&format!("{line}:"));
     assert!(!desk.ok("status").contains("TenantsOverlap"));
 }
 

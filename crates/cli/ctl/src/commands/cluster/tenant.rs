@@ -141,7 +141,7 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     let shown = saved.and_then(|response| show_saved(&response, is_json).map(|()| response));
     notes.iter().for_each(|note| eprintln!("{note}"));
     let tenant = shown?.after.unwrap_or_default();
-    if !tenant.prefix.ends_with(b"/") {
+    if !matches!(tenant.prefix.last(), Some(b'/' | b':')) {
         let longer = sheet::key(&[&tenant.prefix, &b"2/"[..]].concat());
         eprintln!("The prefix does not end with a slash, so it also covers keys such as {longer}.");
     }

@@ -25,7 +25,11 @@ impl Overlap<'_> {
     }
 
     fn flag(&self) -> String {
-        format!("--prefix {}", word(&[&self.outer.prefix[..], b"/"].concat()))
+        let uses_colons = self.inner.prefix.contains(&b':') && !self.inner.prefix.contains(&b'/');
+        format!(
+            "--prefix {}",
+            word(&[&self.outer.prefix[..], if uses_colons { b":" } else { b"/" }].concat())
+        )
     }
 }
 
