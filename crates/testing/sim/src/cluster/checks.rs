@@ -245,6 +245,11 @@ impl Checks {
         self.confs.range(..=index).next_back().map(|(_, conf)| conf).expect("there is one at 0")
     }
 
+    /// The configuration that the one at `index` has replaced, if any, or else that one.
+    pub(crate) fn conf_before_last_change(&self, index: u64) -> &ConfState {
+        self.confs.range(..=index).nth_back(1).map_or(self.conf_at(index), |(_, conf)| conf)
+    }
+
     /// True if a restart from this machine's disk applies the last change of the configuration, whatever is lost of the
     /// page cache.
     pub(crate) fn knows_last_conf(&self, machine: usize) -> bool {

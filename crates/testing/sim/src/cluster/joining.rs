@@ -10,7 +10,7 @@
 //!
 //! - No member starts twice without data. So there is one cluster, and no vote is forgotten.
 //! - After each change of the configuration a quorum of the voters has its data.
-//! - No machine is admitted beside a learner. A repair may begin beside one.
+//! - No machine is admitted beside a learner or during a repair. A repair may begin beside a learner.
 //!
 //! In runs of every kind a learner has most of the log before it is promoted.
 
@@ -463,10 +463,14 @@ impl JoinDriver<'_> {
                 self.world.repairs().check_roles(index, &conf)?;
                 continue;
             }
-            let is_admission =
-                conf.learners.iter().any(|id| !before.learners.contains(id) && !self.is_repaired(*id));
+            // A repair begins one change before it adds its learner, so that change may not have been an admission.
+            let earlier = self.world.env.checks.conf_before_last_change(index - 1);
+            let may_be_added = |id: &NodeId| {
+                self.is_repaired(*id) && before.learners.iter().all(|id| earlier.learners.contains(id))
+            };
             ensure!(
-                !is_admission || conf.learners.len() < 2,
+                conf.learners.len() < 2
+                    || conf.learners.iter().all(|id| before.learners.contains(id) || may_be_added(id)),
                 "since entry {index} two join at once: {:?}",
                 conf.learners
             );
