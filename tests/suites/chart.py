@@ -317,7 +317,8 @@ def check_wishes(helm: pathlib.Path) -> None:
     wishes += ["auth.rbac.allowNoneAuthentication=false", "auth.rbac.create=true", "auth.token.type=jwt"]
     wishes += ["auth.rbac.rootPassword=", "auth.rbac.existingSecret=", "auth.peer.useAutoTLS=true"]
     wishes += [f"backup.retention=5,{rule},backup.url=gs://b" for rule in ("newest=9", "all=2d", "daily=7,weekly=4")]
-    if '"--backup-retention=all=2d,daily=7"' not in render(helm, "backup.url=gs://b", r"backup.retention=all=2d\,daily=7"):
+    escaped = render(helm, "backup.url=gs://b", r"backup.retention=all=2d\,daily=7")
+    if '"--backup-retention=all=2d,daily=7"' not in escaped:
         sys.exit("a retention with escaped commas is not passed on")
     render(helm, "auth.rbac.rootPassword=", "allowRemoval.rootPassword=true")
     render(helm, "auth.peer.useAutoTLS=false", "auth.token.enabled=false")

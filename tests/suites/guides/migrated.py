@@ -170,7 +170,8 @@ def restore_all(cluster: Migrated) -> None:
     at_once(members, set_aside)
     output = first.execute(from_backups.replace("--name m1", "--initial-cluster-token production --name m1"))
     for machine in others:
-        machine.run('sudo -E -u etcd "$(command -v cairn)"' + re.findall(f"# on {machine.name}\n *cairn(.*)", output)[0])
+        arguments = re.findall(f"# on {machine.name}\n *cairn(.*)", output)[0]
+        machine.run(f'sudo -E -u etcd "$(command -v cairn)"{arguments}')
     finish()
 
     operator.execute(RECOVER.block("The database is damaged"))
