@@ -502,7 +502,7 @@ groups:
     labels: { severity: error }
     annotations:
       summary: "A tenant's user gets the keys of another tenant, whose prefix begins with its own."
-      description: "Add a slash to the shorter prefix with `cairn tenant set NAME --prefix PREFIX/`."
+      description: "End the shorter prefix with the slash or the colon that its keys use, as in `cairn tenant set NAME --prefix PREFIX/`."
       runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#settings-do-not-take-effect"
   - alert: CairnTenantNearlyFull
     expr: max by (job, subject) (cairn_problem{name="TenantNearlyFull"}) == 1

@@ -157,11 +157,13 @@ fn a_user_gets_nested_tenants_but_not_one_with_a_longer_name() {
 
 #[test]
 fn prefixes_nest_behind_a_colon() {
-    let desk = Desk::after(&["tenant set cache --prefix app:cache: --quota 1MiB"]);
-    let line = "tenant set app --quota 1MiB --user ann --prefix app";
-    assert!(desk.refusal(line).ends_with("; use --prefix app:\n"));
-    desk.ok(&format!("{line}:"));
-    assert!(!desk.ok("status").contains("TenantsOverlap"));
+    for (outer, inner) in [("app", "app:cache:"), ("app", "app:cache/"), ("eu:app", "eu:app2")] {
+        let desk = Desk::after(&[&format!("tenant set cache --prefix {inner} --quota 1MiB")]);
+        let line = format!("tenant set app --quota 1MiB --user ann --prefix {outer}");
+        assert!(desk.refusal(&line).ends_with(&format!("; use --prefix {outer}:\n")), "{inner}");
+        desk.ok(&format!("{line}:"));
+        assert!(!desk.ok("status").contains("TenantsOverlap"));
+    }
 }
 
 #[test]

@@ -116,7 +116,7 @@ problems! {
     StandbyUnusable: Warning, "cairn status", "Give the standby a name and URLs of its own (`cairn init --standby HOST`), and make it reachable at those URLs.";
 
     TenantRulesDiffer: Error, "cairn tenant list", "Switch any member that runs etcd to Cairn. Then run `cairn tenant set NAME` again with all of the tenant's flags.";
-    TenantsOverlap: Error, "cairn tenant list", "Add a slash to the shorter prefix with `cairn tenant set NAME --prefix PREFIX/`.";
+    TenantsOverlap: Error, "cairn tenant list", "End the shorter prefix with the slash or the colon that its keys use, as in `cairn tenant set NAME --prefix PREFIX/`.";
     TenantNearlyFull: Warning, "cairn tenant list", "Delete some of the tenant's keys, or raise its quota with `cairn tenant set NAME --quota SIZE`.";
     TenantShortOfSpace: Warning, "cairn top --once", "Find the client that keeps rewriting keys with `cairn top`, stop that client, and compact.";
     TenantShortensHistory: Warning, "cairn tenant list", "Limit the tenant's writes with `cairn tenant set NAME --write-rate SIZE`.";

@@ -34,7 +34,7 @@ use backend::{Table, TableOp};
 use mvcc::Store;
 use prost::Message;
 
-pub use self::overlaps::Overlap;
+pub use self::overlaps::{Overlap, ends_with_separator};
 pub use self::tenants::{Tenant, Tenants};
 use crate::rejection::{Failure, Rejection};
 use crate::tables::{Tables, damage};

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use api::cairnpb::{ChangeTenantRequest, ChangeTenantResponse, OverviewResponse, Tenant};
 use api::tenants::WARN_PERCENT;
-use apply::tenancy::Tenants;
+use apply::tenancy::{Tenants, ends_with_separator};
 use go::flags::Flags;
 
 use self::plan::{Change, Step};
@@ -141,9 +141,11 @@ async fn set(mut call: Call) -> Result<(), Failure> {
     let shown = saved.and_then(|response| show_saved(&response, is_json).map(|()| response));
     notes.iter().for_each(|note| eprintln!("{note}"));
     let tenant = shown?.after.unwrap_or_default();
-    if !matches!(tenant.prefix.last(), Some(b'/' | b':')) {
+    if !ends_with_separator(&tenant.prefix) {
         let longer = sheet::key(&[&tenant.prefix, &b"2/"[..]].concat());
-        eprintln!("The prefix does not end with a slash, so it also covers keys such as {longer}.");
+        eprintln!(
+            "The prefix ends with neither a slash nor a colon, so it also covers keys such as {longer}."
+        );
     }
     if tenant.bytes >= tenant.quota {
         eprintln!(

@@ -7,6 +7,14 @@ use tty::shell::word;
 
 use super::{Tenant, Tenants};
 
+/// What ends a prefix that others may nest in, the more usual one first.
+const SEPARATORS: [u8; 2] = [b'/', b':'];
+
+/// Whether a prefix ends with a slash or a colon, and so covers no other name that merely begins with it.
+pub fn ends_with_separator(prefix: &[u8]) -> bool {
+    prefix.last().is_some_and(|last| SEPARATORS.contains(last))
+}
+
 /// A tenant with a user, and one inside its prefix by accident, as with `/cp1` and `/cp10`.
 ///
 /// Nesting is on purpose behind a slash, or behind the colon with which the outer prefix ends. Other separators occur in names.
@@ -24,12 +32,11 @@ impl Overlap<'_> {
         format!("cairn tenant set {} {}", self.outer.name, self.flag())
     }
 
+    /// The outer prefix, with the separator that ends the same name in the inner one.
     fn flag(&self) -> String {
-        let uses_colons = self.inner.prefix.contains(&b':') && !self.inner.prefix.contains(&b'/');
-        format!(
-            "--prefix {}",
-            word(&[&self.outer.prefix[..], if uses_colons { b":" } else { b"/" }].concat())
-        )
+        let (name, rest) = self.inner.prefix.split_at(self.outer.prefix.len());
+        let separator = rest.iter().chain(name.iter().rev()).find(|byte| SEPARATORS.contains(byte));
+        format!("--prefix {}", word(&[name, &[*separator.unwrap_or(&SEPARATORS[0])]].concat()))
     }
 }
 
@@ -74,7 +81,7 @@ impl Tenants {
         });
         nested.filter(|Overlap { outer, inner }| {
             let is_apart = inner.prefix.get(outer.prefix.len()).is_some_and(|next| *next != b'/');
-            is_apart && !matches!(outer.prefix.last(), Some(b'/' | b':')) && !outer.user.is_empty()
+            is_apart && !ends_with_separator(&outer.prefix) && !outer.user.is_empty()
         })
     }
 
