@@ -1,6 +1,7 @@
 //! What people's surroundings do to `etcdctl`: jobs that run again, quotes in variables, ports with TLS, readers that go away.
 
 use std::io::{BufRead as _, BufReader, Read as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -45,6 +46,23 @@ fn a_member_that_is_gone_can_be_removed_again() -> Result<()> {
         let line = format!("member remove {member}");
         ensure!(!ctl(&server.endpoint(), &line).output()?.status.success(), "{line}");
         succeeds(&server.endpoint(), &format!("{line} --if-exists"))?;
+    }
+    Ok(())
+}
+
+/// A script passes that for an unset variable. A member that has never started has an empty name.
+#[test]
+fn an_empty_word_names_no_member() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), &[])?;
+    succeeds(&server.endpoint(), "member add new --learner --peer-urls=http://127.0.0.1:1")?;
+    for line in ["member remove", "member remove --if-exists", "move-leader"] {
+        let mut command = Command::new(tests::binary());
+        command.arg0("etcdctl").args(["--endpoints", &server.endpoint(), "--dial-timeout=1m"]);
+        let output = command.args(line.split(' ')).args(["", "--command-timeout=1m"]).output()?;
+        let said = String::from_utf8(output.stderr)?;
+        ensure!(said.contains(r#"strconv.ParseUint: parsing "": invalid syntax"#), "{line}: {said}");
+        ensure!(output.status.code() == Some(128), "{line}");
     }
     Ok(())
 }

@@ -28,6 +28,10 @@ pub(super) async fn find(
     until: Option<Instant>,
     word: &str,
 ) -> Result<Option<u64>, Failure> {
+    // A member that has never started has an empty name, which an unset variable must not select.
+    if word.is_empty() {
+        return Err(unknown(call, word));
+    }
     let number = uint(word, 16).ok();
     if number.is_some() && !is_borrowed(call.command()) {
         return Ok(number);
@@ -40,12 +44,9 @@ pub(super) async fn find(
     choose(&members, word)
 }
 
-/// A name such as `db1` is also a number. A member that has never started has an empty name.
+/// A name such as `db1` is also a number.
 fn choose(members: &[Member], word: &str) -> Result<Option<u64>, Failure> {
     let number = uint(word, 16).ok();
-    if word.is_empty() {
-        return Err(Failure::args("member ID is not provided"));
-    }
     if members.iter().any(|member| Some(member.id) == number) {
         return Ok(number);
     }
@@ -181,13 +182,13 @@ mod tests {
 
     #[test]
     fn a_word_names_at_most_one_member() {
-        let members = [(0xa, "m1"), (0xb, "db1"), (0xc, "a"), (0xd, ""), (0xe, "twin"), (0xf, "twin")]
+        let members = [(0xa, "m1"), (0xb, "db1"), (0xc, "a"), (0xe, "twin"), (0xf, "twin")]
             .map(|(id, name)| Member { id, name: name.to_owned(), ..Member::default() });
         for (word, id) in
             [("m1", Some(0xa)), ("db1", Some(0xb)), ("a", Some(0xa)), ("1", Some(1)), ("m2", None)]
         {
             assert_eq!(choose(&members, word).ok(), Some(id), "{word}");
         }
-        assert!(choose(&members, "twin").is_err() && choose(&members, "").is_err());
+        assert!(choose(&members, "twin").is_err());
     }
 }
