@@ -58,6 +58,7 @@ def bad_settings(cluster: Fleet) -> None:
         ("ETCD_ELECTION_TIMEOUT=soon", "cluster.env, line"),
         ("ETCD_QUOTA_BACKEND_BYTES=8", "in use"),
         ("ETCD_DATA_DIR=/srv/elsewhere", "has its data in another"),
+        ("ETCD_BACKUP_URL=file:///srv/elsewhere", "has no working mount"),
         ("ETCD_CLUSTER_SECRET=sesame-0123456789abcdef0123456789abcdef", "NEW,OLD"),
     ):
         cluster.set(line)

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::facts::{
     Config, Data, Facts, Goal, Hosts, Machine, SECRET, Share, differing, is_majority, listed, secrets,
 };
+use super::fitness::unmounted;
 use crate::env_file::{Variables, value};
 use crate::files::ISSUED;
 use crate::folder::named_files;
@@ -29,6 +30,7 @@ pub(super) fn check(goal: &Goal, facts: &Facts) -> Result<(), String> {
         let result = ownership(goal, host, config, machine)
             .and_then(|()| settings(facts, host, config, machine))
             .and_then(|()| if goal.unfit.contains_key(host) { Ok(()) } else { installation(goal, machine) })
+            .and_then(|()| backups(goal, host, config, machine))
             .and_then(|()| trust(config, machine));
         result.err().map(|why| format!("{host} {why}"))
     }));
@@ -102,6 +104,14 @@ fn ownership(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Res
          {host}",
         listed(foreign)
     );
+    Ok(())
+}
+
+/// A member with data gets no new backup location at which its backups would fail. `fitness` decides about empty machines.
+fn backups(goal: &Goal, host: &str, config: &Config, machine: &Machine) -> Result<(), String> {
+    let is_new = value(&machine.environment(config), BACKUP_URL) != value(&machine.current(), BACKUP_URL);
+    let is_member = machine.data != Data::None && !goal.standbys.contains(host);
+    refuse_if!(is_new && is_member && machine.share == Share::Unmounted, "{}", unmounted(config));
     Ok(())
 }
 
