@@ -155,6 +155,16 @@ fn a_user_gets_nested_tenants_but_not_one_with_a_longer_name() {
     }
 }
 
+/// A colon would take the tenant's own keys away, and leave it those of the other.
+#[test]
+fn a_prefix_with_a_slash_is_advised_another_slash() {
+    let desk = Desk::after(&[
+        "tenant set staging --prefix /job:staging/ --quota 1MiB",
+        "tenant set job --prefix /job --quota 1MiB",
+    ]);
+    assert!(desk.refusal("tenant set job --user bob").ends_with("; use --prefix /job/\n"));
+}
+
 #[test]
 fn prefixes_nest_behind_a_colon() {
     for (outer, inner) in [("app", "app:cache:"), ("app", "app:cache/"), ("eu:app", "eu:app2")] {

@@ -32,10 +32,10 @@ impl Overlap<'_> {
         format!("cairn tenant set {} {}", self.outer.name, self.flag())
     }
 
-    /// The outer prefix, with the separator that ends the same name in the inner one.
+    /// The outer prefix, with the separator that it uses itself, or else with that of the inner one.
     fn flag(&self) -> String {
         let (name, rest) = self.inner.prefix.split_at(self.outer.prefix.len());
-        let separator = rest.iter().chain(name.iter().rev()).find(|byte| SEPARATORS.contains(byte));
+        let separator = name.iter().rev().chain(rest).find(|byte| SEPARATORS.contains(byte));
         format!("--prefix {}", word(&[name, &[*separator.unwrap_or(&SEPARATORS[0])]].concat()))
     }
 }
