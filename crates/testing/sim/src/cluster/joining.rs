@@ -10,7 +10,7 @@
 //!
 //! - No member starts twice without data. So there is one cluster, and no vote is forgotten.
 //! - After each change of the configuration a quorum of the voters has its data.
-//! - No machine is admitted beside a learner or during a repair. A repair may begin beside a learner.
+//! - No machine is admitted beside a learner, or as the last change before a repair adds its own. A repair may begin beside a learner.
 //!
 //! In runs of every kind a learner has most of the log before it is promoted.
 
