@@ -46,6 +46,9 @@ impl RepairFiles for Config {
     }
 
     fn check_replaceable(&self) -> Result<(), Obstacle> {
+        // The main thread and the member's tasks can ask at once, and their trials have one path.
+        static TRIED: Mutex<Option<(u64, bool)>> = Mutex::new(None);
+        let mut tried = TRIED.lock();
         // The first step of `set_aside`. Dropping its result undoes it.
         let trial = self.dir().stage(Replacement::Repair("trial".to_owned())).map_err(io::Error::from)?;
         let Some(free) = platform::free_bytes(&self.data_dir) else { return Ok(()) };
@@ -57,8 +60,6 @@ impl RepairFiles for Config {
             return Ok(());
         }
         // The file system may compress. A blocked repair asks every few seconds, so a result holds until the free space changes.
-        static TRIED: Mutex<Option<(u64, bool)>> = Mutex::new(None);
-        let mut tried = TRIED.lock();
         tried.take_if(|(then, _)| then.abs_diff(free) > free / 10);
         let (_, fits) =
             tried.get_or_insert_with(|| (free, write_sample(&path, &trial.dir().database(), bytes).is_ok()));
@@ -253,6 +254,19 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+
+    /// When a member fails, its main thread and its task for repairs both ask.
+    #[test]
+    fn two_threads_find_a_directory_replaceable_at_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config::new(directory.path().join("data"));
+        config.dir().create().unwrap();
+        std::thread::scope(|scope| {
+            for _ in 0..2 {
+                scope.spawn(|| (0..50).for_each(|_| config.check_replaceable().unwrap()));
+            }
+        });
+    }
 
     #[test]
     fn the_files_of_fbcf692_are_understood() {
