@@ -209,7 +209,7 @@ impl Client {
 fn the_store_and_the_model_give_the_same_events() {
     let folder = tempfile::tempdir().unwrap();
     let (mut events, mut installs, mut ended) = (0, 0, 0);
-    let sample = testkit::seeds::each(0..14, |seed| {
+    let sample = testkit::seeds::each(0..16, |seed| {
         let mut rng = Random::new(seed);
         let mut pair = Pair::new(folder.path(), seed);
         let streams: Vec<StreamId> = (0..2).map(|_| pair.hubs.each_mut().map(Hub::open_stream)[0]).collect();
