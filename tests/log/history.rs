@@ -164,8 +164,9 @@ impl History {
         // It has received etcd's log, and no etcd is left to ask about it.
         self.move_leader(3).await?;
         all.push(self.join().await.context("a member that joins after the last etcd")?);
+        // All stop at one index. A member that is behind would get snapshots, and two in a row make etcd panic (its issue 18055).
+        all.iter().try_for_each(|index| self.stop(*index))?;
         for &index in &all {
-            self.stop(index)?;
             let export = ["migrate", "export", "--in-place", "--data-dir"];
             run(Command::new(System::Cairn.binary()?).args(export).arg(self.cluster.data_directory(index)))?;
         }
