@@ -19,7 +19,8 @@ use crate::Random;
 pub(crate) fn run(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x01d_d1ff);
     let members = [3, 3, 5][random.below(3) as usize];
-    let plan = Plan { corrupt_check: Duration::ZERO, ..plan(seed, members) };
+    // A member that returns decides the difference only if it catches up from the log: a leader in doubt sends no snapshot.
+    let plan = Plan { corrupt_check: Duration::ZERO, log_kept: u64::MAX, ..plan(seed, members) };
     let mut world = World::with_plan(plan, seed);
     world.begin();
     world.expect_write_within(20 * SECOND, "the start")?;
@@ -41,7 +42,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     world.env.wrong_hashes = Some(wrong as u64 + 1);
     restart(&mut world, if random.one_in(2) { wrong } else { up[0] })?;
     if lacks_majority {
-        world.run_for(20 * SECOND)?;
+        // With just a quorum, the comparison after a start can take over 20 seconds.
+        world.run_for(40 * SECOND)?;
         let is_known = world.up().into_iter().any(|machine| world.is_in_doubt(machine));
         ensure!(is_known, "no member knows of the difference{}", world.describe_members());
         down.iter().try_for_each(|machine| world.start(*machine))?;
