@@ -40,7 +40,8 @@ pub(crate) fn run(seed: u64) -> Checked {
         down.iter().for_each(|machine| world.power_off(*machine, false));
     }
     world.env.wrong_hashes = Some(wrong as u64 + 1);
-    restart(&mut world, if random.one_in(2) { wrong } else { up[0] })?;
+    let restarted = if random.one_in(2) { wrong } else { up[0] };
+    restart(&mut world, restarted)?;
     if lacks_majority {
         // With just a quorum, the comparison after a start can take over 20 seconds.
         world.run_for(40 * SECOND)?;
@@ -50,6 +51,12 @@ pub(crate) fn run(seed: u64) -> Checked {
     }
     world.env.outvoted = world.env.wrong_hashes;
     world.run_for(30 * SECOND)?;
+    // A member stops comparing once a majority agrees with it, so it misses one that connects later. That one's own start decides.
+    let has_missed = world.inspect(restarted, |thread| standing(thread).differing.is_empty()) == Some(true);
+    if restarted != wrong && has_missed {
+        restart(&mut world, wrong)?;
+        world.run_for(30 * SECOND)?;
+    }
     world.expect_outvoted(wrong)?;
     world.expect_write_within(10 * SECOND, "the verdict")?;
 
