@@ -19,8 +19,12 @@ use crate::Random;
 pub(crate) fn run(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x01d_d1ff);
     let members = [3, 3, 5][random.below(3) as usize];
-    // A member that returns decides the difference only if it catches up from the log: a leader in doubt sends no snapshot.
-    let plan = Plan { corrupt_check: Duration::ZERO, log_kept: u64::MAX, ..plan(seed, members) };
+    let lacks_majority = random.one_in(2);
+    let mut plan = Plan { corrupt_check: Duration::ZERO, ..plan(seed, members) };
+    if lacks_majority {
+        // A member that returns decides the difference only if it catches up from the log: a leader in doubt sends no snapshot.
+        plan.log_kept = u64::MAX;
+    }
     let mut world = World::with_plan(plan, seed);
     world.begin();
     world.expect_write_within(20 * SECOND, "the start")?;
@@ -35,7 +39,6 @@ pub(crate) fn run(seed: u64) -> Checked {
 
     // Just a quorum is left, so no majority can agree.
     let (down, up) = others.split_at(members / 2);
-    let lacks_majority = random.one_in(2);
     if lacks_majority {
         down.iter().for_each(|machine| world.power_off(*machine, false));
     }
@@ -52,8 +55,9 @@ pub(crate) fn run(seed: u64) -> Checked {
     world.env.outvoted = world.env.wrong_hashes;
     world.run_for(30 * SECOND)?;
     // A member stops comparing once a majority agrees with it, so it misses one that connects later. That one's own start decides.
-    let has_missed = world.inspect(restarted, |thread| standing(thread).differing.is_empty()) == Some(true);
-    if restarted != wrong && has_missed {
+    let found = world.inspect(restarted, |thread| standing(thread));
+    let has_missed = found.is_some_and(|found| found.is_confirmed && found.differing.is_empty());
+    if !lacks_majority && restarted != wrong && has_missed {
         restart(&mut world, wrong)?;
         world.run_for(30 * SECOND)?;
     }
