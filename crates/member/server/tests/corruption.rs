@@ -11,6 +11,7 @@ use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
 use apply::Rejection;
 use backend::{Backend, Storage, Table, TableOp};
+use duties::corruption::copies::may_send_snapshot;
 use prost::Message as _;
 use server::{ChangeError, Config};
 
@@ -236,6 +237,31 @@ fn data_that_are_in_dispute_are_not_copied_and_admit_no_member() {
     assert_eq!(add("http://127.0.0.1:1"), Err(ChangeError::Disputed));
     assert_eq!(learner.member().store().current_revision(), 1, "it has received no data");
     learner.stop();
+    stop_all(members);
+}
+
+#[test]
+fn without_an_alarm_only_a_member_that_a_majority_confirms_sends_a_snapshot() {
+    let directory = tempfile::tempdir().unwrap();
+    let setups = stopped_cluster(directory.path());
+    change_store(&setups[1], |store| store.delete_rows(vec![backend::row_key(2, 0)]));
+    let mut members: Vec<RunningMember> = setups[..2].iter().map(start).collect();
+    ready(&members);
+    let voters = members[0].member().cluster().voters();
+    let third = voters.into_iter().find(|id| members.iter().all(|running| running.id() != *id)).unwrap();
+    let standing = |running: &RunningMember| duties::corruption::standing(&**running.member());
+    let may_send = |running: &RunningMember| {
+        running.run(move |member| async move { may_send_snapshot(&*member, third).await })
+    };
+    wait_until("the difference is known", || standing(&members[0]).is_in_doubt());
+    assert!(!may_send(&members[0]));
+
+    members.push(start(&setups[2]));
+    wait_until("a majority decides", || {
+        standing(&members[0]).is_confirmed && standing(&members[1]).is_outvoted
+    });
+    assert_eq!([may_send(&members[0]), may_send(&members[1])], [true, false]);
+    assert_eq!(alarms(&members[0]), [0_u64; 0]);
     stop_all(members);
 }
 
