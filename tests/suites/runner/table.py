@@ -150,7 +150,7 @@ TOOLS = {
     "move": Tool(["scripts/test/move", "--install"]),
     "production": Tool(["scripts/test/production", "--install"]),
     "recipes": Tool(["scripts/test/recipes", "--install"]),
-    "release": Tool(["scripts/install/release", "0.7.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.7.0/cairn"),
+    "release": Tool(["scripts/install/release", "0.8.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.8.0/cairn"),
     "release-0.6.0": Tool(["scripts/install/release", "0.6.0"]),
     "optimised": Tool(["cargo", *OPTIMISED.split(), "--locked"]),
     "planted": Tool(["cargo", *PLANTED_SERVER.split(), f"--target-dir={TARGET}/planted", "--locked"]),
