@@ -135,7 +135,7 @@ async fn writes_on_their_way_to_a_dead_leader_are_told_once_there_is_another() -
     Ok(())
 }
 
-/// The watch waits for one election timeout of its member, and a failed election is repeated after one of the candidate. So the
+/// The watch waits for one election timeout after the loss, and a failed election is repeated after one of the candidate. So the
 /// others return with a shorter one, and as a majority.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_that_requires_a_leader_waits_for_the_election() -> Result<()> {
@@ -167,6 +167,24 @@ async fn a_watch_that_requires_a_leader_waits_for_the_election() -> Result<()> {
     let answer = watch.await??;
     assert!(answer.created && !answer.canceled, "{answer:?}");
     Ok(())
+}
+
+/// If each call waited for an election timeout, all of them would need several times the test's limit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_that_require_a_leader_fail_at_once_if_it_has_long_been_gone() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(3)).await?;
+    let options = etcd_client::ConnectOptions::new().with_require_leader(true);
+    let mut client = etcd_client::Client::connect([cluster.endpoint(0)], Some(options)).await?;
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    let has_no_leader = async || cluster.status(0).await.filter(|status| status.leader() == 0);
+    wait_for("the leader is missed", has_no_leader).await?;
+    let calls = async {
+        for _ in 0..3 * TIMEOUT.as_secs() {
+            assert_eq!(tests::support::refusal(client.get("k", None).await).1, "etcdserver: no leader");
+        }
+    };
+    tokio::time::timeout(TIMEOUT, calls).await.context("the calls wait")
 }
 
 /// The log of a member notes the commit index late, so that alone does not tell what clients were answered.

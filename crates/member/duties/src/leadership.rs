@@ -46,6 +46,8 @@ pub use self::transfer::{explain_timeout, hand_over, start_transfer};
 pub struct LeaderState {
     /// The leader's ID, or 0.
     leader: watch::Sender<u64>,
+    /// The last time that this member lost a leader. Before its first leader, that is the start of the process.
+    lost: Mutex<Duration>,
     /// The last time that this member became leader.
     elected: Mutex<Option<Duration>>,
     /// The times of the last heartbeats, by receiver.
@@ -68,7 +70,16 @@ impl LeaderState {
         if !after.leads {
             self.heartbeats.lock().clear();
         }
+        if before.leader != 0 && after.leader == 0 {
+            *self.lost.lock() = now;
+        }
         self.leader.send_replace(after.leader);
+    }
+
+    /// The time since which this member knows no leader. None while it knows one.
+    pub fn leaderless_since(&self) -> Option<Duration> {
+        let is_leaderless = *self.leader.borrow() == 0;
+        is_leaderless.then(|| *self.lost.lock())
     }
 
     pub(crate) fn watch_leader(&self) -> watch::Receiver<u64> {

@@ -1,8 +1,8 @@
 //! Calls that require a leader, by `hasleader` in their metadata.
 //!
-//! Without a leader such a call waits for the election, for an election timeout at most, and is then refused: whoever is
-//! refused comes again at once. An open stream ends only after three election timeouts without a leader, since opening
-//! all streams again costs more than a short election.
+//! For one election timeout after the loss of a leader, such a call waits for the election, since the other members have no
+//! leader either. After that it is refused at once, so that its client turns to another member. An open stream ends only
+//! after three election timeouts without a leader, since opening all streams again costs more than a short election.
 //!
 //! A member whose disk hangs still hears its leader, but delivers no events. It counts as having none
 //! ([`duties::leadership::LeaderState::is_stalled`]).
@@ -29,16 +29,18 @@ pub(crate) fn is_required(headers: &HeaderMap) -> bool {
     headers.get(HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Waits for a leader, for an election timeout at most. False if there is none.
+/// Waits for a leader, until an election timeout has passed since the last one was lost. False if there is none.
 pub(crate) async fn is_there(member: &Member) -> bool {
     if member.raft().leader() != 0 && !member.leadership.is_stalled() {
         return true;
     }
+    let Some(since) = member.leadership.leaderless_since() else { return !member.leadership.is_stalled() };
+    let left = (since + member.config().duties.election_timeout).saturating_sub(member.now());
     let follows = async {
         member.leadership.wait_for_stalled(false).await;
         member.leadership.wait_for_leader().await;
     };
-    Box::pin(tokio::time::timeout(member.config().duties.election_timeout, follows)).await.is_ok()
+    Box::pin(tokio::time::timeout(left, follows)).await.is_ok()
 }
 
 /// Ends streams that require a leader when there is none for too long.
