@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use api::etcdserverpb::auth_client::AuthClient;
 use api::etcdserverpb::cluster_client::ClusterClient;
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -11,9 +11,9 @@ use api::etcdserverpb::lease_client::LeaseClient;
 use api::etcdserverpb::maintenance_client::MaintenanceClient;
 use api::etcdserverpb::request_op::Request as Operation;
 use api::etcdserverpb::{
-    AlarmRequest, AuthStatusRequest, AuthUserListRequest, Compare, HashKvRequest, LeaseLeasesRequest,
-    LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, RequestOp, SnapshotRequest, StatusRequest,
-    TxnRequest,
+    AlarmRequest, AuthStatusRequest, AuthUserListRequest, CompactionRequest, Compare, HashKvRequest,
+    LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, RequestOp, SnapshotRequest,
+    StatusRequest, TxnRequest,
 };
 use api::v3electionpb::LeaderRequest;
 use api::v3electionpb::election_client::ElectionClient;
@@ -125,6 +125,100 @@ async fn a_member_that_is_cut_off_answers_serializable_reads_only() -> Result<()
     cluster.links().heal();
     cluster.leader().await?;
     assert_eq!(at_alone.get("k", None).await?.kvs()[0].value_str()?, "new");
+    Ok(())
+}
+
+/// The requests that name a revision, and a snapshot.
+#[derive(Clone, Copy, Debug)]
+enum AtRevision {
+    Range,
+    Stream,
+    Txn,
+    Hash,
+    Snapshot,
+    Compact,
+}
+
+impl AtRevision {
+    const ALL: [Self; 6] = [Self::Range, Self::Stream, Self::Txn, Self::Hash, Self::Snapshot, Self::Compact];
+
+    /// Sends the request to `endpoint`. A snapshot must contain `value`.
+    async fn send(self, endpoint: String, revision: i64, value: &str) -> Result<()> {
+        let channel = Endpoint::from_shared(endpoint)?.connect().await?;
+        let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
+        let range = RangeRequest { key: "k".into(), revision, serializable: true, ..Default::default() };
+        match self {
+            Self::Range => ensure!(kv.range(range).await?.into_inner().kvs[0].value == value),
+            Self::Stream => _ = kv.range_stream(range).await?.into_inner().message().await?,
+            Self::Txn => {
+                let success = vec![RequestOp { request: Some(Operation::RequestRange(range)) }];
+                kv.txn(TxnRequest { success, ..Default::default() }).await?;
+            }
+            Self::Hash => _ = maintenance.hash_kv(HashKvRequest { revision }).await?,
+            Self::Compact => _ = kv.compact(CompactionRequest { revision, physical: false }).await?,
+            Self::Snapshot => {
+                let mut pieces = maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
+                let mut file = Vec::new();
+                while let Some(piece) = pieces.message().await? {
+                    file.extend(piece.blob);
+                }
+                ensure!(file.windows(value.len()).any(|bytes| bytes == value.as_bytes()), "it lacks {value}");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Over slow links, a follower acknowledges a write before the leader, the other follower and a replica have applied it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_acknowledged_revision_is_no_future_one_at_any_member_or_replica() -> Result<()> {
+    let mut cluster = Cluster::start_with_secret(Plan::of(3).links()).await?;
+    let leader = cluster.leader().await?;
+    let [writer, other] = cluster.others(leader)[..] else { anyhow::bail!("two others") };
+    let replica = cluster.add_replica(&[other]).await?;
+    for member in [writer, other] {
+        cluster.links().set_both(leader, member, Link::Slow(Duration::from_millis(40)));
+    }
+    let mut client = cluster.client(&[writer]).await?;
+    for request in AtRevision::ALL {
+        for reader in [leader, other, replica] {
+            let value = format!("the value for {request:?} at {reader}");
+            let revision = client.put("k", &*value, None).await?.header().context("a header")?.revision();
+            request.send(cluster.endpoint(reader), revision, &value).await.context(value)?;
+        }
+    }
+    let ahead = AtRevision::Range.send(cluster.endpoint(other), 1000, "").await;
+    ensure!(format!("{ahead:?}").contains("future revision"), "{ahead:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_quorum_only_a_revision_ahead_of_the_member_fails() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(3).quick_elections()).await?;
+    let mut client = cluster.client(&[0]).await?;
+    let put = retry("the key is written", async || client.put("k", "the value", None).await).await?;
+    let revision = put.header().context("a header")?.revision();
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    for request in [AtRevision::Range, AtRevision::Stream, AtRevision::Txn, AtRevision::Hash] {
+        request.send(cluster.endpoint(0), revision, "the value").await?;
+        let ahead = request.send(cluster.endpoint(0), revision + 100, "").await;
+        ensure!(format!("{ahead:?}").contains("future revision"), "{request:?}: {ahead:?}");
+    }
+    AtRevision::Snapshot.send(cluster.endpoint(0), 0, "the value").await
+}
+
+/// A read that waited for a round would outlast the test, since the election timeout is 50 seconds.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_at_a_revision_that_the_member_has_needs_no_round() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(3).flags(&["--election-timeout=50000"])).await?;
+    let put = cluster.client(&[0]).await?.put("k", "v", None).await?;
+    let revision = put.header().context("a header")?.revision();
+    cluster.pause(1)?;
+    cluster.pause(2)?;
+    for request in [AtRevision::Range, AtRevision::Stream, AtRevision::Txn] {
+        tokio::time::timeout(TIMEOUT, request.send(cluster.endpoint(0), revision, "v")).await??;
+    }
     Ok(())
 }
 

@@ -9,8 +9,6 @@
 //! A read is checked against the same lists, after its read round and again after reading ([`Reader`]). Each member decides by itself
 //! which signed tokens have expired. That decides who may start a call, and never what an entry does.
 
-use std::time::Duration;
-
 use api::key_range::KeyRange;
 use api::tenants::compaction_counter;
 use api::{Error as Etcd, Method, Requirement};
@@ -19,9 +17,6 @@ use auth::{Access, Caller, Identity};
 use bytes::Bytes;
 
 use crate::{Call, Credentials, Error, ServiceHost};
-
-/// The interval at which a call that waits for a read round checks whether there is a leader.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Refuses a method that a learner does not serve.
 pub fn check_learner(host: &impl ServiceHost, method: Method) -> Result<(), Error> {
@@ -37,7 +32,7 @@ pub fn check_learner(host: &impl ServiceHost, method: Method) -> Result<(), Erro
 pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
     host.service().gate.check(call.method)?;
     if needs_current_users(host, call.method) {
-        Box::pin(await_users(host)).await?;
+        Box::pin(crate::consensus::catch_up(host)).await?;
     } else {
         await_token(host, &call.credentials).await;
     }
@@ -59,7 +54,8 @@ pub async fn admit(host: &impl ServiceHost, call: &Call) -> Result<(), Error> {
 fn needs_current_users(host: &impl ServiceHost, method: Method) -> bool {
     match method.requirement() {
         _ if method.skips_auth_wait() => false,
-        // Authentication may have been enabled since.
+        // Authentication may have been enabled since. Snapshots, hashes and diffs also rely on this round to
+        // see every acknowledged write.
         Requirement::Root => true,
         // It has no read round of its own, so that it also works without a leader.
         Requirement::User if method == Method::Browse => true,
@@ -79,31 +75,6 @@ pub async fn await_token(host: &impl ServiceHost, credentials: &Credentials) {
         // unknown.
         let _ = host.read_index().await;
     }
-}
-
-/// Waits until this member has applied all earlier changes of users and roles. Without a leader it uses those that it has, so that
-/// a backup is still possible.
-async fn await_users(host: &impl ServiceHost) -> Result<(), engine::Error> {
-    let caught_up = async {
-        match host.read_index().await {
-            Err(engine::Error::Timeout | engine::Error::NoLeader) if host.status().leader() == 0 => Ok(()),
-            caught_up => caught_up,
-        }
-    };
-    let leaderless = async {
-        let mut since = None;
-        loop {
-            if host.status().leader() != 0 {
-                since = None;
-            } else if *since.get_or_insert(host.now()) + host.service().settings.election_timeout
-                <= host.now()
-            {
-                return Ok(());
-            }
-            host.sleep(LEADER_POLL_INTERVAL).await;
-        }
-    };
-    clock::race(caught_up, leaderless).await
 }
 
 /// The user of these credentials. It is anonymous while authentication is disabled.

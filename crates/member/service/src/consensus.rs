@@ -1,6 +1,7 @@
 //! Proposes commands, and waits for their outcomes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::etcdserverpb::{RequestHeader, ResponseHeader};
 use api::raft_request::{self, Command};
@@ -14,6 +15,9 @@ use tokio::sync::oneshot;
 
 use crate::flow::Reads;
 use crate::{Call, CallerLink, Error, RequestEvent, ServiceHost, Wait, access, beside_etcd, header};
+
+/// The interval at which [`catch_up`] checks whether there is a leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of applying a command. It is the same on every member.
 pub type Outcome = Result<Reply, Rejection>;
@@ -77,6 +81,41 @@ pub async fn propose_change(
 pub(crate) async fn read_keys(host: &impl ServiceHost) -> Result<(), Error> {
     host.read_index().await?;
     check_not_handed_over(host)
+}
+
+/// Prepares a serializable read at `revision`. If this member has not applied that revision, another member may
+/// have acknowledged it already, so the read waits for one round.
+pub(crate) async fn reach_revision(host: &impl ServiceHost, revision: i64) -> Result<(), engine::Error> {
+    // Planted: fresh-revision-refused.
+    if revision > host.shared().store.current_revision() && !planted::is("fresh-revision-refused") {
+        Box::pin(catch_up(host)).await?;
+    }
+    Ok(())
+}
+
+/// Runs a read round for a request that also works without a quorum, such as a snapshot. After an election
+/// timeout without a leader, the request continues with the state that this member has.
+pub(crate) async fn catch_up(host: &impl ServiceHost) -> Result<(), engine::Error> {
+    let caught_up = async {
+        match host.read_index().await {
+            Err(engine::Error::Timeout | engine::Error::NoLeader) if host.status().leader() == 0 => Ok(()),
+            caught_up => caught_up,
+        }
+    };
+    let leaderless = async {
+        let mut since = None;
+        loop {
+            if host.status().leader() != 0 {
+                since = None;
+            } else if *since.get_or_insert(host.now()) + host.service().settings.election_timeout
+                <= host.now()
+            {
+                return Ok(());
+            }
+            host.sleep(LEADER_POLL_INTERVAL).await;
+        }
+    };
+    clock::race(caught_up, leaderless).await
 }
 
 /// A cluster that has handed over to a replica no longer has the newest keys and leases.

@@ -1,6 +1,7 @@
 //! Put, DeleteRange, Txn and Compact. Each write is validated, admitted to the budget and the quota, and executed through the log.
 
 use admission::{PACED_KEYS, Permit, SMALL};
+use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, ResponseHeader, TxnRequest,
 };
@@ -277,7 +278,9 @@ async fn read_txn(
     reads_history: bool,
 ) -> Result<KvReply, Error> {
     let mut steps = ReadSteps::at(host.now());
-    if !apply::txn::is_serializable(request) {
+    if apply::txn::is_serializable(request) {
+        crate::consensus::reach_revision(host, highest_revision(request)).await?;
+    } else {
         crate::consensus::read_keys(host).await?;
         steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
     }
@@ -290,6 +293,15 @@ async fn read_txn(
     host.observe(&event);
     call.observe(&event);
     reply
+}
+
+/// The highest revision that a serializable transaction reads at. Such a transaction has only ranges.
+fn highest_revision(request: &TxnRequest) -> i64 {
+    let revisions = request.success.iter().chain(&request.failure).map(|op| match &op.request {
+        Some(Request::RequestRange(range)) => range.revision,
+        _ => 0,
+    });
+    revisions.max().unwrap_or(0)
 }
 
 async fn read_txn_locally(

@@ -87,7 +87,9 @@ async fn run_steps(
     steps: &mut ReadSteps,
 ) -> Result<Selection, Error> {
     // Planted: range-without-round.
-    if !request.serializable && !planted::is("range-without-round") {
+    if request.serializable {
+        crate::consensus::reach_revision(host, request.revision).await?;
+    } else if !planted::is("range-without-round") {
         let agreed = crate::consensus::read_keys(host).await;
         *steps = ReadSteps { began: steps.began, ..ReadSteps::at(host.now()) };
         agreed?;
@@ -113,7 +115,9 @@ pub async fn begin_stream(
     call.record_operation(|| operations::range(request));
     apply::check::range_stream(request)?;
     let _in_flight = flow::admit_call(host, call, &request.key, || request.encoded_len())?;
-    if !request.serializable {
+    if request.serializable {
+        crate::consensus::reach_revision(host, request.revision).await?;
+    } else {
         crate::consensus::read_keys(host).await?;
     }
     let caller = LongCall::of(host, call, Right::Read(request.key.clone(), request.range_end.clone()))?;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::checks::{Checked, Violation};
 use super::disk_reads::MissCounts;
 use super::plan::{MILLISECOND, Misses, Plan, SECOND, Time};
-use super::queries::{all_exceed, query};
+use super::queries::{all_exceed, query, query_fresh_revision};
 use super::requests::ClientRequest;
 use super::world::World;
 use crate::Random;
@@ -122,7 +122,9 @@ impl World {
                 _ => ("k".into(), "l".into()),
             };
             let seed = random.next_u64();
+            let fresh = keys.clone();
             self.run_at_any_member(async move |thread| query(thread, keys, seed).await);
+            self.run_at_any_member(async move |thread| query_fresh_revision(thread, fresh, seed).await);
             if random.one_in(30) {
                 let revision = self.env.checks.revision() - random.below(10);
                 self.send_to_leader(ClientRequest::Compact(CompactionRequest { revision, physical: false }));

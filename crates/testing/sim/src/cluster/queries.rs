@@ -1,5 +1,7 @@
 //! Ranges with all their options and read-only transactions, each compared with the model at the revision of its response.
 
+use std::time::Duration;
+
 use api::Method;
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -7,8 +9,9 @@ use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::response_op::Response;
 use api::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest};
 use api::mvccpb::KeyValue;
-use apply::Body;
+use apply::{Body, Rejection};
 use bytes::{BufMut as _, Bytes, BytesMut};
+use clock::Clock;
 use mvcc::{ReadError, Selected};
 use prost::Message as _;
 use service::flow::Flow;
@@ -34,14 +37,68 @@ pub(crate) async fn query(thread: &Thread<'_>, keys: (Bytes, Bytes), seed: u64) 
     let checked = match result {
         Ok(checked) => checked,
         Err(Error::Member(_)) => Ok(()),
-        Err(Error::Read(ReadError::Compacted { .. }) | Error::Rejected(apply::Rejection::Compacted))
-            if is_past =>
-        {
+        Err(Error::Read(ReadError::Compacted { .. }) | Error::Rejected(Rejection::Compacted)) if is_past => {
             Ok(())
         }
         Err(error) => Err(Violation(format!("a read at member {} fails: {error}", thread.member.id))),
     };
     thread.env(|env| env.check(checked));
+}
+
+/// Reads serializably at the newest revision that any member has applied. That is no future revision, unless the
+/// member of `thread` has waited an election timeout for a leader.
+pub(crate) async fn query_fresh_revision(thread: &Thread<'_>, (key, range_end): (Bytes, Bytes), seed: u64) {
+    let (revision, election_timeout) = thread.env(|env| (env.checks.revision(), env.plan.election_timeout()));
+    let request = RangeRequest { key, range_end, revision, serializable: true, ..RangeRequest::default() };
+    let began = Clock::now(thread);
+    let result = match Random::new(seed).below(3) {
+        0 => check_serializable_txn(thread, request).await,
+        1 => check_stream(thread, request).await,
+        _ => check_pages(thread, request).await,
+    };
+    let has_waited = Clock::now(thread) - began >= Duration::from_micros(election_timeout);
+    let checked = match result {
+        Ok(checked) => checked,
+        Err(Error::Member(_)) => Ok(()),
+        Err(Error::Read(ReadError::Compacted { .. }) | Error::Rejected(Rejection::Compacted)) => Ok(()),
+        Err(Error::Read(ReadError::Future { .. }) | Error::Rejected(Rejection::FutureRevision))
+            if has_waited =>
+        {
+            Ok(())
+        }
+        Err(error) => {
+            let member = thread.member.id;
+            Err(Violation(format!(
+                "a read of the acknowledged revision {revision} at member {member} fails: {error}"
+            )))
+        }
+    };
+    thread.env(|env| env.check(checked));
+}
+
+async fn check_serializable_txn(thread: &Thread<'_>, range: RangeRequest) -> Result<Checked, Error> {
+    let ranges = [RangeRequest { revision: 0, ..range.clone() }, range.clone()];
+    let success = ranges.map(|range| RequestOp { request: Some(Request::RequestRange(range)) }).into();
+    let request = ClientRequest::Txn(TxnRequest { success, ..TxnRequest::default() });
+    let ClientAnswer::Done(reply) = serve(thread, request).await? else { return Err(Error::UnexpectedReply) };
+    let Body::Txn(txn) = &reply.body else { return Err(Error::UnexpectedReply) };
+    let Some(Response::ResponseRange(response)) = &txn.responses[1].response else {
+        return Err(Error::UnexpectedReply);
+    };
+    Ok(thread.env(|env| compare(&env.checks.model, &range, reply.revision, response)))
+}
+
+/// Selects the first chunk of a streamed range, as a transport does.
+async fn check_stream(thread: &Thread<'_>, request: RangeRequest) -> Result<Checked, Error> {
+    let call = admit_root(thread, Method::RangeStream).await?;
+    range::begin_stream(thread, &call, &request).await?;
+    let flow = || Flow::of(thread, &call, &request.key);
+    let count = range::select(thread, &request, flow, &mut Clock::now(thread)).await?.selected.count;
+    Ok(thread.env(|env| {
+        let expected = inside(&env.checks.model, &request, request.revision).len() as i64;
+        ensure!(count == expected, "the stream of {request:?} counts {count} keys instead of {expected}");
+        Ok(())
+    }))
 }
 
 fn range_request(random: &mut Random, (key, range_end): (Bytes, Bytes), current: i64) -> RangeRequest {

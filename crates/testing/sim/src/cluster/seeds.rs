@@ -189,6 +189,7 @@ pub const PLANTED: &[(&str, &str, &str)] = &[
     ("restored-alarm-stays", "backups", "the alarm NOSPACE of a member from before a restore never ends"),
     ("nospace-stays", "quotas", "the alarm NOSPACE stays although there is room again"),
     ("rows-gone-after-miss", "cache-misses", "a compaction or a snapshot removes the rows of a read before it is repeated"),
+    ("fresh-revision-refused", "cache-misses", "a revision that another member has acknowledged counts as a future one"),
     ("miss-closes-the-store", "cache-misses", "a miss of the caches counts as a failure of the disk"),
     ("etcd-not-asked", "beside-etcd", "a member decides on a learner by its own limit, although etcd would respond"),
     ("restart-forgets-etcd", "beside-etcd", "a member that restarts beside a silent etcd adds a learner that etcd has refused"),
