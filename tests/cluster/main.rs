@@ -43,6 +43,7 @@ mod scaling;
 mod scheduled_backups;
 mod secret;
 mod split;
+mod starts;
 mod survey;
 mod takeover;
 mod tenant_commands;

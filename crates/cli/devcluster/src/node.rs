@@ -165,7 +165,7 @@ impl Node {
             scrub_interval: Duration::ZERO,
             // The other members are as new as this one, and have nothing to say about it.
             bootstrap_timeout: Duration::ZERO,
-            // A restarted member without a quorum must answer too. With a quorum the cluster waits until it is ready.
+            // A restarted member without a quorum responds to probes at once. With a quorum the cluster waits until it is ready.
             ready_timeout: if self.id == 0 { Duration::from_secs(60) } else { Duration::ZERO },
             ..MemberConfig::new(directory.join(&self.name))
         };

@@ -86,7 +86,7 @@ pub struct Config {
     #[serde(skip)]
     #[default(Duration::from_secs(1))]
     pub bootstrap_timeout: Duration,
-    /// The time that clients wait for a leader at the start (etcd's `--wait-cluster-ready-timeout`).
+    /// The time that a member waits for its cluster at the start, before it serves probes and Cairn's commands.
     #[serde(skip)]
     #[default(Duration::from_secs(5))]
     pub ready_timeout: Duration,

@@ -309,8 +309,8 @@ impl Member {
         self.phases.stopping.wait().await;
     }
 
-    /// Waits until clients may be served: there is a leader, and this member has all that an earlier process has
-    /// acknowledged. Without a leader this ends after a while, for clients that need only this member's own data.
+    /// Waits until the client ports may open: there is a leader, and this member has all that an earlier process has
+    /// acknowledged. Without a leader this ends after a while, for operators. Clients wait for [`Member::takes_clients`].
     ///
     /// A learner that expects its vote waits for it, since its refusals would end the watches of clients for good.
     pub async fn ready(&self) {
@@ -331,7 +331,11 @@ impl Member {
         let mut wait = limit;
         while tokio::time::timeout(wait, self.published()).await.is_err() {
             if !expects_vote() && self.identity.conflict().is_none() {
-                return tracing::warn!("timed out waiting for the ready notification");
+                let serves = match self.replication.is_replica() {
+                    true => "the data that this replica has",
+                    false => "only probes, the console and cairn's commands, until it reaches its cluster",
+                };
+                return tracing::warn!(serves, "timed out waiting for the ready notification");
             }
             wait = self.config.duties.heartbeat;
         }
@@ -342,6 +346,14 @@ impl Member {
         };
         // The leader may have other flags.
         let _ = tokio::time::timeout(2 * limit, votes).await;
+    }
+
+    /// Waits until the member has reached its cluster once since its start. Until then its data can be of any age,
+    /// and clients are better served by the other members. A replica serves its data during an outage too.
+    pub async fn takes_clients(&self) {
+        if !self.replication.is_replica() {
+            self.published().await;
+        }
     }
 
     /// Waits until the member's name and URLs are published, without a time limit.

@@ -114,6 +114,16 @@ impl MemberAnswer {
             };
         }
         let json = self.0.json.as_ref().filter(|_| request.uri().path().starts_with(json::PREFIX));
+        if json.is_some() {
+            tokio::select! {
+                biased;
+                () = self.takes_clients() => {}
+                () = self.0.member.stopping() => {
+                    let refusal = page::error(StatusCode::SERVICE_UNAVAILABLE, api::Error::Stopped.message());
+                    return refusal.map(|text| Body::new(Full::new(text)));
+                }
+            }
+        }
         let mut response = match (page::to_clean_path(request), json) {
             // A browser's preflight request.
             _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),
@@ -207,6 +217,10 @@ impl RequestHandler for MemberAnswer {
 
     fn budget(&self) -> Option<Budget> {
         Some(self.0.member.memory().budget().clone())
+    }
+
+    fn takes_clients(&self) -> impl Future<Output = ()> + Send {
+        self.0.member.takes_clients()
     }
 
     async fn page(

@@ -146,7 +146,7 @@ impl MemberPorts {
         for (listener, protocols) in client.chain(http) {
             self.accept(&dealer, Port { listener, protocols, answer: self.0.answer.clone() }, is_local_only);
         }
-        // Without a leader the member becomes ready after a while all the same, and answers with errors.
+        // Without a leader the ports open after a while all the same, but only for operators.
         tokio::select! {
             () = member.published() => (self.0.ready)(),
             () = server::ports_closing(member) => return,

@@ -162,6 +162,9 @@ impl Endpoint {
             .initial_stream_window_size(settings.stream_window)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .keep_alive_timeout(settings.keepalive_timeout);
+        if settings.is_command && settings.endpoints.len() == 1 {
+            builder = builder.http2_max_header_list_size(tls::COMMAND_HEADER_LIST_SIZE);
+        }
         if let Some(interval) = keepalive_interval(settings.keepalive_time) {
             builder = builder
                 .http2_keep_alive_interval(interval)

@@ -39,6 +39,9 @@ pub struct Settings {
     /// Whether a broken connection stays closed, so that all requests reach the same server process. A caller that has checked
     /// the server's identity needs this: the address can lead elsewhere later.
     pub single_connection: bool,
+    /// Whether this is a command of `cairn`. With a single endpoint, it is served even by a member that has not
+    /// reached its cluster. With several it avoids such a member, as all clients do.
+    pub is_command: bool,
     /// Whether ranges may read below the compaction floor of clients, as far as the cluster keeps history.
     pub reads_kept_history: bool,
     /// Whether requests for a status ask for an [`api::confirmation`].
@@ -79,6 +82,7 @@ impl Default for Settings {
             token: String::new(),
             user_agent: concat!("cairn/", env!("CARGO_PKG_VERSION")).to_owned(),
             single_connection: false,
+            is_command: false,
             reads_kept_history: false,
             confirms_status: false,
             report: |_| {},

@@ -17,9 +17,9 @@ use crate::handler::{Client, Protocols, RequestHandler};
 use crate::head_timeout::{HeadTimeout, InFlight};
 use crate::http_limits::Http2;
 use crate::http1::{self, Resumed};
-use crate::http2;
 use crate::keepalive_limits::PingLimited;
 use crate::traffic::{Counted, TrafficCounters};
+use crate::{early, http2};
 
 /// How long the calls of open connections may take to end once the process stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -140,9 +140,17 @@ async fn connect<A: RequestHandler>(
     let handshake = Box::pin(async {
         let failed = |error| tracing::warn!(%error, "failed to set up an accepted connection");
         let (socket, acceptor) = connection.into_tokio().map_err(failed).ok()?;
+        let accept = async {
+            let early = tokio::select! {
+                biased;
+                () = early::end(&answer, protocols) => None,
+                early = acceptor.for_early_client(&socket) => Some(early.ok()?),
+            };
+            early.unwrap_or(acceptor).accept(socket).await.map_err(|rejection| rejection.log(REJECTED)).ok()
+        };
         tokio::select! {
             biased;
-            stream = acceptor.accept(socket) => stream.map_err(|rejection| rejection.log(REJECTED)).ok(),
+            stream = accept => stream,
             _ = closing.wait_for(|is_closing| *is_closing) => None,
         }
     });
@@ -179,13 +187,20 @@ async fn serve(
     let mut closing = std::pin::pin!(async { _ = closing.wait_for(|is_closing| *is_closing).await });
     let in_flight = InFlight::default();
     let mut socket = HeadTimeout::new(socket, in_flight.clone());
-    let first = tokio::select! {
+    let mut first = tokio::select! {
         biased;
         first = read_preface(&mut socket) => first?,
         () = &mut closing => return Ok(()),
     };
     if first == PREFACE && (client.is_secure || protocols != Protocols::Http) {
-        let socket = CorrectedAuthority::new(Resumed::http2(first, socket.into_inner()));
+        let mut socket = socket.into_inner();
+        tokio::select! {
+            biased;
+            () = early::end(&answer, protocols) => {}
+            command = early::wait_for_command(&mut socket, &mut first) => command?,
+            () = &mut closing => return Ok(()),
+        }
+        let socket = CorrectedAuthority::new(Resumed::http2(first, socket));
         let socket = PingLimited::new(Coalesced::new(socket), settings.keepalive_min_time);
         Box::pin(http2::serve(socket, settings, answer, client, protocols, closing)).await
     } else if protocols == Protocols::Grpc {

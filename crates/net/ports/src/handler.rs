@@ -33,6 +33,11 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
     fn budget(&self) -> Option<Budget> {
         None
     }
+
+    /// Completes once gRPC clients may complete their handshakes, and at once from then on.
+    fn takes_clients(&self) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
 }
 
 /// The request of a gRPC call.

@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `listen` | binds sockets |
 //! | `connections` | accepts connections, and finds their version of HTTP |
+//! | `early` | keeps gRPC clients waiting while a server takes none |
 //! | `http2` | HTTP/2, with h2: one task runs all calls of a connection |
 //! | `http1`, `long_chunk` | HTTP/1.1, with hyper, and chunks that are longer than a frame of the body |
 //! | `handler` | the interface to the server that responds |
@@ -41,6 +42,7 @@ pub mod calls;
 mod coalesce;
 mod connections;
 pub mod drain_body;
+mod early;
 mod frames;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;

@@ -36,6 +36,7 @@
 //! | `server`, `client` | the two sides |
 //! | `connection_limit` | the most open connections, which leaves files for the log and the store |
 //! | `listener`, `stream` | listening sockets, and connections of any kind |
+//! | `early` | connections that arrive before a member has reached its cluster |
 //! | `gate` | stalls or breaks connections, for `cairn dev` |
 //! | `self_signed` | `--auto-tls` |
 //! | `issue`, `issued` | `cairn cert` and `cairn init` |
@@ -50,6 +51,7 @@ mod certificate;
 mod cipher;
 mod client;
 mod connection_limit;
+mod early;
 mod error;
 mod expiry;
 mod extensions;
@@ -77,6 +79,7 @@ mod verify;
 pub use cipher::Ciphers;
 pub use client::Client;
 pub use connection_limit::ConnectionLimit;
+pub use early::{COMMAND_HEADER_LIST_SIZE, COMMAND_PROTOCOLS};
 pub use error::Error;
 pub use expiry::{CertificateFiles, Expiry};
 pub use gate::{Gate, Gated, Traffic};

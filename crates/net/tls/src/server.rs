@@ -337,6 +337,11 @@ impl Acceptor {
         Acceptor { plain: self.plain, tls }
     }
 
+    /// Whether a connection may still begin with a ClientHello.
+    pub(crate) fn awaits_hello(&self) -> bool {
+        matches!(self.tls, Some(Server(_, None)))
+    }
+
     /// The acceptor for another handle of the socket of `stream`. It continues that stream.
     pub(crate) fn continuing(self, stream: Stream) -> Acceptor {
         match self.tls {

@@ -38,12 +38,13 @@ impl Cluster {
         let tls = tls.map_err(|error| {
             format!("cannot load the TLS files of root: {error}. Run `cairn init` to issue them again")
         })?;
-        let tls = tls.speaking(&["h2"]);
+        let tls = tls.speaking(&tls::COMMAND_PROTOCOLS);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| error.to_string())?;
-        let settings = Settings { tls, dial_timeout: Duration::from_secs(3), ..Settings::default() };
+        let settings =
+            Settings { tls, dial_timeout: Duration::from_secs(3), is_command: true, ..Settings::default() };
         Ok(Cluster { runtime, settings, certs: certs.to_owned() })
     }
 

@@ -17,13 +17,13 @@ use std::io;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Incoming, Listener, Listening, StdStream};
-use crate::server::HANDSHAKE_RECORD;
+use crate::early::{HEAD, Hello, POLL, pause};
 use crate::{Socket, Stream};
 
 /// Marks the request for the reason. It is the path of an HTTP/1 `GET`, and with TLS also among the
@@ -36,9 +36,6 @@ const DELAY: Duration = Duration::from_millis(500);
 /// For how long after that a request still waits for the process, as it does for an etcd that elects its first leader.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// How often a connection is checked for more bytes, and for its end.
-const POLL: Duration = Duration::from_millis(100);
-
 /// The time limit of a request and its response.
 const RESPONSE_TIME: Duration = Duration::from_secs(5);
 
@@ -47,9 +44,6 @@ const HANDSHAKE_TIME: Duration = Duration::from_secs(3);
 
 /// The most connections in the lobby. Further ones stay in the system's backlog.
 const CAPACITY: usize = 1024;
-
-/// The most bytes of a request or a ClientHello that are looked at.
-const HEAD: usize = 4096;
 
 /// The thread that attends to a port.
 pub(super) struct Lobby {
@@ -173,26 +167,9 @@ async fn due_inside(stream: &mut Stream, socket: &Socket) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits before the next look at a connection. Fails if the client has closed it.
-async fn pause(socket: &Socket) -> io::Result<()> {
-    let ready = match socket {
-        Socket::Tcp(stream, ..) => stream.ready(Interest::READABLE).await?,
-        Socket::Unix(stream, _) => stream.ready(Interest::READABLE).await?,
-        Socket::Gated(_) => unreachable!("the lobby's listener has no gate"),
-    };
-    if ready.is_read_closed() {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    sleep(POLL).await;
-    Ok(())
-}
-
 fn is_due(head: &[u8], is_patient: bool) -> bool {
-    if let [HANDSHAKE_RECORD, _, _, high, low, hello @ ..] = head {
-        let has = |word: &[u8]| hello.windows(word.len()).any(|bytes| bytes == word);
-        let is_whole = hello.len() >= usize::from(u16::from_be_bytes([*high, *low])) || head.len() == HEAD;
-        let is_grpc = has(b"\x02h2") && !has(b"\x08http/1.1");
-        return has(INQUIRY.as_bytes()) || is_whole && !is_grpc && !is_patient;
+    if let Some(hello) = Hello::of(head) {
+        return hello.offers(INQUIRY) || hello.is_whole && !hello.is_grpc() && !is_patient;
     }
     match top_of_path(head) {
         Some(INQUIRY | "/livez" | "/readyz") => true,

@@ -63,7 +63,7 @@ impl<'a> Secure<'a> {
             "" => client,
             name => client.expecting(name.to_owned()),
         };
-        Ok((client.speaking(&["h2"]), says || !self.insecure_transport || self.skip_verify))
+        Ok((client.speaking(&tls::COMMAND_PROTOCOLS), says || !self.insecure_transport || self.skip_verify))
     }
 }
 
@@ -72,7 +72,8 @@ impl<'a> Secure<'a> {
 /// # Errors
 /// They contradict each other, or a file is invalid.
 pub(crate) async fn read(Call { flags, path, .. }: &mut Call) -> Result<Settings, Failure> {
-    environment(flags, path.first().is_some_and(|root| root.name() == "etcdctl"))?;
+    let is_etcdctl = path.first().is_some_and(|root| root.name() == "etcdctl");
+    environment(flags, is_etcdctl)?;
     if flags.is_set("debug") {
         let mut known = flags.known().to_vec();
         known.sort_by_key(|flag| flag.name);
@@ -113,6 +114,7 @@ pub(crate) async fn read(Call { flags, path, .. }: &mut Call) -> Result<Settings
         user,
         password,
         token: flags.text("auth-jwt-token").to_owned(),
+        is_command: !is_etcdctl,
         report,
         ..Settings::default()
     })

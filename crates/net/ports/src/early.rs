@@ -1,0 +1,53 @@
+//! Keeps gRPC clients waiting while a server takes none ([`RequestHandler::takes_clients`]).
+//!
+//! A client with several endpoints uses each one that has sent HTTP/2's settings, and errors do not turn it away.
+//! So the settings are withheld, except from a command of Cairn. `tls` withholds its own handshake likewise.
+
+use std::io;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+use crate::frames::{HEAD_LENGTH, PREFACE, SETTINGS};
+use crate::handler::{Protocols, RequestHandler};
+
+/// The ID of `SETTINGS_MAX_HEADER_LIST_SIZE`.
+const MAX_HEADER_LIST_SIZE: [u8; 2] = [0, 6];
+
+/// The bytes of one setting: its ID and its value.
+const SETTING_LENGTH: usize = 6;
+
+/// The most bytes that a waiting client may send: twice the window that it has without the server's settings.
+const MAX_WAITING_BYTES: usize = 128 << 10;
+
+/// Completes once a port serves all clients. A port without gRPC does so from the start.
+pub(crate) async fn end(answer: &impl RequestHandler, protocols: Protocols) {
+    if protocols != Protocols::Http {
+        answer.takes_clients().await;
+    }
+}
+
+/// Reads an HTTP/2 connection into `received`, and completes only if its client is a command of Cairn. Reading
+/// shows when the client leaves. No bytes are lost if this is canceled.
+pub(crate) async fn wait_for_command(
+    socket: &mut (impl AsyncRead + Unpin),
+    received: &mut Vec<u8>,
+) -> io::Result<()> {
+    while !is_command(received) {
+        if received.len() > MAX_WAITING_BYTES {
+            return Err(io::Error::other("the client has sent too much before the server's settings"));
+        }
+        if socket.read_buf(received).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(())
+}
+
+/// Whether the first frame after the preface has the setting that marks a command.
+fn is_command(received: &[u8]) -> bool {
+    let frame = received.get(PREFACE.len()..).and_then(<[u8]>::split_first_chunk::<HEAD_LENGTH>);
+    let Some((&[high, middle, low, SETTINGS, ..], rest)) = frame else { return false };
+    let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+    let mark = [&MAX_HEADER_LIST_SIZE[..], &tls::COMMAND_HEADER_LIST_SIZE.to_be_bytes()].concat();
+    rest.get(..length).is_some_and(|settings| settings.chunks(SETTING_LENGTH).any(|setting| setting == mark))
+}

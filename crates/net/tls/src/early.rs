@@ -1,0 +1,98 @@
+//! Connections that arrive before a member has reached its cluster.
+//!
+//! A gRPC client sends calls to every endpoint that completes a handshake, so it must get none yet. Probes,
+//! browsers and Cairn's own commands are served. The ClientHello tells them apart by its protocols (ALPN), and
+//! stays unread. `ports` does the same for the handshake of HTTP/2.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::io::Interest;
+use tokio::time::sleep;
+
+use crate::server::HANDSHAKE_RECORD;
+use crate::{Acceptor, Socket};
+
+/// The protocols that Cairn's commands offer. No server chooses the second one, which only marks the command.
+pub const COMMAND_PROTOCOLS: [&str; 2] = ["h2", "/cairn-command"];
+
+/// Marks a command of Cairn in HTTP/2, as the value of `SETTINGS_MAX_HEADER_LIST_SIZE`. The settings are all that
+/// a client sends before the server's greeting, and hyper cannot send a setting of another kind.
+pub const COMMAND_HEADER_LIST_SIZE: u32 = 0xCA12;
+
+/// How often a connection is checked for more bytes, and for its end.
+pub(crate) const POLL: Duration = Duration::from_millis(100);
+
+/// The most bytes of a request or a ClientHello that are looked at.
+pub(crate) const HEAD: usize = 4096;
+
+/// The part of a ClientHello that has arrived.
+pub(crate) struct Hello<'a> {
+    bytes: &'a [u8],
+    /// Whether no more bytes need to be awaited.
+    pub(crate) is_whole: bool,
+}
+
+impl Hello<'_> {
+    /// None unless the first bytes of a connection have the header of a handshake record.
+    pub(crate) fn of(head: &[u8]) -> Option<Hello<'_>> {
+        let [HANDSHAKE_RECORD, _, _, high, low, bytes @ ..] = head else { return None };
+        let length = usize::from(u16::from_be_bytes([*high, *low]));
+        Some(Hello { bytes, is_whole: bytes.len() >= length || head.len() == HEAD })
+    }
+
+    pub(crate) fn offers(&self, protocol: &str) -> bool {
+        let is_entry =
+            |entry: &[u8]| usize::from(entry[0]) == protocol.len() && &entry[1..] == protocol.as_bytes();
+        self.bytes.windows(1 + protocol.len()).any(is_entry)
+    }
+
+    /// Whether the client offers only HTTP/2, as gRPC does.
+    pub(crate) fn is_grpc(&self) -> bool {
+        self.offers("h2") && !self.offers("http/1.1")
+    }
+}
+
+impl Acceptor {
+    /// The acceptor for a connection that arrives early. It chooses HTTP/1.1 if the client offers that. For a
+    /// gRPC client with TLS, other than a command of Cairn, this never completes.
+    ///
+    /// # Errors
+    /// The client has closed the connection.
+    pub async fn for_early_client(&self, socket: &Socket) -> io::Result<Acceptor> {
+        if !self.awaits_hello() {
+            return Ok(self.clone());
+        }
+        let mut head = vec![0; HEAD];
+        loop {
+            let length = socket.peek_into(&mut head).await?;
+            if length == 0 || head[0] != HANDSHAKE_RECORD {
+                return Ok(self.clone());
+            }
+            if let Some(hello) = Hello::of(&head[..length]).filter(|hello| hello.is_whole) {
+                if hello.offers("http/1.1") {
+                    return Ok(self.for_http1());
+                } else if !hello.is_grpc() || hello.offers(COMMAND_PROTOCOLS[1]) {
+                    return Ok(self.clone());
+                }
+            }
+            pause(socket).await?;
+        }
+    }
+}
+
+/// Waits before the next look at a connection. Fails if the client has closed it.
+pub(crate) async fn pause(mut socket: &Socket) -> io::Result<()> {
+    let ready = loop {
+        match socket {
+            Socket::Tcp(stream, ..) => break stream.ready(Interest::READABLE).await?,
+            Socket::Unix(stream, _) => break stream.ready(Interest::READABLE).await?,
+            Socket::Gated(gated) => socket = &gated.socket,
+        }
+    };
+    if ready.is_read_closed() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    sleep(POLL).await;
+    Ok(())
+}
