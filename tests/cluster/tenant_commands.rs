@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use backend::{Backend, Storage, Table, TableOp};
 use etcd_client::{Client, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
 use serde_json::Value;
 use tests::{Cluster, Plan, Server, System, wait_for};
@@ -200,24 +201,30 @@ async fn only_a_new_tenant_or_a_move_revokes_and_prints_what() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "scripts/soak runs it: it needs the last release in CAIRN_RELEASED_BIN"]
-async fn an_overlap_is_kept_across_two_releases_and_status_names_the_way_out() -> Result<()> {
-    let released = std::env::var("CAIRN_RELEASED_BIN").context("CAIRN_RELEASED_BIN is not set")?;
-    let mut cluster = Cluster::prepare(Plan { systems: vec![System::Cairn], ..Plan::of(0) })?;
-    cluster.set_binary(0, Some(released.clone().into()));
-    cluster.start_member(0)?;
-    cluster.ready().await?;
-    let lines =
-        ["cp1", "cp10"].map(|name| format!("tenant set {name} --prefix /{name} --quota 1MiB --user {name}"));
-    for line in &lines {
-        run(&format!("'{released}' {line} --endpoints {}", cluster.endpoint(0)))?.ok()?;
-    }
-    cluster.terminate(0).await?;
-    cluster.set_binary(0, None);
-    cluster.restart(0).await?;
+async fn a_stored_overlap_is_kept_and_status_names_the_way_out() -> Result<()> {
+    let mut cluster = Cluster::start(Plan { systems: vec![System::Cairn], ..Plan::of(0) }).await?;
     let cairn = at(cluster.endpoint(0));
+    for line in ["cp1 --prefix /cp1 --quota 1MiB", "cp1 --user cp1", "cp10 --prefix /xp10 --quota 1MiB"] {
+        cairn(&format!("tenant set {line}"))?.ok()?;
+    }
+    // Releases up to 0.7.0 have stored overlaps. Later ones refuse them, so the prefix is changed in the database.
+    cluster.terminate(0).await?;
+    let file = cluster.data_directory(0).join("member/cairn.redb");
+    let store = Backend::open(Storage::File(file), backend::Options::default())?;
+    let key = "cairnTenancy/tenant/cp10";
+    let mut row = store.table_get(Table::Cluster, key.as_bytes())?.context("the tenant's row")?.to_vec();
+    let prefix = row.windows(5).position(|bytes| bytes == b"/xp10").context("the tenant's prefix")?;
+    row[prefix + 1] = b'c';
+    store.write_ops(vec![TableOp::put(Table::Cluster, key, row)]);
+    store.flush_all()?;
+    drop(store);
+    cluster.restart(0).await?;
     let role = || cairn("role get tenant-cp1")?.ok();
-    for line in [&lines[0], &lines[1], "tenant set cp1 --quota 2MiB"] {
+    for line in [
+        "tenant set cp1 --prefix /cp1 --quota 1MiB --user cp1",
+        "tenant set cp10 --prefix /cp10 --quota 1MiB",
+        "tenant set cp1 --quota 2MiB",
+    ] {
         cairn(line)?.ok()?;
         ensure!(role()?.contains("(prefix /cp1)"), "{line}");
     }

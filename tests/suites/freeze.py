@@ -18,13 +18,14 @@ import random
 import re
 import shutil
 import string
+import subprocess
 import tempfile
 import time
 from collections.abc import Mapping
 from typing import Any
 
-from suites.common.members import Cluster, Member, request
-from suites.common.suite import ROOT, eventually, output, until
+from suites.common.members import Cluster, Member, local_url, request
+from suites.common.suite import HUNG, ROOT, eventually, output, until
 
 Json = dict[str, Any]
 STORED = ROOT / "crates/cairn/tests/stored"
@@ -65,6 +66,17 @@ class Release(Cluster):
     def tool(self, line: str) -> str:
         return self.run(self.binary, *line.split())
 
+    def wait_for_words(self, words: str, line: str) -> None:
+        """Repeats a command until it prints these words. It may fail."""
+
+        def prints() -> bool:
+            done = subprocess.run(
+                [self.binary, *line.split()], capture_output=True, text=True, timeout=HUNG, check=False
+            )
+            return words in done.stdout + done.stderr
+
+        until(f"`{line}` prints {words!r}", prints)
+
 
 class Server(Member):
     """It is launched at once, on sockets in the working directory."""
@@ -94,6 +106,9 @@ class Server(Member):
 
     def run(self, line: str) -> str:
         return eventually(lambda: self.cairn(*line.split()))
+
+    def wait_for_log(self, words: str) -> None:
+        until(f"{self.name} logs {words!r}", lambda: words in self.output())
 
     def leads(self, login: str = "") -> bool:
         status = self.call("maintenance/status", login)
@@ -238,6 +253,57 @@ def write_cluster(release: Release) -> None:
         raise RuntimeError("the stopping member has written no tail")
 
 
+def write_recoveries(release: Release) -> None:
+    """Writes the state files of a conversion, a forced start, a failover and a removal, and that of an outvoted member."""
+    output("cp", "-a", "for-etcd", "converted")
+    converted = Server(release, "a", "converted")
+    converted.wait_until_ready()
+    converted.stop()
+
+    # Only damage that passes all checksums makes a member write this marker, which is an empty file.
+    output("cp", "-a", "m2", "outvoted")
+    pathlib.Path("outvoted/member/outvoted").touch()
+
+    # A forced start at another peer port only serves a copy, and leaves the revision to the next start.
+    output("cp", "-a", "m1", "forced")
+    listening = [f"--listen-peer-urls={local_url()}", "--listen-client-urls=unix://m1.client"]
+    line = ["--name=m1", "--data-dir=forced", "--advertise-client-urls=unix://m1.client", "--force-new-cluster"]
+    forced = release.start("forced", release.binary, *line, *listening)
+    forced.wait_until_ready()
+    forced.stop()
+
+    old = Server(release, "old", "before-failover")
+    old.wait_until_ready()
+    until("history is kept", lambda: old.call("inspect/overview")["history"].get("seconds"))
+    fill(old, "early")
+    standby = Server(release, "standby", "after-failover", "--replica-of=unix://old.peer")
+    standby.wait_until_ready()
+    until("the standby has reported", pathlib.Path("before-failover/member/standbys").exists)
+    standby.call("kv/range", key=encoded("any"))
+    old.stop()
+    standby.cairn("replica", "promote", "--failover")
+    eventually(lambda: standby.put("/shared/after-the-failover", "v"))
+    old.start()
+    release.wait_for_words("has replaced this cluster", f"status --endpoints={old.client}")
+    old.stop()
+    standby.stop()
+
+    flags = ["--initial-cluster=j1=unix://j1.peer,j2=unix://j2.peer", "--rejoin-token=first"]
+    staying, removed = (Server(release, name, name, *flags) for name in ("j1", "j2"))
+    staying.wait_until_ready()
+    removed.wait_until_ready()
+    until("history is kept", lambda: staying.call("inspect/overview")["history"].get("seconds"))
+    fill(staying, "early")
+    staying.run("member remove j2")
+    until("the removed member exits", lambda: not removed.runs())
+    eventually(lambda: staying.put("/shared/after-the-removal", "v"))
+    staying.stop()
+
+    for name in ("allow-takeover", "named-by-restore", "raise-revision", "rejoin-token", "removed", "second-name"):
+        if not list(pathlib.Path().glob(f"*/member/{name}")):
+            raise RuntimeError(f"no directory has the file {name}")
+
+
 def at(value: object, pointer: str) -> object:
     """The value at a JSON pointer, or None."""
     for name in pointer.split("/")[1:]:
@@ -316,10 +382,15 @@ def run_cases(release: Release, variables: Mapping[str, str]) -> dict[str, list[
         if not release.is_at_least(since):
             continue
         print(name, flush=True)
-        servers, reports[name] = {}, []
+        servers: dict[str, Server] = {}
+        reports[name] = []
         for verb, *words in lines:
             if verb == "cairn":
                 release.tool(" ".join(words))
+            elif verb == "prints":
+                release.wait_for_words(words[0].replace("_", " "), " ".join(words[1:]))
+            elif verb == "logs":
+                servers[words[0]].wait_for_log(words[1].replace("_", " "))
             elif verb == "serve":
                 servers[words[0]] = Server(release, *words)
             else:
@@ -339,6 +410,8 @@ def main() -> None:
     with contextlib.chdir(written), release:
         variables = write_lone_member(release)
         write_cluster(release)
+        if release.is_at_least("0.8.0"):
+            write_recoveries(release)
     for path in list(written.rglob("*")):
         if path.is_socket():
             path.unlink()

@@ -1,12 +1,12 @@
-//! What the releases since 0.7.0 took and gave, which every later one takes and gives too.
+//! What the releases since 0.8.0 took and gave, which every later one takes and gives too.
 //!
 //! `releases/` has a file for each of them, written once:
 //!
 //! ```text
-//! CAIRN=/path/to/its/cairn RELEASE=0.7.0 cargo test --workspace --test binary -- --ignored releases::record
+//! CAIRN=/path/to/its/cairn RELEASE=0.8.0 cargo test --workspace --test binary -- --ignored releases::record
 //! ```
 //!
-//! That of 0.7.0 also has further command lines, keys and fields of that release, which the command does not try.
+//! That of 0.8.0 also has further command lines, keys and fields of that release, which the command does not try.
 //!
 //! | line | what it says |
 //! |---|---|

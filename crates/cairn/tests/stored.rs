@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
-use testkit::{Launch, Process, TIMEOUT};
+use testkit::{Launch, Process, TIMEOUT, wait_until};
 
 const CAIRN: &str = env!("CARGO_BIN_EXE_cairn");
 const STORED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stored");
@@ -71,7 +71,7 @@ fn run(folder: &Path, case: &str, steps: &str, reports: &[Value]) {
     // A member whose clock has gone back rightly distrusts the times that it has stored.
     let is_from_the_future =
         folder.join("report.json").metadata().unwrap().modified().unwrap().elapsed().is_err();
-    let mut servers = BTreeMap::new();
+    let mut servers: BTreeMap<&str, Process> = BTreeMap::new();
     let mut reports = reports.iter();
     for step in steps.lines() {
         match Vec::from_iter(step.split(' '))[..] {
@@ -79,8 +79,23 @@ fn run(folder: &Path, case: &str, steps: &str, reports: &[Value]) {
                 let output = Command::new(CAIRN).args(arguments).current_dir(folder).env_clear().output();
                 assert!(output.as_ref().unwrap().status.success(), "{case}: {step}: {output:?}");
             }
+            ["prints", words, ref arguments @ ..] => {
+                let mut command = Command::new(CAIRN);
+                command.args(arguments).current_dir(folder).env_clear();
+                wait_until(&format!("{case}: {step}"), || {
+                    let output = command.output().unwrap();
+                    let text = [output.stdout, output.stderr].concat();
+                    String::from_utf8_lossy(&text).contains(&words.replace('_', " "))
+                });
+            }
             ["serve", name, directory, ref flags @ ..] => {
                 servers.insert(name, serve(folder, name, directory, flags));
+            }
+            ["logs", name, words] => {
+                let words = words.replace('_', " ");
+                let server = &servers[name];
+                let has_logged = || server.log().iter().any(|line| line.contains(&words));
+                server.ready_when(TIMEOUT, has_logged).unwrap_or_else(|log| panic!("{log}\n{case}: {step}"));
             }
             ["ask", name, _] => {
                 let mut client =
@@ -114,6 +129,9 @@ fn serve(folder: &Path, name: &str, directory: &str, flags: &[&str]) -> Process 
     let (client, peer) = (format!("unix://{name}.client"), format!("unix://{name}.peer"));
     let mut arguments =
         testkit::member_flags(name, Path::new(directory), &client, &peer, &format!("{name}={peer}"));
+    if flags.iter().any(|flag| flag.starts_with("--join=")) {
+        arguments.retain(|flag| !flag.starts_with("--initial-cluster="));
+    }
     arguments.push("--unsafe-no-fsync".to_owned());
     arguments.extend(flags.iter().map(|flag| (*flag).to_owned()));
     let environment = ENVIRONMENT.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();

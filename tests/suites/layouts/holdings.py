@@ -1,7 +1,7 @@
 """What a place can hold. Each directory is made once as an *original*, and the others are copies with files moved or removed.
 
 etcd and the last release write the originals. Those of builds of 0.1.0 are the repository's fixtures. Releases up to 0.6.0 have the
-same names of files as the last one, except for the mark. So only the originals named "marked" keep it, and the others stand for those.
+same names of files as the last one, except for the marks. So only the originals named "marked" keep one, and the others stand for those.
 """
 
 import contextlib
@@ -67,7 +67,7 @@ def make_originals() -> None:
         server.stop()
     shutil.rmtree(made / "converted/member/etcd-before-cairn")
     # The conversion does not write these, but the start after it.
-    for name in ("directory-ids", "moments"):
+    for name in ("directory-ids", "moments", "second-name", "snap/db"):
         (made / "converted/member" / name).unlink(missing_ok=True)
 
     joining = ["--initial-cluster-state=existing", f"--initial-cluster=default=http://localhost:2380,other={SOURCE}"]
@@ -95,7 +95,7 @@ def make_originals() -> None:
             damaged.expect("in use by another process")
         for one in others:
             one.stop()
-    for mark in made.glob(f"*/{MARK}"):
+    for mark in made.glob("*/member/named-by-*"):
         mark.unlink()
     for owner in ("subject", "rival"):
         copy(made / f"released-{owner}", made / f"marked-{owner}")
