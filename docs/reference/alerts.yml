@@ -83,14 +83,6 @@ groups:
       summary: "A member is more than 5,000 Raft log entries behind the others."
       description: "Check its disk and its network."
       runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#the-cluster-is-unstable"
-  - alert: CairnReleaseUnsupported
-    expr: cairn_server_version{server_version=~"0[.][0-6][.].*"} == 1
-    for: 5m
-    labels: { severity: error }
-    annotations:
-      summary: "A member or replica runs a release before 0.7.0, which later releases do not support beside them."
-      description: "Upgrade all members to 0.7.0 first, or stop all members and upgrade them together."
-      runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#the-cluster-is-unstable"
 - name: cairn-storage
   rules:
   - alert: CairnQuotaReached
@@ -238,13 +230,6 @@ groups:
     annotations:
       summary: "A member has no cluster secret, or a different one from another member."
       description: "Give all members the same cluster secret (`cairn apply`)."
-      runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#secrets-and-passwords"
-  - alert: CairnSecretPublic
-    expr: max by (job) (cairn_problem{name="SecretPublic"}) == 1
-    labels: { severity: critical }
-    annotations:
-      summary: "The cluster secret is a comment or the example from the manual, so anyone can act as a member."
-      description: "Set a new cluster secret on all members and replicas: first `NEW,OLD`, and then `NEW`."
       runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#secrets-and-passwords"
   - alert: CairnPeerCredentialMissing
     expr: max by (job) (cairn_problem{name="PeerCredentialMissing"}) == 1

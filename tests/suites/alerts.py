@@ -40,8 +40,6 @@ CASES: dict[str, tuple[list[dict[str, str]], list[str]]] = {
     "all are down": ([{"up": ZERO}] * 3, ["MemberDown", "ClusterDown"]),
     "all pods are gone": ([{"up": GONE}] * 3, ["ClusterDown"]),
     "one is behind": ([UP, UP | {COMMITTED: ZERO}], ["MemberBehind"]),
-    "a member before 0.7.0": ([UP, UP | {'cairn_server_version,server_version="0.6.0"': ONE}], ["ReleaseUnsupported"]),
-    "a later release": ([UP | {'cairn_server_version,server_version="0.10.0"': ONE}], []),
     "a wrong clock": ([UP, UP | {CLOCK: f"1+60x{END}"}], ["ClocksDiffer"]),
     "backups": ([LEADER | {CONFIGURED: ONE}], []),
     "a leader without --backup-url": ([{CONFIGURED: ZERO}, {CONFIGURED: ONE}], ["BackupMissing"]),

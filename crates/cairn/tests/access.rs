@@ -19,9 +19,8 @@ use testkit::{Port, Process, TIMEOUT, member_flags, wait_until};
 
 use crate::starts::CAIRN;
 
-const PRIVATE: &str = "the-secret-of-our-members";
-const PUBLIC: &str = "put-the-generated-secret-here";
-const BOTH: &str = "put-the-generated-secret-here,the-secret-of-our-members,unsigned";
+const SECRET: &str = "the-secret-of-our-members";
+const OPTIONAL_SECRET: &str = "the-secret-of-our-members,unsigned";
 
 /// The holders of certificates: their names, whether they are valid for servers, and whether they name a host.
 const HOLDERS: [(&str, bool, bool); 4] =
@@ -78,14 +77,13 @@ fn expected(kind: Kind, path: &str, setup: Setup, caller: Caller) -> Outcome {
     let is_shared =
         setup.client_certificates && matches!(setup.peer_port, PeerPort::OneCa | PeerPort::Intermediate);
     let is_peer =
-        caller.secret == PRIVATE || caller.certificate.is_some_and(|name| name == "machine" || !is_shared);
+        caller.secret == SECRET || caller.certificate.is_some_and(|name| name == "machine" || !is_shared);
     let is_trusted = is_peer || !setup.users && !setup.client_certificates;
     let is_admitted = match setup.secret {
         "" => is_trusted,
-        PUBLIC => is_peer,
-        _ => caller.secret == PRIVATE,
+        _ => caller.secret == SECRET,
     };
-    let lacks_signature = [PRIVATE, PUBLIC].contains(&setup.secret) && caller.secret.is_empty();
+    let lacks_signature = setup.secret == SECRET && caller.secret.is_empty();
     match path {
         _ if setup.peer_port != PeerPort::Plain && caller.certificate.is_none() => Outcome::Refused,
         "/raft/probing" | "/raft/sending/" | "/members" | "/members/condition" | "/version"
@@ -162,12 +160,8 @@ impl Cluster {
         let (dir, ports) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| Port::reserve().unwrap()));
         issue(dir.path(), setup.peer_port);
         let mut cluster = Cluster { setup, dir, ports, process: None, token: String::new() };
-        // Only a member that has data starts with a public secret.
-        if setup.secret.contains(PUBLIC) {
-            cluster.restart("", flags);
-        }
         cluster.restart(setup.secret, flags);
-        if [PRIVATE, PUBLIC].contains(&setup.secret) {
+        if setup.secret == SECRET {
             logs(cluster.process.as_ref().unwrap(), "all members share a secret");
         }
         cluster.cairn("tenant set shop --prefix /shop/ --quota 1MiB");
@@ -284,7 +278,7 @@ impl Cluster {
         for certificate in
             holders.iter().map(|(name, ..)| Some(*name)).chain(holders.is_empty().then_some(None))
         {
-            for secret in ["", PRIVATE, PUBLIC].into_iter().filter(is_known) {
+            for secret in ["", SECRET].into_iter().filter(is_known) {
                 let tokens = &[false, true][..=self.setup.users.into()];
                 callers.extend(tokens.iter().map(|&is_root| Caller { certificate, secret, is_root }));
             }
@@ -373,7 +367,7 @@ fn check_setups(client_certificates: bool, peer_ports: &[PeerPort]) {
     for &peer_port in peer_ports {
         // These differ from `OneCa` only in which certificates count, so one secret is enough.
         let is_variant = client_certificates && ![PeerPort::Plain, PeerPort::OneCa].contains(&peer_port);
-        for secret in ["", PRIVATE, PUBLIC, BOTH].into_iter().take(if is_variant { 1 } else { 4 }) {
+        for secret in ["", SECRET, OPTIONAL_SECRET].into_iter().take(if is_variant { 1 } else { 3 }) {
             let mut cluster =
                 Cluster::start(Setup { client_certificates, peer_port, secret, users: false }, &[]);
             for users in [false, true] {
@@ -383,8 +377,7 @@ fn check_setups(client_certificates: bool, peer_ports: &[PeerPort]) {
                 cluster.check_all_cells();
                 let is_missing =
                     (users || client_certificates) && secret.is_empty() && peer_port == PeerPort::Plain;
-                let reported = ["PeerCredentialMissing", "SecretPublic"].map(|name| cluster.reports(name));
-                assert_eq!(reported, [is_missing, secret.contains(PUBLIC)], "{:?}", cluster.setup);
+                assert_eq!(cluster.reports("PeerCredentialMissing"), is_missing, "{:?}", cluster.setup);
             }
         }
     }
@@ -443,7 +436,7 @@ fn a_replica_needs_a_machines_certificate_and_is_logged() {
 fn status_names_the_secret_if_the_members_certificate_could_be_a_clients() {
     let mut cluster = with_certificates(PeerPort::OneCa, &[]);
     let [cert, key, _] = cluster.tls_flags("peer-client-", "peers", "serverless");
-    for secret in ["", PRIVATE] {
+    for secret in ["", SECRET] {
         cluster.restart(secret, &[&cert, &key]);
         let status = cluster.cairn("status").split_whitespace().collect::<Vec<_>>().join(" ");
         let is_named = status.contains("could be a client's") && status.contains("ETCD_CLUSTER_SECRET");

@@ -136,17 +136,15 @@ fn the_peer_port_redirects_paths_with_extra_slashes() {
 }
 
 #[test]
-fn a_template_without_its_secret_stops_only_a_first_start() {
+fn a_template_without_its_secret_stops_every_start() {
     let directory = tempfile::tempdir().unwrap();
     let start = |secret: &str| {
         let variable = format!("ETCD_CLUSTER_SECRET=# Ansible managed\n{secret}");
         member(directory.path(), &[&variable])
     };
-    for _ in 0..2 {
-        assert!(refusal(&mut start("")).contains("the cluster secret is easy to guess"));
-    }
+    assert!(refusal(&mut start("")).contains("it is easy to guess"));
     drop(serving(&mut start("0123456789abcdef")));
-    drop(serving(&mut start("")));
+    assert!(refusal(&mut start("")).contains("it is easy to guess"));
 }
 
 /// The start script of a common image follows the log until these words come, and then adds the member again.

@@ -138,18 +138,6 @@ impl Route {
     }
 }
 
-/// A cluster secret, by what knowing it proves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Secrecy {
-    /// There is none.
-    #[default]
-    None,
-    /// A comment or the manual's example. It keeps the members together, and proves nothing.
-    Public,
-    /// Any other.
-    Private,
-}
-
 /// A certificate that a port has verified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Certificate {
@@ -165,8 +153,8 @@ pub enum Certificate {
 /// What a caller has shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// The secret that has signed the request.
-    pub signature: Secrecy,
+    /// The request is signed with the cluster secret.
+    pub is_signed: bool,
     /// The certificate of the connection.
     pub certificate: Certificate,
     /// The request has the token of a user with the role `root`.
@@ -176,7 +164,7 @@ pub struct Caller {
 impl Caller {
     /// Whether it has a peer's credential.
     pub fn is_peer(self) -> bool {
-        self.signature == Secrecy::Private || self.certificate == Certificate::Peer
+        self.is_signed || self.certificate == Certificate::Peer
     }
 }
 
@@ -187,8 +175,8 @@ pub struct Policy {
     pub has_users: bool,
     /// The client port requires certificates.
     pub has_client_certificates: bool,
-    /// The best of the member's secrets.
-    pub secret: Secrecy,
+    /// The member has a cluster secret.
+    pub has_secret: bool,
     /// `--metrics-tenant-names`.
     pub publishes_tenants: bool,
 }
@@ -208,8 +196,6 @@ const NO_CREDENTIAL: &str = "this request needs the cluster secret or a peer cer
     and this machine the same ETCD_CLUSTER_SECRET";
 const NO_SECRET: &str = "the members of this cluster share a secret, which this machine does not have: give \
     this machine the same ETCD_CLUSTER_SECRET";
-const PUBLIC_SECRET: &str = "the cluster secret is a comment or the example from the manual, so it admits no \
-    machine: replace ETCD_CLUSTER_SECRET on the members and this machine";
 const CLIENTS_CERTIFICATE: &str = "one CA signs for clients and peers, and this machine's certificate could \
     be a client's: give this machine a certificate that is valid for servers and names its host, or give the \
     members and this machine the same ETCD_CLUSTER_SECRET";
@@ -218,17 +204,13 @@ const NO_TENANT_NAMES: &str = "the names of tenants need --metrics-tenant-names"
 /// Decides a request that has the signature that [`Route::needs_signature`] asks for.
 pub fn decide(route: Route, caller: Caller, policy: Policy) -> Verdict {
     let is_closed = policy.has_users || policy.has_client_certificates;
-    let no_peer = (!caller.is_peer()).then_some(match caller {
-        _ if policy.secret == Secrecy::Public || caller.signature == Secrecy::Public => PUBLIC_SECRET,
-        Caller { certificate: Certificate::Client, .. } => CLIENTS_CERTIFICATE,
-        _ => NO_CREDENTIAL,
+    let no_peer = (!caller.is_peer()).then_some(match caller.certificate {
+        Certificate::Client => CLIENTS_CERTIFICATE,
+        Certificate::None | Certificate::Peer => NO_CREDENTIAL,
     });
-    let not_admitted = match (policy.secret, caller.signature) {
-        (Secrecy::Private, Secrecy::Private) => None,
-        (Secrecy::Private, Secrecy::Public) => Some(PUBLIC_SECRET),
-        (Secrecy::Private, Secrecy::None) => Some(NO_SECRET),
-        (Secrecy::Public, _) => no_peer,
-        (Secrecy::None, _) => no_peer.filter(|_| is_closed),
+    let not_admitted = match policy.has_secret {
+        true => (!caller.is_signed).then_some(NO_SECRET),
+        false => no_peer.filter(|_| is_closed),
     };
     let refuse = |reason: Option<&'static str>| reason.map_or(Verdict::Serve, Verdict::Refuse);
     match route.rule() {

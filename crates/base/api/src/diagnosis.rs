@@ -13,7 +13,6 @@ pub use causes::causes;
 
 use crate::cairnpb::{OverviewResponse, Peer, Problem, Tenant};
 use crate::problems::Kind;
-use crate::releases;
 
 /// What is known about a member, or about a replica that was asked.
 #[derive(Clone, Copy, Debug)]
@@ -92,12 +91,6 @@ pub fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
                     .to_owned(),
             );
         }
-    }
-    if releases::is_unsupported(&own.cairn_version) {
-        let version = &own.cairn_version;
-        let fact =
-            format!("It runs Cairn {version}, but this release supports only 0.7.0 and later beside it.");
-        found.push(Kind::ReleaseUnsupported.advise(fact));
     }
     let is_scheduled = own.backup.is_some() && !own.is_replica;
     if let Some((name, _)) = leader.filter(|(_, leader)| is_scheduled && leader.backup.is_none()) {

@@ -46,7 +46,6 @@ mod method;
 pub mod problems;
 pub mod raft_request;
 pub mod raw_text;
-pub mod releases;
 pub mod secrets;
 pub mod tenants;
 mod txn_request;

@@ -61,7 +61,6 @@ problems! {
     ElectionsRepeat: Warning, "cairn check cluster", "Check the members' disk latency, CPU load and network latency.";
     BadLink: Warning, "cairn check cluster", "Check the network, its MTU, and the load of both machines.";
     MemberBehind: Warning, "cairn check cluster", "Check its disk and its network.";
-    ReleaseUnsupported: Error, "cairn status", "Upgrade all members to 0.7.0 first, or stop all members and upgrade them together.";
 
     QuotaReached: Critical, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
     DataDiffers: Critical, "cairn status", "Replace the member that `cairn status` names, or restart all members with `--auto-repair`.";
@@ -82,7 +81,6 @@ problems! {
     CertificateExpires: Error, "cairn check cluster", "Renew the certificates before they expire (`cairn init`, then `cairn apply`). Members reload the files without a restart.";
     CertificateReloadFails: Error, "journalctl -u cairn -u etcd -n 100", "Correct the file before the next restart.";
     SecretDiffers: Error, "cairn status", "Give all members the same cluster secret (`cairn apply`).";
-    SecretPublic: Critical, "cairn status", "Set a new cluster secret on all members and replicas: first `NEW,OLD`, and then `NEW`.";
     PeerCredentialMissing: Warning, "cairn status", "Set the same `ETCD_CLUSTER_SECRET` on all members and replicas, and restart them one at a time.";
     PasswordIgnored: Error, "cairn auth status", "Run `cairn user add root` and `cairn auth enable`, or remove the variable.";
     RevocationsDiffer: Warning, "cairn status", "Give all members and replicas the same revocation lists (`cairn apply`).";
@@ -130,7 +128,6 @@ impl Kind {
         Kind::ClusterDown,
         Kind::MemberDown,
         Kind::MemberBehind,
-        Kind::ReleaseUnsupported,
         Kind::RevocationsDiffer,
         Kind::ClocksDiffer,
         Kind::BackupMissing,

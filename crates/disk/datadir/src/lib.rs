@@ -15,8 +15,8 @@
 //! Runbooks for etcd move `member` away and expect an empty directory. So nothing is stored beside `member`, except by a
 //! [`Replacement`] of it or a restore. [`Listing::contents`] decides what a directory holds.
 //!
-//! One checksummed superblock would be simpler than separate files, but 0.7.0 must be able to open the directory
-//! after a rollback. So the names and encodings are those of 0.7.0.
+//! One checksummed superblock would be simpler than separate files, but the last release must be able to open the
+//! directory after a rollback. So the names and encodings are those of that release.
 //!
 //! All I/O goes through a [`FileSystem`], so the simulator can cut the power at every step.
 

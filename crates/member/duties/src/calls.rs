@@ -64,7 +64,7 @@ pub fn policy(member: &impl LocalMember) -> Policy {
     Policy {
         has_users: member.engine().shared().auth.is_enabled(),
         has_client_certificates: member.settings().has_client_certificates,
-        secret: member.settings().secret.secrecy(),
+        has_secret: member.settings().secret.is_set(),
         publishes_tenants: member.settings().metrics_tenant_names,
     }
 }
@@ -78,7 +78,7 @@ pub fn refusal(member: &impl LocalMember, route: Route, caller: Caller) -> Optio
 /// True if members with the settings of this one would refuse its repair, and a new machine with its credentials.
 pub fn lacks_credential(host: &impl RepairHost) -> bool {
     let policy = policy(host);
-    let own = Caller { signature: policy.secret, certificate: host.certificate(), is_root: false };
+    let own = Caller { is_signed: policy.has_secret, certificate: host.certificate(), is_root: false };
     access::decide(Route::Repair, own, policy) != Verdict::Serve
 }
 

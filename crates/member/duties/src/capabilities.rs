@@ -16,9 +16,6 @@ use replica::wire;
 use crate::calls::{addressed, keep_history};
 use crate::{MembershipHost, Signing, membership};
 
-/// Members report this number. Below it, 0.7.0 refuses write rates, and does not check that a member shares the backup folder.
-pub(crate) const LOG_LEVEL: u32 = 2;
-
 /// A group of entries that a member understands or does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Capability {

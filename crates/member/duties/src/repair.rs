@@ -38,7 +38,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use api::access::{Certificate, Secrecy};
+use api::access::Certificate;
 use api::etcdserverpb::AlarmType;
 use api::etcdserverpb::alarm_request::AlarmAction;
 use backend::Backend;
@@ -315,8 +315,8 @@ async fn request_until_removed(host: &impl RepairHost, damage: &str) {
         }
         record_members(host).await;
         let (text, now) = (damage.to_owned(), host.unix_time());
-        let (is_forced, has_secret) =
-            (host.settings().has_force_flag(), host.settings().secret.secrecy() == Secrecy::Private);
+        let is_forced = host.settings().has_force_flag();
+        let has_secret = host.settings().secret.is_set();
         let recorded = change_files(host, move |files, _| match is_forced {
             true => Err(Obstacle::ForcedNewCluster),
             false => record_damage(files, has_secret, now, &text).and_then(|()| files.check_replaceable()),

@@ -27,7 +27,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use api::access::Secrecy;
 use ring::hmac;
 
 /// The shortest secret. Whoever has recorded a signature can try all shorter ones.
@@ -39,16 +38,14 @@ const UNSIGNED: &str = "unsigned";
 /// The beginnings of comments, and of the lines around a PEM block.
 const COMMENT_MARKS: [&str; 10] = ["#", ";", "//", "--", "/*", "* ", "% ", "<!--", "{#", "=="];
 
-/// An example that the manual has published. 0.7.0 keeps running with it.
+/// An example that the manual has published.
 const PLACEHOLDER: &str = "put-the-generated-secret-here";
 
 /// The secret that the members of a cluster share, if there is one. While it is changed there are two: what is signed with
 /// either is taken.
 #[derive(Clone, Default)]
 pub struct Secret {
-    /// The private ones come first, so that they sign wherever the other end knows one.
     keys: Vec<hmac::Key>,
-    private: usize,
     takes_unsigned: bool,
     comments: usize,
     /// All clones share it.
@@ -57,7 +54,7 @@ pub struct Secret {
 
 impl Secret {
     /// Reads secrets that are separated by commas or line ends, so that the end of a file's last line does not count.
-    /// Comment lines are skipped, unless there is nothing else: see [`Secret::is_public`].
+    /// Comment lines are skipped. A comment is never a secret, and neither is the example from the manual.
     ///
     /// # Errors
     /// Why the text is no secret. The message does not contain it.
@@ -82,6 +79,12 @@ impl Secret {
         for (word, is_public) in words {
             if word == UNSIGNED {
                 secret.takes_unsigned = true;
+            } else if is_public {
+                return Err(format!(
+                    "it is easy to guess, because a comment or the example from the manual is in the place of a \
+                     secret; {ADVICE}. If a cluster already runs with this secret, replace the secret on Cairn \
+                     0.8.0 before the upgrade"
+                ));
             } else if !word.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
                 return Err(format!("it contains characters other than printable ASCII; {ADVICE}"));
             } else if word.len() < SHORTEST {
@@ -89,9 +92,7 @@ impl Secret {
                 let what = if is_list { "it is read as a list of secrets, and one of them" } else { "it" };
                 return Err(format!("{what} has fewer than {SHORTEST} characters; {ADVICE}"));
             } else {
-                let place = if is_public { secret.keys.len() } else { secret.private };
-                secret.keys.insert(place, hmac::Key::new(hmac::HMAC_SHA256, word.as_bytes()));
-                secret.private += usize::from(!is_public);
+                secret.keys.push(hmac::Key::new(hmac::HMAC_SHA256, word.as_bytes()));
             }
         }
         if secret.keys.is_empty() {
@@ -107,25 +108,6 @@ impl Secret {
     /// True if there is a secret.
     pub fn is_set(&self) -> bool {
         !self.keys.is_empty()
-    }
-
-    /// True if a comment or the manual's example is among the secrets. It connects members, but admits no machine.
-    pub fn is_public(&self) -> bool {
-        self.private < self.keys.len()
-    }
-
-    /// What the best of the secrets proves.
-    pub fn secrecy(&self) -> Secrecy {
-        self.secrecy_of(0)
-    }
-
-    /// What the key at this place proves.
-    pub(crate) fn secrecy_of(&self, place: usize) -> Secrecy {
-        match self.keys.get(place) {
-            None => Secrecy::None,
-            Some(_) if place < self.private => Secrecy::Private,
-            Some(_) => Secrecy::Public,
-        }
     }
 
     /// The number of secrets. Each of them admits a peer.
@@ -260,39 +242,34 @@ mod tests {
             for text in [format!("{comment}\n{ONE}\n"), format!("{ONE}\r\n\r\n{comment}")] {
                 assert_eq!(shown(&text), "Secret(1)", "{text}");
                 assert_eq!(signature(&text), signature(ONE), "{text}");
-                assert!(!Secret::parse(&text).unwrap().is_public(), "{text}");
             }
         }
     }
 
-    /// 0.7.0 has these keys for the same texts, and one shared key connects two members.
+    /// The last release has these keys for the same texts, and one shared key connects two members.
     #[test]
     fn an_upgraded_member_shares_a_key_with_the_others() {
-        for (text, key, is_public) in [
-            ("#123456789abcdef", "#123456789abcdef", false),
-            ("//23456789abcde=\nunsigned", "//23456789abcde=", false),
-            ("#123456789abcdef, fedcba9876543210", "#123456789abcdef", false),
-            ("# Ansible managed\n#123456789abcdef", "#123456789abcdef", false),
-            ("# Ansible managed\n'0123456789abcdef'", "'0123456789abcdef'", false),
-            ("# Ansible managed\nseven stones on a hill", "seven stones on a hill", false),
-            ("# Ansible managed\n\n", "# Ansible managed", true),
-            (PLACEHOLDER, PLACEHOLDER, true),
+        for (text, key) in [
+            ("#123456789abcdef", "#123456789abcdef"),
+            ("//23456789abcde=\nunsigned", "//23456789abcde="),
+            ("#123456789abcdef, fedcba9876543210", "#123456789abcdef"),
+            ("# Ansible managed\n#123456789abcdef", "#123456789abcdef"),
+            ("# Ansible managed\n'0123456789abcdef'", "'0123456789abcdef'"),
+            ("# Ansible managed\nseven stones on a hill", "seven stones on a hill"),
         ] {
             let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
             assert!(hmac::verify(&key, b"x", &signature(text)).is_ok(), "{text}");
-            assert_eq!(Secret::parse(text).unwrap().is_public(), is_public, "{text}");
         }
-        assert_eq!(shown("0123456789abcdef,# Ansible managed"), "Secret(2)", "to rotate it away");
     }
 
     #[test]
-    fn a_private_secret_signs_while_a_public_one_is_rotated_away() {
-        for public in [PLACEHOLDER, "# Ansible managed", "# Managed by Puppet, do not edit it by hand"] {
-            assert_eq!(Secret::parse(public).unwrap().secrecy(), Secrecy::Public, "{public}");
-            let both = Secret::parse(&format!("{ONE},{public}")).unwrap();
-            assert!(both.is_public() && both.private == 1, "{public}");
+    fn a_comment_or_the_example_is_refused_also_beside_a_real_secret() {
+        for public in [PLACEHOLDER, "# Ansible managed\n\n", "# Managed by Puppet, do not edit it by hand"] {
+            for text in [public.to_owned(), format!("{ONE},{public}")] {
+                let why = Secret::parse(&text).unwrap_err();
+                assert!(why.contains("easy to guess") && !why.contains(ONE), "{text}: {why}");
+            }
         }
-        assert_eq!(signature(&format!("{PLACEHOLDER},{ONE}")), signature(ONE));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use api::access::{Caller, Certificate, Port, Route, Secrecy};
+use api::access::{Caller, Certificate, Port, Route};
 use bytes::Bytes;
 use go::page;
 use http::header::{CONNECTION, CONTENT_TYPE};
@@ -192,15 +192,15 @@ fn admit(
     let signed = guest.check(&request);
     let route = Route::find(Port::Peer, request.uri().path());
     let is_demanded = hub.settings.secret.is_demanded() && route.is_none_or(Route::needs_signature);
-    let caller = |signature| Caller { signature, certificate, is_root: false };
+    let caller = |is_signed| Caller { is_signed, certificate, is_root: false };
     let why = match signed {
         Ok(Some(signed)) => {
-            request.extensions_mut().insert(caller(hub.settings.secret.secrecy_of(signed.key)));
+            request.extensions_mut().insert(caller(true));
             request.extensions_mut().insert(signed);
             return Ok(request);
         }
         Ok(None) if !is_demanded => {
-            request.extensions_mut().insert(caller(Secrecy::None));
+            request.extensions_mut().insert(caller(false));
             return Ok(request);
         }
         Ok(None) => UNSIGNED,

@@ -232,8 +232,6 @@ pub(crate) struct Guest(Mutex<Option<Session>>);
 pub(crate) struct Signed {
     digest: String,
     session: Session,
-    /// The place of the key that has signed, among those of the secret.
-    pub(crate) key: usize,
 }
 
 /// A signature that is wrong.
@@ -274,13 +272,9 @@ impl Guest {
         let head = session.head(request.method(), target(request), request.headers());
         let signature = unhex(signature).map_err(|_| Forged)?;
         let key =
-            session.keys.iter().position(|key| hmac::verify(key, &head, &signature).is_ok()).ok_or(Forged)?;
+            session.keys.iter().find(|key| hmac::verify(key, &head, &signature).is_ok()).ok_or(Forged)?;
         let digest = identity::text(request.headers(), &DIGEST).to_owned();
-        Ok(Some(Signed {
-            digest,
-            key,
-            session: Session { keys: vec![session.keys[key].clone()], ..session.clone() },
-        }))
+        Ok(Some(Signed { digest, session: Session { keys: vec![key.clone()], ..session.clone() } }))
     }
 }
 

@@ -38,7 +38,6 @@ pub async fn download<Stored: Future<Output = io::Result<()>>>(
             continue;
         };
         let Response { source, refusal, piece, .. } = response?;
-        source.check_release().map_err(Error::Refused)?;
         series.address(Some(&source));
         refusal.map_or(Ok(()), |refusal| Err(Error::Refused(refusal)))?;
         let piece = piece.ok_or_else(malformed)?;

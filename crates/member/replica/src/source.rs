@@ -158,11 +158,6 @@ async fn snapshot(
     next: NextPiece,
     cursor: &mut Cursor,
 ) -> Result<Response, Refusal> {
-    if !next.accepts_pairs {
-        let text =
-            "sends no snapshot to a replica that runs a release of Cairn before 0.7.0. Upgrade this replica";
-        return Err(Refusal::new(Reason::Incompatible, text));
-    }
     if next.transfer == 0 {
         // A large state is measured for a while before its index is known.
         host.feed().note_position(request.replica, applied(host), host.now());

@@ -293,7 +293,6 @@ impl Upstream {
         };
         let limit = if is_feed { limit } else { limit.max(host.timeouts().1) };
         let mut response = clock::race(host.send(url, request, limit), abandoned).await?;
-        response.source.check_release().map_err(Error::Refused)?;
         // Such a source cannot tell its successor from a rival, and would advise accordingly.
         if response.refusal.is_some() && describe(host).continues(response.source.incarnation) {
             return Err(Error::Refused(Refusal::new(

@@ -221,7 +221,7 @@ pub struct NextPiece {
     /// The bytes that the replica wants at a time; 0 leaves that to the source.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// Always true, since a source of 0.7.0 otherwise sends etcd's format. A replica that leaves it out is refused.
+    /// Always true, since a source of 0.8.0 refuses a replica that leaves it out.
     #[prost(bool, tag = "4")]
     pub accepts_pairs: bool,
 }
@@ -313,7 +313,7 @@ pub struct Source {
     /// Its applied index.
     #[prost(uint64, tag = "9")]
     pub applied: u64,
-    /// Always true, since a replica of 0.7.0 otherwise overlaps no requests. See [`Source::check_release`].
+    /// Always true, since a replica of 0.8.0 refuses a source that leaves it out.
     #[prost(bool, tag = "10")]
     pub keeps_turns: bool,
     /// Whether it is a replica whose history its own source has abandoned.
@@ -325,12 +325,6 @@ impl Source {
     /// Whether this source has all revisions of `incarnation`, after a planned promotion.
     pub fn continues(&self, incarnation: u64) -> bool {
         self.is_continuous && self.predecessor == incarnation
-    }
-
-    /// Refuses a source that ignores [`Request::turn`]. It may still be greeted, so that no running cluster is taken for absent.
-    pub(crate) fn check_release(&self) -> Result<(), Refusal> {
-        let text = "cannot be a source: it runs a release of Cairn before 0.7.0. Upgrade the source first";
-        self.keeps_turns.then_some(()).ok_or_else(|| Refusal::new(Reason::Incompatible, text))
     }
 }
 

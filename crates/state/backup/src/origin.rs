@@ -32,7 +32,7 @@ pub struct Origin {
 pub struct Failover {
     /// The incarnation of that cluster.
     pub predecessor: u64,
-    /// When the promotion began, in milliseconds since 1970. Only members of release 0.7.0 use it.
+    /// When the promotion began, in milliseconds since 1970. Release 0.8.0 cannot read an origin without it.
     pub at: u64,
     /// The new incarnation. Release 0.7.0 stores none, and did not ask its operator: its promotion may have been a drill.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sim::replicas::distance::{self, Distance, Field};
+use sim::replicas::distance::{self, Distance};
 use sim::replicas::run;
 
 /// 40 MB behind, at 80 ms and 100 Mbit/s.
@@ -13,7 +13,6 @@ const FAR: Distance = Distance {
     backlog: 40_000_000,
     entry_bytes: 10_000,
     is_snapshot: false,
-    lacks: None,
 };
 
 #[test]
@@ -50,25 +49,10 @@ fn a_byte_crosses_any_link_once() {
             backlog: 4_000_000,
             entry_bytes: 1_000 << random.below(11u64),
             is_snapshot: seed % 2 == 0,
-            lacks: None,
         };
         let measures = distance::run(seed, far).unwrap();
         assert!(measures.sent < far.backlog * 11 / 10, "{far:?} {measures:?}");
     });
-}
-
-#[test]
-fn a_replica_or_a_source_that_lacks_a_field_of_0_7_0_is_refused() {
-    for (field, is_snapshot, advice) in [
-        (Field::AcceptsPairs, true, "Upgrade this replica"),
-        (Field::KeepsTurns, true, "Upgrade the source first"),
-        (Field::KeepsTurns, false, "Upgrade the source first"),
-    ] {
-        let far = Distance { backlog: 100_000, is_snapshot, ..FAR };
-        distance::run(1, far).unwrap();
-        let failure = distance::run(1, Distance { lacks: Some(field), ..far }).unwrap_err();
-        assert!(failure.contains("stays at entry 1:") && failure.contains(advice), "{failure}");
-    }
 }
 
 #[test]

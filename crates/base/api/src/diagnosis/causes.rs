@@ -8,7 +8,7 @@ use crate::etcdserverpb::AlarmType;
 use crate::problems::{Kind, Severity};
 
 /// States of the whole cluster, of which each member reports its own view.
-const SHARED: [Kind; 10] = [
+const SHARED: [Kind; 9] = [
     Kind::NoLeader,
     Kind::MemberListsDiffer,
     Kind::Fenced,
@@ -17,7 +17,6 @@ const SHARED: [Kind; 10] = [
     Kind::NotCompacted,
     Kind::TenantShortOfSpace,
     Kind::AuthenticationOff,
-    Kind::SecretPublic,
     Kind::PeerCredentialMissing,
 ];
 

@@ -86,22 +86,6 @@ fn an_absent_member_is_one_entry_also_before_its_links_close() {
 }
 
 #[test]
-fn each_member_before_0_7_0_is_named_with_the_way_on() {
-    let of = |versions: [&str; 3]| {
-        let with = |(id, version): (u64, &str)| OverviewResponse {
-            cairn_version: version.to_owned(),
-            ..member(id, 1, Vec::new())
-        };
-        shown(&Vec::from_iter((1..).zip(versions).map(with)))
-    };
-    let found = of(["0.6.0", "0.7.0", "0.6.0"]);
-    let [old] = &found[..] else { panic!("{found:?}") };
-    assert!(old.starts_with("ReleaseUnsupported m1,m3: It runs Cairn 0.6.0"), "{old}");
-    assert!(old.ends_with(Kind::ReleaseUnsupported.next_step()), "{old}");
-    assert_eq!(of(["", "0.10.0", "1.0.0"]), [""; 0]);
-}
-
-#[test]
 fn a_cut_link_is_one_entry_with_both_directions() {
     let peers = vec![Peer { id: 2, dial_failure: "no route".to_owned(), ..Peer::default() }];
     let first = OverviewResponse { peers, ..member(1, 3, vec![lost("m2")]) };

@@ -280,11 +280,12 @@ fn cluster(goal: &Goal, facts: &Facts) -> Result<(), String> {
     Ok(())
 }
 
-/// This run supports the running releases, has locked a majority, and can do without the machines that it cannot change. An error gives the reason of each.
+/// This run has locked a majority, and can do without the machines that it cannot change. An error gives the
+/// reason for each of those machines.
 pub(super) fn reach(goal: &Goal, facts: &Facts) -> Result<(), String> {
     let creates =
         || if is_empty(goal, facts) && !goal.is_files_only { creation(goal, facts) } else { Ok(()) };
-    releases(facts).and_then(|()| quorum(goal, facts)).and_then(|()| creates()).map_err(|mut text| {
+    quorum(goal, facts).and_then(|()| creates()).map_err(|mut text| {
         for (host, why) in
             facts.machines.iter().filter_map(|(host, machine)| Some((host, machine.as_ref().err()?)))
         {
@@ -292,19 +293,6 @@ pub(super) fn reach(goal: &Goal, facts: &Facts) -> Result<(), String> {
         }
         text
     })
-}
-
-fn releases(facts: &Facts) -> Result<(), String> {
-    let old = listed(facts.servers.keys().filter(|host| {
-        facts.server(host).is_some_and(|server| api::releases::is_unsupported(&server.version))
-    }));
-    refuse_if!(
-        !old.is_empty(),
-        "a release before 0.7.0 runs on {old}, and this release does not support it. Upgrade to 0.7.0 first, \
-         with the `cairn apply` and the package of 0.7.0. Or upgrade all machines together: save a snapshot, \
-         run `sudo systemctl stop cairn` on each, and run `cairn apply` with the new --package"
-    );
-    Ok(())
 }
 
 fn quorum(goal: &Goal, facts: &Facts) -> Result<(), String> {

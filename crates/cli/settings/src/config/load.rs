@@ -159,7 +159,7 @@ fn configure(
     config.member.volume_warning = container.as_ref().and_then(|image| image.volume_warning(&config.member));
     notes.extend(config.member.volume_warning.iter().map(|warning| Note::new(Level::Warn, warning)));
     config.member.duties.secret = secret::read(given, env, system, notes)?;
-    secret::review(&config, found.is_vacant(), notes)?;
+    secret::review(&config.member.duties.secret, notes);
     notes.extend(secret::warnings(&config));
     if gates::is_on(&given.text("feature-gates"), "SetMemberLocalAddr") {
         let message = "the feature gate SetMemberLocalAddr has no effect; the operating system chooses the \

@@ -61,21 +61,8 @@ fn parse(text: &str, source: &str) -> Result<Secret, String> {
     Secret::parse(text).map_err(|why| format!("{source} does not contain a valid cluster secret: {why}"))
 }
 
-/// Reports a secret that may admit more than the operator intends.
-///
-/// # Errors
-/// It is public, and this is the first start. A member that has run keeps it, since its peers may know no other.
-pub fn review(config: &Config, is_new: bool, notes: &mut Vec<Note>) -> Result<(), Invalid> {
-    const PUBLIC: &str = "the cluster secret is easy to guess: it is a comment line or the example from the \
-        manual. Generate a new secret with `openssl rand -hex 32`. In a running cluster, set the secret to \
-        `NEW,OLD` on all members, and then to `NEW`";
-    let secret = &config.member.duties.secret;
-    if secret.is_public() {
-        if is_new {
-            return Err(Invalid::new([NAME, FILE], PUBLIC));
-        }
-        notes.push(Note::new(Level::Warn, PUBLIC));
-    }
+/// Reports skipped comments, and secrets that may admit more than the operator intends.
+pub fn review(secret: &Secret, notes: &mut Vec<Note>) {
     if secret.comments() > 0 {
         let message = "ignoring comment lines in the cluster secret";
         notes.push(Note::new(Level::Info, message).with("lines", secret.comments()));
@@ -85,7 +72,6 @@ pub fn review(config: &Config, is_new: bool, notes: &mut Vec<Note>) -> Result<()
             secret once all members use the new one";
         notes.push(Note::new(Level::Warn, message).with("secrets", secret.count()));
     }
-    Ok(())
 }
 
 /// Warnings of a peer port that accepts others than the members.

@@ -22,9 +22,6 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Wish {
     member: u64,
     seconds: u64,
-    /// [`capabilities::LOG_LEVEL`].
-    #[serde(default)]
-    pub(crate) log_level: u32,
 }
 
 /// The member's `--keep-history` in whole seconds.
@@ -33,7 +30,7 @@ pub(crate) fn own(member: &impl LocalMember) -> u64 {
 }
 
 pub(super) fn respond(member: &impl LocalMember) -> Response<Bytes> {
-    let wish = Wish { member: member.id(), seconds: own(member), log_level: capabilities::LOG_LEVEL };
+    let wish = Wish { member: member.id(), seconds: own(member) };
     reply(StatusCode::OK, JSON, serde_json::to_vec(&wish).expect("numbers make JSON"))
 }
 

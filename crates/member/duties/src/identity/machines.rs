@@ -41,7 +41,6 @@ pub(crate) fn describe(host: &impl IdentityHost) -> Description {
         revision: host.store().current_revision(),
         is_recovered: shared.recovered.is_set(),
         serves_for: shared.serves_since.get().map(|since| host.now().saturating_sub(*since)),
-        clock: host.unix_millis(),
     };
     Description {
         known: Known { cluster_id: host.engine().cluster_id(), members },

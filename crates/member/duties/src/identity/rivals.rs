@@ -25,8 +25,6 @@ pub struct Standing {
     pub is_recovered: bool,
     /// For how long it has served clients.
     pub serves_for: Option<Duration>,
-    /// Its wall clock, in milliseconds since 1970. Members of release 0.7.0 compute the age of a failover from it.
-    pub clock: u64,
 }
 
 /// Another process that has responded at the address of one of the cluster's machines.

@@ -34,11 +34,6 @@ const MAX_STANDBYS: usize = 256;
 struct Standbys {
     /// By peer URL: when the replica last reported that it follows this cluster, in milliseconds since 1970.
     reported: BTreeMap<String, u64>,
-    /// Release 0.7.0 needs these two to read the file after a rollback.
-    #[serde(skip_deserializing)]
-    had_leader_at: u64,
-    #[serde(skip_deserializing)]
-    outages: [(); 0],
     /// The reports by the clock of this process, as far as it has received them itself.
     #[serde(skip)]
     heard: BTreeMap<String, Duration>,
@@ -48,7 +43,6 @@ impl Standbys {
     fn note(&mut self, url: String, unix_millis: u64, now: Duration) {
         self.reported.insert(url.clone(), unix_millis);
         self.heard.insert(url, now);
-        self.had_leader_at = unix_millis;
         if self.reported.len() > MAX_STANDBYS {
             let oldest = self.reported.values().copied().min();
             self.reported.retain(|_, at| Some(*at) != oldest);
@@ -216,7 +210,7 @@ mod tests {
         assert_eq!(state.silent(start, None), ["a", "b"], "however long the member was down");
         state.note("a".to_owned(), 200, start + SECOND);
         let written = serde_json::to_string(&state).expect("numbers make JSON");
-        assert_eq!(written, r#"{"reported":{"a":200,"b":100},"had_leader_at":200,"outages":[]}"#);
+        assert_eq!(written, r#"{"reported":{"a":200,"b":100}}"#);
         assert_eq!(state.silent(start + SECOND + SILENT, Some(start)), ["b"]);
         assert_eq!(state.silent(start + FORGET - SECOND, Some(start)), ["a", "b"]);
         assert_eq!(state.silent(start + FORGET, Some(start)), ["a"]);

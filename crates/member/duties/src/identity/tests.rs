@@ -163,7 +163,6 @@ fn side(words: &str, first: u64) -> Vec<Description> {
             revision: number("revision=").unwrap_or(9).cast_signed(),
             is_recovered: !words.contains("recovering"),
             serves_for: number("serves=").map(Duration::from_secs),
-            ..Standing::default()
         }),
     };
     (first..first + number("running=").unwrap_or(voters)).map(describe).collect()

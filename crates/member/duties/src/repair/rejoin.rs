@@ -3,7 +3,6 @@
 use std::io;
 use std::time::Duration;
 
-use api::access::Secrecy;
 use clock::Clock;
 use futures_util::future::join_all;
 
@@ -52,7 +51,7 @@ pub fn begin(
     if !settings.auto_repair || settings.has_force_flag() {
         return Err(NotRepaired::Disabled);
     }
-    record_damage(files, settings.secret.secrecy() == Secrecy::Private, now, damage).map_err(|obstacle| {
+    record_damage(files, settings.secret.is_set(), now, damage).map_err(|obstacle| {
         log_refusal(damage, &obstacle.to_string());
         NotRepaired::Blocked(obstacle)
     })

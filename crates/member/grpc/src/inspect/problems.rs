@@ -160,11 +160,7 @@ fn authentication(member: &Member, _: &OverviewResponse, found: &mut Found) {
 fn credentials(member: &Member, _: &OverviewResponse, found: &mut Found) {
     let settings = &member.config().duties;
     let needs_peers = settings.auto_replace || member.cluster().members.len() > 1;
-    if settings.secret.is_public() {
-        let fact = "The cluster secret is a comment or the example from the manual, so anyone can act as a \
-                    member. It admits no new machine and no repair, and no replica can follow with it.";
-        found.0.push(Kind::SecretPublic.advise(fact));
-    } else if needs_peers && duties::calls::lacks_credential(member) {
+    if needs_peers && duties::calls::lacks_credential(member) {
         let lack = match duties::RepairHost::certificate(member) {
             api::access::Certificate::Client => {
                 "the members' certificates could be a client's: one CA signs both, and they are not valid for \

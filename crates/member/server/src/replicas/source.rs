@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::access::Secrecy;
 use api::etcdserverpb::AlarmType;
 use apply::Lineage;
 use bytes::Bytes;
@@ -67,8 +66,7 @@ pub(crate) async fn answer(member: &Arc<Member>, request: &http::Request<Bytes>)
             "replica-id" = format!("{id:x}"),
             name,
             "remote-addr" = remote.map(|remote| &*remote.0),
-            credential =
-                if caller.signature == Secrecy::Private { "cluster secret" } else { "peer certificate" },
+            credential = if caller.is_signed { "cluster secret" } else { "peer certificate" },
             "a new replica receives all data"
         );
     }

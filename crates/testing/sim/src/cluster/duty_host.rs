@@ -211,7 +211,7 @@ pub(crate) async fn respond(thread: &Thread<'_>, mut request: Request<Bytes>) ->
     }
     // All machines of a run have the same one.
     let caller =
-        access::Caller { signature: thread.member.duties.settings.secret.secrecy(), ..Default::default() };
+        access::Caller { is_signed: thread.member.duties.settings.secret.is_set(), ..Default::default() };
     request.extensions_mut().insert(caller);
     let route = access::Route::find(access::Port::Peer, request.uri().path()).expect("a path of the table");
     match duties::calls::refusal(thread, route, caller) {

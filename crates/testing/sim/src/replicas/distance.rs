@@ -25,17 +25,6 @@ pub struct Distance {
     pub entry_bytes: usize,
     /// Whether they come as a snapshot.
     pub is_snapshot: bool,
-    /// The field that the link removes from all messages.
-    pub lacks: Option<Field>,
-}
-
-/// A field that every supported release sets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Field {
-    /// That of a replica's request for a snapshot.
-    AcceptsPairs,
-    /// That of a source's description.
-    KeepsTurns,
 }
 
 /// What a run has measured.

@@ -14,7 +14,7 @@ use replica::wire::{Call, NextPiece, Piece, Position, Reason, Refusal, Request, 
 use replica::{Error, Feed, Host, Link, ReplicaHost, Upstream};
 use tokio::sync::oneshot;
 
-use super::distance::{Distance, Field};
+use super::distance::Distance;
 use super::{IMPOSTOR, MEMBERS, World};
 
 /// The entries that a log keeps.
@@ -107,10 +107,7 @@ impl Link for Process {
         self.world.random.borrow_mut().below(u64::MAX)
     }
 
-    async fn send(&self, url: &str, mut request: Request, limit: Duration) -> Result<Response, Error> {
-        if let Some(Call::Snapshot(next)) = &mut request.call {
-            next.accepts_pairs &= self.distance().lacks != Some(Field::AcceptsPairs);
-        }
+    async fn send(&self, url: &str, request: Request, limit: Duration) -> Result<Response, Error> {
         let (world, from, to) = (&self.world, self.number, url.parse().expect("a URL is a number"));
         let exchange = async {
             world.travel(from, to).await;
@@ -125,10 +122,9 @@ impl Link for Process {
             world.travel(to, from).await;
             response
         };
-        let mut response = clock::timeout(self, limit, exchange).await.unwrap_or(Err(Error::TimedOut))?;
+        let response = clock::timeout(self, limit, exchange).await.unwrap_or(Err(Error::TimedOut))?;
         if let Some(link) = &world.far_link {
             link.carry(world, response.encoded_len()).await;
-            response.source.keeps_turns &= link.distance.lacks != Some(Field::KeepsTurns);
         }
         Ok(response)
     }
