@@ -154,7 +154,7 @@ pub(crate) fn holds(kind: Kind) -> String {
         }
         Kind::Duration => "duration".to_owned(),
         Kind::Urls => "URLs".to_owned(),
-        Kind::Origins => "URLs or *".to_owned(),
+        Kind::Origins => "origins or *".to_owned(),
         Kind::Gates => "name=true,…".to_owned(),
         Kind::Set | Kind::List => "list".to_owned(),
     }

@@ -213,3 +213,44 @@ fn migrate_to_a_version_needs_a_stopped_member() {
         assert_eq!((is_ok, text.contains(expected.1)), (expected.0, true), "{text}");
     }
 }
+
+#[test]
+fn a_refused_web_page_is_logged_once_and_its_logged_origin_admits_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = |cors: &str| {
+        let flags =
+            ["--listen-client-urls=unix://client:1", "--log-outputs=stderr,server.log", "--cors", cors];
+        serving(member(directory.path(), &[]).args(flags))
+    };
+    let is_admitted = |request: &str, origin: &str| {
+        let mut connection = UnixStream::connect(directory.path().join("client:1")).unwrap();
+        let headers = format!("Host: admin.example\r\nOrigin: {origin}\r\nAccept-Language: en");
+        write!(connection, "{request} HTTP/1.0\r\n{headers}\r\n\r\n").unwrap();
+        let mut response = String::new();
+        connection.read_to_string(&mut response).unwrap();
+        response.to_ascii_lowercase().contains("access-control-allow-origin")
+    };
+    let pages = [
+        ("OPTIONS /v3/kv/range", "chrome-extension://abcdef", "add its origin to --cors"),
+        ("GET /version", "http://localhost:3000", "add its origin to --cors"),
+        ("POST /v3/kv/range", "null", "add null"),
+        ("GET /v3/watch", "https://admin.example:8443", "$host), or add the page's origin to --cors"),
+    ];
+    let running = start("");
+    for (request, origin, _) in pages {
+        assert!((0..3).all(|_| !is_admitted(request, origin)), "{origin}");
+    }
+    let log = || fs::read_to_string(directory.path().join("server.log")).unwrap();
+    testkit::wait_until("the last page is logged", || log().contains(pages[3].1));
+    drop(running);
+    let log = log();
+    let lines = Vec::from_iter(log.lines().filter(|line| line.contains("refused a web page")));
+    assert_eq!(lines.len(), pages.len(), "{log}");
+    for (line, (_, origin, remedy)) in lines.iter().zip(pages) {
+        assert!(line.contains(&format!(r#""origin":"{origin}""#)) && line.contains(remedy), "{line}");
+    }
+    let _running = start(&pages.map(|(_, origin, _)| origin).join(","));
+    for (_, origin, _) in pages {
+        assert!(is_admitted("OPTIONS /v3/kv/range", origin), "{origin}");
+    }
+}

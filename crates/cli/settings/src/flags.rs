@@ -80,7 +80,7 @@ pub enum Kind {
     Duration,
     /// URLs, separated by commas.
     Urls,
-    /// URLs, separated by commas, or `*`.
+    /// The origins of web pages, separated by commas, or `*`.
     Origins,
     /// etcd's feature gates, as `name=true,name=false`.
     Gates,
@@ -137,7 +137,10 @@ impl Kind {
             Kind::Urls => Url::parse_list(text).map(Value::Urls),
             Kind::Origins if text.is_empty() => Ok(Value::Words(Vec::new())),
             Kind::Origins if text == "*" => Ok(Value::Words(vec!["*".to_owned()])),
-            Kind::Origins => Url::parse_list(text).map(|urls| Value::Words(url::strings(&urls))),
+            Kind::Origins => {
+                let origins = text.split(',').map(url::parse_origin).collect::<Result<_, _>>()?;
+                Ok(Value::Words(sorted(origins)))
+            }
             Kind::Gates => gates::parse(text).map(|_| Value::Text(text.to_owned())),
             Kind::Set if text.is_empty() => Ok(Value::Words(Vec::new())),
             Kind::Set => Ok(Value::Words(sorted(words()))),

@@ -19,7 +19,7 @@ use crate::endpoints;
 use crate::json::socket::{self, WebSocket};
 use crate::json::{self, Json};
 use crate::member_ports::Settings;
-use crate::origins::Origins;
+use crate::origins::{self, Origins};
 use crate::probes::ProbeMetrics;
 
 /// Answers for a member. Cloning is cheap; every connection has a clone.
@@ -143,15 +143,18 @@ impl MemberAnswer {
         response
     }
 
-    /// Refuses a request for the API from a web page that is not admitted. Preflight requests change nothing.
+    /// Refuses a request for the API from a web page that is not admitted, and logs that page. Preflight requests and other
+    /// paths change nothing. They get a response, which the browser hides from the page.
     fn refuse_page(&self, request: &Request<()>, client: &Client) -> Option<Response<Bytes>> {
         let path = request.uri().path();
         let is_api = path.starts_with(json::PREFIX) || path.starts_with(console::api::PREFIX);
-        if !is_api || request.method() == Method::OPTIONS {
+        if !is_api && !origins::is_browser(request.headers()) {
             return None;
         }
         let refusal = self.0.origins.admit(request, client, self.0.member.auth().is_enabled()).err()?;
-        Some(page::error(StatusCode::FORBIDDEN, refusal.message()))
+        self.0.origins.log(request, refusal);
+        (is_api && request.method() != Method::OPTIONS)
+            .then(|| page::error(StatusCode::FORBIDDEN, refusal.message()))
     }
 
     /// Accepts a WebSocket, which is served by a task of its own.

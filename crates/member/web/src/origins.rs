@@ -8,16 +8,25 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use http::header::{
     ACCEPT_LANGUAGE, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ORIGIN, USER_AGENT,
 };
 use http::{HeaderMap, HeaderValue, Request};
+use parking_lot::Mutex;
 use ports::Client;
 
 use crate::access::{self, Access, FETCH_SITE, Names, host_name};
 use crate::console;
+
+/// Any page can cause refusals. So the log names an origin once in this time, and at most [`MAX_LOGGED`] origins.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_LOGGED: usize = 10;
+
+/// The most bytes of a header that are logged. A host name has up to 253.
+const MAX_LOGGED_BYTES: usize = 300;
 
 /// What tells the member's own pages and the admitted ones from all others.
 pub(crate) struct Origins {
@@ -29,12 +38,33 @@ pub(crate) struct Origins {
     advertised: BTreeSet<String>,
     /// The ports that serve clients.
     ports: BTreeSet<u16>,
+    logged: Mutex<LoggedOrigins>,
+}
+
+/// The refused origins that were logged within the last [`LOG_INTERVAL`], each with its time.
+#[derive(Default)]
+struct LoggedOrigins(Vec<(String, Instant)>);
+
+impl LoggedOrigins {
+    /// Adds an origin if it is to be logged now, and returns whether it has.
+    fn add(&mut self, origin: &str, now: Instant) -> bool {
+        self.0.retain(|(_, at)| now.saturating_duration_since(*at) < LOG_INTERVAL);
+        let is_due = self.0.len() < MAX_LOGGED && self.0.iter().all(|(logged, _)| logged != origin);
+        if is_due {
+            self.0.push((origin.to_owned(), now));
+        }
+        is_due
+    }
 }
 
 /// Why a page may not use the API.
 #[derive(Clone, Copy)]
 pub(crate) enum Refusal {
     OtherOrigin,
+    /// The origin is `null`, which does not identify a site.
+    NullOrigin,
+    /// `Host` is the origin without its port. That is a proxy's own page, or the page of another port.
+    PortMissing,
     UnknownName,
 }
 
@@ -43,6 +73,14 @@ impl Refusal {
         match self {
             Self::OtherOrigin => {
                 "this request comes from a web page of another origin; to admit that page, add its origin to --cors"
+            }
+            Self::NullOrigin => {
+                "this request comes from a file or a sandboxed page, whose origin is null; serve the page from a web \
+                 server and add its origin to --cors, or add null, which any web site can also send"
+            }
+            Self::PortMissing => {
+                "the origin of this web page has a port that the Host header lacks; make the proxy pass Host on with \
+                 its port (in nginx, $http_host instead of $host), or add the page's origin to --cors"
             }
             Self::UnknownName => {
                 "this member does not know the host name in the browser's address, which could be DNS rebinding; use \
@@ -56,7 +94,13 @@ impl Origins {
     pub(crate) fn new(access: &Access, client_urls: &[String], ports: BTreeSet<u16>) -> Self {
         let hosts = client_urls.iter().filter_map(|url| Some(url.split_once("://")?.1));
         let advertised = hosts.map(|host| host_name(host).to_ascii_lowercase()).collect();
-        Self { admitted: access.origins.clone(), hosts: access.hosts.clone(), advertised, ports }
+        Self {
+            admitted: access.origins.clone(),
+            hosts: access.hosts.clone(),
+            advertised,
+            ports,
+            logged: Mutex::default(),
+        }
     }
 
     /// Decides whether a request may use the JSON API, directly or as the console. `has_login`: a rebound page gains nothing.
@@ -94,11 +138,33 @@ impl Origins {
         if is_same && scheme == "http" && !has_login && self.may_be_rebound(host) {
             return Err(Refusal::UnknownName);
         }
-        verdict(match site {
+        let is_own = match site {
             Some(site) => site == "same-origin",
             // A proxy may have replaced the host. The console's API requires a header that only its own origin can send.
             None => is_console || is_same && (scheme == "https" || !client.is_secure),
-        })
+        };
+        if is_own {
+            Ok(())
+        } else if origin == "null" {
+            Err(Refusal::NullOrigin)
+        } else if site.is_none() && !is_same && without_port(page).eq_ignore_ascii_case(host) {
+            Err(Refusal::PortMissing)
+        } else {
+            Err(Refusal::OtherOrigin)
+        }
+    }
+
+    /// Logs the origin of a refused request, at a limited rate. A browser hides the response from the page, so only
+    /// the log can show the remedy.
+    pub(crate) fn log(&self, request: &Request<()>, refusal: Refusal) {
+        let Some(origin) = request.headers().get(ORIGIN) else { return };
+        let shortened =
+            |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_LOGGED_BYTES)]).into_owned();
+        let origin = shortened(origin.as_bytes());
+        if self.logged.lock().add(&origin, Instant::now()) {
+            let host = shortened(access::host(request).as_bytes());
+            tracing::warn!(origin, host, reason = refusal.message(), "refused a web page");
+        }
     }
 
     /// Whether a browser has reached a port of this member under a name that a stranger may own. Nobody owns an address, or a name
@@ -114,15 +180,17 @@ impl Origins {
             && !self.hosts.has(&name)
     }
 
-    /// The value of `Access-Control-Allow-Origin`, if `--cors` admits the page. `*` does not cover a browser with a certificate.
+    /// The value of `Access-Control-Allow-Origin`, if `--cors` admits the page. `*` and `null` admit any site, so they do
+    /// not cover a browser with a certificate.
     fn allowed_origin(&self, request: &Request<()>, client: &Client) -> Option<HeaderValue> {
+        let has_certificate = || client.common_name.is_some() && !access::has_proxy_header(request);
         if self.admitted.has("*") {
-            let has_certificate = client.common_name.is_some() && !access::has_proxy_header(request);
-            return (!has_certificate).then(|| HeaderValue::from_static("*"));
+            return (!has_certificate()).then(|| HeaderValue::from_static("*"));
         }
-        let origin = request.headers().get(ORIGIN)?;
+        let origin =
+            request.headers().get(ORIGIN).filter(|origin| *origin != "null" || !has_certificate())?;
         let text = origin.to_str().ok()?;
-        // Browsers leave out the scheme's default port, and the flag has etcd's form, with a port.
+        // Browsers leave out the scheme's default port, which etcd's form of the flag has.
         let port = if text.starts_with("https:") { 443 } else { 80 };
         (self.admitted.has(text) || self.admitted.has(&format!("{text}:{port}"))).then(|| origin.clone())
     }
@@ -139,7 +207,7 @@ impl Origins {
 }
 
 /// Whether a request with an origin is a browser's. A page may change `User-Agent`, but cannot remove the other two headers.
-fn is_browser(headers: &HeaderMap) -> bool {
+pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key(FETCH_SITE)
         || headers.contains_key(ACCEPT_LANGUAGE)
         || headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))

@@ -157,6 +157,32 @@ impl fmt::Display for Url {
     }
 }
 
+/// Parses an entry of `--cors`: a URL of etcd's flags, or an origin as a browser sends it, which has any scheme
+/// and may lack the port. Pages without an origin of their own send `null`, and some files send `file://`.
+///
+/// # Errors
+/// No browser sends this text.
+pub fn parse_origin(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    if let Ok(url) = Url::parse(text) {
+        return Ok(url.text);
+    }
+    if matches!(text, "null" | "file://") {
+        return Ok(text.to_owned());
+    }
+    let (scheme, rest) = split_scheme(text)?;
+    let authority = rest.strip_prefix("//").unwrap_or_default();
+    let (host, port) = split_host_port(authority).unwrap_or((authority, "0"));
+    let is_host = !host.is_empty() && !host.contains(['/', '?', '#', '@', '*', ' ']);
+    if scheme.is_empty() || !is_host || port.parse::<u16>().is_err() {
+        return Err(format!(
+            "{text:?} is not an origin; write a scheme and a host without a path or a wildcard, such as \
+             https://app.example"
+        ));
+    }
+    Ok(format!("{}://{authority}", scheme.to_ascii_lowercase()))
+}
+
 /// The URLs as one comma-separated list.
 pub fn join(urls: &[Url]) -> String {
     strings(urls).join(",")
@@ -197,6 +223,26 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+
+    #[test]
+    fn every_origin_that_a_browser_sends_can_be_named() {
+        for scheme in ["http", "https", "chrome-extension", "safari-web-extension", "tauri", "ms-appx-web"] {
+            for host in ["localhost", "app.example", "10.0.0.1", "[::1]", "0F1E-2D3C", "."] {
+                for port in ["", ":443", ":3000"] {
+                    let origin = format!("{scheme}://{host}{port}");
+                    assert_eq!(parse_origin(&format!(" {origin}")).unwrap(), origin);
+                    assert!(parse_origin(&format!("{origin}/")).is_err(), "{origin}");
+                }
+            }
+        }
+        for origin in ["null", "file://", "unix:///etcd/accepts/this"] {
+            assert_eq!(parse_origin(origin).unwrap(), origin);
+        }
+        for text in ["", "*", "app.example", "localhost:3000", "https://", "https://*.example", "tauri://a:b"]
+        {
+            assert!(parse_origin(text).unwrap_err().contains("is not an origin"), "{text}");
+        }
+    }
 
     #[test]
     fn good_urls_keep_their_spelling() {

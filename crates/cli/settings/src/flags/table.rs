@@ -164,7 +164,7 @@ pub const FLAGS: &[Flag] = &[
     row(SECURITY, "peer-crl-file", Text, "", Active, "Path to the certificate revocation list (CRL) for peer certificates."),
     row(SECURITY, "cipher-suites", List, "", Active, "Allowed TLS cipher suites."),
     row(SECURITY, "cors", Origins, "", Active,
-        "Origins whose web pages may use the JSON gateway and read the other HTTP endpoints, such as https://app.example:443. * admits all, except from a browser with a client certificate."),
+        "Origins whose web pages may use the JSON gateway and read the other HTTP endpoints, such as https://app.example or chrome-extension://ID. * admits all, except from a browser with a client certificate."),
     row(SECURITY, "host-whitelist", Set, "*", Active,
         "Allowed values of the Host header in HTTP requests without TLS."),
     row(SECURITY, "tls-min-version", Text, "TLS1.2", Active, "Minimum TLS version."),

@@ -28,7 +28,7 @@ const TABLE: &str = "
 
     browser  loopback v3      127.0.0.1:2379         https://other.example        cross-site   origin ok     origin
     browser  loopback v3      127.0.0.1:2379         https://other.example        -            origin ok     origin
-    browser  loopback v3      127.0.0.1:2379         null                         cross-site   origin ok     origin
+    browser  loopback v3      127.0.0.1:2379         null                         cross-site   null   ok     null
     browser  loopback v3      127.0.0.1:2379         -                            cross-site   origin origin origin
     browser  loopback v3      localhost:2379         http://localhost:3000        same-site    origin ok     origin
     browser  loopback v3      localhost:2379         http://localhost             -            origin ok     origin
@@ -59,6 +59,10 @@ const TABLE: &str = "
     browser  loopback console proxy.example:8080     http://proxy.example:8080    -            ok     ok     ok
     browser  loopback v3      127.0.0.1:2379         https://proxy.example        same-origin  ok     ok     ok
     browser  loopback v3      proxy.example          https://proxy.example        -            ok     ok     ok
+
+    browser  proxy    v3      proxy.example          https://proxy.example:8443   -            port   ok     port
+    browser  loopback v3      proxy.example          http://proxy.example:8080    -            port   ok     port
+    browser  loopback v3      proxy.example          https://proxy.example:8443   same-site    origin ok     origin
 
     browser  loopback v3      rebound.example:2379   http://rebound.example:2379  -            name   ok     name
     browser  loopback v3      rebound.example:12379  http://rebound.example:12379 -            name   ok     name
@@ -104,6 +108,8 @@ fn only_programs_own_pages_and_admitted_pages_use_the_api() {
                 let result = match origins.admit(&request, &client, connection == "login") {
                     Ok(()) => "ok",
                     Err(Refusal::OtherOrigin) => "origin",
+                    Err(Refusal::NullOrigin) => "null",
+                    Err(Refusal::PortMissing) => "port",
                     Err(Refusal::UnknownName) => "name",
                 };
                 assert_eq!(result, expected, "{row}, with {cors:?} and {sign:?}");
@@ -114,5 +120,39 @@ fn only_programs_own_pages_and_admitted_pages_use_the_api() {
                 assert!(headers.is_empty() || may_read, "{row}, with {cors:?}: {headers:?}");
             }
         }
+    }
+}
+
+#[test]
+fn any_named_origin_is_admitted_but_null_not_with_a_certificate() {
+    let names = ["chrome-extension://abcdef", "tauri://localhost", "https://app.example", "file://", "null"];
+    for (named, origin) in names.into_iter().flat_map(|named| names.map(|origin| (named, origin))) {
+        let access = Access { origins: Names::new([named.to_owned()]), ..Access::default() };
+        let origins = Origins::new(&access, &[], [2379].into());
+        let request = Request::post("/v3/kv/range").header(ORIGIN, origin).header(FETCH_SITE, "cross-site");
+        let request = request.header("host", "m1.example:2379").body(()).unwrap();
+        for has_certificate in [false, true] {
+            let client = Client {
+                remote: None,
+                is_secure: true,
+                common_name: has_certificate.then(String::new),
+                connection: admission::Connection::new(String::new()),
+            };
+            let expected = named == origin && !(origin == "null" && has_certificate);
+            assert_eq!(origins.admit(&request, &client, false).is_ok(), expected, "{origin} with {named}");
+        }
+    }
+}
+
+#[test]
+fn an_origin_is_logged_once_in_an_interval_and_a_flood_is_limited() {
+    let start = Instant::now();
+    let mut logged = LoggedOrigins::default();
+    for round in 0..3 {
+        let now = start + round * LOG_INTERVAL;
+        assert!(logged.add("https://app.example", now));
+        assert!(!logged.add("https://app.example", now + LOG_INTERVAL / 2));
+        let flood = (0..1_000).filter(|number| logged.add(&format!("https://{number}.example"), now));
+        assert_eq!(flood.count(), MAX_LOGGED - 1);
     }
 }
