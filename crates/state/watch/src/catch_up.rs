@@ -104,7 +104,9 @@ impl Subscriptions {
         self.deliver_to_group(stream, key, chunk);
         if chunk.next > revision {
             let Some(done) = self.streams[stream].unsynced.remove(key) else { return };
-            for watcher in done.members.watchers() {
+            let watchers = Vec::from_iter(done.members.watchers());
+            drop(done);
+            for watcher in watchers {
                 let state = &mut self.watchers[watcher];
                 state.min_revision = state.min_revision.max(chunk.next);
                 self.add_synced(watcher);

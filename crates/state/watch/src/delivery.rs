@@ -1,4 +1,4 @@
-//! Events that all watchers with the same range share, encoded once.
+//! Events that several watchers share, encoded once.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,7 +18,7 @@ const REVISION_BYTES: usize = size_of::<Delivery>() + size_of::<Events>() + size
 /// The most bytes of previous pairs that a delivery from history keeps in memory. No other stream shares them.
 const HISTORY_PREVIOUS: usize = 16 << 10;
 
-/// The events of some complete revisions for one group of watchers.
+/// The events of some complete revisions for the watchers that match the same events of a batch.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     /// The revision of the first event.

@@ -32,8 +32,9 @@ impl Hub {
         let mut synced = std::mem::take(&mut self.subs.synced);
         self.subs.deliver(&mut synced, &batch.events, news, None, &mut |key, at| evicted.push((key, at)));
         self.subs.synced = synced;
+        // The watchers leave before they are added, so that the registry of the synced ones can free its memory.
+        evicted.iter().for_each(|(watcher, _)| self.subs.unregister(*watcher));
         for (watcher, position) in evicted {
-            self.subs.unregister(watcher);
             self.subs.watchers[watcher].min_revision = position;
             self.subs.add_unsynced(watcher, position);
         }
@@ -52,8 +53,8 @@ impl Hub {
         let missed = |key: &Key| self.subs.watchers[*key].min_revision <= revision;
         let unsynced: Vec<Key> = self.subs.synced.watchers().filter(missed).collect();
         self.revision = revision;
+        unsynced.iter().for_each(|watcher| self.subs.unregister(*watcher));
         for watcher in unsynced {
-            self.subs.unregister(watcher);
             self.subs.add_unsynced(watcher, next);
         }
         self.answer_all_progress();
@@ -73,11 +74,14 @@ impl Subscriptions {
         read_to: Option<i64>,
         evicted: &mut dyn FnMut(Key, i64),
     ) {
-        for (group, hits) in registry.match_events(events, from) {
-            let chosen = hits.into_iter().flat_map(|positions| events.spans(positions));
+        let matches = registry.match_events(events, from);
+        // Groups with the same events share their deliveries, so an event is not copied for each range that has its key.
+        for groups in matches.chunk_by(|(_, one), (_, other)| one == other) {
+            let (_, hits) = &groups[0];
+            let chosen = hits.iter().flat_map(|positions| events.spans(positions.clone()));
             let (bytes, count) = (self.options.response_bytes, self.options.response_events);
             for delivery in Delivery::cut(chosen, read_to, bytes, count) {
-                for &key in registry.members(group) {
+                for &key in groups.iter().flat_map(|(group, _)| registry.members(*group)) {
                     self.offer(key, &delivery, evicted);
                 }
                 // Its memory counts if a queue holds it.
@@ -137,6 +141,10 @@ impl Subscriptions {
         }
         let queued = QueuedDelivery::new(delivery, position, stream.memory.add(delivery), in_sync);
         stream.waiting += queued.responses as usize;
+        // Most queues never hold more than one delivery, and a first push would allocate room for four.
+        if watcher.queue.is_empty() {
+            watcher.queue.reserve_exact(1);
+        }
         watcher.queue.push_back(queued);
         self.counts.pending_bytes += PLACE_BYTES;
         self.counts.pending_events += delivery.events.len();

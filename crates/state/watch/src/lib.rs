@@ -22,9 +22,9 @@
 //! A watcher is in one of two states, named as in etcd:
 //!
 //! * **Synced**: all published events are in its queue or were sent. A batch is matched against groups of
-//!   watchers with the same range and filters (single keys by hash, ranges by an interval tree). The events of
-//!   a group become one delivery, which the queues of all members share and which is encoded once, when it is
-//!   first sent. Each watcher only adds an entry in a queue and a prefix of some thirty bytes.
+//!   watchers with the same range and filters (single keys by hash, ranges by an interval tree). The groups
+//!   that match the same events get one delivery, which the queues of all their members share and which is encoded
+//!   once, when it is first sent. Each watcher only adds an entry in a queue and a prefix of some thirty bytes.
 //! * **Unsynced**: it reads history, in steps that [`Hub::next`] takes when its stream has nothing else to
 //!   send. Watchers of one stream at the same position read together. The number of rows per step is limited,
 //!   so that half a million revisions block the thread a thousand times briefly, not once for long. The events

@@ -1,6 +1,6 @@
 //! Watchers grouped by range and filters.
 //!
-//! The matching events of a group are collected and encoded once, whatever its size. Groups of single keys
+//! The matching events of a group are collected once, whatever its size. Groups of single keys
 //! are found by hash, those of ranges in an interval tree. The hash function has fixed keys and nothing
 //! iterates over the map, so results do not depend on its order.
 
@@ -44,7 +44,9 @@ impl Group {
         let is_first = self.hits.is_empty();
         match self.hits.last_mut() {
             Some(last) if last.end == positions.start => last.end = positions.end,
-            _ => self.hits.push(positions),
+            Some(_) => self.hits.push(positions),
+            // Most groups get one run of events, and a first push would allocate room for four.
+            None => self.hits = vec![positions],
         }
         is_first
     }
@@ -121,7 +123,10 @@ impl Registry {
         if let Some(&moved) = group.members.get(slot.index as usize) {
             return Some(moved);
         }
-        if group.members.is_empty() {
+        if self.len == 0 {
+            // All watchers may move to another registry at once, which then needs this memory.
+            *self = Registry::default();
+        } else if group.members.is_empty() {
             self.remove_group(slot.group);
         }
         None
@@ -165,7 +170,7 @@ impl Registry {
     }
 
     /// The groups that match at least one of `events` from position `from` on, each with the positions of its events, in
-    /// the order of their first event.
+    /// the order of their first event. Groups with the same events are adjacent.
     pub(crate) fn match_events(&mut self, events: &Events, from: usize) -> Vec<(u32, Vec<Range<usize>>)> {
         let Registry { keys, ranges, groups, .. } = self;
         let (mut touched, mut position) = (Vec::new(), from);
@@ -199,9 +204,9 @@ impl Registry {
             }
             position += count;
         }
-        if events.has_packed() {
-            touched.sort_by_key(|&group| groups[group as usize].hits[0].start);
-        }
+        let bounds = |run: &Range<usize>| (run.start, run.end);
+        let hits = |group: u32| groups[group as usize].hits.iter().map(bounds);
+        touched.sort_by(|&one, &other| hits(one).cmp(hits(other)));
         let take = |group: u32| (group, std::mem::take(&mut groups[group as usize].hits));
         touched.into_iter().map(take).collect()
     }

@@ -358,3 +358,34 @@ fn behind_any_backlog_a_quiet_or_new_watcher_waits_for_one_response_of_each_othe
         assert!(frames[1..].iter().all(|frame| frame.watch_id() >= busy as i64 || frame.events() == 8));
     });
 }
+
+#[test]
+fn watchers_of_different_ranges_share_one_copy_of_a_put() {
+    const WATCHERS: usize = 100_000;
+    // The most memory of a place in a queue. A copy of the event has ten times as much.
+    const PLACE: usize = 200;
+    for (streams, is_from_history) in [(1, false), (1, true), (100, false), (100, true)] {
+        let store = Endless::new(1_000, 1);
+        let mut hub = Hub::new(1);
+        let streams = Vec::from_iter((0..streams).map(|_| hub.open_stream()));
+        for number in 0..WATCHERS {
+            let range = KeyRange::Range { start: "key".into(), end: format!("l{number}").into() };
+            hub.create(streams[number % streams.len()], WatchRequest::new(range), 1);
+        }
+        streams.iter().for_each(|stream| _ = drain(&mut hub, *stream, &store));
+        let mut sent = 0;
+        if is_from_history {
+            hub.skip_to(2);
+            for stream in &streams {
+                sent += hub.next(*stream, &store).unwrap().unwrap().events();
+            }
+        } else {
+            hub.publish(&store.batch(2));
+        }
+        let counts = hub.counts();
+        assert_eq!((counts.slow_watchers, sent + counts.pending_events), (0, WATCHERS));
+        assert!(counts.pending_bytes <= WATCHERS * PLACE, "{counts:?}");
+        sent += streams.iter().map(|stream| drain(&mut hub, *stream, &store)).sum::<usize>();
+        assert_eq!((sent, hub.counts().pending_bytes, store.alive()), (WATCHERS, 0, 0));
+    }
+}
