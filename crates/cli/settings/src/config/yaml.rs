@@ -362,6 +362,7 @@ mod tests {
             ("snapshot-count: 08", "snapshot-count", "8", 0),
             ("snapshot-count: +5", "snapshot-count", "5", 0),
             ("snapshot-count: 5.0 # five", "snapshot-count", "5", 0),
+            ("name: a\nclient-transport-security: {cert-file: , key-file: }", "name", "a", 0),
             ("pre-vote: Off", "pre-vote", "false", 0),
             ("name: a\n---\n", "name", "a", 0),
             ("---\nname: a\n...\n", "name", "a", 0),
@@ -383,6 +384,11 @@ mod tests {
             ("cipher-suites: [a!, '!b', \"!c\", !!str d]", "cipher-suites", "a!,!b,!c,d", 0),
             ("name: a!b,c", "name", "a!b,c", 0),
             ("name: !<tag:yaml.org,2002:str> a", "name", "a", 0),
+            // YAML 1.2 forbids these.
+            ("name: \"a\"# comment", "name", "a", 0),
+            ("cipher-suites: [\n\ta,\n\tb\n]", "cipher-suites", "a,b", 0),
+            ("cipher-suites: [\na,\nb\n]", "cipher-suites", "a,b", 0),
+            ("name: 'a\nb'", "name", "a b", 0),
             // The last line needs no line break.
             ("name: |\n  ü!,", "name", "ü!,", 0),
             ("name: >-\r\n  a\r\n  b", "name", "a b", 0),
@@ -524,6 +530,11 @@ mod tests {
                 "socket-options:\n\treuse-port: true",
                 2,
                 "invalid YAML: found character that cannot start any token; indent with spaces, not with tabs",
+            ),
+            (
+                "client-transport-security: {cert-file:, key-file:}",
+                1,
+                "invalid YAML: found unexpected ':'; put a space after the colon of each key",
             ),
             ("name:a", 1, "no settings found; put a space after the colon of each key, as in `name: a`"),
             (

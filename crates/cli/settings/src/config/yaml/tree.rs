@@ -5,6 +5,9 @@
 //! interpreted as there: only the first document counts, the later of two equal keys counts, and a merge key (`<<:
 //! *name`) inserts the keys of its mapping at its position.
 //!
+//! The parsers of YAML 1.2 (`granit-parser`, `saphyr-parser`, `yaml-rust2`) accept `{a:, b:}`. But they reject other forms that
+//! etcd reads, such as `name: "a"# comment`, or a list in brackets that is indented with tabs.
+//!
 //! No crate builds such a tree: those for serde lose the lines, and others follow YAML 1.2, where `yes` is a word and `010`
 //! is ten.
 
@@ -141,6 +144,7 @@ impl<'a> Documents<'a> {
             _ if self.text.contains('\0') => {
                 "; the file has a zero byte, as UTF-16 without a byte-order mark does, so save it as UTF-8"
             }
+            _ if text.contains(":,") || text.contains(":}") => "; put a space after the colon of each key",
             _ => "",
         }
     }
