@@ -165,8 +165,11 @@ async fn with_a_secret_nobody_speaks_for_a_member_that_is_down() -> Result<()> {
             cluster.kill(index)?;
         }
         cluster.start_member(0)?;
-        let leader = async || Some(cluster.status(0).await?.leader());
-        wait_for("no leader", async || leader().await.filter(|leader| *leader == 0)).await?;
+        let client_port: u16 = cluster.endpoint(0).rsplit_once(':').context("a port")?.1.parse()?;
+        let exports = |sample: &str| {
+            get(client_port, "/metrics").ok()?.body.lines().any(|line| line == sample).then_some(())
+        };
+        wait_for("no leader", async || exports("etcd_server_has_leader 0")).await?;
 
         let port: u16 = cluster.peer_endpoint(0).rsplit_once(':').context("a port")?.1.parse()?;
         let id = get(port, "/members")?.header("x-etcd-cluster-id").context("a cluster's id")?.to_owned();
@@ -182,11 +185,11 @@ async fn with_a_secret_nobody_speaks_for_a_member_that_is_down() -> Result<()> {
         let status = post(port, "/raft", &headers, message.len() as u64, &message)?;
         if is_heard {
             assert_eq!(status, Some(204), "without a secret it cannot tell");
-            wait_for("it follows", async || leader().await.filter(|leader| *leader == dead)).await?;
+            wait_for("it follows", async || exports("etcd_server_leader_changes_seen_total 1")).await?;
         } else {
             assert_eq!(status, Some(401));
-            let status = wait_for("it serves", async || cluster.status(0).await).await?;
-            assert!(status.leader() == 0 && status.raft_term() < term, "{status:?}");
+            wait_for("it has followed nobody", async || exports("etcd_server_leader_changes_seen_total 0"))
+                .await?;
         }
     }
     Ok(())

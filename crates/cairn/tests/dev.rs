@@ -211,8 +211,12 @@ fn a_killed_leader_is_replaced_and_returns_with_all_writes() {
     assert_eq!(refusal(cluster.compact()).0, 409);
     cluster.kill("m3").unwrap();
     assert_eq!(cluster.control("restart", &[("member", "m1")]).unwrap().leader, None);
-    assert_eq!(local_version(endpoint(&status, "m1")), "1");
+    let m1 = endpoint(&status, "m1");
+    let read = json!({ "key": KEY, "serializable": true }).to_string();
+    let waiting = send(m1, "POST /v3/kv/range", "", &read);
+    assert!(receive(send(m1, "GET /health", "", "")).1.contains("RAFT NO LEADER"));
     assert_eq!(cluster.restart().unwrap().affected, ["m2", "m3"]);
+    assert!(receive(waiting).1.contains(r#""version":"1""#));
     assert_eq!(put(old)["header"]["revision"], "3");
 }
 
