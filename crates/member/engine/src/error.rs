@@ -13,6 +13,8 @@ pub enum Error {
     TimeoutLeaderFail,
     /// The same, and the connection to the leader or to a quorum was lost during the request.
     TimeoutConnectionLost,
+    /// No leader accepted the request within the time allowed. It is in no log, so another member may get it.
+    NotProposed,
     /// The transfer of leadership took longer than allowed.
     TimeoutLeaderTransfer,
     /// This member does not lead.
@@ -35,6 +37,7 @@ impl std::fmt::Display for Error {
             Self::Timeout => "request timed out",
             Self::TimeoutLeaderFail => "request timed out, possibly due to previous leader failure",
             Self::TimeoutConnectionLost => "request timed out, possibly due to connection lost",
+            Self::NotProposed => "request timed out before a leader accepted it, and had no effect",
             Self::TimeoutLeaderTransfer => "request timed out, leader transfer took too long",
             Self::NotLeader => "not leader",
             Self::BadTransferee => "bad leader transferee",

@@ -240,7 +240,7 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
     }
 
     /// To be called several times a second unless the shard is idle: repeats lost read rounds, sends progress to watchers,
-    /// and ends requests that have waited for `limit` with an unknown outcome.
+    /// and ends requests that have waited for `limit`.
     pub fn sweep<H: Host>(&self, host: &H, limit: Duration) {
         let now = host.now();
         let local = &mut *self.local.borrow_mut();
@@ -249,29 +249,21 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Shard<A, R> {
             Some(_) => (REPEAT_AFTER, LONGEST_WAIT),
             None => (Duration::MAX, LOST_WAIT * limit),
         };
+        let looks_for_late = now.saturating_sub(local.swept) >= LATE_LOOK;
+        // This precedes the next proposal of the postponed requests, after which their outcome would be unknown.
+        if looks_for_late {
+            local.swept = now;
+            local.end_late(host, now, limit, longest_wait);
+        }
         local.ask_again(now, false, repeat_after);
         // Progress notifications have the current revision.
         host.engine().mailboxes[self.number].publish_to(&mut local.hub);
         local.hub.tick(now);
         self.count_watchers(host, local);
         local.wake_streams();
-        if now.saturating_sub(local.swept) < LATE_LOOK {
-            return;
+        if looks_for_late {
+            local.reads.expire(now, limit, *host.engine().leader_changed.lock());
         }
-        local.swept = now;
-        local.waiters.retain(|_, waiter| !waiter.answer.is_cancelled());
-        let late = local.waiters.extract_if(|_, waiter| {
-            let limit = match waiter.answer.ignores_request_timeout() {
-                true if waiter.sent.is_some_and(|sent| sent < local.lost_before) => LOST_WAIT * limit,
-                true => longest_wait,
-                false => limit,
-            };
-            now.saturating_sub(waiter.since) > limit
-        });
-        for (_, waiter) in late {
-            waiter.answer.complete(Answer::Failed(host.timeout(waiter.since)));
-        }
-        local.reads.expire(now, limit, *host.engine().leader_changed.lock());
     }
 
     /// Proposes an encoded request. `answer` gets the result once it is applied.
@@ -417,6 +409,23 @@ impl<A: Waiter<Answer>, R: Waiter<Result<(), Error>>> Local<A, R> {
         }
         self.postponed_bytes += waiter.proposal.data.len();
         self.postponed.push(id);
+    }
+
+    /// Ends requests that have waited for `limit`, or for `longest_wait` if their late result still matters.
+    fn end_late(&mut self, host: &impl Host, now: Duration, limit: Duration, longest_wait: Duration) {
+        self.waiters.retain(|_, waiter| !waiter.answer.is_cancelled());
+        let late = self.waiters.extract_if(|_, waiter| {
+            let limit = match waiter.answer.ignores_request_timeout() {
+                true if waiter.sent.is_some_and(|sent| sent < self.lost_before) => LOST_WAIT * limit,
+                true => longest_wait,
+                false => limit,
+            };
+            now.saturating_sub(waiter.since) > limit
+        });
+        for (_, waiter) in late {
+            let error = if waiter.sent.is_some() { host.timeout(waiter.since) } else { Error::NotProposed };
+            waiter.answer.complete(Answer::Failed(error));
+        }
     }
 
     /// Ends requests that went to a leader which was lost later: their outcome is unknown.

@@ -9,8 +9,7 @@ pub(crate) fn of(error: impl Into<service::Error>) -> Status {
     let error = error.into();
     let (code, text) = error.client_error();
     let mut status = Status::new(Code::from_i32(code.number()), text);
-    // The text of a refused write cannot have the reason.
-    if let service::Error::ServesNoKeys { reason, is_write: true } = &error
+    if let Some(reason) = error.reason_to_move()
         && let Ok(reason) = reason.parse()
     {
         status.metadata_mut().insert(api::error::REASON_HEADER, reason);

@@ -105,7 +105,7 @@ fn without_a_quorum_requests_time_out() {
     let began = Instant::now();
     let writing = alone.spawn(|member| async move { member.propose(put("k", "1")).await.map(|_| ()) });
     let reading = alone.spawn(|member| async move { member.linearize().await });
-    assert_eq!(writing.recv_timeout(TIMEOUT).unwrap(), Err(Error::Timeout));
+    assert_eq!(writing.recv_timeout(TIMEOUT).unwrap(), Err(Error::NotProposed));
     assert_eq!(reading.recv_timeout(TIMEOUT).unwrap(), Err(Error::Timeout));
     assert!(began.elapsed() >= alone.member().config().request_timeout());
     alone.stop();

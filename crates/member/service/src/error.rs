@@ -80,6 +80,10 @@ impl Error {
                 engine::Error::Timeout => Etcd::Timeout,
                 engine::Error::TimeoutLeaderFail => Etcd::TimeoutDueToLeaderFail,
                 engine::Error::TimeoutConnectionLost => Etcd::TimeoutDueToConnectionLost,
+                // As etcd without a leader. Go's client repeats even a write after this code, at its next endpoint.
+                engine::Error::NotProposed => {
+                    return (Code::DeadlineExceeded, "context deadline exceeded".into());
+                }
                 // etcd's table has no row for it.
                 engine::Error::TimeoutLeaderTransfer => {
                     return unknown("etcdserver: request timed out, leader transfer took too long");
@@ -134,6 +138,15 @@ impl Error {
                 (_, text) if text.starts_with("etcdserver: ") => (Code::Unknown, text),
                 other => other,
             },
+        }
+    }
+
+    /// Why a write had no effect and may be sent to another member, if its client's text cannot say that.
+    pub fn reason_to_move(&self) -> Option<String> {
+        match self {
+            Error::ServesNoKeys { reason, is_write: true } => Some(reason.to_string()),
+            Error::Member(error @ engine::Error::NotProposed) => Some(error.to_string()),
+            _ => None,
         }
     }
 

@@ -184,10 +184,13 @@ impl Attempts {
             connection.retire();
         }
         let endpoints = self.client.pool().names().len();
-        let is_turned_away = endpoints > 1 && status.message() == api::error::NOT_PROCESSED;
+        // A member adds a reason only to a write that had no effect.
+        let reason = status.metadata().get(api::error::REASON_HEADER);
+        let is_turned_away =
+            endpoints > 1 && (reason.is_some() || status.message() == api::error::NOT_PROCESSED);
         let is_unsent = was_not_processed(&status) || is_turned_away;
         // A proxy's clients need the text as it is.
-        let reason = status.metadata().get(api::error::REASON_HEADER).filter(|_| !self.is_forwarded);
+        let reason = reason.filter(|_| !self.is_forwarded);
         let status = match reason.and_then(|reason| reason.to_str().ok()) {
             Some(reason) => Status::new(status.code(), reason),
             None => for_caller(&status),

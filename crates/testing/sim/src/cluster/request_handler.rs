@@ -132,7 +132,9 @@ async fn serve_client(thread: &Thread<'_>, request: ClientRequest) -> Result<Opt
             Some(answer)
         }
         Err(service::Error::Rejected(_)) => Some(ClientAnswer::Rejected),
-        Err(service::Error::Member(Error::TooManyRequests)) => Some(ClientAnswer::Refused),
+        Err(service::Error::Member(Error::TooManyRequests | Error::NotProposed)) => {
+            Some(ClientAnswer::Refused)
+        }
         Err(service::Error::ServesNoKeys { .. }) => Some(ClientAnswer::Refused),
         Err(service::Error::Member(_)) => None,
         Err(error) => return Err(Halt::Stopped(error.to_string())),
