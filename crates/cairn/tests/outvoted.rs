@@ -41,7 +41,7 @@ fn clients_use_the_other_members_and_its_data_can_be_saved_but_is_not_backed_up(
     let backups = tempfile::tempdir().unwrap();
     let ([a, b, c], mut running) =
         with_lost_key(&format!("$0 $@ --backup-url=file://{}", backups.path().display()));
-    wait_until("it refuses", || c.cairn("ctl put key 2").contains("this member serves no keys"));
+    wait_until("it refuses", || c.cairn("put key 2").contains("this member serves no keys"));
     let status = a.cairn("status");
     assert!(
         status.contains("Member c has different data") && status.contains("cairn member remove"),
@@ -73,7 +73,7 @@ fn clients_use_the_other_members_and_its_data_can_be_saved_but_is_not_backed_up(
 #[test]
 fn a_check_of_the_cluster_finds_it_by_its_hash() {
     let ([a, _b, c], _running) = with_lost_key("$0 $@");
-    wait_until("it refuses", || c.cairn("ctl put key 2").contains("this member serves no keys"));
+    wait_until("it refuses", || c.cairn("put key 2").contains("this member serves no keys"));
     let check = a.cairn("check cluster");
     let line = check.lines().find(|line| line.starts_with("WRONG  data: ")).expect(&check);
     let [a, b, c] = ["a: ", "b: ", "c: "].map(|name| &line.rsplit_once(name).expect(line).1[..8]);

@@ -10,7 +10,7 @@ use grpc::{ClientAddress, ClientCertificate, Services};
 use http::{Extensions, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use ports::{Client, GrpcRequest, OpenRequest, Reply, RequestBody, RequestHandler};
-use server::{Member, REQUEST_OVERHEAD};
+use server::{GateCause, Member, REQUEST_OVERHEAD};
 use tonic::body::Body;
 
 use crate::access::{self, Access};
@@ -117,7 +117,7 @@ impl MemberAnswer {
         if json.is_some() {
             tokio::select! {
                 biased;
-                () = self.takes_clients() => {}
+                () = self.0.member.takes_clients() => {}
                 () = self.0.member.stopping() => {
                     let refusal = page::error(StatusCode::SERVICE_UNAVAILABLE, api::Error::Stopped.message());
                     return refusal.map(|text| Body::new(Full::new(text)));
@@ -155,6 +155,13 @@ impl MemberAnswer {
         self.0.origins.log(request, refusal);
         (is_api && request.method() != Method::OPTIONS)
             .then(|| page::error(StatusCode::FORBIDDEN, refusal.message()))
+    }
+
+    /// Waits until the member's data differs from the majority's, or until it does not.
+    async fn wait_for_differing(&self, differs: bool) {
+        let mut reasons = self.0.member.gate().subscribe();
+        // The gate lives as long as the member.
+        let _ = reasons.wait_for(|reasons| reasons.contains_key(&GateCause::Differs) == differs).await;
     }
 
     /// Accepts a WebSocket, which is served by a task of its own.
@@ -222,8 +229,15 @@ impl RequestHandler for MemberAnswer {
         Some(self.0.member.memory().budget().clone())
     }
 
-    fn takes_clients(&self) -> impl Future<Output = ()> + Send {
-        self.0.member.takes_clients()
+    async fn takes_clients(&self) {
+        self.0.member.takes_clients().await;
+        self.wait_for_differing(false).await;
+    }
+
+    /// Errors would not turn a gRPC client to the members that have the right data. An abandoned history keeps its clients: it
+    /// is that of all members, so only their errors can show the cause.
+    async fn dismisses_clients(&self) {
+        self.wait_for_differing(true).await;
     }
 
     async fn page(

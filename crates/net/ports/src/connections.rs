@@ -143,7 +143,7 @@ async fn connect<A: RequestHandler>(
         let accept = async {
             let early = tokio::select! {
                 biased;
-                () = early::end(&answer, protocols) => None,
+                ended = early::end(&answer, protocols) => ended.ok().map(|()| None)?,
                 early = acceptor.for_early_client(&socket) => Some(early.ok()?),
             };
             early.unwrap_or(acceptor).accept(socket).await.map_err(|rejection| rejection.log(REJECTED)).ok()
@@ -194,12 +194,20 @@ async fn serve(
     };
     if first == PREFACE && (client.is_secure || protocols != Protocols::Http) {
         let mut socket = socket.into_inner();
-        tokio::select! {
+        let is_client = tokio::select! {
             biased;
-            () = early::end(&answer, protocols) => {}
-            command = early::wait_for_command(&mut socket, &mut first) => command?,
+            ended = Box::pin(early::end(&answer, protocols)) => ended.map(|()| protocols != Protocols::Http)?,
+            command = early::wait_for_command(&mut socket, &mut first) => command.map(|()| false)?,
             () = &mut closing => return Ok(()),
-        }
+        };
+        let server = answer.clone();
+        let closing = async {
+            tokio::select! {
+                biased;
+                () = closing => {}
+                () = server.dismisses_clients(), if is_client => {}
+            }
+        };
         let socket = CorrectedAuthority::new(Resumed::http2(first, socket));
         let socket = PingLimited::new(Coalesced::new(socket), settings.keepalive_min_time);
         Box::pin(http2::serve(socket, settings, answer, client, protocols, closing)).await

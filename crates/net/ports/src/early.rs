@@ -4,6 +4,7 @@
 //! So the settings are withheld, except from a command of Cairn. `tls` withholds its own handshake likewise.
 
 use std::io;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
@@ -19,10 +20,25 @@ const SETTING_LENGTH: usize = 6;
 /// The most bytes that a waiting client may send: twice the window that it has without the server's settings.
 const MAX_WAITING_BYTES: usize = 128 << 10;
 
-/// Completes once a port serves all clients. A port without gRPC does so from the start.
-pub(crate) async fn end(answer: &impl RequestHandler, protocols: Protocols) {
-    if protocols != Protocols::Http {
-        answer.takes_clients().await;
+/// The time that a connection has to show that it is no gRPC client, at a server that dismisses those.
+const DISMISSAL_DELAY: Duration = Duration::from_secs(3);
+
+/// Completes when a port serves all clients. A port without gRPC always does.
+///
+/// # Errors
+/// The server dismisses its clients. Some would wait for ever for a handshake, and never try their next endpoint.
+pub(crate) async fn end(answer: &impl RequestHandler, protocols: Protocols) -> io::Result<()> {
+    if protocols == Protocols::Http {
+        return Ok(());
+    }
+    let dismissed = async {
+        answer.dismisses_clients().await;
+        tokio::time::sleep(DISMISSAL_DELAY).await;
+    };
+    tokio::select! {
+        biased;
+        () = answer.takes_clients() => Ok(()),
+        () = dismissed => Err(io::Error::other("the server takes no gRPC clients")),
     }
 }
 

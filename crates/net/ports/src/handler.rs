@@ -34,9 +34,14 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         None
     }
 
-    /// Completes once gRPC clients may complete their handshakes, and at once from then on.
+    /// Completes when gRPC clients may complete their handshakes.
     fn takes_clients(&self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
+    }
+
+    /// Completes when gRPC clients must leave, as if the server had stopped. It takes none meanwhile.
+    fn dismisses_clients(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
     }
 }
 
