@@ -236,3 +236,25 @@ fn a_read_waits_for_its_index_however_late_that_arrives() {
     assert_eq!(*result.borrow(), Some(Ok(())));
     assert_eq!(follower.engine.shared().store.current_revision(), 3);
 }
+
+/// A client repeats a write that is reported as in no log, so that report must be certain.
+#[test]
+fn a_late_write_is_reported_as_in_no_log_only_if_it_is_postponed() {
+    let follower = Follower::new();
+    let [sent, postponed] = [0, 1].map(|number| {
+        let result = Rc::default();
+        let encode = |id: RequestId| Ok(Proposal::command(id.0, raft_request::encode(id.0, &put(number))));
+        follower.shard.propose(&follower, Slot(Rc::clone(&result)), encode).unwrap();
+        result
+    });
+    let [_, second] = follower.take_inputs().proposals.try_into().unwrap();
+    follower.engine.post_answer(RequestId(second.id), Answer::Postponed);
+    follower.settle();
+
+    follower.now.set(Duration::from_secs(8));
+    follower.shard.sweep(&follower, Duration::from_secs(7));
+    assert!(matches!(sent.take(), Some(Answer::Failed(Error::Timeout))));
+    assert!(matches!(postponed.take(), Some(Answer::Failed(Error::NotProposed))));
+    follower.settle();
+    assert!(follower.engine.inbox().take().proposals.is_empty(), "it is proposed after its failure");
+}
