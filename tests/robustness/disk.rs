@@ -5,12 +5,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use api::etcdserverpb::auth_client::AuthClient;
+use api::etcdserverpb::kv_client::KvClient;
+use api::etcdserverpb::lease_client::LeaseClient;
 use api::etcdserverpb::watch_client::WatchClient;
 use api::etcdserverpb::watch_request::RequestUnion;
-use api::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use api::etcdserverpb::{
+    AuthenticateRequest, LeaseKeepAliveRequest, PutRequest, WatchCreateRequest, WatchRequest,
+};
 use etcd_client::{CompactionOptions, DeleteOptions, GetOptions};
 use tests::{Cluster, Plan, Server, System, wait_for, wait_for_problem};
 use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::memory_limit::{cairn, has_history, wait_for_space_checks, write_history};
 use crate::support::get;
@@ -466,7 +472,30 @@ async fn a_leader_with_a_stalled_disk_transfers_its_leadership() -> Result<()> {
 /// The member still hears its leader, so only its own disk can tell it that the watch gets no events.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
-async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader() -> Result<()> {
+async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader_and_forwards_renewals() -> Result<()>
+{
+    streams_beside_a_stalled_disk(false).await
+}
+
+/// Go's client gives up its leases at `no leader`, but turns to another member after a timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_member_with_a_stalled_disk_ends_renewals_with_a_timeout_if_it_must_check_permissions() -> Result<()>
+{
+    streams_beside_a_stalled_disk(true).await
+}
+
+/// A request that requires a leader, with a token unless that is empty.
+fn with_leader<T>(messages: T, token: &str) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(messages);
+    request.metadata_mut().insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
+    if let Some(token) = token.parse().ok().filter(|_| !token.is_empty()) {
+        request.metadata_mut().insert("token", token);
+    }
+    request
+}
+
+async fn streams_beside_a_stalled_disk(has_auth: bool) -> Result<()> {
     let mut cluster = Cluster::prepare(Plan::of(3).quick_elections())?;
     // Thawed first, also if the test fails.
     let disk = Disk::usual()?;
@@ -477,22 +506,63 @@ async fn a_member_with_a_stalled_disk_ends_watches_that_require_a_leader() -> Re
     }
     cluster.ready().await?;
     let channel = tonic::transport::Channel::from_shared(cluster.endpoint(0))?.connect().await?;
+    let mut client = cluster.client(&cluster.others(0)).await?;
+    let id = wait_for("a lease is granted", async || client.clone().lease_grant(3_600, None).await.ok())
+        .await?
+        .id();
+    let mut token = String::new();
+    if has_auth {
+        let login = AuthenticateRequest { name: "root".into(), password: "made-up".into() };
+        let log_in = async || {
+            // An election can interrupt each step. Its repetition is refused if the step has had its effect.
+            let _ = client.user_add("root", "made-up", None).await;
+            let _ = client.user_grant_role("root", "root").await;
+            let _ = client.auth_enable().await;
+            AuthClient::new(channel.clone()).authenticate(login.clone()).await.ok()
+        };
+        token = wait_for("root logs in", log_in).await?.into_inner().token;
+    }
+    // A stream of renewals, after its first response.
+    let open_renewals = async || {
+        let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
+        sender.send(LeaseKeepAliveRequest { id }).expect("the receiver is here");
+        let requests = with_leader(UnboundedReceiverStream::new(requests), &token);
+        let mut responses = LeaseClient::new(channel.clone()).lease_keep_alive(requests).await?.into_inner();
+        responses.message().await?;
+        Ok::<_, tonic::Status>((sender, responses))
+    };
+    let lost_leaders = |cluster: &Cluster| cluster.log(0).matches(r#""leader-member-id":"0""#).count();
+    let lost_before = lost_leaders(&cluster);
+    let (sender, mut renewals) =
+        wait_for("the lease is renewed", async || open_renewals().await.ok()).await?;
     let watch = async || {
         let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let mut request = tonic::Request::new(tokio_stream::once(create).chain(tokio_stream::pending()));
-        request.metadata_mut().insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
+        let request = with_leader(tokio_stream::once(create).chain(tokio_stream::pending()), &token);
         WatchClient::new(channel.clone()).watch(request).await.map(tonic::Response::into_inner)
     };
-    let mut responses = watch().await?;
+    let mut responses = wait_for("a watch is accepted", async || watch().await.ok()).await?;
     assert!(responses.message().await?.context("a response")?.created);
 
     disk.run(&["fsfreeze", "--freeze"])?;
-    let client = cluster.client(&cluster.others(0)).await?;
-    wait_for("a put succeeds", async || client.clone().put("k", "v", None).await.ok()).await?;
+    let other = tonic::transport::Channel::from_shared(cluster.endpoint(1))?.connect().await?;
+    let put = || with_leader(PutRequest { key: "k".into(), ..PutRequest::default() }, &token);
+    wait_for("a put succeeds", async || KvClient::new(other.clone()).put(put()).await.ok()).await?;
     let ended = tokio::time::timeout(std::time::Duration::from_secs(120), responses.message()).await?;
     assert_eq!(ended.err().context("the watch ends")?.message(), "etcdserver: no leader");
     assert_eq!(watch().await.err().context("a new watch is refused")?.message(), "etcdserver: no leader");
+    let expected = if has_auth { Err("etcdserver: request timed out".to_owned()) } else { Ok(()) };
+    let outcome = |result: Result<(), tonic::Status>| result.map_err(|status| status.message().to_owned());
+    let new_stream = async || (outcome(open_renewals().await.map(drop)) == expected).then_some(());
+    wait_for("a new stream of renewals has the expected outcome", new_stream).await?;
+    // The stream may have ended already.
+    let _ = sender.send(LeaseKeepAliveRequest { id });
+    let found = outcome(renewals.message().await.map(drop));
+    // On a busy machine the member can lose its leader, which ends every stream that requires one.
+    assert!(
+        found == expected || lost_leaders(&cluster) > lost_before,
+        "the open stream of renewals: {found:?}"
+    );
 
     disk.run(&["fsfreeze", "--unfreeze"])?;
     wait_for("watches are accepted again", async || watch().await.ok()).await?;

@@ -5,10 +5,11 @@
 //! after three election timeouts without a leader, since opening all streams again costs more than a short election.
 //!
 //! A member whose disk hangs still hears its leader, but delivers no events. It counts as having none
-//! ([`duties::leadership::LeaderState::is_stalled`]).
+//! ([`duties::leadership::LeaderState::is_stalled`]), except for the renewals of leases: see [`refusal_while_stalled`].
 
 use std::sync::Arc;
 
+use api::Method;
 use api::error::Error as Etcd;
 use http::{HeaderMap, HeaderName, Response};
 use server::Member;
@@ -29,30 +30,48 @@ pub(crate) fn is_required(headers: &HeaderMap) -> bool {
     headers.get(HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Waits for a leader, until an election timeout has passed since the last one was lost. False if there is none.
-pub(crate) async fn is_there(member: &Member) -> bool {
-    if member.raft().leader() != 0 && !member.leadership.is_stalled() {
-        return true;
+/// The error for a call that requires a leader while the member is stalled, or `None` if it is served even then. `method` is
+/// `None` for a service that etcd's API does not list.
+///
+/// A renewal needs no disk of this member, since the leader serves it. With authentication, its permission cannot be checked
+/// here, so its client must move. It gets a timeout then, because Go's client gives up its leases at `no leader`. A replica is
+/// stalled only while it has no leader.
+pub(crate) fn refusal_while_stalled(member: &Member, method: Option<Method>) -> Option<Etcd> {
+    if method != Some(Method::LeaseKeepAlive) || member.replication.is_replica() {
+        return Some(Etcd::NoLeader);
     }
-    let Some(since) = member.leadership.leaderless_since() else { return !member.leadership.is_stalled() };
+    member.auth().is_enabled().then_some(Etcd::Timeout)
+}
+
+/// Waits for a leader, until an election timeout has passed since the last one was lost.
+pub(crate) async fn require(member: &Member, method: Option<Method>) -> Result<(), Etcd> {
+    let refusal = member.leadership.is_stalled().then(|| refusal_while_stalled(member, method)).flatten();
+    if member.raft().leader() != 0 && refusal.is_none() {
+        return Ok(());
+    }
+    let Some(since) = member.leadership.leaderless_since() else { return refusal.map_or(Ok(()), Err) };
     let left = (since + member.config().duties.election_timeout).saturating_sub(member.now());
     let follows = async {
-        member.leadership.wait_for_stalled(false).await;
+        if refusal.is_some() {
+            member.leadership.wait_for_stalled(false).await;
+        }
         member.leadership.wait_for_leader().await;
     };
-    Box::pin(tokio::time::timeout(left, follows)).await.is_ok()
+    Box::pin(tokio::time::timeout(left, follows)).await.map_err(|_| Etcd::NoLeader)
 }
 
 /// Ends streams that require a leader when there is none for too long.
 #[derive(Clone)]
 pub(crate) struct LeaderWatch {
-    /// How many times streams were ended.
-    lost: watch::Sender<u64>,
+    /// Changes whenever streams must end because there is no leader.
+    lost: watch::Sender<()>,
+    /// Changes whenever streams must end because the member is stalled.
+    stalled: watch::Sender<()>,
 }
 
 impl LeaderWatch {
     pub(crate) fn new() -> Self {
-        Self { lost: watch::Sender::new(0) }
+        Self { lost: watch::Sender::new(()), stalled: watch::Sender::new(()) }
     }
 
     /// Watches the leader until the member stops.
@@ -62,14 +81,14 @@ impl LeaderWatch {
             loop {
                 member.leadership.wait_for_no_leader().await;
                 while tokio::time::timeout(limit, member.leadership.wait_for_leader()).await.is_err() {
-                    self.end_streams();
+                    self.lost.send_replace(());
                 }
             }
         };
         let stall = async {
             loop {
                 member.leadership.wait_for_stalled(true).await;
-                self.end_streams();
+                self.stalled.send_replace(());
                 // A stream that was being opened may be bound just afterwards, so this repeats.
                 let _ = tokio::time::timeout(limit, member.leadership.wait_for_stalled(false)).await;
             }
@@ -81,17 +100,18 @@ impl LeaderWatch {
         }
     }
 
-    fn end_streams(&self) {
-        self.lost.send_modify(|times| *times += 1);
-    }
-
-    /// Ends an answer with `no leader` when there is none for too long.
-    pub(crate) fn bind(&self, response: Response<Body>) -> Response<Body> {
+    /// Ends a response with `no leader` when there is none for too long, and with `while_stalled` when the member is stalled.
+    pub(crate) fn bind(&self, response: Response<Body>, while_stalled: Option<Etcd>) -> Response<Body> {
         let mut lost = self.lost.subscribe();
+        let mut stalled = self.stalled.subscribe();
         cut_short(response, async move {
-            // The sender lives as long as the services.
-            let _ = lost.changed().await;
-            status::etcd(Etcd::NoLeader)
+            // The senders live as long as the services.
+            let error = tokio::select! {
+                biased;
+                _ = lost.changed() => None,
+                _ = stalled.changed(), if while_stalled.is_some() => while_stalled,
+            };
+            status::etcd(error.unwrap_or(Etcd::NoLeader))
         })
     }
 }
@@ -137,11 +157,11 @@ mod tests {
     #[test]
     fn streams_end_when_the_leader_is_lost_and_those_opened_later_do_not() {
         let watch = LeaderWatch::new();
-        let mut early = watch.bind(open()).into_body();
+        let mut early = watch.bind(open(), None).into_body();
         assert_eq!(next(&mut early).unwrap().unwrap().into_data().unwrap(), "event");
         assert!(next(&mut early).is_none(), "no event");
-        watch.end_streams();
-        let mut late = watch.bind(open()).into_body();
+        watch.lost.send_replace(());
+        let mut late = watch.bind(open(), None).into_body();
         let trailers = next(&mut early).unwrap().unwrap().into_trailers().unwrap();
         assert_eq!(trailers["grpc-status"], "14");
         let status = tonic::Status::from_header_map(&trailers).unwrap();

@@ -204,7 +204,8 @@ impl Handlers {
             }
             Ok(RpcOutput::WithMetadata(framed, metadata)) => success(*metadata, messages::unary_body(framed)),
             Ok(RpcOutput::Body(body)) if caller.requires_leader && method.kind() != MethodKind::Unary => {
-                self.leader.bind(success(HeaderMap::new(), body))
+                let while_stalled = leader::refusal_while_stalled(&self.member, Some(method));
+                self.leader.bind(success(HeaderMap::new(), body), while_stalled)
             }
             Ok(RpcOutput::Body(body)) => success(HeaderMap::new(), body),
             Err(status) => refused(status.into_http()),
@@ -257,8 +258,8 @@ impl Handlers {
             Flow::of(member, call, b"").count_refusal(Resource::Calls);
             return Err(Etcd::RequestTooManyRequests.into());
         }
-        if caller.requires_leader && !leader::is_there(member).await {
-            return Err(Etcd::NoLeader.into());
+        if caller.requires_leader {
+            leader::require(member, Some(call.method)).await?;
         }
         let find_keys = self.observers.log.as_ref().and_then(|_| named_keys::finder(call.method));
         let admitted = match service::access::admit(member, call).await.map_err(status::of) {
@@ -326,7 +327,7 @@ impl Handlers {
             else {
                 return Status::unimplemented(format!("malformed method name: {path:?}")).into_http();
             };
-            if leader::is_required(request.headers()) && !leader::is_there(&self.member).await {
+            if leader::is_required(request.headers()) && leader::require(&self.member, None).await.is_err() {
                 return status::etcd(Etcd::NoLeader).into_http();
             }
             if !service.starts_with(reflection::PREFIX) {
