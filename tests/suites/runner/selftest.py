@@ -122,7 +122,7 @@ class Package(unittest.TestCase):
     def test_each_module_can_be_imported(self) -> None:
         names = {module.name for module in pkgutil.walk_packages([str(ROOT / "tests/suites")], "suites.")}
         # These need the client libraries in the virtual environment of scripts/test/day.
-        for name in sorted(names - {"suites.day.day", "suites.day.libraries"}):
+        for name in sorted(names - {"suites.day.day", "suites.day.libraries", "suites.sick_member.grpcio_clients"}):
             with self.subTest(name):
                 importlib.import_module(name)
 

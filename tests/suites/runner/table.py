@@ -150,6 +150,7 @@ TOOLS = {
     "move": Tool(["scripts/test/move", "--install"]),
     "production": Tool(["scripts/test/production", "--install"]),
     "recipes": Tool(["scripts/test/recipes", "--install"]),
+    "sick-member": Tool(["scripts/test/sick-member", "--install"]),
     "release": Tool(["scripts/install/release", "0.8.0"], "CAIRN_RELEASED_BIN", CACHE / "cairn-0.8.0/cairn"),
     "release-0.6.0": Tool(["scripts/install/release", "0.6.0"]),
     "optimised": Tool(["cargo", *OPTIMISED.split(), "--locked"]),
@@ -353,6 +354,13 @@ SUITES = {
              13, 2, variables={"SEEDS": "all"}, gate=PRODUCT),
     ]),
     "selftest": Suite([], [Step("scripts/test/selftest", 0.3, LIGHT, ci=True)], paths="scripts/ tests/"),
+    "sick-member": Suite(["etcd", "sick-member"], [
+        Step("scripts/test/sick-member restarted cut-off", 1, 0.4, variables=IN_MEMORY, ci=True),
+    ], [
+        Step("scripts/test/sick-member", 8, LIGHT, "states", IN_MEMORY, ["strace"], gate=f"{SERVER} tests/suites/common/"),
+        Step(f"scripts/test/sick-member {KUBERNETES}", 5, LIGHT, "kubernetes", IN_MEMORY, ["kubernetes"],
+             gate=f"{SERVER} tests/suites/common/"),
+    ], paths="crates/member/grpc/src/leader.rs crates/net/ports/src/early.rs crates/net/tls/src/early.rs"),
     "simulate": Suite(long=[
         # Six of its minutes compile the simulator.
         Step('scripts/test/simulate 300 1000000 "$SOAK_SEED"', 11, 2, "clusters", release=True),

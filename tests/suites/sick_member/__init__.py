@@ -1,0 +1,1 @@
+"""What clients with three endpoints experience beside a member in a bad state."""
