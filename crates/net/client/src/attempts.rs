@@ -192,7 +192,8 @@ impl Attempts {
         // A proxy's clients need the text as it is.
         let reason = reason.filter(|_| !self.is_forwarded);
         let status = match reason.and_then(|reason| reason.to_str().ok()) {
-            Some(reason) => Status::new(status.code(), reason),
+            // Its code is chosen for Go's client. Callers here retry while a member is unavailable.
+            Some(reason) => Status::unavailable(reason),
             None => for_caller(&status),
         };
         self.report(&status);
