@@ -35,7 +35,7 @@ PATIENT_DEADLINE = 5 + 3 * ELECTION
 OLD_TTL, NEW_TTL = 10 * ELECTION, 4 * ELECTION
 # Go's client uses its members in turn, so each of them gets two of the calls.
 CALLS = 6
-# The seconds between the calls of a cell. While a member stops, some call must be in flight at every moment.
+# The seconds between the calls of a cell. They are closer while a member stops, so that some meet the stop.
 INTERVAL, BRIEF_INTERVAL = 2, 0.4
 # A run has no result if a healthy member needs so many seconds for a serializable read, which only a busy machine causes.
 BUSY = DEADLINE / 3
