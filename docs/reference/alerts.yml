@@ -343,7 +343,7 @@ groups:
     labels: { severity: error }
     annotations:
       summary: "The last attempt to write a backup has failed."
-      description: "Read the leader's server log. Check that it can write to `--backup-url`, and that there is space."
+      description: "Run `cairn backup now`. Unless its error names a remedy, check that the leader can write to `--backup-url`, and that there is space."
       runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#backups-are-not-written"
   - alert: CairnBackupOld
     expr: max by (job) (cairn_problem{name="BackupOld"}) == 1
@@ -390,7 +390,7 @@ groups:
     labels: { severity: warning }
     annotations:
       summary: "In the last hour, the backups have missed a period, which cannot be restored; `cairn backup list` shows it."
-      description: "To avoid gaps during longer outages of the backup location, raise `--backup-log-bytes`."
+      description: "The leader's server log has the cause. If it was a long outage of the backup location, raise `--backup-log-bytes`."
       runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#backups-are-not-written"
   - alert: CairnBackupRetentionFails
     expr: max by (job) (cairn_problem{name="BackupRetentionFails"}) == 1

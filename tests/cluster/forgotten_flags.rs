@@ -64,6 +64,9 @@ async fn a_member_without_the_key_serves_and_leaves_the_backups_to_one_that_has_
     cluster.terminate(3 - leader).await?;
     cluster.start_member(1)?;
     cluster.start_member(2)?;
+    wait_for("the refusal", async || cairn(&cluster, leader, "backup now").ok().filter(names_flag)).await?;
+    ensure!(!has_clear_text(&cluster)?, "the stopped member still has a key");
+    cluster.start_member(0)?;
     back_up(&cluster, leader).await?;
     ensure!(has_clear_text(&cluster)?);
     Ok(())

@@ -580,12 +580,13 @@ async fn backups_continue_in_a_new_timeline_that_has_no_rival() -> Result<()> {
         Cluster::start_with_secret(Plan::of(1).flags(&[&format!("--backup-url={url}")])).await?;
     let standby = cluster.add_replica(&[0]).await?;
     assert!(cairn(&cluster, 0, "backup now")?.0);
-    cluster.client(&[0]).await?.put("key", "1", None).await?;
+    let mut client = cluster.client(&[0]).await?;
+    let overwritten = client.put("key", "overwritten", None).await?.header().unwrap().revision();
+    client.put("key", "1", None).await?;
     promote(&cluster, standby, "--planned", (true, "Nothing was lost"))?;
     assert!(cairn(&cluster, standby, "backup now")?.0);
     let metrics = page(&cluster, standby, "/metrics").unwrap().1;
     assert!(metrics.contains("\ncairn_backup_gaps_total 0\n"), "a planned promotion is no gap");
-    assert!(cluster.log(standby).contains("the backups have a gap"), "the log has the revisions");
     tests::wait_for_problem(&cluster.endpoint(standby), "BackupGap", false).await?;
     // While the old member restarts as a replica, it has no handler for the signal.
     let has_restarted =
@@ -593,6 +594,8 @@ async fn backups_continue_in_a_new_timeline_that_has_no_rival() -> Result<()> {
     wait_for("the old member serves as a replica", has_restarted).await?;
     cluster.terminate(0).await?;
 
+    let read = ["backup", "get", "key", &url, &format!("--at={overwritten}"), "--print-value-only"];
+    assert_eq!(Command::new(tests::binary()).args(read).output()?.stdout, b"overwritten\n");
     let listed = Command::new(tests::binary()).args(["backup", "list", "--backup-url", &url]).output()?;
     let listed = String::from_utf8(listed.stdout)?;
     assert!(listed.contains("(earlier)") && listed.contains("(latest)"), "{listed}");

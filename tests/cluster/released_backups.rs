@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use backend::{Backend, Options, Storage};
+use backend::{Backend, Options, Storage, Table, TableOp};
 use etcd_client::{Client, PutOptions};
 use testkit::{Member, Signal};
 use tests::{Cluster, Plan, System, wait_for};
@@ -76,6 +76,8 @@ async fn a_restore_equals_that_of_the_last_release() -> Result<()> {
                 run(binary, directory, &format!("restore {url} --key-file=key --data-dir=new {choice}"))?;
                 let member = directory.join("new/member");
                 let store = Backend::open(Storage::File(member.join("cairn.redb")), Options::default())?;
+                // The last release has no record of the backups, and members never compare that row.
+                store.write_ops(vec![TableOp::delete(Table::Cluster, b"cairnBackups".as_slice())]);
                 // This hash covers every row of every table. The origin has the revision and the digest of the state.
                 let state =
                     (store.hash_tables()?, store.consistent(), fs::read_to_string(member.join("origin"))?);

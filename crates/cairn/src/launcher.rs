@@ -117,8 +117,8 @@ impl server::Launcher for Launcher<'_> {
         bootstrap::wait(pause).flatten().map_err(StartError::Cluster)
     }
 
-    fn await_restore(&mut self, member: &server::Config, reason: &str) -> Result<(), StartError> {
-        tracing::warn!(reason, "waiting for a restore");
+    fn await_backups(&mut self, member: &server::Config, what: &str, reason: &str) -> Result<(), StartError> {
+        tracing::warn!(reason, "waiting for {what}");
         let pause = async {
             self.answer_probes(member)?;
             tokio::time::sleep(self.backoff.min(BACKUPS_INTERVAL)).await;
@@ -149,6 +149,7 @@ impl server::Launcher for Launcher<'_> {
             | Step::AwaitCluster
             | Step::ReadBackups
             | Step::AwaitRestore
+            | Step::AwaitBackups
             | Step::Found
             | Step::Join
             | Step::Follow

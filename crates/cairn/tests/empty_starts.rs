@@ -80,6 +80,18 @@ fn a_member_waits_until_its_backups_are_restored_or_retired() {
 }
 
 #[test]
+fn a_first_start_waits_until_it_can_read_the_backups_and_creates_a_missing_directory() {
+    let machine = Machine::new("a");
+    fs::write(machine.path("share"), "a file in place of the directory").unwrap();
+    let running = machine.spawn(CAIRN, "$0 $@ --backup-url=file://$PWD/share/backups");
+    wait_until("it waits", || running.log().concat().contains("waiting for the backups"));
+    assert!(machine.cairn("status").contains("--ignore-unreadable-backups"));
+    fs::remove_file(machine.path("share")).unwrap();
+    back_up(&machine, "first");
+    assert!(machine.path("share/backups").is_dir());
+}
+
+#[test]
 fn a_late_founder_joins_once_the_others_run() {
     let (mut machines, (_dir, _, line)) = (["a", "b", "c"].map(Machine::new), folder());
     Member::found(machines.iter_mut().map(|machine| &mut machine.member));
@@ -112,10 +124,11 @@ fn backups_that_appear_after_an_empty_start_are_critical_and_a_restore_asks() {
     run_and_lose(&machine, &line, "kept");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let running = machine.start(&format!(
-        "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b $0 $@ '--backup-url=s3://b?region=r&endpoint=http://{}'",
+        "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b $0 $@ --ignore-unreadable-backups \
+         '--backup-url=s3://b?region=r&endpoint=http://{}'",
         silent.local_addr().unwrap()
     ));
-    assert!(running.log().concat().contains("no response within"), "{}", running.log_tail());
+    assert!(running.log().concat().contains("it has not responded yet"), "{}", running.log_tail());
     ["more", "than", "before"].into_iter().for_each(|value| machine.put(value));
     drop(running);
     let running = machine.start(&line);

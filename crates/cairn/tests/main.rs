@@ -3,6 +3,7 @@
 mod access;
 mod apply;
 mod architecture;
+mod backup_record;
 mod backups;
 mod binary;
 mod dev;

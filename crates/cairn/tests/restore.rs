@@ -99,6 +99,7 @@ impl Backup {
             bump: None,
             parent: None,
             after_term: None,
+            protection: backup::Protection::default(),
             allows_other_files: false,
             compresses: false,
             has_second_name: false,

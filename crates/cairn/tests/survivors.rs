@@ -8,12 +8,12 @@ use testkit::{Member, Process, etcd_binaries, output, wait_until};
 
 use crate::starts::{CAIRN, Machine};
 
-const FORCED: &str = "--force-new-cluster";
-const SECRET: &str = "ETCD_CLUSTER_SECRET=the-secret-of-these-machines";
+pub(crate) const FORCED: &str = "--force-new-cluster";
+pub(crate) const SECRET: &str = "ETCD_CLUSTER_SECRET=the-secret-of-these-machines";
 const BILLION: i64 = 1_000_000_000;
 
 /// Founders that run with `line`, and have a key.
-fn founded<const N: usize>(line: &str) -> ([Machine; N], Vec<Process>) {
+pub(crate) fn founded<const N: usize>(line: &str) -> ([Machine; N], Vec<Process>) {
     let mut machines: [Machine; N] = std::array::from_fn(|at| Machine::new(&format!("m{at}")));
     Member::found(machines.iter_mut().map(|machine| &mut machine.member));
     let running = machines.iter().map(|machine| machine.spawn(CAIRN, line)).collect();
@@ -22,12 +22,12 @@ fn founded<const N: usize>(line: &str) -> ([Machine; N], Vec<Process>) {
     (machines, running)
 }
 
-fn revision(machine: &Machine) -> i64 {
+pub(crate) fn revision(machine: &Machine) -> i64 {
     let response: serde_json::Value = serde_json::from_str(&machine.cairn("ctl get key -w json")).unwrap();
     response["header"]["revision"].as_i64().unwrap()
 }
 
-fn back_up(machines: &[&Machine]) {
+pub(crate) fn back_up(machines: &[&Machine]) {
     wait_until("a backup", || machines.iter().any(|one| !one.cairn("backup now").contains("Error")));
 }
 
@@ -173,7 +173,7 @@ fn a_look_at_a_copy_shows_its_history_and_the_copy_is_raised_if_it_ever_is_the_m
 }
 
 /// A replica of `source`, and the line with which it runs.
-fn standby(name: &str, source: &Machine, flags: &str) -> (Machine, String, Process) {
+pub(crate) fn standby(name: &str, source: &Machine, flags: &str) -> (Machine, String, Process) {
     let mut machine = Machine::new(name);
     machine.member.founders.clear();
     let line = format!("{SECRET} $0 $@ {flags} --replica-of={}", source.member.advertised());

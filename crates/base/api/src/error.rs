@@ -10,6 +10,9 @@ pub const INTENT_NEEDED: &str = "nothing was changed: the source cluster does no
     --failover to replace that cluster, which then stops serving as soon as it reaches the new one. For a \
     drill, add --copy";
 
+/// Part of the refusal of a failover whose backups cannot be read. `cairn replica promote` recognizes it, and retries.
+pub const BACKUPS_UNREADABLE: &str = "the backups may have newer writes, but --backup-url cannot be read";
+
 /// A gRPC status code, with its number in the trailer `grpc-status`.
 ///
 /// Crates without gRPC use this enum, and `grpc` converts it to tonic's.
@@ -216,7 +219,7 @@ errors! {
 /// The only text of `Unavailable` after which etcd's Go client sends a write to its next endpoint. The request had no effect.
 pub const NOT_PROCESSED: &str = "there is no connection available";
 
-/// The metadata that says why a server has responded with [`NOT_PROCESSED`].
+/// The metadata that marks a write without effect, such as one that gets [`NOT_PROCESSED`], and says why it had none.
 pub const REASON_HEADER: &str = "cairn-reason";
 
 impl fmt::Display for Error {

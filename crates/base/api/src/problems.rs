@@ -95,13 +95,13 @@ problems! {
 
     BackupNotRestored: Critical, "cairn status", "Restore the older backups that `cairn status` shows. If you meant to start empty, run `cairn backup retire` with the ID of their timeline.";
     BackupMissing: Error, "cairn status", "Run Cairn with `--backup-url` on every member, or move the leadership to a member that has the flag.";
-    BackupFails: Error, "cairn backup now", "Read the leader's server log. Check that it can write to `--backup-url`, and that there is space.";
+    BackupFails: Error, "cairn backup now", "Run `cairn backup now`. Unless its error names a remedy, check that the leader can write to `--backup-url`, and that there is space.";
     BackupOld: Error, "cairn backup now", "Run `cairn backup now`, and read its error.";
     BackupDrillFails: Error, "journalctl -u cairn -u etcd --grep drill", "Read the leader's server log, and run `cairn backup verify URL`.";
     BackupConflict: Error, "cairn status", "Stop the cluster that is a copy, or give it another `--backup-url`. Then run `cairn backup retire` with the ID of its timeline.";
     OldClusterRuns: Error, "cairn status", "Stop the old cluster, and follow 'The old machines return' in docs/recover.md.";
     BackupUnverified: Warning, "journalctl -u cairn -u etcd --grep drill", "Read the leader's server log. If the restore drill was skipped, add memory or disk space.";
-    BackupGap: Warning, "journalctl -u cairn -u etcd --grep backup", "To avoid gaps during longer outages of the backup location, raise `--backup-log-bytes`.";
+    BackupGap: Warning, "journalctl -u cairn -u etcd --grep backup", "The leader's server log has the cause. If it was a long outage of the backup location, raise `--backup-log-bytes`.";
     BackupRetentionFails: Warning, "journalctl -u cairn -u etcd --grep backup", "Give the members permission to delete files at `--backup-url`.";
     OlderBackups: Warning, "cairn status", "Restore the older backups that `cairn status` shows, or set them aside as it says.";
     RestoreWouldFail: Warning, "cairn status", "Run `cairn status`, which shows the cause and the next step.";

@@ -118,7 +118,7 @@ impl Command for ChangeFence {
 impl StateChange {
     /// The command that gives a cluster the incarnation `incarnation`, if it has the incarnation `replaces`.
     pub fn new_incarnation(incarnation: u64, replaces: u64) -> StateChange {
-        StateChange { incarnation, replaces, tenancy_change: None }
+        StateChange { incarnation, replaces, ..StateChange::default() }
     }
 }
 

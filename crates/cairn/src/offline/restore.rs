@@ -61,6 +61,8 @@ pub struct Restore {
     pub parent: Option<Parent>,
     /// The highest Raft term that the former cluster is known to have had.
     pub after_term: Option<u64>,
+    /// How the newest backups of the former cluster are protected.
+    pub protection: backup::Protection,
 }
 
 impl Restore {
@@ -94,6 +96,7 @@ impl Restore {
         self.bump = Some(bump).filter(|bump| *bump > 0);
         self.parent = Some(Parent { timeline: found.timeline, index, revision });
         self.after_term = Some(found.highest_term);
+        self.protection = found.protection;
     }
 }
 
@@ -197,7 +200,7 @@ fn write_store(
     let backend = Backend::open(Storage::File(new.database()), options.store()).map_err(Error::Backend)?;
     let founded = if let Some(Rebuilt { index, .. }) = options.rebuilt {
         let state = backend.adopt(&options.snapshot, index).map_err(Error::Backend)?;
-        apply::restore_received(&backend, state, founders, options.bump)
+        apply::restore_received(&backend, state, founders, options.bump, &options.protection.into())
     } else {
         let file = ProgressReader::new(file, Phase::Reading, &mut progress);
         apply::restore(&backend, file.map_err(Error::io("read", &options.snapshot))?, founders, options.bump)

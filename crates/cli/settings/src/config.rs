@@ -186,7 +186,7 @@ impl Config {
         let backup = backups::new(&given, notes)?;
         let member = server::Config {
             duties: server::DutySettings {
-                backups: backup.as_ref().map(server::Backups::protection).unwrap_or_default(),
+                backups: backup.as_ref().map(server::Backups::flags),
                 auto_compaction,
                 initial_corrupt_check: gates::is_on(&gates, "InitialCorruptCheck"),
                 compact_hash_check: gates::is_on(&gates, "CompactHashCheck"),

@@ -1,24 +1,26 @@
 //! The member's side of scheduled backups: when it may write them, and whether a drill has restored its state.
 //!
-//! The writer ([`backup::run`]) has a thread of its own, which cannot make read rounds. It requests them through
-//! [`Confirmations`], which the member serves on a shard.
+//! The writer ([`backup::run`]) has a thread of its own, which can neither make read rounds nor propose entries. It requests both
+//! through [`QuorumRequests`], which the member serves on a shard.
 
 use std::time::Duration;
 
+use apply::StateChange;
+use apply::backups::Change;
 use backend::LongValues;
-use backup::{Control, Error, Protection, Route};
+use backup::{Control, Error, Route};
 use clock::Clock;
 use engine::Engine;
-use futures_util::future::join_all;
 use mvcc::{HashKv, Store};
 use parking_lot::Mutex;
+use raft::Term;
 use tokio::sync::{Notify, oneshot};
 
-use crate::calls::{keep_history, placement};
+use crate::calls::keep_history;
 use crate::{LocalMember, MembershipHost};
 
-/// How long the writer waits for a read round.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the writer waits for a read round or a commit.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a leader that is to stop goes on serving while it uploads an increment. With the rest of the stop, this stays below the
 /// 30 seconds that Kubernetes and the systemd unit allow.
@@ -81,41 +83,62 @@ pub async fn should_register(host: &impl MembershipHost, id: u64) -> bool {
     keep_history::request(host, voter).await.is_ok()
 }
 
-/// See [`backup::Source::other_voters`].
-pub async fn other_voters(host: &impl MembershipHost) -> Vec<Protection> {
-    let cluster = host.cluster();
-    let peers = connected_peers(host);
-    let voters = peers.iter().filter_map(|id| cluster.members.get(id)).filter(|other| !other.is_learner);
-    let reports = join_all(voters.map(|voter| placement::request(host, voter))).await;
-    reports.into_iter().flatten().filter_map(|report| report.backups).collect()
+/// The entry by which a member that has `--backup-url` adds its flags to the cluster's record of the backups.
+pub(crate) fn own_flags(host: &impl LocalMember) -> Option<StateChange> {
+    let flags = host.settings().backups.clone()?;
+    Some(StateChange::from(&Change::Flags(host.id(), flags)))
 }
 
-/// The writer's request for a read round. It makes one at a time.
+/// What the writer needs from a quorum.
+enum Request {
+    ReadRound,
+    Commit(Change, Term),
+}
+
+/// The writer's requests that the member has not begun yet.
 #[derive(Default)]
-pub struct Confirmations {
-    request: Mutex<Option<oneshot::Sender<bool>>>,
+pub struct QuorumRequests {
+    waiting: Mutex<Vec<(Request, oneshot::Sender<bool>)>>,
     requested: Notify,
 }
 
-impl Confirmations {
+impl QuorumRequests {
     /// Whether a quorum confirms that this member leads in `term`. If so, it has applied all that was committed before the call.
     pub async fn confirm(&self, engine: &Engine, clock: &impl Clock, term: u64) -> bool {
-        let (reply, confirmed) = oneshot::channel();
-        *self.request.lock() = Some(reply);
-        self.requested.notify_one();
-        clock::timeout(clock, CONFIRMATION_TIMEOUT, confirmed).await == Some(Ok(true))
-            && leading_term(engine) == Some(term)
+        self.request(clock, Request::ReadRound).await && leading_term(engine) == Some(term)
     }
 
-    /// Makes the read rounds, once the member is ready. Never returns.
+    /// See [`backup::Source::record`].
+    pub async fn record(&self, clock: &impl Clock, change: Change, term: u64) -> bool {
+        self.request(clock, Request::Commit(change, Term(term))).await
+    }
+
+    async fn request(&self, clock: &impl Clock, request: Request) -> bool {
+        let (reply, result) = oneshot::channel();
+        {
+            let mut waiting = self.waiting.lock();
+            waiting.retain(|(_, reply)| !reply.is_closed());
+            waiting.push((request, reply));
+        }
+        self.requested.notify_one();
+        clock::timeout(clock, QUORUM_TIMEOUT, result).await == Some(Ok(true))
+    }
+
+    /// Serves the requests in order, once the member is ready. Never returns.
     pub async fn serve(&self, host: &impl LocalMember) {
         host.phases().published.wait().await;
         loop {
             self.requested.notified().await;
-            let reply = self.request.lock().take();
-            if let Some(reply) = reply {
+            let waiting = std::mem::take(&mut *self.waiting.lock());
+            for (request, reply) in waiting {
+                let has_succeeded = match request {
+                    Request::ReadRound => host.linearize().await.is_ok(),
+                    Request::Commit(change, term) => {
+                        host.commit(StateChange::from(&change), Some(term)).await.is_ok()
+                    }
+                };
                 // The writer may have timed out.
-                let _ = reply.send(host.linearize().await.is_ok());
+                let _ = reply.send(has_succeeded);
             }
         }
     }

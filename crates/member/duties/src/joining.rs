@@ -26,7 +26,7 @@ mod repair;
 mod search;
 
 pub use bootstrap::{Applicant, Known, Probe};
-pub use empty_start::EmptyStart;
+pub use empty_start::judge_backups;
 pub use leader::{
     CAUGHT_UP_PERCENT, HEALTHY, JoinRequest, JoinRequestError, Joins, admit, admit_expected, has_caught_up,
     promote_learners, removal,

@@ -19,7 +19,7 @@
 //! | [`corruption`] | Compares the data of all members, raises the alarm `CORRUPT`, and keeps an outvoted member from serving | [`CorruptionHost`] |
 //! | [`scrub`] | Checks the checksums of this member's files | [`ScrubHost`] |
 //! | [`repair`] | Replaces a damaged member | [`RepairHost`] |
-//! | [`backups`] | Confirms the leadership for the writer of backups, and judges its drills | [`LocalMember`] |
+//! | [`backups`] | Reaches the quorum for the writer of backups, and judges its drills | [`LocalMember`] |
 //! | [`waits`] | Reports work that keeps failing, with the next step | [`LocalMember`] |
 //! | [`calls`] | Encodes the HTTP requests that the duties of different members exchange | [`Transport`] |
 //!

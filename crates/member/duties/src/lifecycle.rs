@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use api::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use api::raft_request::Command;
 use engine::Error;
 
 use crate::compaction::{auto_compaction, kept_history, quota};
@@ -117,9 +118,21 @@ async fn wait_until_current(host: &impl MembershipHost) {
     }
 }
 
-/// Proposes the member's name and client URLs.
+/// Commits a command that does no harm if it is applied more than once.
+async fn commit_until_applied(host: &impl MembershipHost, command: impl Command + Clone) {
+    while let Err(ProposalError::Failed(error)) = host.commit(command.clone(), None).await
+        && error != Error::Stopped
+    {
+        host.sleep(RETRY).await;
+    }
+}
+
+/// Proposes the member's flags for backups, and then its name and client URLs.
 async fn publish(host: &(impl MembershipHost + CompactionHost)) {
     publish_peer_urls(host).await;
+    if let Some(flags) = crate::backups::own_flags(host) {
+        commit_until_applied(host, flags).await;
+    }
     let (cluster, settings) = (host.cluster(), host.settings());
     let (own, name) = (cluster.members.get(&host.id()), &settings.name);
     let listed = own.and_then(|own| listed_client_url(settings, own));
@@ -128,12 +141,7 @@ async fn publish(host: &(impl MembershipHost + CompactionHost)) {
         let attributes = Attributes { name: name.clone(), client_urls };
         let request =
             ClusterMemberAttrSetRequest { member_id: host.id(), member_attributes: Some(attributes) };
-        // It does no harm if it is applied more than once.
-        while let Err(ProposalError::Failed(error)) = host.commit(request.clone(), None).await
-            && error != Error::Stopped
-        {
-            host.sleep(RETRY).await;
-        }
+        commit_until_applied(host, request).await;
     }
     if cluster.version.is_none() && cluster.members.len() == 1 {
         // A cluster of one can have its version before any client sees it.

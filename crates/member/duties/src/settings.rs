@@ -116,9 +116,9 @@ pub struct DutySettings {
     pub auto_compaction: AutoCompaction,
     /// `--keep-history`: how long versions are kept after a client has compacted them.
     pub keep_history: Duration,
-    /// `--backup-key-file` and `--backup-retention`, as far as other members need to know them.
+    /// `--backup-key-file` and `--backup-retention`, as far as other members need to know them. None without `--backup-url`.
     #[serde(skip)]
-    pub backups: backup::Protection,
+    pub backups: Option<apply::backups::Flags>,
     /// `--corrupt-check-time`: the interval at which the leader compares all members' data; zero means never.
     #[serde(rename = "corrupt-check-time")]
     pub corrupt_check: Duration,

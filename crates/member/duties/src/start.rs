@@ -86,6 +86,8 @@ pub enum Answer {
     NoBackups,
     /// The same, but the cluster has backups with data. The text describes them, and the ways on.
     OwnBackups(String),
+    /// The same, but the backups cannot be read, for this reason.
+    UnreadableBackups(String),
     /// The cluster has a place for this machine.
     Admitted,
     /// The cluster has moved from these machines to the members at these peer URLs.
@@ -115,6 +117,8 @@ pub enum Step {
     ReadBackups,
     /// Pause, and look again: an operator must restore these backups, or retire them.
     AwaitRestore,
+    /// Pause, and look again: the backups may have data, but cannot be read.
+    AwaitBackups,
     /// Ask the members that a forced directory has gained. If one responds, `--force-new-cluster` is left over, and is ignored.
     AwaitMembers,
     /// Convert the directory of etcd.
@@ -231,6 +235,7 @@ pub fn next_step(directory: &Directory, flags: Flags<'_>, answer: Option<&Answer
         (Member, _, Some(Answer::NoCluster))
             if heeds_backups(flags)                              => Step::ReadBackups,
         (Member, _, Some(Answer::OwnBackups(_)))                 => Step::AwaitRestore,
+        (Member, _, Some(Answer::UnreadableBackups(_)))          => Step::AwaitBackups,
         (Member, _, Some(Answer::NoCluster | Answer::NoBackups)) => Step::Found,
         (Member, _, Some(Answer::Admitted))                      => Step::Join,
         (Member, _, Some(Answer::Moved(_)))                      => Step::Fetch,

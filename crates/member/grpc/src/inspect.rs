@@ -87,8 +87,12 @@ pub(crate) async fn overview(
     Ok(server::report(member, overview::of).await)
 }
 
-pub(crate) async fn back_up(member: &Member, _: &Call, _: BackUpRequest) -> Result<BackUpResponse, Status> {
-    let full = server::back_up_now(member).await.map_err(Status::failed_precondition)?;
+pub(crate) async fn back_up(
+    member: &Member,
+    _: &Call,
+    request: BackUpRequest,
+) -> Result<BackUpResponse, Status> {
+    let full = server::back_up_now(member, request.start_over).await.map_err(Status::failed_precondition)?;
     let size = i64::try_from(full.size).unwrap_or(i64::MAX);
     let backup = Backup { time: full.time, revision: full.revision, size, ..Backup::default() };
     Ok(BackUpResponse { header: Some(member.header(0)), name: full.name, backup: Some(backup) })
@@ -97,7 +101,16 @@ pub(crate) async fn back_up(member: &Member, _: &Call, _: BackUpRequest) -> Resu
 pub(crate) async fn promote_replica(
     member: &Arc<Member>,
     call: &Call,
-    PromoteReplicaRequest { action, force, user, password, dry_run, intent, drop_writes }: PromoteReplicaRequest,
+    PromoteReplicaRequest {
+        action,
+        force,
+        user,
+        password,
+        dry_run,
+        intent,
+        drop_writes,
+        ignore_unreadable_backups,
+    }: PromoteReplicaRequest,
 ) -> Result<PromoteReplicaResponse, Status> {
     let action = Action::try_from(action).map_err(|_| Status::invalid_argument("unknown action"))?;
     let intent = intent.try_into().map_err(|_| Status::invalid_argument("unknown intent"))?;
@@ -110,7 +123,7 @@ pub(crate) async fn promote_replica(
         member,
         action,
         Action::try_from(dry_run).unwrap_or_default(),
-        server::PromotionChoices { force, drop_writes, intent },
+        server::PromotionChoices { force, drop_writes, ignore_unreadable_backups, intent },
     )
     .await;
     response.map_err(|error| Status::failed_precondition(error.to_string()))

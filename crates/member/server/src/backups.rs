@@ -2,5 +2,6 @@
 
 mod drill;
 pub(crate) mod empty_machine;
+mod peer_logs;
 pub(crate) mod problems;
 pub(crate) mod scheduled;

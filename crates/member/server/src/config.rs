@@ -65,6 +65,8 @@ pub struct Config {
     pub restore_if_empty: bool,
     /// `--allow-empty-start`: create an empty cluster even beside its own backups with data.
     pub allow_empty_start: bool,
+    /// `--ignore-unreadable-backups`: let a forced start, a promotion or a first start go on although the backups cannot be read.
+    pub ignore_unreadable_backups: bool,
     /// `--v2-deprecation`: any stage but `write-only` lets a takeover drop the keys of the v2 API.
     #[default(vec!["write-only".to_owned()])]
     pub v2_deprecation: Vec<String>,
@@ -246,8 +248,9 @@ pub struct Backups {
 
 impl Backups {
     /// What a member without the flags for the key and the retention inherits from this one.
-    pub fn protection(&self) -> backup::Protection {
-        backup::Protection { has_key_file: self.keys.encrypts(), retention: self.plan.retention }
+    pub fn flags(&self) -> apply::backups::Flags {
+        let retention = self.plan.retention.map(|retention| retention.to_string());
+        apply::backups::Flags { key: self.keys.flag(), retention }
     }
 
     /// The backups of all clusters at the URL.

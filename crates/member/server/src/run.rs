@@ -489,7 +489,7 @@ async fn run_tasks(member: &Arc<Member>, failures: &mpsc::UnboundedSender<Thread
         tokio::join!(
             free_space::monitor(member),
             times,
-            optional(host, "read rounds of backups", || member.scheduled_backups.confirmations.serve(host)),
+            optional(host, "read rounds of backups", || member.scheduled_backups.quorum.serve(host)),
             optional(host, "cluster secret", || shared_secret::demand_once_shared(member))
         );
     };

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use api::cairnpb::Promotion;
 use datadir::{Contents, Data, DataDir, Listing, Replacement, StateFile};
-use duties::joining::{EmptyStart, removed};
+use duties::joining::removed;
 use duties::start::{self, Answer, Directory, Flags, Step};
 use replica::Learned;
 
-use crate::bootstrap::{StartError, forgotten_force, mismatch, or_warn, own_backups, takeover};
+use crate::bootstrap::own_backups::OwnBackups;
+use crate::bootstrap::{StartError, forgotten_force, mismatch, or_warn, takeover};
 use crate::calls::members;
 use crate::config::{ClusterState, Config};
 use crate::duty_host::PeerClient;
@@ -63,8 +64,8 @@ pub trait Launcher {
         ))
     }
 
-    /// Logs why the member founds no cluster beside its backups, and pauses.
-    fn await_restore(&mut self, _config: &Config, reason: &str) -> Result<(), StartError> {
+    /// Logs what the member waits for and why it founds no cluster beside its backups, and pauses.
+    fn await_backups(&mut self, _config: &Config, _what: &str, reason: &str) -> Result<(), StartError> {
         Err(StartError::Cluster(reason.to_owned()))
     }
 
@@ -105,7 +106,8 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
     let is_first_start = !contents(&config.dir())?.has_started();
     // A search replaces this setting with its result.
     let is_existing = config.cluster_state == ClusterState::Existing;
-    let (mut answer, mut empty_start) = (None, EmptyStart::default());
+    let mut answer = None;
+    let mut own_backups = OwnBackups::default();
     loop {
         let (found, record) = read(config)?;
         let step = start::next_step(&found, Flags { is_existing, ..flags(config) }, answer.as_ref());
@@ -154,13 +156,20 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::ReadBackups => {
                 let ports = share(launcher.peer_listeners());
                 launcher.wait(Box::pin(responding(&ports, async {
-                    answer = Some(own_backups::check(config, &mut empty_start).await?);
+                    answer = Some(own_backups.check(config).await?);
                     Ok(())
                 })))?;
             }
-            Step::AwaitRestore => {
-                let Some(Answer::OwnBackups(reason)) = &answer else { unreachable!("only that leads here") };
-                launcher.await_restore(config, reason)?;
+            Step::AwaitRestore | Step::AwaitBackups => {
+                match &answer {
+                    Some(Answer::OwnBackups(reason)) => {
+                        launcher.await_backups(config, "a restore", reason)?
+                    }
+                    Some(Answer::UnreadableBackups(error)) => {
+                        launcher.await_backups(config, "the backups", &unreadable_backups(error))?;
+                    }
+                    _ => unreachable!("only these lead here"),
+                }
                 // Only `--join` can find something new, and a discovery service accepts a member once. A restore may be running.
                 let searches = !config.duties.join.is_empty() && !contents(&config.dir())?.is_restoring;
                 answer = (!searches).then_some(Answer::NoCluster);
@@ -195,6 +204,13 @@ pub fn prepare(config: &mut Config, launcher: &mut dyn Launcher) -> Result<Role,
             Step::Refuse(why) => return Err(mismatch::explain(config, why, found.is_member(flags(config)))),
         }
     }
+}
+
+fn unreadable_backups(error: &str) -> String {
+    format!(
+        "this member has no data, and --backup-url may have backups of its cluster, but cannot be read: \
+         {error}. To create an empty cluster without reading them, add --ignore-unreadable-backups"
+    )
 }
 
 fn share(ports: &[tls::Listener]) -> Vec<tls::Listener> {

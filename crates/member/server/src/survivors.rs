@@ -1,30 +1,28 @@
 //! Finds the backups, members and replicas with which a forced start or a promotion compares its log. [`duties::recovery`] compares.
 
+pub(crate) mod backups;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use backup::{Archive, Origin, Parent, SavedLog};
+use backup::{Origin, Parent, SavedLog};
 use duties::Signing;
 use duties::calls::{hashes, members};
 use duties::recovery::survivors::{Compared, Reach, Survivor, Tail};
 use futures_util::future::join_all;
 use raft::{Entry, Index, Term};
 use replica::Link as _;
-use tokio::time::timeout;
 
 use crate::bootstrap::StartError;
 use crate::calls::log;
-use crate::config::{Backups, Config};
+use crate::config::Config;
 use crate::duty_host::PeerClient;
 
-/// What has not responded after so long holds up nothing.
+/// A member or a replica that has not responded after so long counts as lost.
 const SILENCE: Duration = Duration::from_secs(5);
 
 /// The limit for each further request to what has responded.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// What it means that the backups do not respond, or refuse.
-pub(crate) const UNREAD: &str = "cannot read --backup-url, so any newer writes in the backups are left out";
 
 /// A timeline of the backups, a member or a replica that has responded.
 pub(crate) struct Found<'a> {
@@ -53,43 +51,19 @@ pub(crate) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Asks the backups and the processes at these peer URLs, all at once. Also returns why the backups cannot be read.
+    /// The `timelines` of the backups, and the processes at these peer URLs, which it asks all at once.
     pub(crate) async fn run(
         self,
         tail: &Tail,
-        backups: Option<&Backups>,
+        timelines: Vec<SavedLog>,
         urls: &BTreeSet<String>,
-    ) -> (Vec<Found<'a>>, Option<String>) {
+    ) -> Vec<Found<'a>> {
         let mut questions = Vec::new();
         for url in urls.iter().filter(|url| !self.config.duties.peer_urls.contains(url)) {
             questions.push(self.ask(tail, url));
         }
-        let (timelines, processes) = tokio::join!(self.timelines(backups), join_all(questions));
-        let unread = timelines.as_ref().err().cloned();
-        if let Some(error) = &unread {
-            tracing::warn!(error, "{UNREAD}");
-        }
-        (timelines.into_iter().flatten().chain(processes.into_iter().flatten()).collect(), unread)
-    }
-
-    async fn timelines(self, backups: Option<&Backups>) -> Result<Vec<Found<'a>>, String> {
-        let Some(backups) = backups else { return Ok(Vec::new()) };
-        let archive = Archive::of(&backups.to, self.cluster_id, backups.keys.clone());
-        timeout(SILENCE, SavedLog::await_response(&archive)).await.map_err(|_| "it does not respond")?;
-        let logs = timeout(PATIENCE, SavedLog::all(&archive)).await.map_err(|_| "it is too slow")?;
-        let logs = logs.map_err(|error| error.to_string())?;
-        let found = logs.into_iter().map(|log| Found {
-            reach: Reach {
-                last: (Term(log.term), Index(log.end.index)),
-                committed: Index(log.end.index),
-                revision: log.end.revision,
-                is_current: log.is_latest,
-            },
-            name: format!("timeline {} of the backups", log.timeline),
-            advice: format!("restore the cluster with `cairn restore --timeline {}`", log.timeline),
-            log: Log::Saved(Box::new(log)),
-        });
-        Ok(found.collect())
+        let processes = join_all(questions).await.into_iter().flatten();
+        timelines.into_iter().map(Found::of_timeline).chain(processes).collect()
     }
 
     /// A process that does not send its log, as without a common credential, still shows its revision or its index.
@@ -131,7 +105,7 @@ impl<'a> Search<'a> {
                     reach: tail.reach_of_revision(revision),
                     name: format!("the member at {url}"),
                     advice: force,
-                    log: Log::Withheld(why),
+                    log: Log::Withheld(why.to_string()),
                 })
             }
             (Err(why), None) => {
@@ -140,7 +114,7 @@ impl<'a> Search<'a> {
                     reach: tail.reach_of_index(Index(source.applied)),
                     name: format!("the replica at {url}"),
                     advice: "run `cairn replica promote` for that replica instead".to_owned(),
-                    log: Log::Withheld(why),
+                    log: Log::Withheld(why.to_string()),
                 })
             }
         }
@@ -154,6 +128,20 @@ impl<'a> Search<'a> {
 }
 
 impl Found<'_> {
+    fn of_timeline(log: SavedLog) -> Self {
+        Found {
+            reach: Reach {
+                last: (Term(log.term), Index(log.end.index)),
+                committed: Index(log.end.index),
+                revision: log.end.revision,
+                is_current: log.is_latest,
+            },
+            name: format!("timeline {} of the backups", log.timeline),
+            advice: format!("restore the cluster with `cairn restore --timeline {}`", log.timeline),
+            log: Log::Saved(Box::new(log)),
+        }
+    }
+
     /// Its name in messages.
     pub(crate) fn name(&self) -> &str {
         &self.name
@@ -180,11 +168,8 @@ impl Survivor for Found<'_> {
             Log::Saved(log) => log.read(after).await.map_err(|error| error.to_string()),
             Log::Withheld(why) => Err(why.clone()),
             Log::AtPeer(network, url) => {
-                let log = log::request(network, url, Some(after), PATIENCE).await?;
-                let Some(term) = log.term_before.map(Term) else { return Ok(None) };
-                let position = replica::wire::Position { index: after.0, term: term.0, checksum: None };
-                let entries = replica::decode_entries(&log.entries, position);
-                Ok(Some((term, entries.ok_or("it has sent malformed log entries")?)))
+                let log = log::request(network, url, Some(after), PATIENCE).await;
+                log.map_err(|error| error.to_string())?.entries_after(after)
             }
         }
     }

@@ -352,10 +352,15 @@ function backups(leader) {
     const why = [`The leader, ${nameOf(leader)}, runs without `, h('code', {}, '--backup-url'), '.'];
     return [line('No backups are written.'), h('p', { class: 'faint' }, ...why)];
   }
+  if (!backup.time && backup.error)
+    return [line('No backup is known to be restorable. The problems above have the cause.')];
   if (!backup.time) return [line('This leader has written no backup yet.')];
+  const lastGoodDrill = backup.drill_time
+    ? ['Last good restore drill: ', ago(backup.drill_time), '.']
+    : ['No restore drill yet.'];
   const details = [
     `Revisions ${count(backup.oldest_revision)} to ${count(backup.revision)}. `,
-    ...(backup.drill_time ? ['Last good restore drill: ', ago(backup.drill_time), '.'] : ['No restore drill yet.']),
+    ...(backup.has_drill_failed ? ['The last restore drill failed.'] : lastGoodDrill),
   ];
   const from = backup.oldest_time ? `from ${dateTime(backup.oldest_time)} ` : '';
   return [

@@ -11,6 +11,7 @@ use backend::{Table, TableOp};
 use raft::{ChangeKind, ConfChange, ConfState, MembershipError, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::extensions::backups;
 use crate::extensions::lineage::{self, Lineage};
 use crate::extensions::repair::Repair;
 use crate::extensions::tenancy::Tenancy;
@@ -42,6 +43,8 @@ pub struct Cluster {
     pub lineage: Lineage,
     /// Tenants and compaction floors. Nor must they.
     pub tenancy: Tenancy,
+    /// Where the backups are, and how they are protected. It must not be compared between members either.
+    pub backups: backups::Record,
 }
 
 impl Cluster {
@@ -75,7 +78,11 @@ impl Cluster {
     /// # Errors
     /// A row that cannot be read.
     pub(crate) fn load_unchecked(tables: &impl Tables) -> Result<Self, Failure> {
-        let mut cluster = Cluster { tenancy: Tenancy::load(tables)?, ..Cluster::default() };
+        let mut cluster = Cluster {
+            tenancy: Tenancy::load(tables)?,
+            backups: backups::Record::load(tables)?,
+            ..Cluster::default()
+        };
         let mut damaged = None;
         tables.scan(Table::Members, &mut |key, value| {
             if let Err(failure) = cluster.load_member(key, value) {

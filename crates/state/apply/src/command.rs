@@ -25,7 +25,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{self, DecodeContext};
 
-use crate::{cluster, v2};
+use crate::member::from_json;
+use crate::{backups, cluster, v2};
 
 /// One command. In etcd's `InternalRaftRequest` it is one of many optional fields.
 #[derive(Debug)]
@@ -48,6 +49,7 @@ pub(crate) enum Command {
     },
     ChangeFence(ChangeFence),
     Tenancy(TenancyChange),
+    Backups(backups::Change),
     /// Does nothing; etcd's own tests write it.
     DowngradeVersionTest,
     /// A command of etcd's that is not supported, with its name.
@@ -120,6 +122,7 @@ impl Command {
             | Self::ClusterMemberAttrSet(_)
             | Self::SetIncarnation { .. }
             | Self::ChangeFence(_)
+            | Self::Backups(_)
             | Self::DowngradeVersionTest
             | Self::Unsupported(_) => false,
         }
@@ -135,7 +138,7 @@ impl Command {
             Self::Compaction(_) | Self::Tenancy(_) => Op::Compaction,
             Self::LeaseGrant(_) => Op::LeaseGrant,
             Self::LeaseRevoke(_) => Op::LeaseRevoke,
-            Self::LeaseCheckpoint(_) | Self::SetIncarnation { .. } => Op::LeaseCheckpoint,
+            Self::LeaseCheckpoint(_) | Self::SetIncarnation { .. } | Self::Backups(_) => Op::LeaseCheckpoint,
             Self::Alarm(_) => Op::Alarm,
             Self::ClusterVersionSet(_) => Op::ClusterVersionSet,
             Self::ClusterMemberAttrSet(_) => Op::ClusterMemberAttrSet,
@@ -213,6 +216,7 @@ fn extension(data: &[u8]) -> Option<Command> {
         return Some(Command::ChangeFence(change));
     }
     match state? {
+        StateChange { backups, .. } if !backups.is_empty() => from_json(&backups).map(Command::Backups),
         StateChange { incarnation: 0, tenancy_change, .. } => tenancy_change.map(Command::Tenancy),
         StateChange { incarnation, replaces, .. } => Some(Command::SetIncarnation { incarnation, replaces }),
     }

@@ -95,7 +95,7 @@ pub use doubts::{Correction, Doubts, Evidence};
 pub use extensions::lineage::{Fence, Lineage, Succession};
 pub use extensions::repair::{REPAIR_BLOCKED, Repair};
 pub use extensions::restore::{Restored, restore, restore_received};
-pub use extensions::tenancy;
+pub use extensions::{backups, tenancy};
 pub use lists::LongBody;
 pub use machine::{Machine, Options, admit, read_change};
 pub use member::{ChangeContext, Downgrade, Member, from_json, to_json};

@@ -61,6 +61,7 @@ pub(crate) fn of_command(command: &Command) -> Vec<Need<'_>> {
         | Command::SetIncarnation { .. }
         | Command::ChangeFence(_)
         | Command::Tenancy(_)
+        | Command::Backups(_)
         | Command::DowngradeVersionTest
         | Command::Unsupported(_) => Vec::new(),
     }

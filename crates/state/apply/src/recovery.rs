@@ -21,7 +21,7 @@ pub enum Way {
     Export,
 }
 
-/// The writes that the chosen state lacks, and that a backup, a member or a replica has shown to have. Silence shows none.
+/// The writes that the chosen state lacks, and that a backup, a member or a replica has shown to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Surviving {
     /// None are known.
@@ -46,6 +46,13 @@ pub struct Facts {
     pub has_every_write: bool,
     /// Its cluster refuses writes in favour of another one.
     pub is_fenced: bool,
+}
+
+impl Facts {
+    /// Whether the backups must be read before the decision. Backups that cannot be read may have writes that the chosen state lacks.
+    pub fn needs_backups(self) -> bool {
+        !self.is_explicit && !self.has_every_write
+    }
 }
 
 /// What happens next.

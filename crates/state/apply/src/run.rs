@@ -61,6 +61,10 @@ impl Machine {
                 Ok(self.cluster_changed(op))
             }
             Command::Tenancy(change) => self.change_tenancy(change),
+            Command::Backups(change) => {
+                self.cluster.backups.apply(change, &self.cluster.removed);
+                Ok(self.cluster_changed(Some(self.cluster.backups.row())))
+            }
             Command::DowngradeVersionTest => Ok((Body::Internal, None)),
             Command::Unsupported(name) => Err(Rejection::Unsupported(name).into()),
             Command::Authentication(command) => Ok((Body::Auth(self.authenticate(command, now)?), None)),

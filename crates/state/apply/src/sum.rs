@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use raft::Index;
 use serde::{Deserialize, Serialize};
 
-use crate::extensions::{lineage, tenancy};
+use crate::extensions::{backups, lineage, tenancy};
 
 /// The number of this way to sum up entries. Members with different ones cannot be compared. It changes with the rows that
 /// an entry writes, of which a test keeps the sum.
@@ -107,9 +107,10 @@ impl Sums {
     /// Adds the rows of the next entry, and the checksum of the state after it.
     pub(crate) fn add(&self, index: Index, events: Option<&mvcc::Events>, ops: &[TableOp], state: u64) {
         let events = events.into_iter().flat_map(mvcc::Events::iter);
-        let rows = events
-            .map(|event| event_checksum(&event))
-            .chain(ops.iter().filter(|op| !lineage::is_row(op) && !tenancy::is_row(op)).map(op_checksum));
+        let is_compared =
+            |op: &&TableOp| !lineage::is_row(op) && !tenancy::is_row(op) && !backups::is_row(op);
+        let rows =
+            events.map(|event| event_checksum(&event)).chain(ops.iter().filter(is_compared).map(op_checksum));
         let written = (0u64..).zip(rows).fold(0u64, |sum, (place, checksum)| {
             sum.wrapping_add(mix(index.0, place << 32 | u64::from(checksum)))
         });

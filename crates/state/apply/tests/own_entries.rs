@@ -71,3 +71,30 @@ fn released_entries_lead_to_the_released_state() {
     };
     assert_eq!(cluster.lineage.fence, Some(fence));
 }
+
+/// Members of etcd and of release 0.8.0 see an empty lease checkpoint in these entries, and compare their checksums with the others.
+#[test]
+fn the_record_of_backups_keeps_its_format_and_changes_no_checksum() {
+    use apply::backups::{Change, KeyFlag};
+
+    let changes = [
+        r#"{"flags":[7,{"key":"key","retention":null}]}"#,
+        r#"{"writes":[{"url":"u","marker":"m","volume":{"mount_point":"/srv","id":"i"},"follows_loss":false},{"is_encrypted":true,"retention":"5"}]}"#,
+    ];
+    let [mut knows, mut skips] = [(); 2].map(|()| TestMember::new(Options::default()));
+    for json in changes {
+        let change: Change = apply::from_json(json.as_bytes()).unwrap();
+        assert_eq!(apply::to_json(&change), json);
+        let entry = raft_request::encode(1, &StateChange::from(&change));
+        let as_etcd_reads_it = raft_request::decode(&entry[..]).unwrap();
+        assert_eq!(as_etcd_reads_it.lease_checkpoint, Some(Default::default()));
+        assert!(knows.apply(EntryKind::Normal, &entry).outcome.is_ok());
+        assert!(skips.apply(EntryKind::Normal, &as_etcd_reads_it.encode_to_vec()).outcome.is_ok());
+    }
+    assert_eq!(knows.shared.sums.marks(), skips.shared.sums.marks());
+    let mut knows = knows.restart();
+    let record = knows.shared.cluster.get().backups.clone();
+    assert_eq!(record.members[&7].key, KeyFlag::Key);
+    let restored = knows.restore(Member { id: 9, ..Member::default() }, None).shared.cluster.get();
+    assert_eq!(restored.backups, apply::backups::Record { members: [].into(), ..record });
+}

@@ -14,6 +14,7 @@ use crate::checksum::Checksum;
 use crate::codec::{Decoder, Encoder, Sink};
 use crate::error::Error;
 use crate::increment::{Increment, Outline};
+use crate::location::Guard;
 use crate::manifest::{
     FULLS, Full, IncrementName, Listed, MANIFESTS, MEMBERS, Manifest, Owner, PUBLISHED, Part, Stored,
     cluster_folder, hex,
@@ -32,7 +33,7 @@ const INCREMENTS_IN_FLIGHT: usize = 8;
 pub struct Archive {
     /// The cluster's id.
     pub cluster: u64,
-    root: Objects,
+    pub(crate) root: Objects,
     pub(crate) objects: Objects,
     pub(crate) keys: Keys,
     zstd: bool,
@@ -68,6 +69,15 @@ impl Archive {
         Archive { zstd, ..self }
     }
 
+    /// The same backups with another guard, or with none.
+    pub(crate) fn guarded(&self, guard: Option<Guard>) -> Archive {
+        Archive {
+            root: self.root.guarded(guard.clone()),
+            objects: self.objects.guarded(guard),
+            ..self.clone()
+        }
+    }
+
     /// The clusters that have backups below a folder.
     ///
     /// # Errors
@@ -100,12 +110,6 @@ impl Archive {
     pub(crate) async fn neighbours(&self) -> Vec<Archive> {
         let all = self.all_at_url().await.unwrap_or_default();
         all.into_iter().filter(|other| other.cluster != self.cluster).collect()
-    }
-
-    /// Creates the folder, and removes the unfinished uploads of earlier leaders.
-    pub(crate) async fn prepare(&self) -> Result<(), Error> {
-        self.objects.prepare()?;
-        self.objects.end_stale_uploads().await
     }
 
     pub(crate) async fn read_manifest(&self, name: &str) -> Result<Manifest, Error> {

@@ -9,11 +9,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
+use crate::gaps::Gap;
 use crate::manifest::{Full, Id, Manifest};
 use crate::original::Original;
 
 /// A round that takes longer without progress is reported. Calls to a file system have no timeout, so it may never fail.
-const STALLED: Duration = Duration::from_secs(60);
+/// Rounds begin every 20 seconds, so a location that hangs is reported within a minute.
+const STALLED: Duration = Duration::from_secs(38);
 
 /// The state of the backups, as far as this member has checked it. Empty unless it leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,10 +32,10 @@ pub struct Status {
     pub failures: u64,
     /// The cause of the last failure, or that the writer is stalled.
     pub error: Option<String>,
-    /// How often moments were lost because the log was gone before it was backed up.
-    pub gaps: u64,
-    /// When that last happened to this leader.
-    pub last_gap: Option<i64>,
+    /// The revisions that cannot be restored, although the retention would keep them.
+    pub gaps: Vec<Gap>,
+    /// How many gaps this process has reported since its start.
+    pub gaps_found: u64,
     /// The timelines of other clusters that write to the same folder.
     pub conflicts: Vec<Id>,
     /// The connected members that have not registered in this folder.
@@ -102,6 +104,8 @@ pub(crate) struct State {
     pub(crate) flushes: Vec<Reply<()>>,
     /// Callers that wait for a full backup.
     pub(crate) fulls: Vec<Reply<Full>>,
+    /// Whether one of these callers lets the backups begin anew at a location that is away.
+    pub(crate) may_start_over: bool,
 }
 
 /// The handle of a writer.
@@ -148,6 +152,18 @@ impl Control {
     /// The member does not lead, or the backup failed.
     pub async fn back_up(&self) -> Result<Full, String> {
         self.request(|state| &mut state.fulls).await
+    }
+
+    /// As [`Control::back_up`], also if the location is away, or is that of the cluster of which this one is a copy.
+    ///
+    /// # Errors
+    /// The member does not lead, or the backup failed.
+    pub async fn start_over(&self) -> Result<Full, String> {
+        self.request(|state| {
+            state.may_start_over = true;
+            &mut state.fulls
+        })
+        .await
     }
 
     /// Writes an increment with all that is applied now.

@@ -1,8 +1,8 @@
 //! The restore drill: the leader restores its newest backup from time to time, to prove that this works.
 //!
 //! Listings show that objects exist; only reading them shows that they are intact. If a drill finds damage, the writer stops
-//! reporting that backup and writes a new full one. The time of the last success is kept in the manifests, so the schedule
-//! survives leader changes.
+//! reporting that backup and writes a new full one. The manifests have the time of the last success and the cause of a
+//! later failure, so both survive leader changes.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ pub(crate) async fn run(
         let drill = async { source.drill(archive, Route::of(&manifest)).await };
         let attempt = attempts.run(Job::Drill, Urgency::Scheduled, drill).await;
         let Some(result) = attempt.transpose() else { continue };
-        was_skipped = matches!(result, Err(Error::Skipped(_)));
+        was_skipped = matches!(result, Err(Error::Skipped(_) | Error::Away(_)));
         let mut state = control.state.lock();
         let Some(current) = state.published.clone() else { continue };
         match result {
@@ -63,6 +63,8 @@ pub(crate) async fn run(
             }
             // The member reports the reason.
             Err(Error::Skipped(_)) => {}
+            // The writer reports that. It says nothing about the backups.
+            Err(Error::Away(_)) => {}
             // It was pruned meanwhile. The next drill starts at once, with the new full backup.
             Err(error) if error.is_missing() && current.full.name != manifest.full.name => continue,
             Err(error) => {

@@ -25,6 +25,8 @@ pub enum Error {
     },
     /// An object is encrypted, and none of the given keys decrypts it.
     Key(String),
+    /// The location is not the one that the cluster has recorded, so it is neither written nor believed.
+    Away(String),
     /// Several timelines of the cluster match the request. The message lists them.
     Ambiguous(String),
     /// There is no backup of the wanted moment.
@@ -68,7 +70,9 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Settings(why) | Error::NotCovered(why) | Error::Local(why) => f.write_str(why),
-            Error::Key(why) | Error::Ambiguous(why) | Error::Skipped(why) => f.write_str(why),
+            Error::Key(why) | Error::Away(why) | Error::Ambiguous(why) | Error::Skipped(why) => {
+                f.write_str(why)
+            }
             Error::Store { what, name, cause } => write!(f, "cannot {what} {name}: {cause}"),
             Error::Damaged { name, why } => write!(f, "{name} is damaged: {why}"),
         }

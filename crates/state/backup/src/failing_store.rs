@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use apply::backups::Volume;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -18,12 +19,14 @@ use object_store::{
 };
 use parking_lot::Mutex;
 
+use crate::{Objects, Place};
+
 /// Called for each request, and for each answer: it may wait, and decides whether that is lost.
 type Trouble = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// The store.
 pub struct FailingStore {
-    inner: InMemory,
+    share: Arc<Share>,
     is_lost: Trouble,
     /// Whether this client may not delete.
     pub refuses_deletes: AtomicBool,
@@ -34,6 +37,58 @@ pub struct FailingStore {
     pub(crate) listing_delay: Mutex<std::time::Duration>,
     /// What this client has asked for.
     pub usage: Arc<Mutex<Usage>>,
+}
+
+/// What the path of a simulated directory leads to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mounted {
+    /// The share.
+    #[default]
+    Share,
+    /// The share, which refuses all changes.
+    ReadOnlyShare,
+    /// The bare mount point, which is writable.
+    MountPoint,
+    /// Nothing, because the directory was moved away. A write creates it again.
+    Nothing,
+}
+
+/// The objects that all clients of a store see.
+#[derive(Default)]
+struct Share {
+    /// Tells the URLs of two stores apart.
+    name: Mutex<String>,
+    mounted: Mutex<Mounted>,
+    /// How often another file system has taken the share's place.
+    replacements: AtomicU64,
+    objects: Mutex<InMemory>,
+    /// What was written while the share was away.
+    strays: InMemory,
+}
+
+impl Share {
+    fn visible(&self) -> InMemory {
+        match *self.mounted.lock() {
+            Mounted::Share | Mounted::ReadOnlyShare => self.objects.lock().clone(),
+            Mounted::MountPoint | Mounted::Nothing => self.strays.clone(),
+        }
+    }
+
+    fn place(&self) -> Place {
+        let on = |mount_point: &str| {
+            let id = format!("{mount_point} {}", self.replacements.load(Ordering::Relaxed));
+            Place::Directory(Some(Volume { mount_point: mount_point.to_owned(), id }))
+        };
+        match *self.mounted.lock() {
+            Mounted::Share | Mounted::ReadOnlyShare => on("/share"),
+            Mounted::MountPoint => on("/"),
+            Mounted::Nothing => Place::Missing,
+        }
+    }
+
+    fn is_read_only(&self) -> bool {
+        *self.mounted.lock() == Mounted::ReadOnlyShare
+    }
 }
 
 /// What a bucket charges for.
@@ -57,7 +112,7 @@ impl FailingStore {
     {
         let refuses_deletes = AtomicBool::new(false);
         FailingStore {
-            inner: InMemory::new(),
+            share: Arc::default(),
             is_lost: Box::new(move || Box::pin(is_lost())),
             refuses_deletes,
             capacity: AtomicU64::new(0),
@@ -73,12 +128,45 @@ impl FailingStore {
     where
         Waits: Future<Output = bool> + Send + 'static,
     {
-        FailingStore { inner: self.inner.clone(), ..FailingStore::new(is_lost) }
+        FailingStore { share: Arc::clone(&self.share), ..FailingStore::new(is_lost) }
+    }
+
+    /// This client's view of the store as a directory, instead of a bucket.
+    pub fn directory(self: &Arc<Self>) -> Objects {
+        let share = Arc::clone(&self.share);
+        Objects::of(Arc::clone(self) as _).as_directory(move || share.place())
+    }
+
+    /// Changes what all clients find at the path of the directory.
+    pub fn mount(&self, mounted: Mounted) {
+        *self.share.mounted.lock() = mounted;
+    }
+
+    /// Gives the store a URL of its own.
+    pub fn rename(&self, name: &str) {
+        name.clone_into(&mut self.share.name.lock());
+    }
+
+    /// Removes all objects of the share.
+    pub fn empty(&self) {
+        *self.share.objects.lock() = InMemory::new();
+    }
+
+    /// Mounts an empty file system in place of the share.
+    pub fn replace_share(&self) {
+        self.empty();
+        self.share.replacements.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The names of the objects that were written while the share was away.
+    pub async fn strays(&self) -> Vec<String> {
+        let objects: Vec<_> = self.share.strays.list(None).collect().await;
+        objects.iter().flatten().map(|object| object.location.to_string()).collect()
     }
 
     /// The bytes of all objects.
     pub async fn used(&self) -> u64 {
-        let objects: Vec<_> = self.inner.list(None).collect().await;
+        let objects: Vec<_> = self.share.visible().list(None).collect().await;
         objects.iter().flatten().map(|object| object.size).sum()
     }
 
@@ -101,7 +189,7 @@ impl fmt::Debug for FailingStore {
 
 impl fmt::Display for FailingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("failing")
+        write!(f, "failing{}", self.share.name.lock())
     }
 }
 
@@ -112,11 +200,14 @@ impl ObjectStore for FailingStore {
         self.usage.lock().writes += 1;
         self.usage.lock().bytes += payload.content_length();
         self.pass().await?;
+        if self.share.is_read_only() {
+            return Err(Error::Generic { store: "failing", source: "the store is read-only".into() });
+        }
         let capacity = self.capacity.load(Ordering::Relaxed);
         if capacity > 0 && self.used().await + payload.content_length() as u64 > capacity {
             return Err(Error::Generic { store: "failing", source: "the store is full".into() });
         }
-        let done = self.inner.put_opts(to, payload, options).await;
+        let done = self.share.visible().put_opts(to, payload, options).await;
         self.pass().await?;
         done
     }
@@ -127,27 +218,27 @@ impl ObjectStore for FailingStore {
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
         self.pass().await?;
-        self.inner.put_multipart_opts(to, options).await
+        self.share.visible().put_multipart_opts(to, options).await
     }
 
     async fn get_opts(&self, from: &Path, options: GetOptions) -> Result<GetResult> {
         self.usage.lock().requests += 1;
         self.pass().await?;
-        self.inner.get_opts(from, options).await
+        self.share.visible().get_opts(from, options).await
     }
 
     async fn get_ranges(&self, from: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
         self.pass().await?;
-        self.inner.get_ranges(from, ranges).await
+        self.share.visible().get_ranges(from, ranges).await
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         self.usage.lock().requests += 1;
-        if self.refuses_deletes.load(Ordering::Relaxed) {
+        if self.refuses_deletes.load(Ordering::Relaxed) || self.share.is_read_only() {
             let refusal = || Error::Generic { store: "failing", source: "deleting is not allowed".into() };
             return paths.map(move |_| Err(refusal())).boxed();
         }
-        let (request, deleted) = (self.pass(), self.inner.delete_stream(paths));
+        let (request, deleted) = (self.pass(), self.share.visible().delete_stream(paths));
         request.map_ok(|()| deleted).try_flatten_stream().boxed()
     }
 
@@ -162,7 +253,7 @@ impl ObjectStore for FailingStore {
         offset: &Path,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
         let (request, listed, answer) =
-            (self.pass(), self.inner.list_with_offset(prefix, offset), self.pass());
+            (self.pass(), self.share.visible().list_with_offset(prefix, offset), self.pass());
         let usage = Arc::clone(&self.usage);
         #[cfg(test)]
         let delay = *self.listing_delay.lock();
@@ -186,11 +277,11 @@ impl ObjectStore for FailingStore {
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         self.pass().await?;
-        self.inner.list_with_delimiter(prefix).await
+        self.share.visible().list_with_delimiter(prefix).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
         self.pass().await?;
-        self.inner.copy_opts(from, to, options).await
+        self.share.visible().copy_opts(from, to, options).await
     }
 }

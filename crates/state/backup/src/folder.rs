@@ -22,7 +22,7 @@ const SMALL_FILE_PATIENCE: Duration = Duration::from_millis(150);
 const REMOVING: &str = ".removing";
 
 /// Creates a folder with those above it. Only its owner may read them: backups have everything.
-pub(crate) fn create(dir: &Path) -> io::Result<()> {
+fn create(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -44,6 +44,8 @@ pub(crate) fn write(
     let dir = path.parent().unwrap_or(path);
     create(dir).map_err(words)?;
     let (unfinished, file) = dir.metadata().and_then(|dir| create_beside(path, &dir)).map_err(words)?;
+    // The lock shows `remove_unfinished` that this process still runs. Without locks, it goes by the file's age.
+    let _ = file.try_lock();
     let publish = || std::fs::rename(&unfinished, path).and_then(|()| sync(dir)).map_err(words);
     let written = fill(&file, size, pieces, words).and_then(|()| publish());
     if written.is_err() {
@@ -148,8 +150,9 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Removes the files that a dead leader has not finished, in all folders of this one.
-pub(crate) fn remove_unfinished(dir: &Path) -> io::Result<()> {
+/// Removes the unfinished files whose writer has ended, in all folders of this one. Those that were last written `before` this time
+/// are removed in any case.
+pub(crate) fn remove_unfinished(dir: &Path, before: i64) -> io::Result<()> {
     for folder in std::fs::read_dir(dir)? {
         let folder = folder?;
         if !folder.file_type()?.is_dir() {
@@ -162,12 +165,20 @@ pub(crate) fn remove_unfinished(dir: &Path) -> io::Result<()> {
         }
         for file in std::fs::read_dir(folder.path())? {
             let file = file?;
-            if file.file_name().to_string_lossy().contains('#') {
-                std::fs::remove_file(file.path())?;
+            if file.file_name().to_string_lossy().contains('#') && is_abandoned(&file.path(), before) {
+                // Another leader may have removed it. A file that stays is tried again after the next full backup.
+                let _ = std::fs::remove_file(file.path());
             }
         }
     }
     Ok(())
+}
+
+/// A writer locks its file before the first byte, so an empty file without a lock may be about to get one.
+fn is_abandoned(path: &Path, before: i64) -> bool {
+    // NFS locks only files that are open for writing.
+    let Ok(file) = File::options().write(true).open(path) else { return false };
+    file.metadata().is_ok_and(|found| found.mtime() < before || found.len() > 0 && file.try_lock().is_ok())
 }
 
 #[cfg(test)]
@@ -200,8 +211,25 @@ mod tests {
         let whole: Vec<u8> = pieces().flat_map(Result::unwrap).collect();
         assert!(std::fs::read(&path).unwrap() == whole);
         assert_eq!(names(&dir.path().join("full")), ["one.db", "one.db#1"]);
-        remove_unfinished(dir.path()).unwrap();
+        remove_unfinished(dir.path(), 0).unwrap();
         assert_eq!(names(&dir.path().join("full")), ["one.db"]);
+    }
+
+    #[test]
+    fn a_cleanup_at_any_point_of_a_write_leaves_the_file_to_its_writer() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log/one.log");
+        let pieces = (0..4).map(|_| {
+            remove_unfinished(dir.path(), 0).unwrap();
+            Ok(Bytes::from(vec![1; STEP]))
+        });
+        write(&path, 4 * STEP as u64, pieces).unwrap();
+        // A writer that has just created its file has not locked it yet.
+        File::create(dir.path().join("log/two.log#1")).unwrap();
+        remove_unfinished(dir.path(), 0).unwrap();
+        assert_eq!(names(&dir.path().join("log")), ["one.log", "two.log#1"]);
+        remove_unfinished(dir.path(), i64::MAX).unwrap();
+        assert_eq!(names(&dir.path().join("log")), ["one.log"]);
     }
 
     #[test]
@@ -261,7 +289,7 @@ mod tests {
         assert_eq!(names(dir.path()), ["link"]);
         // A leader has died during a removal.
         std::fs::create_dir_all(at(REMOVING).join("watched")).unwrap();
-        remove_unfinished(dir.path()).unwrap();
+        remove_unfinished(dir.path(), 0).unwrap();
         assert_eq!(names(dir.path()), ["link"]);
     }
 }

@@ -29,14 +29,20 @@
 //! 4. **A missing flag lowers no protection.** A member without a key or a retention neither writes clear text into encrypted
 //!    backups, nor deletes what they were to keep.
 //! 5. **A planned stop loses nothing.** Each member that stops saves all that it has applied.
+//! 6. **An absent location is not an empty one.** Nothing is written to a location that is away, and the backups have no gap while
+//!    a running member has the entries. Every other gap is reported.
+//!
+//! The fourth and the sixth rest on the cluster's *record* of its backups, which is replicated state: see [`apply::backups`].
 //!
 //! None of them needs conditional writes, locks or correct clocks. `tests/model.rs` checks the first three under concurrent faults,
-//! `tests/protection.rs` the fourth, and the simulator's `planned-stop` checks the last.
+//! `tests/protection.rs` the fourth, the simulator's `planned-stop` the fifth, and `tests/outages.rs` the last.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `writer`, `session`, `drill` | when a leader writes, which timeline it writes, and how it proves its backups |
 //! | `tail` | what each member adds when it stops |
+//! | `location`, `volume` | whether a directory or a bucket is the cluster's, is away, or was emptied |
+//! | `gaps` | which revisions are reported as lost |
 //! | `protection` | what a member without `--backup-key-file` or `--backup-retention` does |
 //! | `survey`, `members` | how much of the folder a leader reads, and whether all members share it |
 //! | `attempts` | why a job waits after a process has died during it |
@@ -74,11 +80,13 @@ mod extract;
 #[cfg(any(test, feature = "simulated"))]
 mod failing_store;
 mod folder;
+mod gaps;
 mod history;
 mod http;
 mod increment;
 mod legacy;
 mod liveness;
+mod location;
 mod manifest;
 mod members;
 mod objects;
@@ -110,6 +118,7 @@ mod timeline;
 mod times;
 mod unattended;
 mod verify;
+mod volume;
 mod write_behind;
 mod writer;
 
@@ -122,8 +131,10 @@ pub use control::{Control, Status};
 pub use error::Error;
 pub use extract::{Keeps, get, preview};
 #[cfg(any(test, feature = "simulated"))]
-pub use failing_store::{FailingStore, Usage};
+pub use failing_store::{FailingStore, Mounted, Usage};
+pub use gaps::Gap;
 pub use history::History;
+pub use location::Place;
 pub use manifest::{Full, Id, Manifest, Member, Parent, Part, Stored};
 pub use moments::{Moment, Moments, time_text, unix_time};
 pub use objects::{Objects, Pieces};

@@ -5,13 +5,14 @@
 //! CLUSTER/log/FIRST-LAST-TERM-UNIQUE.log
 //! CLUSTER/manifest/HISTORY-FULL-LAST-TERM-TIMELINE-WRITER-SEQUENCE-DIGEST.json
 //! CLUSTER/published/(the same name)
+//! CLUSTER/location/UNIQUE
 //! ```
 //!
 //! The empty marker in `published` is written after the manifest and deleted before it. Without it, the loss of the newest
 //! manifest would look like an older state. If a manifest is deleted before its marker has arrived, a tombstone with the suffix
 //! `.deleted` cancels the marker. A note `published/OBJECT.damaged` records that a full backup or an increment was found damaged,
 //! and `published/REVISION-MANIFEST.begun` that a new timeline has begun after that manifest. A note
-//! `published/recheck-CAUSE` makes a running leader read the folder and respond: see `liveness`. `tail` has objects of its own.
+//! `published/recheck-CAUSE` makes a running leader read the folder and respond: see `liveness`. `tail` and `location` have objects of their own.
 //!
 //! Only compression needs format 2. `legacy` reads the names and manifests of older folders.
 
@@ -25,6 +26,7 @@ use moments::{Moment, Period, Span};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::gaps::Gap;
 use crate::legacy;
 use crate::retention::Retention;
 
@@ -230,6 +232,12 @@ pub struct Manifest {
     /// When a restore drill last succeeded in this timeline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drilled: Option<i64>,
+    /// Why the last restore drill has failed, if it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) drill_error: Option<String>,
+    /// The gaps that the leaders of its timeline have found, until they have aged out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) gaps: Vec<Gap>,
     /// True if its writer has stopped after it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) closed: bool,
@@ -267,6 +275,8 @@ impl Manifest {
             unrestored: BTreeSet::new(),
             after: BTreeMap::new(),
             drilled: None,
+            drill_error: None,
+            gaps: Vec::new(),
             closed: false,
             displaced_at: None,
             uptime: None,

@@ -46,6 +46,9 @@ pub(crate) fn name(member: u64) -> String {
 pub(crate) async fn register(source: &impl Source, archive: &Archive) {
     let name = name(source.id());
     let mut pauses = Pauses::default();
+    while !source.is_current() {
+        source.sleep(TICK / 10).await;
+    }
     loop {
         if archive.objects.get(&name).await.is_err() {
             // The leader reports a failure.

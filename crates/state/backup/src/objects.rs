@@ -34,6 +34,10 @@ use tokio::task::JoinHandle;
 use crate::error::Error;
 use crate::folder;
 use crate::http::is_unsupported;
+use crate::location::{Guard, Place};
+use crate::manifest::digest;
+use crate::planted::{Fault, is_planted};
+use crate::volume;
 use bucket::{Bucket, Environment, Service, SingleDeletes};
 
 /// The maximum number of parts of one upload: S3's limit, less a margin.
@@ -74,7 +78,33 @@ pub struct Objects {
     /// The folder in a file system.
     dir: Option<PathBuf>,
     prefix: Path,
+    url: Arc<Url>,
+    /// Set for a running member: see `location`.
+    guard: Option<Guard>,
     warnings: Arc<[String]>,
+}
+
+/// The URL that a folder and those below it were opened with.
+struct Url {
+    /// A hash of the URL without its credentials and options.
+    id: String,
+    prefix: Path,
+    kind: Kind,
+}
+
+enum Kind {
+    Bucket,
+    Directory(PathBuf),
+    /// A directory whose mounts a test changes.
+    #[cfg(any(test, feature = "simulated"))]
+    Simulated(Box<dyn Fn() -> Place + Send + Sync>),
+}
+
+impl Url {
+    fn new(server: &str, prefix: &Path, kind: Kind) -> Arc<Url> {
+        let id = digest(format!("{server}/{prefix}").as_bytes())[..16].to_owned();
+        Arc::new(Url { id, prefix: prefix.clone(), kind })
+    }
 }
 
 /// The optional features that a bucket has rejected.
@@ -133,6 +163,7 @@ impl Objects {
                 let dir = PathBuf::from(rest);
                 let prefix = Path::from_absolute_path(&dir).map_err(|error| error.to_string())?;
                 return Ok(Objects {
+                    url: Url::new("file://", &prefix, Kind::Directory(dir.clone())),
                     dir: Some(dir),
                     prefix,
                     ..Objects::of(Arc::new(LocalFileSystem::new()))
@@ -161,7 +192,13 @@ impl Objects {
         let prefix = Path::parse(path.trim_matches('/')).map_err(|error| error.to_string())?;
         let Bucket { store, parts, single_deletes, checksummed } =
             Bucket::open(service, name, query, environment, tls, warnings)?;
-        Ok(Objects { parts: Some(parts), single_deletes, checksummed, prefix, ..Objects::of(store) })
+        let option = |wanted: &str| {
+            let found = form_urlencoded::parse(query.as_bytes()).find(|(option, _)| option == wanted);
+            found.map(|(_, value)| value).unwrap_or_default()
+        };
+        let server = format!("{} {}", api::secrets::place(&option("endpoint")), option("account_name"));
+        let url = Url::new(&format!("{scheme}://{name} {server}"), &prefix, Kind::Bucket);
+        Ok(Objects { parts: Some(parts), single_deletes, checksummed, prefix, url, ..Objects::of(store) })
     }
 
     /// The settings that do not do what they say, for the caller to print or log. They contain no secret.
@@ -173,6 +210,8 @@ impl Objects {
     pub fn of(store: Arc<dyn ObjectStore>) -> Objects {
         let (rejected, prefix, warnings) = Default::default();
         Objects {
+            url: Url::new(&store.to_string(), &prefix, Kind::Bucket),
+            guard: None,
             warnings,
             store,
             parts: None,
@@ -190,18 +229,87 @@ impl Objects {
     }
 
     fn path(&self, name: &str) -> Path {
-        let parts = name.split('/').filter(|part| !part.is_empty()).map(Into::into);
-        self.prefix.parts().chain(parts).collect()
+        join(&self.prefix, name)
     }
 
-    /// Creates the folder in a file system.
-    pub(crate) fn prepare(&self) -> Result<(), Error> {
-        let Some(dir) = &self.dir else { return Ok(()) };
-        folder::create(dir).map_err(|error| folder_error(format!("cannot create {}: {error}", dir.display())))
+    /// The same objects as a directory, for which `place` returns what is mounted there.
+    #[cfg(any(test, feature = "simulated"))]
+    #[must_use]
+    pub fn as_directory(self, place: impl Fn() -> Place + Send + Sync + 'static) -> Objects {
+        let url = Url::new(&self.store.to_string(), &self.prefix, Kind::Simulated(Box::new(place)));
+        Objects { url, ..self }
+    }
+
+    /// The same folder with another guard, or with none.
+    pub(crate) fn guarded(&self, guard: Option<Guard>) -> Objects {
+        Objects { guard, ..self.clone() }
+    }
+
+    /// Identifies the URL in the cluster's record.
+    pub(crate) fn url(&self) -> &str {
+        &self.url.id
+    }
+
+    /// Whether the URL is a path, at which another directory can appear at any time.
+    pub(crate) fn is_directory(&self) -> bool {
+        !matches!(self.url.kind, Kind::Bucket)
+    }
+
+    /// What the URL leads to.
+    pub(crate) async fn place(&self) -> Result<Place, Error> {
+        let dir = match &self.url.kind {
+            Kind::Bucket => return Ok(Place::Bucket),
+            Kind::Directory(dir) => dir.clone(),
+            #[cfg(any(test, feature = "simulated"))]
+            Kind::Simulated(place) => return Ok(place()),
+        };
+        let finding = on_disk_thread(move || match dir.canonicalize() {
+            Ok(dir) => Ok(Place::Directory(volume::of(&dir))),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Place::Missing),
+            Err(error) => Err(Error::Local(format!("cannot read {}: {error}", dir.display()))),
+        });
+        finding.await.map_err(Error::local)?
+    }
+
+    /// Whether an object exists.
+    pub(crate) async fn exists(&self, name: &str) -> Result<bool, Error> {
+        self.has(&self.path(name)).await.map_err(Error::store("read", name))
+    }
+
+    async fn has(&self, path: &Path) -> Result<bool, StoreError> {
+        match self.store.head(path).await {
+            Err(StoreError::NotFound { .. }) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    /// Fails if this is a guarded directory that lacks the cluster's marker.
+    async fn require_marker(&self) -> Result<(), Error> {
+        let guard =
+            self.guard.as_ref().filter(|_| self.is_directory() && !is_planted(Fault::WritesUnguarded));
+        let Some(marker) = guard.and_then(|guard| guard.marker(self.url())) else { return Ok(()) };
+        let exists =
+            self.has(&join(&self.url.prefix, &marker)).await.map_err(Error::store("read", &marker))?;
+        if exists { Ok(()) } else { Err(Guard::missing_marker()) }
+    }
+
+    /// Fails if the guard allows no change now.
+    async fn require_writable(&self) -> Result<(), Error> {
+        if let Some(guard) = &self.guard {
+            guard.check_writable(self.url())?;
+        }
+        self.require_marker().await
     }
 
     /// Writes an object. An existing one with other bytes is replaced.
     pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
+        self.require_writable().await?;
+        let written = self.put_unguarded(name, bytes).await;
+        // If the share has gone meanwhile, the file may be on the local disk.
+        self.require_marker().await.and(written)
+    }
+
+    async fn put_unguarded(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
         if let Some(dir) = &self.dir {
             return put_file(dir.join(name), bytes.len() as u64, [Ok(bytes.into())]).await;
         }
@@ -260,8 +368,11 @@ impl Objects {
     /// Writes an object while it is being produced, in parts if it is large. It has `size` bytes, or fewer if the last piece
     /// is empty.
     pub(crate) async fn put_pieces(&self, name: &str, size: u64, mut pieces: Pieces) -> Result<(), Error> {
+        self.require_writable().await?;
         if let Some(dir) = &self.dir {
-            return put_file(dir.join(name), size, std::iter::from_fn(move || pieces.blocking_recv())).await;
+            let pieces = std::iter::from_fn(move || pieces.blocking_recv());
+            let written = put_file(dir.join(name), size, pieces).await;
+            return self.require_marker().await.and(written);
         }
         let mut content = Content { name, size, pieces, rest: Bytes::new(), received: 0, is_closed: false };
         match &self.parts {
@@ -277,7 +388,7 @@ impl Objects {
         }
     }
 
-    /// A multipart upload. Its id is stored first, so that the next leader can abort it if this one dies.
+    /// A multipart upload. Its id is stored first, so that a later leader can abort it if this one dies.
     async fn put_parts(
         &self,
         store: &dyn MultipartStore,
@@ -316,14 +427,18 @@ impl Objects {
         written
     }
 
-    /// Aborts the uploads that a dead leader has left.
-    pub(crate) async fn end_stale_uploads(&self) -> Result<(), Error> {
-        if let Some(dir) = &self.dir {
-            folder::remove_unfinished(dir)
-                .map_err(|error| Error::Local(format!("{}: {error}", dir.display())))?;
+    /// Aborts the uploads whose writer has ended. A lock shows that for a file. A bucket has no locks, so an upload there must have
+    /// begun `before` this time of the bucket's clock.
+    pub(crate) async fn end_stale_uploads(&self, before: i64) -> Result<(), Error> {
+        self.require_writable().await?;
+        if let Some(dir) = self.dir.clone() {
+            let removing = on_disk_thread(move || {
+                folder::remove_unfinished(&dir, before).map_err(|error| format!("{}: {error}", dir.display()))
+            });
+            removing.await.map_err(Error::local)?.map_err(Error::Local)?;
         }
         let Some(parts) = &self.parts else { return Ok(()) };
-        for note in self.list(UPLOADS).await? {
+        for note in self.list(UPLOADS).await?.into_iter().filter(|note| note.written < before) {
             let id = match self.get(&note.name).await {
                 Ok(id) => String::from_utf8_lossy(&id).into_owned(),
                 Err(error) if error.is_missing() => continue,
@@ -360,6 +475,10 @@ impl Objects {
         loop {
             let (from, range) = (received, (received > 0).then_some(GetRange::Offset(received)));
             let found = self.store.get_opts(&path, GetOptions { range, ..GetOptions::default() }).await;
+            if found.is_err() {
+                // An object of a share that is away is not missing.
+                self.require_marker().await?;
+            }
             let found = found.map_err(words())?;
             let (size, tag) = (found.meta.size, found.meta.e_tag.clone());
             if *first.get_or_insert_with(|| (size, tag.clone())) != (size, tag) {
@@ -391,6 +510,13 @@ impl Objects {
 
     /// Those of them whose names within the folder sort after `after`.
     pub(crate) async fn list_after(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error> {
+        // The listing counts only if the share was there before and after it.
+        self.require_marker().await?;
+        let listed = self.list_unguarded(folder, after).await;
+        self.require_marker().await.and(listed)
+    }
+
+    async fn list_unguarded(&self, folder: &str, after: &str) -> Result<Vec<Object>, Error> {
         if let Some(dir) = &self.dir {
             let (dir, after) = (dir.join(folder), after.to_owned());
             let found =
@@ -461,6 +587,9 @@ impl Objects {
 
     /// Removes objects, in bulk if the bucket supports that. Returns the names of the removed ones, and the first error.
     pub(crate) async fn delete_all(&self, names: &[String]) -> (Vec<String>, Option<Error>) {
+        if let Err(refusal) = self.require_writable().await {
+            return (Vec::new(), Some(refusal));
+        }
         let paths: Vec<Path> = names.iter().map(|name| self.path(name)).collect();
         let single = self.single_deletes.as_deref();
         let (mut removed, mut refused) = match (single, &self.dir) {
@@ -483,6 +612,11 @@ impl Objects {
         };
         (removed, refused.map(Error::store("delete", &what)))
     }
+}
+
+fn join(prefix: &Path, name: &str) -> Path {
+    let parts = name.split('/').filter(|part| !part.is_empty()).map(Into::into);
+    prefix.parts().chain(parts).collect()
 }
 
 /// Returns the removed paths, and the first error.

@@ -45,6 +45,22 @@ pub(crate) enum Fault {
     ForgetsRetention,
     /// A restore takes the latest timeline, although that began without the data of an earlier one.
     RestoresEmptyStart,
+    /// A location without the cluster's marker counts as emptied.
+    MissingMeansEmptied,
+    /// Only the beginning of a round checks the marker, and no single access does.
+    WritesUnguarded,
+    /// A poll checks only the leader's newest marker, and not its objects.
+    PollsOnlyMarker,
+    /// A new leader does not take over the gaps of its predecessor.
+    ForgetsGaps,
+    /// A leader reads no entries from the WAL of other members.
+    ReadsOnlyOwnLog,
+    /// A late manifest that the log is too short to compare counts as that of another cluster.
+    UnknownMeansRival,
+    /// A copy writes to the location of its source.
+    CopyWritesToSource,
+    /// A member heeds only the backups at its own URL, and not the cluster's record.
+    IgnoresRecordedPolicy,
 }
 
 #[cfg(test)]

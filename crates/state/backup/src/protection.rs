@@ -1,16 +1,18 @@
 //! Keeps a missing setting from lowering the protection of the backups.
 //!
-//! Any member can become the leader, also a rebuilt machine that lacks a flag. So a flag that is given decides, and one that is missing
-//! is looked up in the newest backups and at the other voters:
+//! Any member can become the leader, also a rebuilt machine that lacks a flag, a promoted standby, or a member of a restored
+//! cluster. So a flag that is given decides, and one that is missing is looked up in the cluster's [`Record`] and in the newest
+//! backups:
 //!
 //! | missing | the member |
 //! |---|---|
-//! | `--backup-retention` | keeps all that the recorded retention or that of another voter keeps |
-//! | `--backup-key-file` | writes no data if the backups are encrypted, or if there are none yet and another voter has the flag |
+//! | `--backup-retention` | keeps all that the record, the flag of any member, or the newest backups keep |
+//! | `--backup-key-file` | writes no data if any of these is encrypted or has a key |
 //!
-//! `--backup-key-file=none` ends the encryption only once no other voter has a key, so one stale machine leaks nothing.
+//! `--backup-key-file=none` ends the encryption only once all members have started with it, so one stale machine leaks nothing.
 //! A key cannot be inherited, so such a leader passes the leadership on (`duties/leadership/placement.rs`).
 
+use apply::backups::{Flags, KeyFlag, Policy, Record};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
@@ -19,6 +21,7 @@ use crate::error::Error;
 use crate::manifest::{Manifest, Parent};
 use crate::planted::{Fault, is_planted};
 use crate::retention::Retention;
+use crate::seal::Keys;
 use crate::source::{Beginning, Source};
 use crate::timeline::Timeline;
 
@@ -29,6 +32,23 @@ pub struct Protection {
     pub has_key_file: bool,
     /// The retention, if one is recorded or given.
     pub retention: Option<Retention>,
+}
+
+impl From<&Flags> for Protection {
+    fn from(flags: &Flags) -> Protection {
+        Protection { has_key_file: flags.key == KeyFlag::Key, retention: parse(flags.retention.as_deref()) }
+    }
+}
+
+impl From<Protection> for Policy {
+    fn from(protection: Protection) -> Policy {
+        let retention = protection.retention.map(|retention| retention.to_string());
+        Policy { is_encrypted: protection.has_key_file, retention }
+    }
+}
+
+fn parse(retention: Option<&str>) -> Option<Retention> {
+    retention?.parse().ok()
 }
 
 impl Protection {
@@ -74,10 +94,6 @@ impl Protection {
         }
         Ok(None)
     }
-
-    async fn of_other_voters(source: &impl Source) -> Protection {
-        source.other_voters().await.into_iter().fold(Protection::default(), Protection::union)
-    }
 }
 
 impl Manifest {
@@ -94,42 +110,53 @@ impl Timeline {
     }
 }
 
-/// Checks that this member may write data. `is_encrypted` describes the newest backups, if there are any.
-pub(crate) async fn require_key(
-    source: &impl Source,
-    archive: &Archive,
-    is_encrypted: Option<bool>,
-) -> Result<(), Error> {
-    let fact = match is_encrypted {
-        _ if archive.keys.encrypts() || is_planted(Fault::ForgetsEncryption) => return Ok(()),
-        Some(false) => return Ok(()),
-        Some(true) if !archive.keys.is_given() => "backups at this URL are encrypted",
-        _ if Protection::of_other_voters(source).await.has_key_file => "another member has a backup key",
-        _ => return Ok(()),
+/// The record of the cluster, and the flags of its present members. Those of a member are none until it has reported them.
+fn recorded(source: &impl Source) -> (Record, Vec<Option<Flags>>) {
+    let mut record = source.cluster().get().backups.clone();
+    if is_planted(Fault::IgnoresRecordedPolicy) {
+        record = Record::default();
+    }
+    let members = source.member_ids().iter().map(|id| record.members.get(id).cloned()).collect();
+    (record, members)
+}
+
+/// Checks that this member may write data. `is_encrypted` describes the backups that it would continue or replace.
+pub(crate) fn require_key(source: &impl Source, keys: &Keys, is_encrypted: bool) -> Result<(), Error> {
+    if keys.encrypts() || is_planted(Fault::ForgetsEncryption) {
+        return Ok(());
+    }
+    if let Some(name) = &keys.misspelled {
+        return Err(Error::Key(format!(
+            "this member has the unknown setting {name}, and no --backup-key-file, so it writes no backups. \
+             Rename that setting to ETCD_BACKUP_KEY_FILE, or to backup-key-file in a configuration file. \
+             To write unencrypted backups, set --backup-key-file=none on all members"
+        )));
+    }
+    let (record, members) = recorded(source);
+    let chosen = || members.iter().map(|flags| flags.as_ref().map_or(KeyFlag::Unset, |flags| flags.key));
+    let fact = if keys.flag() == KeyFlag::Off && chosen().all(|key| key == KeyFlag::Off) {
+        return Ok(());
+    } else if is_encrypted {
+        "backups at this URL are encrypted"
+    } else if chosen().any(KeyFlag::wants_encryption) {
+        "another member has a setting for a backup key"
+    } else if record.policy.is_encrypted {
+        "this cluster's data have had encrypted backups"
+    } else {
+        return Ok(());
     };
-    Err(lacks_key(fact))
-}
-
-/// Checks that a stopping member may add its last writes to `manifest`. The other voters may be gone, so only a leader ends the encryption.
-pub(crate) fn require_key_of(manifest: &Manifest, archive: &Archive) -> Result<(), Error> {
-    let may_write =
-        archive.keys.encrypts() || !manifest.is_encrypted() || is_planted(Fault::ForgetsEncryption);
-    if may_write { Ok(()) } else { Err(lacks_key("the backups are encrypted")) }
-}
-
-fn lacks_key(fact: &str) -> Error {
-    Error::Key(format!(
+    Err(Error::Key(format!(
         "{fact}, and this member has no key, so it writes no backups. Restart it with the key in \
-         --backup-key-file. To write unencrypted backups, set --backup-key-file=none on all members"
-    ))
+         --backup-key-file. To write unencrypted backups, set --backup-key-file=none on all members, \
+         and remove those that are lost"
+    )))
 }
 
-/// The retention of a leader without `--backup-retention`. None if neither the backups nor the other voters have one.
-pub(crate) async fn inherited_retention(
-    source: &impl Source,
-    recorded: Option<Retention>,
-) -> Option<Retention> {
-    let recorded = Protection { retention: recorded, ..Protection::default() };
-    let inherited = recorded.union(Protection::of_other_voters(source).await).retention;
-    inherited.filter(|_| !is_planted(Fault::ForgetsRetention))
+/// The retention of a leader without `--backup-retention`. `found` is that of the newest backups.
+pub(crate) fn inherited_retention(source: &impl Source, found: Option<Retention>) -> Retention {
+    let (record, members) = recorded(source);
+    let of_members = members.iter().flatten().map(|flags| flags.retention.as_deref());
+    let recorded = of_members.chain([record.policy.retention.as_deref()]).filter_map(parse);
+    let inherited = recorded.chain(found).reduce(Retention::union);
+    inherited.filter(|_| !is_planted(Fault::ForgetsRetention)).unwrap_or_default()
 }

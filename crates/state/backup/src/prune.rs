@@ -27,8 +27,8 @@ use crate::tail::{NoteName, Tail};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 
-/// How long objects without a manifest, tombstones, and timelines that were replaced are left alone.
-const GRACE: i64 = 86_400;
+/// How long objects without a manifest, unfinished uploads, tombstones, and timelines that were replaced are left alone.
+pub(crate) const GRACE: i64 = 86_400;
 
 /// The result of a deletion.
 #[derive(Debug, Default)]
@@ -257,6 +257,8 @@ impl Surplus {
         }
         removed.delete(archive, unneeded.into_iter().map(str::to_owned).collect()).await;
         delete_tails(archive, &now, &mut removed).await?;
+        // An unfinished upload that stays is tried again by the next run.
+        let _ = archive.objects.end_stale_uploads(now.bucket_time() - GRACE).await;
         let is_expired = |(file, written): &(&String, &i64)| match file.strip_suffix(DELETED) {
             Some(marker) => !now.markers.contains_key(marker) && **written < orphaned_before,
             None if file.ends_with(DAMAGED) => {

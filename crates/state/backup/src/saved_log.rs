@@ -1,10 +1,12 @@
 //! The increments of a timeline as one log, from which a forced start or a promotion takes the entries that it lacks.
 
+use apply::backups::Record;
 use raft::{Entry, Index, Term};
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
 use crate::error::Error;
+use crate::location::{self, Finding};
 use crate::manifest::{Id, Part};
 use crate::timeline::Defects;
 use crate::{Moment, members};
@@ -32,9 +34,18 @@ impl SavedLog {
     /// The timelines of a cluster that are not retired.
     ///
     /// # Errors
-    /// The bucket failed.
-    pub async fn all(archive: &Archive) -> Result<Vec<SavedLog>, Error> {
+    /// The bucket failed, or the directory is not the one that the cluster's `record` describes.
+    pub async fn all(archive: &Archive, record: &Record) -> Result<Vec<SavedLog>, Error> {
+        // An unmounted share would be read as an empty one.
+        let require_location = async || match location::inspect(archive, record).await? {
+            (Finding::Away(evidence), _) => {
+                Err(Error::Away(format!("this cluster's backups are not there: {evidence}")))
+            }
+            _ => Ok(()),
+        };
+        require_location().await?;
         let timelines = Catalog::of_manifests(archive, &mut Cache::new()).await?.timelines();
+        require_location().await?;
         let logs = timelines.iter().filter(|timeline| !timeline.is_retired).map(|timeline| SavedLog {
             timeline: timeline.end.name.timeline,
             is_latest: timeline.is_latest,

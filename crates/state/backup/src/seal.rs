@@ -10,6 +10,7 @@
 
 use std::path::Path;
 
+use apply::backups::KeyFlag;
 use bytes::{Buf as _, Bytes, BytesMut};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -46,6 +47,8 @@ pub struct Keys {
     list: Vec<Key>,
     /// True if the operator has turned encryption off, so that the keys only decrypt.
     is_off: bool,
+    /// The name of an unknown setting that was probably meant to name the key.
+    pub(crate) misspelled: Option<String>,
 }
 
 impl Keys {
@@ -62,12 +65,17 @@ impl Keys {
             files => (false, files),
         };
         let list = files.iter().map(|file| Key::read(Path::new(file))).collect::<Result<_, _>>()?;
-        Ok(Keys { list, is_off })
+        Ok(Keys { list, is_off, misspelled: None })
+    }
+
+    /// No keys, because the setting `name` stands in place of `--backup-key-file`. A member with these writes no backups.
+    pub fn misspelled(name: &str) -> Keys {
+        Keys { misspelled: Some(name.to_owned()), ..Keys::default() }
     }
 
     #[cfg(test)]
     pub(crate) fn of(keys: impl IntoIterator<Item = [u8; SHORTEST_KEY]>) -> Keys {
-        Keys { list: keys.into_iter().map(|key| Key(key.to_vec())).collect(), is_off: false }
+        Keys { list: keys.into_iter().map(|key| Key(key.to_vec())).collect(), ..Keys::default() }
     }
 
     /// Whether new objects are encrypted.
@@ -75,9 +83,14 @@ impl Keys {
         self.first().is_some()
     }
 
-    /// Whether the operator has chosen a key, or `none`.
-    pub(crate) fn is_given(&self) -> bool {
-        self.is_off || self.encrypts()
+    /// What the operator has chosen.
+    pub fn flag(&self) -> KeyFlag {
+        match self {
+            Keys { is_off: true, .. } => KeyFlag::Off,
+            Keys { misspelled: Some(_), .. } => KeyFlag::Misspelled,
+            _ if self.encrypts() => KeyFlag::Key,
+            _ => KeyFlag::Unset,
+        }
     }
 
     /// The key that encrypts new objects.
@@ -323,7 +336,7 @@ mod tests {
     }
 
     fn opened(key: &Key, sealed: &[u8], step: usize) -> Result<Vec<u8>, Error> {
-        let keys = Keys { list: vec![Key(vec![1; 32]), key.clone(), Key(vec![2; 32])], is_off: false };
+        let keys = Keys { list: vec![Key(vec![1; 32]), key.clone(), Key(vec![2; 32])], ..Keys::default() };
         let (mut opener, mut open) = (keys.opener("x", None)?, Vec::new());
         for piece in sealed.chunks(step) {
             open.extend_from_slice(&opener.add(Bytes::copy_from_slice(piece))?);

@@ -11,6 +11,7 @@ use crate::changes::Changes;
 use crate::error::Error;
 use crate::manifest::{Id, Part};
 use crate::planted::{Fault, is_planted};
+use crate::protection::Protection;
 use crate::standing::check_choice;
 use crate::timeline::{Defects, Route, Target, Timeline};
 use crate::times;
@@ -79,6 +80,8 @@ pub struct RestorePoint {
     pub highest_revision: i64,
     /// The highest Raft term in its backups.
     pub highest_term: u64,
+    /// How the newest backups of the cluster are protected. A restored cluster keeps that.
+    pub protection: Protection,
     /// The damage that the route avoids.
     pub avoided: Vec<String>,
     /// For a revision: the gap or the damage that may hide a later state with it.
@@ -305,6 +308,8 @@ impl<'a> Search<'a> {
             route,
             highest_revision: catalog.highest_revision(),
             highest_term: catalog.highest_term(),
+            protection: Protection::of_timelines(timelines.iter().filter(|one| one.is_latest))
+                .unwrap_or_default(),
             avoided: self.rejected.values().cloned().collect(),
         })
     }

@@ -1,6 +1,6 @@
 //! One leader in one term: which timeline it writes, and its manifest.
 //!
-//! A leader continues a timeline only if its own log has that timeline's last entry. Otherwise it begins a new timeline, which costs a full
+//! A leader continues a timeline only if the log has that timeline's last entry. Otherwise it begins a new timeline, which costs a full
 //! backup and never mixes two logs. Every method can be interrupted at any point and called again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,15 +12,18 @@ use moments::Moment;
 use crate::ancestry;
 use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, beginning_note};
+use crate::control::Status;
 use crate::error::Error;
+use crate::gaps::{self, Gap};
 use crate::increment::{Increment, Outline};
 use crate::liveness;
-use crate::manifest::{Full, Id, Manifest, Name, Owner, PUBLISHED, Parent};
+use crate::manifest::{Full, Id, MANIFESTS, Manifest, Name, Owner, PUBLISHED, Parent};
+use crate::planted::{Fault, is_planted};
 use crate::protection::Protection;
 use crate::retention::Retention;
 use crate::search::HEARTBEAT;
 use crate::segments::Base;
-use crate::source::{Source, continues, fingerprint, read_log};
+use crate::source::{Beginning, Source, continues, fingerprint, read_log};
 use crate::timeline::{Defects, Timeline};
 use crate::times::Uptime;
 use crate::writer::LONGEST_BACKOFF;
@@ -42,8 +45,10 @@ pub(crate) struct Session {
     pub(crate) last_writer: Option<Id>,
     /// No pruning before this time. A copy of a cluster looks like its successor until the original writes again.
     pub(crate) settled_at: Duration,
-    /// That of the backups which it continues or replaces, if there are any.
+    /// The protection of the newest backups, which it continues or replaces, if there are any.
     pub(crate) found: Option<Protection>,
+    /// Why the last restore drill of an earlier leader has failed, if it has.
+    pub(crate) drill_error: Option<String>,
     /// The retention that it applies, and records in its manifests.
     pub(crate) retention: Option<Retention>,
     history: u32,
@@ -67,8 +72,16 @@ pub(crate) struct Session {
     pub(crate) published: Option<String>,
     /// Until when nothing is published unless it changes; zero while the manifest has changes.
     rests_until: Duration,
-    /// How often moments were lost since this was last reset.
-    pub(crate) gaps: u64,
+    /// The path of the last published manifest that omits no increment.
+    pub(crate) published_whole: Option<String>,
+    /// The gaps of this timeline, and those between it and the one that it continues.
+    pub(crate) gaps: Vec<Gap>,
+    /// While there is no manifest: the last revision that can be restored, or 0. A gap follows it, up to the next full backup.
+    lost_after: Option<i64>,
+    /// The timeline of the former leaders, if no log has reached back far enough to continue it.
+    predecessor: Option<Id>,
+    /// The writers that are known to belong to other clusters.
+    rivals: BTreeSet<Id>,
     /// The requests for a sign of life to which it has responded by a note.
     responded: Option<usize>,
     /// Whether the member is stopping.
@@ -112,6 +125,7 @@ impl Session {
         }
         let mut session = Session {
             found,
+            drill_error: before.and_then(|timeline| timeline.newest().drill_error.clone()),
             retention: found.and_then(|found| found.retention),
             timeline: Id::of(source.random()),
             writer: Id::of(source.random()),
@@ -135,7 +149,11 @@ impl Session {
             uploaded: None,
             published: None,
             rests_until: Duration::ZERO,
-            gaps: 0,
+            published_whole: None,
+            gaps: Vec::new(),
+            lost_after: None,
+            predecessor: None,
+            rivals: BTreeSet::new(),
             responded: None,
             is_closed: false,
         };
@@ -146,6 +164,12 @@ impl Session {
             session.adopt(Manifest::clone(manifest));
             session.uptime = Duration::from_secs(Uptime::of(own).total().unsigned_abs());
             session.follow(catalog, own);
+            if !is_planted(Fault::ForgetsGaps) {
+                session.gaps.clone_from(&manifest.gaps);
+            }
+            // An earlier leader has not recognized these as late manifests of this cluster.
+            let others = timelines.iter().filter(|other| other.is_latest && other.id != own.id);
+            session.rivals = others.map(|other| other.end.name.writer).collect();
             return Ok(session);
         }
         catalog.names.iter().for_each(|name| session.follow_name(name));
@@ -161,11 +185,11 @@ impl Session {
             session.unrestored.clear();
         }
         if let Some(timeline) = may_be_own.filter(|_| own.is_none()) {
-            session.lose(timeline.last().revision, source.moments().newest(0).revision);
-            // A promoted replica never has the WAL of its predecessor, so no setting prevents that gap. It is only logged.
-            if Some(timeline.newest().end().index) <= source.beginning().handover {
-                session.gaps -= 1;
-            }
+            session.succeed(source, timeline);
+        }
+        let location = source.cluster().get().backups.location.clone();
+        if timelines.is_empty() && location.is_some_and(|location| location.follows_loss) {
+            session.lost_after = Some(0);
         }
         // Until the first full backup is complete, only these notes show that the earlier timelines lack the newest state.
         let latest = timelines
@@ -187,11 +211,29 @@ impl Session {
         Ok(session)
     }
 
-    /// Shows that this leader runs, if no manifest will. A failure does not keep it from making room in a full folder.
+    /// Begins after a timeline that this log may continue, but whose last entry no member has any longer.
+    fn succeed(&mut self, source: &impl Source, earlier: &Timeline) {
+        self.predecessor = Some(earlier.end.name.timeline);
+        let Beginning { handover, parent, .. } = source.beginning();
+        // After a planned promotion, the last leader of the source saves the rest of its timeline.
+        if Some(earlier.newest().end().index) <= handover {
+            return;
+        }
+        let last = earlier.last().revision;
+        warn_of_gap(last, source.moments().newest(0).revision);
+        // A failover skips billions of revisions, which no cluster has had.
+        if parent.is_none_or(|parent| Some(parent.timeline) != self.predecessor) {
+            let elapsed = Uptime::of(earlier).total();
+            let inherited = earlier.newest().gaps.iter();
+            self.gaps = inherited.map(|gap| Gap { uptime: gap.uptime - elapsed, ..*gap }).collect();
+            self.lost_after = Some(last);
+        }
+    }
+
+    /// Shows that this leader runs, when it publishes no manifest. A failure does not keep it from making room in a full folder.
     pub(crate) async fn respond(&mut self, source: &impl Source, archive: &Archive, catalog: &Catalog) {
         let requests = catalog.requests();
-        if self.manifest.is_none()
-            && self.responded != Some(requests)
+        if self.responded != Some(requests)
             && liveness::respond(archive, self.writer, requests, &source.members()).await.is_ok()
         {
             self.responded = Some(requests);
@@ -231,11 +273,15 @@ impl Session {
             {
                 continue;
             }
-            // The last manifest of an earlier leader may arrive late.
-            match continues(source, timeline.newest()).await? {
-                Some(true) => self.follow(catalog, timeline),
-                _ if name.timeline == self.timeline => conflicts.push(name.writer),
-                _ => conflicts.push(timeline.id),
+            // The last manifest of an earlier leader may arrive late. That no log reaches back to it is no evidence of another cluster.
+            let may_be_late = [Some(self.timeline), self.predecessor].contains(&Some(name.timeline))
+                && !self.rivals.contains(&name.writer)
+                && !is_planted(Fault::UnknownMeansRival);
+            if continues(source, timeline.newest()).await?.unwrap_or(may_be_late) {
+                self.follow(catalog, timeline);
+            } else {
+                self.rivals.insert(name.writer);
+                conflicts.push(if name.timeline == self.timeline { name.writer } else { timeline.id });
             }
         }
         // This writer's manifests replace the lost ones of its timeline, unless they belong to a branch with another log.
@@ -281,14 +327,15 @@ impl Session {
         Ok(false)
     }
 
-    fn lose(&mut self, from: i64, to: i64) {
-        tracing::warn!(
-            from,
-            to,
-            "the backups have a gap: the revisions in this range cannot be restored, because they were not \
-             backed up and are no longer in this member's WAL"
-        );
-        self.gaps += 1;
+    /// Gives up the manifest, so that a full backup is written. `restorable` is the last revision that the backups still have.
+    pub(crate) fn give_up_manifest(&mut self, restorable: i64) {
+        self.manifest = None;
+        self.lost_after = Some(restorable);
+    }
+
+    /// Adds gaps, and drops the revisions that lie in the restorable `ranges`.
+    pub(crate) fn update_gaps(&mut self, found: Vec<Gap>, ranges: &[(Moment, Moment)]) {
+        self.gaps = gaps::current([std::mem::take(&mut self.gaps), found].concat(), ranges);
     }
 
     /// Whether the manifest lacks entries up to this state.
@@ -297,10 +344,12 @@ impl Session {
     }
 
     /// Whether the published manifest is recent, and lacks nothing but the time since.
-    pub(crate) fn is_idle(&self, source: &impl Source, drilled: Option<i64>) -> bool {
+    pub(crate) fn is_idle(&self, source: &impl Source, status: &Status) -> bool {
         source.elapsed() < self.rests_until
             && !self.is_behind(source.moments().newest(0))
-            && self.manifest.as_ref().is_some_and(|manifest| manifest.drilled == drilled)
+            && self.manifest.as_ref().is_some_and(|manifest| {
+                manifest.drilled == status.drilled && manifest.drill_error == status.drill_error
+            })
     }
 
     /// Uploads one increment of about `bytes`, if the manifest ends before `upto`.
@@ -315,8 +364,8 @@ impl Session {
         let Some(manifest) = self.manifest.as_mut().filter(|_| is_behind) else { return Ok(()) };
         let from = manifest.end();
         let Some(outline) = outline(source, manifest, upto, bytes.min(INCREMENT) as u64).await? else {
-            self.manifest = None;
-            self.lose(from.revision, upto.revision);
+            warn_of_gap(from.revision, upto.revision);
+            self.give_up_manifest(from.revision);
             return Ok(());
         };
         let entries = entries(source, from.index, outline.end.index);
@@ -329,9 +378,16 @@ impl Session {
     /// Makes the uploaded full backup the one that increments are added to. The present manifest has reached it.
     pub(crate) fn switch(&mut self, cluster: u64) {
         let Some(full) = self.uploaded.take() else { return };
+        let uptime = self.uptime.as_secs() as i64;
+        let lost =
+            self.lost_after.take().map(|after| Gap { first: after + 1, last: full.revision - 1, uptime });
+        self.update_gaps(Vec::from_iter(lost), &[(full.moment(), full.moment())]);
         let log = self.manifest.take().into_iter().flat_map(|before| before.log);
         let log = log.filter(|part| part.last > full.index).collect();
-        self.adopt(Manifest { log, ..Manifest::new(cluster, full) });
+        let manifest = Manifest { log, ..Manifest::new(cluster, full) };
+        self.found = Some(Protection { has_key_file: manifest.is_encrypted(), retention: self.retention });
+        self.published_whole = None;
+        self.adopt(manifest);
     }
 
     fn adopt(&mut self, manifest: Manifest) {
@@ -345,7 +401,7 @@ impl Session {
         &mut self,
         source: &impl Source,
         archive: &Archive,
-        drilled: Option<i64>,
+        status: &Status,
     ) -> Result<Option<Manifest>, Error> {
         let Some(manifest) = &mut self.manifest else { return Ok(None) };
         self.rests_until = Duration::ZERO;
@@ -360,8 +416,12 @@ impl Session {
         manifest.member = format!("{:x}", source.id());
         (manifest.members, manifest.retention) = (source.members(), self.retention);
         env!("CARGO_PKG_VERSION").clone_into(&mut manifest.version);
-        (manifest.history, manifest.parent, manifest.drilled) = (self.history, self.parent, drilled);
-        manifest.uptime = Some(self.uptime.as_secs() as i64);
+        (manifest.history, manifest.parent, manifest.drilled) = (self.history, self.parent, status.drilled);
+        manifest.drill_error.clone_from(&status.drill_error);
+        let uptime = self.uptime.as_secs() as i64;
+        manifest.uptime = Some(uptime);
+        self.gaps.retain(|gap| !gap.has_aged_out(uptime, self.retention.unwrap_or_default()));
+        manifest.gaps.clone_from(&self.gaps);
         manifest.after.clone_from(&self.after);
         manifest.unrestored.clone_from(&self.unrestored);
         (manifest.closed, manifest.displaced_at) = (self.is_closed, self.displaced_at);
@@ -370,6 +430,9 @@ impl Session {
         let mut segment = manifest.segment(self.omitted);
         let (file, bytes) = segment.encode(self.timeline, self.writer, self.sequence)?;
         archive.write_manifest(&file, bytes).await?;
+        if self.omitted == 0 {
+            self.published_whole = Some(format!("{MANIFESTS}/{file}"));
+        }
         self.published = Some(file);
         self.rests_until = source.elapsed() + Duration::from_secs((IDLE_HEARTBEAT - 10).unsigned_abs());
         self.last_writer = Some(self.writer);
@@ -393,6 +456,15 @@ impl Session {
         };
         catalog.names.iter().filter(is_replaced).chain(&catalog.pruned).collect()
     }
+}
+
+fn warn_of_gap(from: i64, to: i64) {
+    tracing::warn!(
+        from,
+        to,
+        "the backups have a gap: the revisions in this range cannot be restored, because they were not \
+         backed up and are no longer in any member's WAL"
+    );
 }
 
 /// Measures the next increment of a manifest; none if the log no longer has its entries. Once it has

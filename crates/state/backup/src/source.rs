@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use apply::backups::Change;
+use apply::{Cluster, Published};
 use moments::Moments;
 use raft::{Entry, EntryKind, Index, Term};
 
@@ -9,7 +11,7 @@ use crate::archive::{Archive, Taken};
 use crate::attempts::Job;
 use crate::error::Error;
 use crate::manifest::{Manifest, Member, Parent, digest};
-use crate::protection::Protection;
+use crate::planted::{Fault, is_planted};
 use crate::timeline::Route;
 use crate::writer::TICK;
 
@@ -31,10 +33,21 @@ pub trait Source: Send + Sync {
         async { true }
     }
 
-    /// The flags of the other voters that respond.
-    fn other_voters(&self) -> impl Future<Output = Vec<Protection>> {
-        async { Vec::new() }
+    /// The applied state of the cluster, which has the record of the backups.
+    fn cluster(&self) -> Published<Cluster>;
+
+    /// The IDs of all members.
+    fn member_ids(&self) -> Vec<u64> {
+        self.cluster().read(|cluster| cluster.members.keys().copied().collect())
     }
+
+    /// Whether this member has caught up with its cluster since its start, and so knows the record.
+    fn is_current(&self) -> bool {
+        true
+    }
+
+    /// Commits a change of the record, if this member still leads in `term`. Returns true once the change is applied here.
+    fn record(&self, change: Change, term: u64) -> impl Future<Output = bool> + Send;
 
     /// How this member's data began.
     fn beginning(&self) -> Beginning;
@@ -93,6 +106,16 @@ pub trait Source: Send + Sync {
         bytes: usize,
     ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>> + Send;
 
+    /// As [`Source::read_log`], from the committed entries of the other members that are connected. A member that was replaced, or
+    /// has got a snapshot, lacks entries that the backups still need. An error means that a member may have them, but has not responded.
+    fn read_log_of_peers(
+        &self,
+        _after: Index,
+        _upto: Index,
+    ) -> impl Future<Output = Result<Option<(Term, Vec<Entry>)>, String>> + Send {
+        async { Ok(None) }
+    }
+
     /// Begins a full backup.
     fn take(&self) -> impl Future<Output = Result<Taken, String>> + Send;
 
@@ -127,8 +150,8 @@ pub struct Beginning {
 /// How far a fingerprint looks back for a request.
 const LOOK_BACK: u64 = 256;
 
-/// As [`Source::read_log`], but waits for entries that a quorum has committed before this member's disk has them.
-/// So it returns at least one entry.
+/// Reads this member's log, or that of another member if this one begins later. It waits for entries that a quorum has committed
+/// before this member's disk has them, so it returns at least one entry.
 pub(crate) async fn read_log(
     source: &impl Source,
     (after, upto): (u64, u64),
@@ -140,13 +163,16 @@ pub(crate) async fn read_log(
             Some((_, entries)) if entries.is_empty() => {
                 source.sleep(Duration::from_millis(50)).await;
             }
+            None if !is_planted(Fault::ReadsOnlyOwnLog) => {
+                return source.read_log_of_peers(Index(after), Index(upto)).await.map_err(Error::Local);
+            }
             read => return Ok(read),
         }
     }
     Err(Error::Local(format!("cannot back up Raft entry {needed}: it is not in this member's WAL yet")))
 }
 
-/// An applied entry; none if the log no longer has it.
+/// An applied entry; none if no log has it any longer.
 pub(crate) async fn entry_at(source: &impl Source, index: u64) -> Result<Option<Entry>, Error> {
     Ok(read_log(source, (index - 1, index), 0).await?.and_then(|(_, mut entries)| entries.pop()))
 }

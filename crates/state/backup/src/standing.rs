@@ -1,7 +1,7 @@
 //! The timelines whose data no start and no restore drops unasked.
 //!
 //! A timeline with keys *stands* until an operator retires it, or chooses another state with keys. So members that would found its
-//! cluster again wait. If they could not read the backups then, their timeline records what it has left out, and a restore asks.
+//! cluster again wait. If they have missed the backups, as on a share that was not mounted, their timeline records what it has left out, and a restore asks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,9 @@ use futures_util::future::join_all;
 
 use crate::archive::Archive;
 use crate::catalog::{Cache, Catalog};
-use crate::choice::described;
+use crate::choice::{Store, described};
 use crate::error::Error;
+use crate::location::Place;
 use crate::manifest::{Id, Member};
 use crate::planted::{Fault, is_planted};
 use crate::search::{Until, Wanted};
@@ -91,12 +92,13 @@ pub(crate) fn check_choice(timelines: &[Timeline], chosen: &Timeline, wanted: Wa
 /// backups are those with this cluster ID or with one of these members: the ID of a cluster that was restored or has grown differs.
 ///
 /// # Errors
-/// None were found, but not all of `archives` could be read.
-pub async fn own_backups(
-    archives: &[Archive],
-    cluster: u64,
-    founders: &[Member],
-) -> Result<Option<String>, Error> {
+/// None were found, but not all of the store could be read.
+pub async fn own_backups(store: &Store, cluster: u64, founders: &[Member]) -> Result<Option<String>, Error> {
+    // The first leader creates the directory.
+    if store.root.place().await? == Place::Missing {
+        return Ok(None);
+    }
+    let archives = store.all().await?;
     let read = async |archive: &Archive| Catalog::of_manifests(archive, &mut Cache::new()).await;
     let (mut found, mut failure) = (BTreeMap::new(), None);
     for (archive, catalog) in archives.iter().zip(join_all(archives.iter().map(read)).await) {

@@ -2,7 +2,8 @@
 //!
 //! | step | lists | when |
 //! |---|---|---|
-//! | poll | the markers and notes that sort after the leader's own | in a round without an increment, and every minute |
+//! | poll | the markers and notes that sort after the leader's own | in a round without an increment, and in every second round |
+//! | spot check | the newest full backup, its manifest, and an hour of its increments | in every second round, and before the next full backup is published |
 //! | survey | all manifests | in each round for a minute after an election or a poll with news; during a conflict; with an audit |
 //! | audit | the full backups, and the increments of the newest | after a poll with news, and after a pause |
 //! | inventory | all increments | with the first audit, and after a pause |
@@ -15,11 +16,16 @@ use std::time::Duration;
 use crate::archive::Archive;
 use crate::catalog::Catalog;
 use crate::error::Error;
-use crate::manifest::{Id, IncrementName, Name, Owner, PUBLISHED};
+use crate::manifest::{Id, IncrementName, LOGS, Manifest, Name, Owner, PUBLISHED};
+use crate::planted::{Fault, is_planted};
 use crate::timeline::{Defects, Timeline};
 
-/// The longest pause between polls. A round with an increment needs none to be safe: its manifest shows any conflict to readers.
-const POLLS: Duration = Duration::from_secs(55);
+/// The shortest pause between spot checks, and the longest between polls. The first round after it notices a loss within a minute.
+/// A round with an increment needs no poll to be safe: its manifest shows any conflict to readers.
+const POLLS: Duration = Duration::from_secs(35);
+
+/// How many of the newest increments a spot check lists.
+const SPOT_CHECKED: usize = 180;
 
 /// For how long each round is a survey. In that time a former leader finishes its uploads, and a rival responds.
 pub(crate) const WATCHFUL: Duration = Duration::from_secs(55);
@@ -72,13 +78,30 @@ impl Surveys {
         if !files().any(|file| file == own) || !files().all(is_known) {
             (self.audit_due, self.watchful_until) = (now, None);
         }
-        (self.own, self.poll_due) = (Some(own.to_owned()), now + POLLS);
+        self.own = Some(own.to_owned());
+        Ok(())
+    }
+
+    /// Makes an audit due if the newest backup has lost an object. `whole` is the path of the last manifest that lists its beginning.
+    pub(crate) async fn spot_check(
+        &mut self,
+        archive: &Archive,
+        manifest: Option<(&Manifest, &str)>,
+        now: Duration,
+    ) -> Result<(), Error> {
+        if let Some((manifest, whole)) = manifest.filter(|_| !is_planted(Fault::PollsOnlyMarker))
+            && !has_objects(archive, manifest, whole).await?
+        {
+            self.audit_due = now;
+        }
+        self.poll_due = now + POLLS;
         Ok(())
     }
 
     /// Records a survey whose round has succeeded.
     pub(crate) fn record(&mut self, catalog: Catalog, own: Option<String>, now: Duration) {
-        (self.markers, self.own, self.poll_due) = (catalog.markers, own, now + POLLS);
+        self.markers = catalog.markers;
+        self.own = own;
         self.watchful_until.get_or_insert(now + WATCHFUL);
     }
 
@@ -101,8 +124,20 @@ impl Surveys {
         if from == 0 {
             self.inventory_due = now + INVENTORY_PER_NAME * catalog.objects.len() as u32;
         }
+        self.poll_due = now + POLLS;
         self.defects.retain(|name, _| is_before(name, from));
         self.defects.extend(timeline.into_iter().flat_map(|timeline| catalog.known_defects(timeline)));
         Ok(())
     }
+}
+
+async fn has_objects(archive: &Archive, manifest: &Manifest, whole: &str) -> Result<bool, Error> {
+    let objects = &archive.objects;
+    if !objects.exists(&manifest.full.name).await? || !objects.exists(whole).await? {
+        return Ok(false);
+    }
+    let newest = &manifest.log[manifest.log.len().saturating_sub(SPOT_CHECKED)..];
+    let Some(first) = newest.first() else { return Ok(true) };
+    let listed = objects.list_after(LOGS, &format!("{:020}", first.first)).await?;
+    Ok(newest.iter().all(|part| listed.binary_search_by(|object| object.name.cmp(&part.name)).is_ok()))
 }

@@ -23,7 +23,7 @@ use crate::archive::Archive;
 use crate::error::Error;
 use crate::manifest::{Id, Manifest, Name, Owner, PUBLISHED, Part, digest};
 use crate::planted::{Fault, is_planted};
-use crate::protection::require_key_of;
+use crate::protection::require_key;
 use crate::session::{INCREMENT, entries, outline};
 use crate::source::{Source, continues, entry_at, fingerprint, is_request};
 use crate::timeline::Timeline;
@@ -172,7 +172,7 @@ async fn write(
     (name, mut manifest): (&Name, Manifest),
     applied: Moment,
 ) -> Result<(), Error> {
-    require_key_of(&manifest, archive)?;
+    require_key(source, &archive.keys, manifest.is_encrypted())?;
     let (base, listed) = (manifest.end(), manifest.log.len());
     let mut terms = vec![(base.index, manifest.end_entry().0)];
     let mut read = pin!(entries(source, base.index, applied.index));

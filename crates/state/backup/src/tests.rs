@@ -12,6 +12,7 @@ mod jobs;
 mod losses;
 mod model;
 mod originals;
+mod outages;
 mod protection;
 mod replay;
 mod revisions;

@@ -1,10 +1,11 @@
 //! Decides when a leader writes what. Every member runs this, and it only waits while another member leads.
 //!
-//! The leader works in *rounds*. A round checks the folder (`survey`), confirms the leadership, uploads the new entries, and publishes a
+//! The leader works in *rounds*. A round checks the folder (`location`, `survey`), confirms the leadership, uploads the new entries, and publishes a
 //! manifest. If nothing has changed, it publishes only every five minutes, or when another writer appears: the manifest then proves
 //! that the last state is still current, and that the timeline is still alive. Full backups are uploaded between and beside rounds,
 //! so a slow or failing one delays no increment.
 
+mod record;
 mod stop;
 
 use std::pin::pin;
@@ -21,12 +22,13 @@ use crate::catalog::{Cache, Catalog, NO_INCREMENTS, damage_note};
 use crate::control::{Control, State, Status, conflict_text};
 use crate::drill;
 use crate::error::Error;
+use crate::gaps::Gap;
+use crate::location::Guard;
 use crate::manifest::{Full, Manifest};
 use crate::members;
 use crate::original;
 use crate::planted::{Fault, is_planted};
-use crate::protection;
-use crate::prune::{Surplus, delete_manifests};
+use crate::prune::{GRACE, Surplus, delete_manifests};
 use crate::pruning::{Next, Pruning};
 use crate::retention::Retention;
 use crate::schedule::Schedule;
@@ -44,7 +46,7 @@ pub struct Plan {
     pub increments: Duration,
     /// The bytes of new entries after which an increment is written earlier.
     pub increment_bytes: usize,
-    /// Which backups are kept. Without one, a leader inherits that of the backups and of the other voters.
+    /// Which backups are kept. Without one, a leader inherits one: see `protection`.
     pub retention: Option<Retention>,
     /// When restore drills are due.
     pub drills: Option<Schedule>,
@@ -67,6 +69,7 @@ pub(crate) const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
 /// Writes backups while the member leads, until [`Control::finish`]. Returns what they may lack of the member's last state.
 pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: &Control) -> Option<Unsaved> {
     let is_forced = source.beginning().is_forced;
+    let archive = &archive.guarded(Some(Guard(source.cluster())));
     let attempts = &Attempts::new(source, archive);
     let mut writer = Writer {
         source,
@@ -78,6 +81,7 @@ pub async fn run(source: &impl Source, archive: &Archive, plan: &Plan, control: 
         tenure: Tenure::default(),
         ended: None,
         saved: None,
+        reported_gaps: Vec::new(),
     };
     tokio::select! {
         biased;
@@ -132,8 +136,12 @@ impl Backoff {
 struct Tenure {
     term: Option<u64>,
     session: Option<Session>,
-    /// Whether it has a session, and the key that the backups need.
+    /// Whether the last round has found the location, and the key that the backups need.
     may_write: bool,
+    /// Whether it has committed the record since its last full backup.
+    is_recorded: bool,
+    /// Since when it waits for the flags of members that are starting.
+    awaits_flags_since: Option<Duration>,
     cache: Cache,
     /// The ranges that could be restored at the last audit, extended by what was published since.
     ranges: Vec<(Moment, Moment)>,
@@ -164,6 +172,8 @@ struct Writer<'a, S> {
     ended: Option<(Tenure, Duration)>,
     /// The last state that this process has seen in the backups.
     saved: Option<Moment>,
+    /// The last gaps that this process has reported, in any tenure.
+    reported_gaps: Vec<Gap>,
 }
 
 impl<S: Source> Writer<'_, S> {
@@ -176,6 +186,11 @@ impl<S: Source> Writer<'_, S> {
             }
             if term.is_none() {
                 continue;
+            }
+            let is_requested = !self.control.state.lock().fulls.is_empty();
+            if is_requested && self.tenure.may_write && self.locate().await.is_err() {
+                // The next round reports the cause to the caller.
+                self.tenure.may_write = false;
             }
             self.round_if_due().await;
             if let Some(urgency) = self.full_due() {
@@ -212,12 +227,13 @@ impl<S: Source> Writer<'_, S> {
             self.fail_requests("this member is not the leader");
         }
         let mut state = self.control.state.lock();
-        state.status = Status { gaps: state.status.gaps, ..Status::default() };
+        state.status = Status { gaps_found: state.status.gaps_found, ..Status::default() };
         state.published = None;
     }
 
     fn fail_requests(&self, why: &str) {
         let mut state = self.control.state.lock();
+        state.may_start_over = false;
         state.flushes.drain(..).for_each(|reply| drop(reply.send(Err(why.to_owned()))));
         state.fulls.drain(..).for_each(|reply| drop(reply.send(Err(why.to_owned()))));
     }
@@ -249,7 +265,14 @@ impl<S: Source> Writer<'_, S> {
         self.tenure.session.iter_mut().for_each(|session| session.count_uptime(began));
         let result = self.try_round().await;
         self.control.state.lock().progressed_at = None;
-        self.tenure.round_due = (if result.is_ok() { began + self.plan.increments } else { began }, logged);
+        let is_done = result.is_ok() && self.tenure.may_write;
+        self.tenure.round_due = (if is_done { began + self.plan.increments } else { began }, logged);
+        match &result {
+            Err(Error::Away(_)) => self.lose_sight(),
+            // The location works again, so the cause of a failed full backup has probably ended too.
+            Ok(()) if self.tenure.rounds.failures > 0 => self.tenure.fulls.retry_at = Duration::ZERO,
+            _ => {}
+        }
         if self.source.leading_term() == self.tenure.term {
             // Readers take a leader that misses a round for stopped.
             self.tenure.rounds.record(&result, self.source.elapsed(), Plan::INCREMENTS.0);
@@ -266,28 +289,56 @@ impl<S: Source> Writer<'_, S> {
         result
     }
 
-    async fn try_round(&mut self) -> Result<(), Error> {
-        let Writer { source, archive, .. } = *self;
-        self.tenure.pruning.knows_folder(false);
-        let mut catalog = None;
-        if self.needs_survey().await? {
-            catalog = Some(Catalog::of_manifests(archive, &mut self.tenure.cache).await?);
-        }
-        let asked_at = source.elapsed();
-        if !source.confirm(self.tenure.term.unwrap_or_default()).await {
+    /// Stops promising the backups of a location that is away or was emptied. They are checked and published again if they return.
+    fn lose_sight(&mut self) {
+        self.tenure.may_write = false;
+        self.tenure.surveys.audit_due = Duration::ZERO;
+        self.control.state.lock().published = None;
+    }
+
+    /// Fails unless a quorum confirms that this member leads.
+    async fn confirm(&mut self) -> Result<(), Error> {
+        let asked_at = self.source.elapsed();
+        if !self.source.confirm(self.tenure.term.unwrap_or_default()).await {
             return Err(Error::local("a quorum has not confirmed that this member is still the leader"));
         }
         self.tenure.confirmed_at = asked_at;
+        Ok(())
+    }
+
+    async fn try_round(&mut self) -> Result<(), Error> {
+        let Writer { source, archive, .. } = *self;
+        self.tenure.pruning.knows_folder(false);
+        // A bucket loses its marker only with its backups, and that leads to a survey.
+        let is_directory = archive.objects.is_directory();
+        if is_directory {
+            self.locate().await?;
+        }
+        let mut catalog = None;
+        if self.needs_survey().await? {
+            if !is_directory {
+                self.locate().await?;
+            }
+            catalog = Some(Catalog::of_manifests(archive, &mut self.tenure.cache).await?);
+        }
+        self.confirm().await?;
+        if let Some(catalog) = &catalog {
+            self.begin_session(catalog).await?;
+        }
+        let protected = self.apply_protection().await;
         if let Some(catalog) = &mut catalog {
             self.survey(catalog).await?;
         }
-        self.tenure.pruning.knows_folder(true);
+        protected?;
+        self.tenure.pruning.knows_folder(self.tenure.may_write);
         let is_flush = !self.control.state.lock().flushes.is_empty();
-        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        let Some(session) = self.tenure.session.as_mut().filter(|_| self.tenure.may_write) else {
+            return Ok(());
+        };
         let is_first = session.published.is_none();
         if catalog.is_some() || is_flush || session.uploaded.is_some() {
             session.omitted = 0;
-        } else if session.is_idle(source, self.control.status().drilled) {
+        } else if session.is_idle(source, &self.control.status()) {
             return Ok(());
         }
         self.write_increments().await?;
@@ -330,32 +381,39 @@ impl<S: Source> Writer<'_, S> {
         if !is_requested && !surveys.is_due(now) && (!is_routine || surveys.is_poll_due(now)) {
             surveys.poll(self.archive, session.writer, own, now).await?;
         }
+        // Once a new full backup is published, only an audit checks the one before it.
+        if (surveys.is_poll_due(now) || session.uploaded.is_some()) && now < surveys.audit_due {
+            let newest = session.manifest.as_ref().zip(session.published_whole.as_deref());
+            surveys.spot_check(self.archive, newest, now).await?;
+        }
         Ok(is_requested || surveys.is_due(now))
     }
 
-    /// Acts on what the folder contains: begins the session, checks its objects, and reports other writers.
+    /// Decides which timeline this leader writes, unless it has a session.
+    async fn begin_session(&mut self, catalog: &Catalog) -> Result<(), Error> {
+        let Writer { source, archive, .. } = *self;
+        if self.tenure.session.is_some() {
+            return Ok(());
+        }
+        archive.objects.end_stale_uploads(catalog.bucket_time() - GRACE).await?;
+        let session = Session::begin(source, archive, catalog, self.is_forced).await?;
+        self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
+        let status = &mut self.control.state.lock().status;
+        status.drilled = session.manifest.as_ref().and_then(|manifest| manifest.drilled);
+        // With drills turned off, no later one could end the report.
+        if let Some(error) = session.drill_error.as_ref().filter(|_| self.plan.drills.is_some()) {
+            status.drill_error = Some(error.clone());
+            status.drill_failures = status.drill_failures.max(1);
+        }
+        self.tenure.pruning = Pruning::new(source.elapsed(), session.settled_at);
+        self.tenure.session = Some(session);
+        Ok(())
+    }
+
+    /// Acts on what the folder contains: checks the session's objects, and reports other writers.
     async fn survey(&mut self, catalog: &mut Catalog) -> Result<(), Error> {
         let Writer { source, archive, .. } = *self;
         let is_audit_due = source.elapsed() >= self.tenure.surveys.audit_due;
-        if self.tenure.session.is_none() {
-            archive.prepare().await?;
-            let session = Session::begin(source, archive, catalog, self.is_forced).await?;
-            self.tenure.full_at = session.manifest.as_ref().map_or(0, |manifest| manifest.full.time);
-            self.control.state.lock().status.drilled = session.manifest.as_ref().and_then(|one| one.drilled);
-            self.tenure.pruning = Pruning::new(source.elapsed(), session.settled_at);
-            self.tenure.session = Some(session);
-        }
-        if let Some(session) = self.tenure.session.as_mut().filter(|_| !self.tenure.may_write) {
-            let is_encrypted = session.found.map(|found| found.has_key_file);
-            if let Err(error) = protection::require_key(source, archive, is_encrypted).await {
-                // Readers must not take the cluster for stopped.
-                session.manifest = None;
-                session.respond(source, archive, catalog).await;
-                return Err(error);
-            }
-            self.choose_retention().await;
-            self.tenure.may_write = true;
-        }
         let own = self.tenure.session.as_ref().and_then(|session| session.published.as_ref());
         let is_own_gone = own.is_some_and(|own| catalog.entries.iter().all(|entry| entry.name.file != *own));
         let is_noted = self.manifest().is_some_and(|manifest| {
@@ -365,7 +423,10 @@ impl<S: Source> Writer<'_, S> {
             self.audit(catalog).await?;
         }
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
-        session.respond(source, archive, catalog).await;
+        if session.manifest.is_none() || !self.tenure.may_write {
+            // Readers must not take the cluster for stopped.
+            session.respond(source, archive, catalog).await;
+        }
         let conflicts = session.meet_others(source, catalog).await?;
         let known = std::mem::replace(&mut self.control.state.lock().status.conflicts, conflicts.clone());
         for other in conflicts.into_iter().filter(|other| !known.contains(other)) {
@@ -382,6 +443,7 @@ impl<S: Source> Writer<'_, S> {
     /// Uploads the new entries, and publishes the manifest: at the end, and during a backlog.
     async fn write_increments(&mut self) -> Result<(), Error> {
         let Writer { source, archive, plan, .. } = *self;
+        self.require_key()?;
         let upto = source.moments().newest(source.time());
         let mut publish_at = source.elapsed() + PROGRESS;
         while let Some(session) = &mut self.tenure.session {
@@ -405,9 +467,8 @@ impl<S: Source> Writer<'_, S> {
 
     async fn publish(&mut self) -> Result<(), Error> {
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
-        let drilled = self.control.status().drilled;
         let before = session.published.clone();
-        let published = session.publish(self.source, self.archive, drilled).await;
+        let published = session.publish(self.source, self.archive, &self.control.status()).await;
         if self.source.elapsed() > self.tenure.confirmed_at + WATCHFUL / 2 {
             // A successor may no longer expect this manifest, which looks like a rival's until it has read it.
             self.archive
@@ -461,7 +522,9 @@ impl<S: Source> Writer<'_, S> {
         if catalog.listed_from == 0 {
             self.tenure.pruning.inventory_taken();
         }
-        self.tenure.ranges = own.map(|own| own.ranges(&self.tenure.surveys.defects)).unwrap_or_default();
+        let defects = &self.tenure.surveys.defects;
+        let (ranges, gaps) = own.map(|own| (own.ranges(defects), own.gaps(defects))).unwrap_or_default();
+        self.tenure.ranges = ranges;
         let damaged = self.control.state.lock().damaged.clone();
         if let Some(name) = damaged.filter(|name| catalog.objects.contains_key(name)) {
             self.archive.note_damage(&name).await;
@@ -469,6 +532,9 @@ impl<S: Source> Writer<'_, S> {
         let mut state = self.control.state.lock();
         let damaged = state.damaged.take();
         let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        if !is_planted(Fault::ForgetsGaps) {
+            session.update_gaps(gaps, &self.tenure.ranges);
+        }
         let defect = session.manifest.iter().flat_map(Manifest::objects).find_map(|object| {
             let found = damaged.as_ref().filter(|damaged| *damaged == object.0);
             found.map(|name| format!("{name} is damaged")).or_else(|| catalog.known_defect(object))
@@ -479,7 +545,8 @@ impl<S: Source> Writer<'_, S> {
                 error = defect,
                 "the newest backup cannot be restored; writing a new full backup"
             );
-            (session.manifest, state.published) = (None, None);
+            session.give_up_manifest(self.tenure.ranges.last().map_or(0, |(_, end)| end.revision));
+            state.published = None;
         }
         Ok(())
     }
@@ -531,10 +598,14 @@ impl<S: Source> Writer<'_, S> {
             Ok(full) => {
                 self.tenure.full_at = full.time;
                 self.tenure.has_new_full = true;
+                self.tenure.is_recorded = false;
                 if let Some(session) = &mut self.tenure.session {
                     session.uploaded = Some(full.clone());
                 }
-                self.round().await.map(|()| full)
+                self.round().await.and_then(|()| match self.manifest() {
+                    Some(manifest) if manifest.full == full => Ok(full),
+                    _ => Err(Error::local("--backup-url has changed during the full backup; retry")),
+                })
             }
             Err(error) => {
                 self.report();
@@ -551,7 +622,12 @@ impl<S: Source> Writer<'_, S> {
     /// Uploads a full backup, with rounds in between. None if it has to wait.
     async fn upload_full(&mut self, urgency: Urgency) -> Result<Option<Full>, Error> {
         let Writer { source, archive, attempts, .. } = *self;
+        let record = self.record_to_repeat();
+        let term = self.tenure.term.unwrap_or_default();
         let upload = async move {
+            if let Some(change) = record {
+                record::commit(source, change, term).await?;
+            }
             let taken = source.take().await.map_err(Error::Local)?;
             let full = archive.write_full(taken, source.random()).await?;
             // The state may be published before the member has recorded its last entry.
@@ -595,16 +671,6 @@ impl<S: Source> Writer<'_, S> {
         }
     }
 
-    /// Determines the retention of the session. The other voters may have been restarted with another one since the last call.
-    async fn choose_retention(&mut self) -> Retention {
-        let Some(session) = &mut self.tenure.session else { return Retention::default() };
-        let retention = match self.plan.retention {
-            Some(own) => own,
-            None => protection::inherited_retention(self.source, session.retention).await.unwrap_or_default(),
-        };
-        *session.retention.insert(retention)
-    }
-
     async fn prune_if_due(&mut self) {
         let Some(writer) = self.tenure.session.as_ref().and_then(|session| session.last_writer) else {
             return;
@@ -620,7 +686,7 @@ impl<S: Source> Writer<'_, S> {
                 next => break next == Next::Sweep,
             }
         };
-        let (cache, retention) = (self.tenure.cache.clone(), self.choose_retention().await);
+        let (cache, retention) = (self.tenure.cache.clone(), self.retention());
         let pruning = async move {
             let surplus = Surplus::of_leader(archive, writer, retention, cache, sweeps).await?;
             for error in &surplus.damage {
@@ -640,6 +706,10 @@ impl<S: Source> Writer<'_, S> {
             self.tenure.rounds.retry_at = Duration::ZERO;
             self.tenure.fulls.retry_at = Duration::ZERO;
         }
+        if let Some(Error::Away(_)) = pruned.as_ref().map_or_else(Some, |removed| removed.refused.as_ref()) {
+            // The next round reports that. The pruning stays due until the location is back.
+            return self.tenure.pruning.knows_folder(false);
+        }
         self.tenure.pruning.ended(pruned.as_ref().ok(), source.elapsed());
         let refused = pruned.map_or_else(Some, |removed| removed.refused);
         self.control.state.lock().status.retention_error = refused.as_ref().map(Error::to_string);
@@ -654,9 +724,11 @@ impl<S: Source> Writer<'_, S> {
         let mut state = self.control.state.lock();
         let State { status, published, .. } = &mut *state;
         status.timeline = session.as_ref().map(|session| session.timeline);
-        if let Some(gaps @ 1..) = session.as_mut().map(|session| std::mem::take(&mut session.gaps)) {
-            status.gaps += gaps;
-            status.last_gap = Some(self.source.time());
+        if let Some(session) = session {
+            let is_new = |gap: &&Gap| !self.reported_gaps.iter().any(|known| known.overlaps(**gap));
+            status.gaps_found += session.gaps.iter().filter(is_new).count() as u64;
+            status.gaps.clone_from(&session.gaps);
+            self.reported_gaps.clone_from(&session.gaps);
         }
         status.newest = published.as_ref().map(|manifest| manifest.end());
         status.oldest = published.as_ref().map(|manifest| {

@@ -90,6 +90,17 @@ impl Source for Host {
         vec![(self.id + 1) % 3, (self.id + 2) % 3]
     }
 
+    fn cluster(&self) -> apply::Published<apply::Cluster> {
+        self.state.shared.cluster.clone()
+    }
+
+    /// The other members learn of the entry with the next one.
+    async fn record(&self, change: apply::backups::Change, _: u64) -> bool {
+        let index = self.state.commit(&apply::StateChange::from(&change));
+        self.moments.applied(index, self.state.shared.store.current_revision());
+        true
+    }
+
     fn beginning(&self) -> Beginning {
         Beginning::default()
     }

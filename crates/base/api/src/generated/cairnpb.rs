@@ -318,9 +318,16 @@ pub struct Backup {
     /// Whether this process has --backup-key-file.
     #[prost(bool, optional, tag = "13")]
     pub is_encrypted: ::core::option::Option<bool>,
+    /// Whether the last restore drill has failed.
+    #[prost(bool, tag = "14")]
+    pub has_drill_failed: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackUpRequest {}
+pub struct BackUpRequest {
+    /// Writes to the location even if it lacks this cluster's earlier backups, or is that of the cluster of which this one is a copy.
+    #[prost(bool, tag = "1")]
+    pub start_over: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackUpResponse {
     #[prost(message, optional, tag = "1")]
@@ -1006,6 +1013,9 @@ pub struct PromoteReplicaRequest {
     /// With UNPLANNED: take no newer writes from backups, members or replicas.
     #[prost(bool, tag = "7")]
     pub drop_writes: bool,
+    /// With UNPLANNED: go on if the backups cannot be read, with the newer writes of members and replicas alone.
+    #[prost(bool, tag = "8")]
+    pub ignore_unreadable_backups: bool,
 }
 /// Nested message and enum types in `PromoteReplicaRequest`.
 pub mod promote_replica_request {
@@ -1704,6 +1714,9 @@ pub struct StateChange {
     pub incarnation: u64,
     #[prost(fixed64, tag = "2001")]
     pub replaces: u64,
+    /// Unless empty: a change of what the cluster knows about its backups, as the JSON of `apply::backups::Change`.
+    #[prost(bytes = "bytes", tag = "2006")]
+    pub backups: ::prost::bytes::Bytes,
     #[prost(oneof = "state_change::TenancyChange", tags = "2002, 2003, 2004, 2005")]
     pub tenancy_change: ::core::option::Option<state_change::TenancyChange>,
 }

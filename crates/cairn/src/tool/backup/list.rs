@@ -1,7 +1,7 @@
 //! `cairn backup list`. It shows only what has all its objects, and names what is missing.
 
 use api::human_size;
-use backup::{Catalog, Full, Manifest, Moment, Timeline, time_text};
+use backup::{Catalog, Full, Gap, Manifest, Moment, Timeline, time_text};
 use ctl::{Call, Failure, table};
 use serde_json::{Value, json};
 
@@ -43,6 +43,8 @@ struct Restorable {
     /// Its manifests, each up to its first missing object.
     backups: Vec<Manifest>,
     ranges: Vec<(Moment, Moment)>,
+    /// The gaps that its leader reports. An earlier timeline has no leader.
+    gaps: Vec<Gap>,
 }
 
 impl Listing {
@@ -62,7 +64,8 @@ impl Listing {
                      backup yet"
                 ));
             }
-            timelines.push(Restorable { ranges: timeline.ranges(&defects), backups, timeline });
+            let gaps = if timeline.is_latest { timeline.gaps(&defects) } else { Vec::new() };
+            timelines.push(Restorable { ranges: timeline.ranges(&defects), gaps, backups, timeline });
             problems.extend(defects.into_values());
         }
         if timelines.iter().filter(|one| one.timeline.is_latest).count() > 1 {
@@ -90,7 +93,7 @@ impl Listing {
 
     fn summary(&self) -> String {
         let (cluster, mut text) = (&self.cluster, String::new());
-        for Restorable { timeline, ranges, .. } in &self.timelines {
+        for Restorable { timeline, ranges, gaps, .. } in &self.timelines {
             if self.timelines.len() > 1 {
                 let parent = timeline.newest().parent;
                 let parent = parent.map(|parent| {
@@ -103,6 +106,7 @@ impl Listing {
                 };
                 text += &format!("timeline {} ({which}{})\n", timeline.id, parent.unwrap_or_default());
             }
+            text.extend(gaps.iter().map(|gap| format!("cluster {cluster}: gap, {gap} cannot be restored\n")));
             for (from, to) in ranges {
                 let (begin, end, first, last) =
                     (time_text(from.time), time_text(to.time), from.revision, to.revision);
@@ -129,11 +133,13 @@ impl Listing {
 
     fn json(&self) -> Value {
         let moment = |at: &Moment| json!({ "time": at.time, "revision": at.revision });
-        let timeline = |Restorable { timeline, backups, ranges }: &Restorable| {
+        let timeline = |Restorable { timeline, backups, ranges, gaps }: &Restorable| {
             let range = |&(from, to): &(Moment, Moment)| json!({ "from": moment(&from), "to": moment(&to), "unknownTimes": timeline.unknown_times((from, to)) });
             let ranges: Vec<Value> = ranges.iter().map(range).collect();
             let names: Vec<&String> = backups.iter().map(|manifest| &manifest.full.name).collect();
-            json!({ "id": timeline.id, "latest": timeline.is_latest, "retired": timeline.is_retired, "parent": timeline.newest().parent, "ranges": ranges, "backups": names })
+            let gaps: Vec<Value> =
+                gaps.iter().map(|gap| json!({ "first": gap.first, "last": gap.last })).collect();
+            json!({ "id": timeline.id, "latest": timeline.is_latest, "retired": timeline.is_retired, "parent": timeline.newest().parent, "ranges": ranges, "gaps": gaps, "backups": names })
         };
         let backups: Vec<&Manifest> = self.timelines.iter().flat_map(|one| &one.backups).collect();
         let timelines: Vec<Value> = self.timelines.iter().map(timeline).collect();

@@ -171,6 +171,11 @@ pub(crate) static COMMANDS: &[Command] = &[
                     "drop-writes",
                     "with --failover: take no newer writes, and continue from the replica's own data",
                 ),
+                switch(
+                    "ignore-unreadable-backups",
+                    "with --failover: go on if the backups cannot be read, with the newer writes of members and \
+                     replicas alone",
+                ),
                 switch("copy", "create an independent cluster, and leave the source cluster as it is"),
                 switch(
                     "revert",

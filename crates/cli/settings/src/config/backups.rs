@@ -39,9 +39,14 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
     );
     let (increments, increment_bytes) = Plan::INCREMENTS;
     let retention = given.has("backup-retention").then(|| given.text("backup-retention").parse());
+    let mut ignored = notes.iter().filter_map(|note| Some(&note.ignored.as_ref()?.setting));
+    let keys = match ignored.find(|setting| key.is_empty() && is_meant_as_key_file(setting)) {
+        Some(setting) => Keys::misspelled(setting),
+        None => Keys::read(&key).map_err(Invalid::of("backup-key-file"))?,
+    };
     Ok(Some(Backups {
         to,
-        keys: Keys::read(&key).map_err(Invalid::of("backup-key-file"))?,
+        keys,
         zstd: match given.text("backup-compression").as_str() {
             "none" => false,
             "zstd" => true,
@@ -64,6 +69,16 @@ pub(super) fn new(given: &Given, notes: &mut Vec<Note>) -> Result<Option<Backups
         },
         log_bytes: log_bytes(given),
     }))
+}
+
+/// Whether an ignored variable or key is a near miss of `backup-key-file`. A start script's own variables, such as
+/// `ETCD_BACKUP_DIR` and `ETCD_BACKUP_KEEP`, are not.
+pub(super) fn is_meant_as_key_file(setting: &str) -> bool {
+    let letters = setting.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "");
+    let name = letters.strip_prefix("etcd").or(letters.strip_prefix("cairn")).unwrap_or(&letters);
+    let name = name.replace("encryption", "").replace("backups", "backup");
+    ["backupkey", "backupkeys", "backupkeypath", "backupkeyfilepath"].contains(&name.as_str())
+        || strsim::damerau_levenshtein(&name, "backupkeyfile") <= 2
 }
 
 /// Refuses a `--restore-if-empty` that could not work. It does so at every start, and not only once the disks are lost.
@@ -98,5 +113,26 @@ fn log_bytes(given: &Given) -> u64 {
             bytes.min(quota.max(3 * wal::Options::default().segment_bytes))
         }
         _ => bytes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_typo_of_the_key_setting_is_a_near_miss_and_a_scripts_own_variable_is_none() {
+        let name = "backup-key-file";
+        let without = |at: usize| format!("{}{}", &name[..at], &name[at + 1..]);
+        let doubled = |at: usize| format!("{}{}", &name[..=at], &name[at..]);
+        let typos = (0..name.len()).flat_map(|at| [without(at), doubled(at)]);
+        let others =
+            ["backup_key_file", "ETCD_BACKUP_KEYFILE", "ETCD_BACKUP_KEY", "ETCD_BACKUP_ENCRYPTION_KEY_FILE"];
+        for setting in typos.chain(others.map(str::to_owned)) {
+            assert!(is_meant_as_key_file(&setting), "{setting}");
+        }
+        for own in ["DIR", "KEEP", "FILE", "LOG_FILE", "ENV_FILE", "ACCESS_KEY", "SECRET_KEY", "S3_KEY"] {
+            assert!(!is_meant_as_key_file(&format!("ETCD_BACKUP_{own}")), "{own}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use super::directories::{self, Directories, Places};
 use super::image::Container;
 use super::load::{System, Verdict};
 use super::misread::{self, Misreading};
-use super::{Source, cleaned, secret, strays, yaml};
+use super::{Source, backups, cleaned, secret, strays, yaml};
 use crate::flags::{self, Given, Value, parse};
 use crate::invalid::Invalid;
 use crate::line::Line;
@@ -203,6 +203,11 @@ fn with_protections(mut file: Given, line: &Given, env: &[(String, String)], not
             used.push(flag.name);
         }
     }
+    // The variable of the backup key counts beside a file, so a near miss of it must be noticed there too.
+    let key_variable = flags::variable("backup-key-file");
+    let is_near_miss = |name: &str| name != key_variable && backups::is_meant_as_key_file(name);
+    let variables = env.iter().map(|(name, _)| name).filter(|name| name.starts_with("ETCD_"));
+    notes.extend(variables.filter(|name| is_near_miss(name)).map(|name| parse::unrecognized(name)));
     let flags = line.names().filter(|name| !used.contains(name)).map(|name| format!("--{name}"));
     let others = flags::FLAGS.iter().filter(|flag| !used.contains(&flag.name)).map(flags::Flag::variable);
     let names: Vec<String> = flags.chain(others.filter(|variable| value_of(variable).is_some())).collect();

@@ -255,6 +255,18 @@ fn no_address_is_logged_or_refused_with_its_password() {
     }
 }
 
+#[test]
+fn a_near_miss_of_the_backup_key_is_noticed_in_each_source() {
+    for case in [
+        "ETCD_BACKUP_KEYFILE=/key\ncairn --backup-url=file:///backups",
+        "cairn --config-file=c.yml\nbackup-url: file:///backups\nbackup-keyfile: /key",
+        "ETCD_BACKUP_KEYFILE=/key\ncairn --config-file=c.yml\nbackup-url: file:///backups",
+    ] {
+        let Verdict::Serve(config) = loaded(case).verdict else { panic!("{case}") };
+        assert!(config.member.backup.unwrap().flags().key.wants_encryption(), "{case}");
+    }
+}
+
 /// A key may be given by mistake in place of its path, quoted or not.
 #[test]
 fn a_key_in_the_place_of_its_path_is_not_logged() {

@@ -10,7 +10,7 @@ mod tree;
 pub(super) mod value;
 
 use crate::flags::{self, Flag, Given, nearest::nearest, retired::Retired};
-use crate::note::{Level, Note};
+use crate::note::{Ignored, Level, Note};
 use tree::{Data, Documents, Entry, Node};
 
 /// The keys with sections, by path.
@@ -244,7 +244,9 @@ impl Reader<'_> {
         // Files often hold mappings for merge keys under such names.
         if !path.starts_with("x-") {
             let message = format!("unknown key in the configuration file{}", hint(path));
-            self.notes.push(Note::new(Level::Warn, &message).text("key", path).with("line", entry.line));
+            let note = Note::new(Level::Warn, &message).text("key", path).with("line", entry.line);
+            self.notes
+                .push(Note { ignored: Some(Ignored { setting: path.to_owned(), reason: None }), ..note });
         }
         Ok(())
     }

@@ -173,12 +173,16 @@ pub(crate) fn environment(
         if from_command_line.iter().any(|flag| flag.variable() == *name) {
             return Err(EnvError::Shadowed(name.clone()));
         }
-        // etcd also logs the value. It may be a secret of a wrapper script.
-        let note =
-            Note::new(Level::Warn, "unrecognized environment variable").text("environment-variable", name);
-        notes.push(Note { ignored: Some(Ignored { setting: name.clone(), reason: None }), ..note });
+        notes.push(unrecognized(name));
     }
     wrong.map_or(Ok(()), |invalid| Err(EnvError::Invalid(invalid)))
+}
+
+/// The warning about a variable that sets no flag. etcd also logs its value, which may be a secret of a wrapper script.
+pub(crate) fn unrecognized(variable: &str) -> Note {
+    let note =
+        Note::new(Level::Warn, "unrecognized environment variable").text("environment-variable", variable);
+    Note { ignored: Some(Ignored { setting: variable.to_owned(), reason: None }), ..note }
 }
 
 /// The replacement of a removed flag, by its variable.

@@ -82,7 +82,7 @@ pub(crate) fn report(host: &impl RepairHost) -> Report {
         sync: syncs.into_iter().flatten().min().map_or(0, micros),
         round_trips: others.into_iter().filter_map(|id| Some((id, micros(host.round_trip(id)?)))).collect(),
         links: links(host).collect(),
-        backups: Some(host.settings().backups),
+        backups: Some(host.settings().backups.as_ref().map(Into::into).unwrap_or_default()),
     }
 }
 

@@ -42,6 +42,20 @@ impl Raise {
     }
 }
 
+/// What is known before the comparison with any survivor.
+pub fn facts(settings: &DutySettings, dir: &DataDir, stored: &StoredMember) -> Result<Facts, StartupError> {
+    let has = |file| dir.has(file).map_err(StartupError::StateFile);
+    let has_lost =
+        has(StateFile::RaiseRevision)? || has(StateFile::LostEntries)? || has(StateFile::Outdated)?;
+    Ok(Facts {
+        way: Way::ForcedStart,
+        surviving: Surviving::Nothing,
+        is_explicit: settings.force_new_cluster_drop_writes,
+        has_every_write: Members::of(stored).is_in_every_quorum && !has_lost,
+        is_fenced: stored.shared.cluster.get().lineage.fence.is_some(),
+    })
+}
+
 /// Takes the entries that the survivors have. Unless the verdict is to stop, then makes the member a cluster of its own, with
 /// `incarnation` if its cluster has one. [`raise_revision`] must follow.
 pub async fn force(
@@ -51,17 +65,8 @@ pub async fn force(
     survivors: &[impl Survivor],
     incarnation: u64,
 ) -> Result<Compared, StartupError> {
-    let earlier = Raise::read(dir)?;
-    let has = |file| dir.has(file).map_err(StartupError::StateFile);
-    let has_lost = earlier.is_some() || has(StateFile::LostEntries)? || has(StateFile::Outdated)?;
-    let facts = Facts {
-        way: Way::ForcedStart,
-        surviving: Surviving::Nothing,
-        is_explicit: settings.force_new_cluster_drop_writes,
-        has_every_write: Members::of(stored).is_in_every_quorum && !has_lost,
-        is_fenced: stored.shared.cluster.get().lineage.fence.is_some(),
-    };
-    let mut raise = earlier.unwrap_or_default();
+    let facts = facts(settings, dir, stored)?;
+    let mut raise = Raise::read(dir)?.unwrap_or_default();
     raise.highest = survivors.iter().map(|one| one.reach().revision).fold(raise.highest, i64::max);
     // Once the entries are in the log, nothing else shows that it had lacked them.
     let mut is_recorded = !facts.has_every_write || planted::is("loss-unrecorded");

@@ -52,6 +52,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
         former_sources: source("former-source"),
     };
     let own_backups = Answer::OwnBackups(String::new());
+    let unreadable = Answer::UnreadableBackups(String::new());
     let mut answer = None;
     let mut taken = Vec::new();
     loop {
@@ -74,6 +75,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
             Step::SetAside => directory = Directory { data: Data::None, ..member(Role::Member) },
             Step::Restore if has("backups") => (directory, answer) = (member(Role::Member), None),
             Step::Restore => answer = Some(&Answer::NoBackups),
+            Step::ReadBackups if has("unreadable") => answer = Some(&unreadable),
             Step::ReadBackups if has("backups") => answer = Some(&own_backups),
             Step::ReadBackups => answer = Some(&Answer::NoBackups),
             Step::TakeOver => directory.data = Data::Complete,
@@ -83,6 +85,7 @@ fn steps(role: Role, data: Data, options: &[&str], reply: &Answer) -> Vec<Step> 
             Step::JoinWithData => directory = member(Role::Member),
             Step::AwaitCluster
             | Step::AwaitRestore
+            | Step::AwaitBackups
             | Step::Found
             | Step::Join
             | Step::Resume
@@ -103,6 +106,10 @@ fn each_kind_of_start_has_its_steps() {
         (Member, Data::None, "", NoCluster, "[Search, Found]"),
         (Member, Data::None, "url", NoCluster, "[Search, ReadBackups, Found]"),
         (Member, Data::None, "backups", NoCluster, "[Search, ReadBackups, AwaitRestore]"),
+        (Member, Data::None, "url unreadable", NoCluster, "[Search, ReadBackups, AwaitBackups]"),
+        (Member, Data::None, "url unreadable allow-empty", NoCluster, "[Search, Found]"),
+        (Member, Data::None, "join url unreadable", Admitted, "[Search, Join]"),
+        (Member, Complete, "url unreadable", NoCluster, "[Resume]"),
         (Member, Data::None, "backups allow-empty", NoCluster, "[Search, Found]"),
         (Member, Data::None, "join backups", Admitted, "[Search, Join]"),
         (Member, Data::None, "restore", NoCluster, "[Search, Restore, Found]"),

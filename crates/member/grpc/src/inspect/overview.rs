@@ -102,6 +102,7 @@ fn backup(member: &Member) -> Option<Backup> {
         oldest_revision: oldest.revision,
         drill_time: status.drilled.unwrap_or(0),
         is_encrypted,
+        has_drill_failed: status.drill_error.is_some(),
     })
 }
 

@@ -8,10 +8,9 @@ use backup::{Schedule, Status, time_text};
 
 use crate::member::Member;
 
-/// How many seconds an increment and a drill may be overdue, and for how many a gap is reported.
+/// How many seconds an increment and a drill may be overdue.
 const BACKUP_LATE: i64 = 600;
 const DRILL_LATE: i64 = 7_200;
-const GAP_REPORTED: i64 = 3_600;
 
 /// Only the leader has any.
 pub fn backup_problems(member: &Member) -> Vec<Problem> {
@@ -57,15 +56,13 @@ fn judge(
              schedule.",
         ));
     }
-    if status.last_gap.is_some_and(|time| now - time < GAP_REPORTED) {
-        found.push(
-            Kind::BackupGap
-                .advise(
-                    "The backups have a gap: points in time within it cannot be restored. `cairn backup \
-                     list` shows the gap.",
-                )
-                .by_setting(),
+    if !status.gaps.is_empty() {
+        let gaps = Vec::from_iter(status.gaps.iter().map(ToString::to_string)).join(" and ");
+        let text = format!(
+            "The backups have a gap: {gaps} cannot be restored. This is reported until the retention would \
+             have deleted these revisions."
         );
+        found.push(Kind::BackupGap.advise(text).by_setting());
     }
     found
 }
@@ -94,10 +91,6 @@ mod tests {
         {
             status.drilled = Some(NOW - ago);
             assert_eq!(names(&status, Some(days), 0), expected);
-        }
-        for (ago, expected) in [(60, "BackupGap"), (GAP_REPORTED, "")] {
-            status.last_gap = Some(NOW - ago);
-            assert_eq!(names(&status, None, 0), expected);
         }
     }
 }

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::limits::TXN_STACK_BYTES;
+use apply::backups::Change;
 use apply::snapshot::Format;
+use apply::{Cluster, Published};
 use backup::{
     Archive, Beginning, Control, Error, Full, Moment, Moments, Origin, Route, Source, Taken, Unrestored,
     time_text, unix_time,
 };
-use duties::backups::{self, Confirmations};
+use duties::backups::{self, QuorumRequests};
 use raft::{Entry, Index, Term};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -19,6 +21,7 @@ use tokio::time::timeout;
 use wal::LogReader;
 
 use crate::backups::drill;
+use crate::backups::peer_logs::PeerLogs;
 use crate::calls::members::wait;
 use crate::config::Backups;
 use crate::jobs::Job;
@@ -38,7 +41,7 @@ const OTHER_BACKUPS: [Duration; 3] =
 #[derive(Default)]
 pub struct ScheduledBackups {
     pub(crate) control: Control,
-    pub(crate) confirmations: Confirmations,
+    pub(crate) quorum: QuorumRequests,
     unrestored: parking_lot::Mutex<Option<Unrestored>>,
     forecast: parking_lot::Mutex<Option<String>>,
 }
@@ -123,7 +126,7 @@ fn write(member: &Arc<Member>, reader: LogReader, backups: &Backups) -> std::io:
             && !member.config().duties.force_new_cluster
             && !is_etcds,
     };
-    let source = ThisMember { member: Arc::clone(member), reader, beginning };
+    let source = ThisMember { member: Arc::clone(member), reader, peer_logs: PeerLogs::default(), beginning };
     // A drill that was interrupted has left its files.
     let _ = std::fs::remove_dir_all(member.config().dir().drill());
     let control = &member.scheduled_backups.control;
@@ -243,15 +246,16 @@ pub fn backup_health(member: &Member) -> Option<BackupHealth> {
     })
 }
 
-/// Writes a full backup now.
+/// Writes a full backup now. With `start_over`, it does so also at a location that lacks the cluster's earlier backups.
 ///
 /// # Errors
 /// The member has no `--backup-url` or does not lead, or the backup failed.
-pub async fn back_up_now(member: &Member) -> Result<Full, String> {
+pub async fn back_up_now(member: &Member, start_over: bool) -> Result<Full, String> {
     if member.config().backup.is_none() {
         return Err("this member has no --backup-url".to_owned());
     }
-    member.scheduled_backups.control.back_up().await
+    let control = &member.scheduled_backups.control;
+    if start_over { control.start_over().await } else { control.back_up().await }
 }
 
 fn job_of(job: backup::Job) -> Job {
@@ -265,6 +269,7 @@ fn job_of(job: backup::Job) -> Job {
 struct ThisMember {
     member: Arc<Member>,
     reader: LogReader,
+    peer_logs: PeerLogs,
     beginning: Beginning,
 }
 
@@ -285,8 +290,16 @@ impl Source for ThisMember {
         backups::should_register(&*self.member, member).await
     }
 
-    async fn other_voters(&self) -> Vec<backup::Protection> {
-        backups::other_voters(&*self.member).await
+    fn cluster(&self) -> Published<Cluster> {
+        self.member.engine().shared().cluster.clone()
+    }
+
+    fn is_current(&self) -> bool {
+        self.member.phases.published.is_set()
+    }
+
+    async fn record(&self, change: Change, term: u64) -> bool {
+        self.member.scheduled_backups.quorum.record(&*self.member, change, term).await
     }
 
     fn beginning(&self) -> Beginning {
@@ -310,7 +323,7 @@ impl Source for ThisMember {
     }
 
     async fn confirm(&self, term: u64) -> bool {
-        self.member.scheduled_backups.confirmations.confirm(self.member.engine(), &*self.member, term).await
+        self.member.scheduled_backups.quorum.confirm(self.member.engine(), &*self.member, term).await
     }
 
     fn time(&self) -> i64 {
@@ -343,13 +356,21 @@ impl Source for ThisMember {
         upto: Index,
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
-        // A later increment would make this timeline look like a rival of the promoted replica's.
-        if crate::is_superseded(&self.member) {
+        // A later increment would make this timeline look like a rival of the promoted replica's. The tail of a stop does not.
+        if crate::is_superseded(&self.member) && !self.member.phases.stopping.is_set() {
             return Err("a promoted replica has replaced this cluster, and now writes the backups".to_owned());
         }
         let reader = self.reader.clone();
         let reading = spawn::blocking(move || reader.read(after, upto, bytes));
         reading.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    }
+
+    async fn read_log_of_peers(
+        &self,
+        after: Index,
+        upto: Index,
+    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+        self.peer_logs.read(&self.member, after, upto).await
     }
 
     async fn take(&self) -> Result<Taken, String> {

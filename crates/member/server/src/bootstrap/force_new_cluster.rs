@@ -14,6 +14,7 @@ use duties::startup::StoredMember;
 use super::{StartError, startup_error};
 use crate::config::Config;
 use crate::repair::check_forced_start;
+use crate::survivors::backups::Reader;
 use crate::survivors::{self, Search};
 
 /// Whether this process only looks at a copy of the data: it advertises no peer URL, and was told to listen at none of the member's
@@ -68,7 +69,13 @@ async fn force(config: &Config, backend: &Backend, stored: &mut StoredMember) ->
             );
             Vec::new()
         }
-        false => search.run(&tail, config.backup.as_ref(), &urls).await.0,
+        false => {
+            let facts = forced::facts(&config.duties, &dir, stored).map_err(failed)?;
+            let backups = Reader::new(config.backup.as_ref(), stored.cluster_id, &cluster.backups);
+            let timelines =
+                backups.for_start(facts.needs_backups() && !config.ignore_unreadable_backups).await;
+            search.run(&tail, timelines, &urls).await
+        }
     };
     let incarnation = crate::replicas::random_id();
     let forced = forced::force((&config.duties, &dir), (backend, stored), &mut tail, &found, incarnation);

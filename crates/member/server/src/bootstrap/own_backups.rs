@@ -1,9 +1,10 @@
 //! Reads the backups before a member founds a cluster.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use backup::{Member, on_thread};
-use duties::joining::EmptyStart;
+use duties::joining::judge_backups;
 use duties::membership::ids::cluster_id;
 use duties::start::Answer;
 use tokio::time::timeout;
@@ -13,34 +14,54 @@ use super::first_start::founders;
 use crate::config::Config;
 use crate::duty_host::PeerClient;
 
-/// The time limits for the list of clusters, and for their manifests in a bucket that has responded.
-const LIMITS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(30));
+/// While a read lasts, the other founders are asked at this interval whether they run the cluster already.
+const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Whether the founders in `config` have backups that no running member continues.
-pub(crate) async fn check(config: &Config, start: &mut EmptyStart) -> Result<Answer, StartError> {
-    let store = config.backup.as_ref().expect("only a member with backups takes this step").store();
-    let founders =
-        founders(&config.duties.initial_cluster, &config.cluster_token).map_err(StartError::Cluster)?;
-    let cluster = cluster_id(&Vec::from_iter(founders.keys().copied()));
-    let read = read(store, cluster, founders.values().map(Member::from).collect()).await;
-    if let Err(error) = &read {
-        tracing::warn!(error, "cannot check --backup-url for earlier backups of this cluster");
+type Read = Pin<Box<dyn Future<Output = Result<Option<String>, backup::Error>> + Send>>;
+
+/// The checks of one start. A read of a slow location continues from one check to the next.
+#[derive(Default)]
+pub(crate) struct OwnBackups {
+    /// The unfinished read, and the ID of the cluster that it is for.
+    read: Option<(u64, Read)>,
+}
+
+impl OwnBackups {
+    /// Whether the founders in `config` have backups that no running member continues.
+    pub(crate) async fn check(&mut self, config: &Config) -> Result<Answer, StartError> {
+        let founders =
+            founders(&config.duties.initial_cluster, &config.cluster_token).map_err(StartError::Cluster)?;
+        let cluster = cluster_id(&Vec::from_iter(founders.keys().copied()));
+        let mut read = self.read(config, cluster, founders.values().map(Member::from).collect()).await;
+        if let Err(error) = &read
+            && config.ignore_unreadable_backups
+        {
+            tracing::warn!(error, "cannot check --backup-url for earlier backups of this cluster");
+            read = Ok(None);
+        }
+        let others = founders.values().filter(|founder| founder.name != config.duties.name);
+        let urls = Vec::from_iter(others.flat_map(|founder| founder.peer_urls.clone()));
+        let network = PeerClient::new(&config.peer_tls, &config.duties.secret);
+        Ok(judge_backups(read, cluster, &urls, &network).await)
     }
-    let others = founders.values().filter(|founder| founder.name != config.duties.name);
-    let urls = Vec::from_iter(others.flat_map(|founder| founder.peer_urls.clone()));
-    Ok(start.answer(read, cluster, &urls, &PeerClient::new(&config.peer_tls, &config.duties.secret)).await)
-}
 
-async fn read(store: backup::Store, cluster: u64, founders: Vec<Member>) -> Result<Option<String>, String> {
-    let archives = within(LIMITS.0, async move || store.all().await).await?;
-    within(LIMITS.1, async move || backup::own_backups(&archives, cluster, &founders).await).await
-}
-
-async fn within<T: Send + 'static>(
-    limit: Duration,
-    work: impl AsyncFnOnce() -> Result<T, backup::Error> + Send + 'static,
-) -> Result<T, String> {
-    let result =
-        timeout(limit, on_thread(work)).await.map_err(|_| format!("no response within {limit:?}"))?;
-    result.map_err(|error| error.to_string())
+    async fn read(
+        &mut self,
+        config: &Config,
+        cluster: u64,
+        founders: Vec<Member>,
+    ) -> Result<Option<String>, String> {
+        let store = config.backup.as_ref().expect("only a member with backups takes this step").store();
+        let mut read = match self.read.take() {
+            Some((of, unfinished)) if of == cluster => unfinished,
+            _ => Box::pin(on_thread(async move || backup::own_backups(&store, cluster, &founders).await)),
+        };
+        match timeout(INTERVAL, &mut read).await {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => {
+                self.read = Some((cluster, read));
+                Err("it has not responded yet".to_owned())
+            }
+        }
+    }
 }

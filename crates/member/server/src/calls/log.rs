@@ -1,5 +1,6 @@
-//! The Raft log of this process, for a forced start or a promotion elsewhere. It needs no quorum, and has uncommitted entries too.
+//! The Raft log of this process, for a forced start, a promotion or the backups elsewhere. It needs no quorum, and has uncommitted entries too.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,9 +9,9 @@ use bytes::Bytes;
 use duties::{Signing, Transport};
 use go::page::{error, reply};
 use http::{Response, StatusCode};
-use peer::client;
+use peer::client::{self, ClientError};
 use prost::Message;
-use raft::Index;
+use raft::{Entry, Index, Term};
 use replica::wire;
 
 use super::PROTOBUF;
@@ -54,6 +55,39 @@ pub(crate) struct Log {
     pub(crate) term_before: Option<u64>,
     #[prost(bytes = "bytes", repeated, tag = "11")]
     pub(crate) entries: Vec<Bytes>,
+}
+
+impl Log {
+    /// The term of the entry `after`, which was requested, and the entries that follow it. None if the log lacks that entry.
+    pub(crate) fn entries_after(&self, after: Index) -> Result<Option<(Term, Vec<Entry>)>, String> {
+        let Some(term) = self.term_before else { return Ok(None) };
+        let entries =
+            replica::decode_entries(&self.entries, wire::Position { index: after.0, term, checksum: None });
+        Ok(Some((Term(term), entries.ok_or("it has sent malformed log entries")?)))
+    }
+}
+
+/// Why a process has not sent its log.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LogError {
+    /// The connection has failed.
+    #[error("{0}")]
+    NoResponse(ClientError),
+    /// It has responded with something else, and will do so again.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl From<ClientError> for LogError {
+    fn from(error: ClientError) -> LogError {
+        match &error {
+            ClientError::Io(cause) if cause.kind() != ErrorKind::PermissionDenied => {
+                LogError::NoResponse(error)
+            }
+            ClientError::TimedOut => LogError::NoResponse(error),
+            _ => LogError::Refused(error.to_string()),
+        }
+    }
 }
 
 pub(super) async fn answer(member: &Arc<Member>, body: &Bytes) -> Response<Bytes> {
@@ -102,19 +136,20 @@ pub(crate) async fn request(
     url: &str,
     after: Option<Index>,
     limit: Duration,
-) -> Result<Log, String> {
+) -> Result<Log, LogError> {
     let mut post = client::post(
         Route::Log.path(),
         PROTOBUF,
         wire::encode(&Request { after: after.map(|index| index.0) }),
     );
     post.extensions_mut().insert(client::LongestResponse(wire::LONGEST));
-    let response =
-        network.send(url, post, Signing::Signed, limit).await.map_err(|error| error.to_string())?;
-    match response.status() {
-        StatusCode::OK => wire::decode(response.body()).ok_or_else(|| "its response is malformed".to_owned()),
-        status => {
-            Err(format!("it responds with {status}: {}", String::from_utf8_lossy(response.body()).trim()))
-        }
-    }
+    let response = network.send(url, post, Signing::Signed, limit).await?;
+    let refusal = match response.status() {
+        StatusCode::OK => match wire::decode(response.body()) {
+            Some(log) => return Ok(log),
+            None => "its response is malformed".to_owned(),
+        },
+        status => format!("it responds with {status}: {}", String::from_utf8_lossy(response.body()).trim()),
+    };
+    Err(LogError::Refused(refusal))
 }

@@ -502,7 +502,7 @@ fn replicas(member: &Member, to: &Readings) {
 
 fn backups(member: &Member, to: &Readings) {
     let status = member.scheduled_backups.status();
-    let backup::Status { newest, full, failures, gaps, .. } = status;
+    let backup::Status { newest, full, failures, gaps_found: gaps, .. } = status;
     // Zero before the first backup of this leader: as old as can be.
     let newest = newest.map_or((0, 0), |newest| (newest.time, newest.revision));
     let (full_time, full_size) = full.unwrap_or_default();
@@ -521,7 +521,7 @@ fn backups(member: &Member, to: &Readings) {
     );
     to.counter(
         "cairn_backup_gaps_total",
-        "Gaps in the backups, because WAL entries were deleted before they were backed up.",
+        "Gaps that this leader has found in the backups: revisions that cannot be restored.",
         gaps as f64,
     );
     to.gauge(

@@ -24,6 +24,7 @@ use crate::bootstrap::{StartError, startup_error};
 use crate::config::Config;
 use crate::member::Member;
 use crate::spawn;
+use crate::survivors::backups::{self, Reader};
 use crate::survivors::{self, Search};
 
 const FACTS: Facts = Facts {
@@ -41,6 +42,9 @@ pub(crate) struct CatchUp {
     urls: BTreeSet<String>,
     /// Whether the backups have some.
     reads_backups: bool,
+    /// Whether the operator has allowed the promotion to go on without them.
+    #[serde(default)]
+    may_skip_backups: bool,
     /// The timeline of the backups that this replica's data belong to.
     pub(super) parent: Option<Parent>,
 }
@@ -71,14 +75,27 @@ async fn compare_running(
     urls.extend(follower.upstream.urls().iter().map(ToString::to_string).chain(member.member_urls()));
     let (config, incarnation) = (member.config(), member.cluster().lineage.incarnation);
     let search = Search { config, id, cluster_id: member.cluster_id(), incarnation };
-    let (found, unread) = search.run(&tail, follower.backups.as_ref(), &urls).await;
     let facts = Facts { is_explicit: choices.drop_writes, ..FACTS };
+    let needs_backups = facts.needs_backups()
+        && !choices.force
+        && !choices.ignore_unreadable_backups
+        && !config.ignore_unreadable_backups;
+    let reader = Reader::new(follower.backups.as_ref(), member.cluster_id(), &member.cluster().backups);
+    let (timelines, unread) = match reader.attempt(needs_backups).await {
+        Ok(timelines) => (timelines, None),
+        Err(error) if needs_backups => {
+            return (Verdict::Failed, backups::refusal(&error), CatchUp::default());
+        }
+        Err(error) => (Vec::new(), Some(error)),
+    };
+    let found = search.run(&tail, timelines, &urls).await;
     let Ok(compared) = compare(&mut tail, &found, facts, |_| Ok::<_, Infallible>(())).await;
 
     let sources = || compared.taken_from.iter().map(|at| &found[*at]);
     let catch_up = CatchUp {
         urls: sources().filter_map(|source| Some(source.url()?.to_owned())).collect(),
         reads_backups: sources().any(|source| source.url().is_none()),
+        may_skip_backups: !needs_backups,
         parent: compared.parent,
     };
     let names = Vec::from_iter(sources().map(survivors::Found::name)).join(" and ");
@@ -87,7 +104,7 @@ async fn compare_running(
         (Some(_), _) => {
             (Verdict::Warning, "newer writes have survived elsewhere, and are left out".to_owned())
         }
-        (None, Some(error)) => (Verdict::Warning, format!("{}: {error}", survivors::UNREAD)),
+        (None, Some(error)) => (Verdict::Warning, format!("{}: {error}", backups::UNREAD)),
         _ if names.is_empty() => {
             (Verdict::Ok, "no backup, member or replica that responds has newer writes".to_owned())
         }
@@ -96,7 +113,7 @@ async fn compare_running(
     (verdict, text, catch_up)
 }
 
-/// Takes the entries. The promotion is decided, so it goes on without those that have been lost since.
+/// Takes the entries. The promotion is decided, so it goes on without the members and replicas that have been lost since.
 pub(super) fn take(
     config: &Config,
     backend: &Backend,
@@ -109,7 +126,10 @@ pub(super) fn take(
         let incarnation = stored.shared.cluster.get().lineage.incarnation;
         let search = Search { config, id: stored.id, cluster_id: stored.cluster_id, incarnation };
         let backups = config.backup.as_ref().filter(|_| catch_up.reads_backups);
-        let (found, _) = search.run(&tail, backups, &catch_up.urls).await;
+        let reader = Reader::new(backups, stored.cluster_id, &stored.shared.cluster.get().backups);
+        let timelines =
+            reader.for_start(!catch_up.may_skip_backups && !config.ignore_unreadable_backups).await;
+        let found = search.run(&tail, timelines, &catch_up.urls).await;
         let keep = |batch: Batch<'_>| duties::recovery::keep(backend, stored, batch.entries, batch.committed);
         let compared = compare(&mut tail, &found, FACTS, keep).await.map_err(failed)?;
         survivors::report(&found, &compared, stored.shared.store.current_revision());

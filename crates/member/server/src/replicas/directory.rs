@@ -390,7 +390,12 @@ pub(crate) fn promote(config: &Config, record: Record) -> Result<(), StartError>
             super::catch_up::take(config, &backend, &mut stored, catch_up)?;
         }
         bootstrap::replay(config, &backend, &mut stored)?;
-        stored.machine.promote(&member, incarnation, bump(age)).map_err(StartError::Machine)?;
+        let is_planned = stored.shared.cluster.get().lineage.successor() == Some(incarnation);
+        let promoted = match is_planned || failover.is_some() {
+            true => stored.machine.promote(&member, incarnation, bump(age)),
+            false => stored.machine.promote_copy(&member, incarnation, bump(age)),
+        };
+        promoted.map_err(StartError::Machine)?;
     }
     let (_, shared) = open_machine(&backend)?;
     begin_log(config, (record.id, record.cluster_id), &backend)?;

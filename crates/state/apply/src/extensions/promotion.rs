@@ -39,7 +39,25 @@ impl Machine {
     ///
     /// # Errors
     /// The disk failed, or the revision would be too high. The disk has the state from before.
-    pub fn promote(mut self, member: &Member, incarnation: u64, bump: u64) -> Result<(), Failure> {
+    pub fn promote(self, member: &Member, incarnation: u64, bump: u64) -> Result<(), Failure> {
+        self.promote_as(member, incarnation, bump, false)
+    }
+
+    /// As [`Machine::promote`], for a copy beside which the source goes on. The copy will not write to the source's backups.
+    ///
+    /// # Errors
+    /// Those of [`Machine::promote`].
+    pub fn promote_copy(self, member: &Member, incarnation: u64, bump: u64) -> Result<(), Failure> {
+        self.promote_as(member, incarnation, bump, true)
+    }
+
+    fn promote_as(
+        mut self,
+        member: &Member,
+        incarnation: u64,
+        bump: u64,
+        is_copy: bool,
+    ) -> Result<(), Failure> {
         let (old, (index, term)) = (&self.cluster.lineage, self.applied());
         let succession = Succession {
             predecessor: old.incarnation,
@@ -56,7 +74,7 @@ impl Machine {
             has_every_write: old.successor() == Some(incarnation),
             is_fenced: old.fence.is_some(),
         });
-        self.begin_incarnation(&succession, (verdict == Verdict::RaiseRevision).then_some(bump))
+        self.begin_incarnation(&succession, (verdict == Verdict::RaiseRevision).then_some(bump), is_copy)
     }
 
     /// Applies the empty `entry`, and with it raises the revision by `bump` and compacts for clients, durably and in one transaction.
@@ -93,14 +111,19 @@ impl Machine {
     /// If the succession does not [fit](Succession::fits).
     pub fn succeed(&mut self, succession: &Succession) -> Result<Installed, Failure> {
         assert!(succession.fits(&self.cluster.lineage), "{succession:?} after {:?}", self.cluster.lineage);
-        self.begin_incarnation(succession, None)?;
+        self.begin_incarnation(succession, None, false)?;
         let (cluster, alarms) = (Cluster::load(&self.backend)?, Alarms::load(&self.backend)?);
         self.reposition(&succession.meta(), cluster, alarms, StateSum::load(&self.backend)?);
         Ok(Installed { revision: self.writer.current_revision() })
     }
 
     /// Changes the disk. `bump` is none after a handover.
-    fn begin_incarnation(&mut self, succession: &Succession, bump: Option<u64>) -> Result<(), Failure> {
+    fn begin_incarnation(
+        &mut self,
+        succession: &Succession,
+        bump: Option<u64>,
+        is_copy: bool,
+    ) -> Result<(), Failure> {
         self.seal();
         self.backend.flush_all()?;
         let (old, is_continuous) = (&self.cluster, bump.is_none());
@@ -115,7 +138,11 @@ impl Machine {
         let delete = |table: Table| move |id: &u64| TableOp::delete(table, Member::row_key(*id));
         let mut ops: Vec<TableOp> = old.members.keys().map(delete(Table::Members)).collect();
         ops.extend(old.removed.iter().map(delete(Table::MembersRemoved)));
-        ops.extend([member_row(&succession.member), lineage.row()]);
+        ops.extend([
+            member_row(&succession.member),
+            lineage.row(),
+            old.backups.clone().promoted(is_copy).row(),
+        ]);
         // The members that would clear these are gone. Only a planned promotion has checked that the data are not corrupt.
         let is_obsolete = |alarm: &AlarmMember| is_continuous || alarm.alarm != AlarmType::Corrupt as i32;
         let alarms = self.alarms.get(AlarmType::None.into()).filter(is_obsolete);

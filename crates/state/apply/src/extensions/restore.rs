@@ -16,6 +16,7 @@ use mvcc::{IndexedRows, Opened, Store};
 use raft::{ConfState, Index, NodeId, SnapshotMeta, Term};
 
 use crate::cluster::{self, CLUSTER_VERSION};
+use crate::extensions::backups::{Policy, Record};
 use crate::extensions::tenancy::Tenancy;
 use crate::machine::{Machine, Options};
 use crate::member::Member;
@@ -60,10 +61,11 @@ pub fn restore(
     members: &[Member],
     bump: Option<u64>,
 ) -> Result<Restored, Failure> {
-    restore_received(backend, backend.receive_anew(body)?, members, bump)
+    restore_received(backend, backend.receive_anew(body)?, members, bump, &Policy::default())
 }
 
-/// As [`restore`], for a state that is on disk already and has no position.
+/// As [`restore`], for a state that is on disk already and has no position. `policy` is that of the newest backups at the
+/// location from which the state was read.
 ///
 /// # Errors
 /// Those of [`restore`].
@@ -72,6 +74,7 @@ pub fn restore_received(
     incoming: Incoming<'_>,
     members: &[Member],
     bump: Option<u64>,
+    policy: &Policy,
 ) -> Result<Restored, Failure> {
     if let Some(version) = incoming.table_get(Table::Cluster, CLUSTER_VERSION)? {
         cluster::check_version(&String::from_utf8_lossy(&version)).map_err(Failure::Version)?;
@@ -84,6 +87,7 @@ pub fn restore_received(
     if incoming.table_get(Table::Cluster, crate::extensions::lineage::ROW)?.is_some() {
         ops.push(TableOp::delete(Table::Cluster, crate::extensions::lineage::ROW));
     }
+    ops.push(Record::load(&incoming)?.restored(policy).row());
     let newest = incoming.newest_row().map_or(0, |key| mvcc::Revision::from_row_key(key).main);
     let compacted =
         mvcc::compact_revision(|name| incoming.table_get(Table::Meta, name)).map_err(Failure::Store)?;

@@ -568,3 +568,18 @@ fn parts_grow_before_there_are_too_many() {
     let sizes = [9 << 20, 45_000 << 20, (45_000 << 20) + 1, 1 << 40];
     assert_eq!(sizes.map(|size| part_bytes(size) >> 20), [5, 5, 6, 117]);
 }
+
+#[tokio::test]
+async fn an_unfinished_upload_is_aborted_only_once_it_is_old() {
+    let store = Arc::new(object_store::memory::InMemory::new());
+    let objects = Objects { parts: Some(store.clone()), ..Objects::of(store.clone()) };
+    let path = Path::from("full/one.db");
+    let id = store.create_multipart(&path).await.unwrap();
+    objects.put("upload/full_one.db", id.clone().into_bytes()).await.unwrap();
+    let begun = objects.list(UPLOADS).await.unwrap()[0].written;
+    for (before, is_kept) in [(begun, true), (begun + 1, false)] {
+        objects.end_stale_uploads(before).await.unwrap();
+        assert_eq!(store.put_part(&path, &id, 0, "part".into()).await.is_ok(), is_kept);
+        assert_eq!(objects.list(UPLOADS).await.unwrap().len(), usize::from(is_kept));
+    }
+}

@@ -506,8 +506,8 @@ fn a_log_that_is_gone_counts_as_a_gap_in_the_same_timeline() {
         scene.cluster.write_for(60).await;
         wait(45).await;
         let status = scene.process.control.status();
-        assert_eq!((status.gaps, status.failures, scene.timelines().await.len()), (1, 0, 1));
-        assert!(status.last_gap.is_some());
+        assert_eq!((status.gaps_found, status.failures, scene.timelines().await.len()), (1, 0, 1));
+        assert_eq!(status.gaps, scene.timelines().await[0].gaps(&Default::default()));
         assert!(scene.refusal(Until::Entry(lost)).await.contains("no backup covers it"));
         scene.assert_newest_is_restored().await;
     });

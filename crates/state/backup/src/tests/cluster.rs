@@ -20,8 +20,9 @@ use api::etcdserverpb::{
 };
 use api::key_range::KeyRange;
 use api::mvccpb::KeyValue;
-use apply::{Machine, Options, Shared, snapshot};
-use backend::{Backend, Storage};
+use apply::backups::{Change, Flags};
+use apply::{Machine, Options, Published, Shared, StateChange, snapshot};
+use backend::{Backend, Seal, Storage};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use mvcc::{HashKv, RangeQuery};
@@ -147,6 +148,8 @@ struct View {
     leads: AtomicU64,
     is_paused: AtomicBool,
     clock_offset: AtomicI64,
+    /// The entries that its log on disk no longer has.
+    dropped: AtomicU64,
 }
 
 struct Inner {
@@ -155,8 +158,6 @@ struct Inner {
     log: Vec<Entry>,
     /// The state after each entry, and the true time of that.
     states: Vec<(State, i64)>,
-    /// The entries that the log on disk no longer has.
-    dropped: u64,
     logged: u64,
     term: u64,
     leader: usize,
@@ -190,8 +191,7 @@ impl Cluster {
     fn empty(seed: u64, number: u8, began: Instant) -> Arc<Cluster> {
         let backend = Backend::open(Storage::memory(), backend::Options::default()).unwrap();
         let (machine, shared) = Machine::open(backend.clone(), Options::default()).unwrap();
-        let inner =
-            Inner { machine, shared, log: vec![], states: vec![], dropped: 0, logged: 0, term: 0, leader: 0 };
+        let inner = Inner { machine, shared, log: vec![], states: vec![], logged: 0, term: 0, leader: 0 };
         let dice = Dice::new(seed << 8 | u64::from(number));
         let cluster = Arc::new(Cluster {
             number,
@@ -259,10 +259,44 @@ impl Cluster {
         self.fails_fulls.store(true, Relaxed);
     }
 
-    /// The log on disk loses all that was applied.
+    /// The logs on all disks lose all that was applied.
     pub(super) fn drop_log(&self) {
-        let mut inner = self.inner.lock();
-        inner.dropped = inner.log.len() as u64;
+        (0..3).for_each(|member| self.drop_log_of(member));
+    }
+
+    /// A member is replaced by one that begins with a snapshot.
+    pub(super) fn drop_log_of(&self, member: usize) {
+        self.views[member].dropped.store(self.index(), Relaxed);
+    }
+
+    /// Whether the log of any member has the entries after `index`.
+    pub(super) fn has_log_after(&self, index: u64) -> bool {
+        self.views.iter().any(|view| view.dropped.load(Relaxed) <= index)
+    }
+
+    /// Commits the flags of a member, as its start does.
+    pub(super) fn record_flags(&self, member: usize, archive: &Archive, plan: &Plan) {
+        let flags =
+            Flags { key: archive.keys.flag(), retention: plan.retention.map(|kept| kept.to_string()) };
+        self.record(&Change::Flags(member as u64, flags));
+    }
+
+    fn record(&self, change: &Change) {
+        self.propose(api::raft_request::encode(self.dice.next(), &StateChange::from(change)));
+    }
+
+    /// A cluster that a promotion makes of this one's state. Unlike a real one, it keeps the indexes and the revisions.
+    pub(super) fn promoted(&self, seed: u64, number: u8, is_copy: bool) -> Arc<Cluster> {
+        let promoted = self.without_leader(seed, number);
+        let mut inner = promoted.inner.lock();
+        let (index, term) = inner.machine.applied();
+        let ops = vec![inner.shared.cluster.get().backups.clone().promoted(is_copy).row()];
+        promoted.backend.seal(Seal { index: index.0, term: term.0, conf_state: None, ops });
+        promoted.backend.flush_all().unwrap();
+        (inner.machine, inner.shared) = Machine::open(promoted.backend.clone(), Options::default()).unwrap();
+        drop(inner);
+        promoted.elect(0);
+        promoted
     }
 
     pub(super) async fn write_for(&self, seconds: u64) {
@@ -426,7 +460,6 @@ impl Cluster {
             cluster: Arc::clone(self),
             beginning: Beginning::default(),
             members: Vec::new(),
-            other_voters: Vec::new(),
             tick: crate::writer::TICK,
         }
     }
@@ -466,7 +499,6 @@ pub(super) struct Member {
     cluster: Arc<Cluster>,
     pub(super) beginning: Beginning,
     pub(super) members: Vec<crate::Member>,
-    pub(super) other_voters: Vec<crate::Protection>,
     /// How soon it notices a change.
     pub(super) tick: Duration,
 }
@@ -492,8 +524,20 @@ impl Source for Member {
         self.members.clone()
     }
 
-    async fn other_voters(&self) -> Vec<crate::Protection> {
-        self.other_voters.clone()
+    fn cluster(&self) -> Published<apply::Cluster> {
+        self.cluster.inner.lock().shared.cluster.clone()
+    }
+
+    fn member_ids(&self) -> Vec<u64> {
+        vec![0, 1, 2]
+    }
+
+    async fn record(&self, change: Change, term: u64) -> bool {
+        let is_leader = self.confirm(term).await;
+        if is_leader {
+            self.cluster.record(&change);
+        }
+        is_leader
     }
 
     fn term(&self) -> u64 {
@@ -552,7 +596,7 @@ impl Source for Member {
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
         let inner = self.cluster.inner.lock();
         assert!(bytes <= crate::session::READ, "the writer reads the log in bounded steps");
-        if after.0 < inner.dropped {
+        if after.0 < self.view().dropped.load(Relaxed) {
             return Ok(None);
         }
         let before = after.0.checked_sub(1).map_or(Term(0), |at| inner.log[at as usize].term);
@@ -565,6 +609,21 @@ impl Source for Member {
         };
         let following = inner.log.iter().take(durable.min(upto.0 as usize)).skip(after.0 as usize);
         Ok(Some((before, following.take_while(fits).cloned().collect())))
+    }
+
+    async fn read_log_of_peers(
+        &self,
+        after: Index,
+        upto: Index,
+    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+        for peer in self.peers().into_iter().map(|id| self.cluster.member(id as usize)) {
+            while let Some((term, entries)) = peer.read_log(after, upto, crate::session::READ).await? {
+                if !entries.is_empty() {
+                    return Ok(Some((term, entries)));
+                }
+            }
+        }
+        Ok(None)
     }
 
     async fn take(&self) -> Result<Taken, String> {

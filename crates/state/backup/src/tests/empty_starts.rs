@@ -87,8 +87,7 @@ fn run(seed: u64) {
                 retire(&archive, timeline, drop).await.unwrap();
                 standing.remove(&timeline);
             }
-            let waits =
-                own_backups(&store.all().await.unwrap(), CLUSTER, &[]).await.unwrap().unwrap_or_default();
+            let waits = own_backups(&store, CLUSTER, &[]).await.unwrap().unwrap_or_default();
             let named = waits.split("backup retire ").skip(1).map(|rest| rest[..16].parse().unwrap());
             assert_eq!(BTreeSet::<Id>::from_iter(named), standing);
             last = Some((timeline, lagging));
@@ -114,16 +113,17 @@ fn backups_with_another_id_are_a_clusters_own_only_if_they_name_one_of_its_machi
         |name: &str, host| Member { name: name.to_owned(), peer_urls: vec![format!("http://{host}:2380")] };
     simulate(async || {
         let bucket = Bucket::new();
-        let (cluster, archives) = (Cluster::new(1, 0, bucket.began), [bucket.archive(Keys::default())]);
+        let (cluster, archive) = (Cluster::new(1, 0, bucket.began), bucket.archive(Keys::default()));
+        let store =
+            crate::Store { root: archive.root.clone(), keys: Keys::default(), cluster: None, report: |_| {} };
         let mut source = cluster.member(0);
         source.members = vec![member("a", "one"), member("default", "localhost")];
-        let _process = cluster.start_as(source, &archives[0], &plan());
+        let _process = cluster.start_as(source, &archive, &plan());
         cluster.write_for(45).await;
         for (name, host, is_own) in
             [("a", "one", true), ("a", "two", false), ("b", "one", false), ("default", "localhost", false)]
         {
-            let found =
-                own_backups(&archives, CLUSTER + 1, &[member("c", "three"), member(name, host)]).await;
+            let found = own_backups(&store, CLUSTER + 1, &[member("c", "three"), member(name, host)]).await;
             assert_eq!(found.unwrap().is_some(), is_own, "{name} at {host}");
         }
     });

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::key_range::KeyRange;
+use apply::backups::KeyFlag;
 use testkit::seeds;
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, Dice, Process};
 use super::{Bucket, CLUSTER, keys, plan, simulate};
 use crate::planted::{Fault, PLANTED};
-use crate::{Archive, Catalog, Keys, Objects, Parent, Plan, Protection, Retention, Until};
+use crate::{Archive, Catalog, Keys, Objects, Parent, Plan, Retention, Until};
 
 fn keeping(retention: Option<&str>) -> Plan {
     Plan { retention: retention.map(|text| text.parse().unwrap()), ..plan() }
@@ -46,7 +47,9 @@ async fn forget_flags(seed: u64) -> Result<(), String> {
         let mut member = cluster.member(id);
         member.beginning.is_forced = dice.below(8) == 0;
         let archive = bucket.archive(keys(has_key.then_some(1)));
-        Some(cluster.start_as(member, &archive, &keeping(has_retention.then_some(RETENTION))))
+        let plan = keeping(has_retention.then_some(RETENTION));
+        cluster.record_flags(id, &archive, &plan);
+        Some(cluster.start_as(member, &archive, &plan))
     };
     let mut processes = [0, 1, 2].map(|id| start(&cluster, id, true, true));
     processes[0].as_ref().unwrap().control.back_up().await.unwrap();
@@ -126,6 +129,7 @@ fn encryption_ends_by_the_word_none_also_after_the_key_is_lost() {
         let (plain, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
         for keys in [keys([1]), Keys::read("none").unwrap(), keys(None)] {
             let (archive, began) = (bucket.archive(keys), cluster.index());
+            (0..3).for_each(|member| cluster.record_flags(member, &archive, &plan()));
             let process = cluster.start(0, &archive, &plan());
             cluster.elect(0);
             cluster.write_for(30).await;
@@ -144,18 +148,16 @@ fn the_word_none_on_one_member_writes_no_clear_text_beside_a_voter_with_the_key(
         let (archive, cluster) = (bucket.archive(keys([1])), Cluster::new(1, 0, bucket.began));
         let holder = cluster.start(0, &archive, &plan());
         holder.control.back_up().await.unwrap();
-        let start_stale = |other_voters| {
-            let mut member = cluster.member(1);
-            member.other_voters = other_voters;
-            cluster.start_as(member, &bucket.archive(Keys::read("none").unwrap()), &plan())
-        };
-        // A follower that stops last reaches no other voter.
-        let follower = start_stale(Vec::new());
+        let stale = bucket.archive(Keys::read("none").unwrap());
+        // The member with the key is down when these two lead or stop.
+        (1..3).for_each(|member| cluster.record_flags(member, &stale, &plan()));
+        let start_stale = || cluster.start(1, &stale, &plan());
+        let follower = start_stale();
         holder.stop().await;
         cluster.write_for(5).await;
         assert!(follower.stop().await.is_some());
 
-        let leader = start_stale(vec![Protection { has_key_file: true, retention: None }]);
+        let leader = start_stale();
         cluster.elect(1);
         cluster.write_for(30).await;
         assert!(leader.control.back_up().await.unwrap_err().contains("on all members"));
@@ -168,8 +170,10 @@ fn keys_after_none_only_decrypt() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, [1; 32]).unwrap();
     let keys = Keys::read(&format!("none,{}", file.path().display())).unwrap();
-    assert!(keys.is_given() && !keys.encrypts() && keys.has(&super::keys([1]).first().unwrap().id()));
-    assert!(!Keys::read("").unwrap().is_given(), "an unset variable is no choice");
+    assert!(
+        keys.flag() == KeyFlag::Off && !keys.encrypts() && keys.has(&super::keys([1]).first().unwrap().id())
+    );
+    assert_eq!(Keys::read("").unwrap().flag(), KeyFlag::Unset, "an unset variable is no choice");
 }
 
 #[test]
@@ -204,13 +208,57 @@ fn the_first_leader_inherits_from_the_other_voters() {
         simulate(async || {
             let bucket = Bucket::new();
             let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
-            let mut member = cluster.member(0);
-            member.other_voters = vec![Protection::default(), Protection { has_key_file, retention }];
-            let written = cluster.start_as(member, &archive, &keeping(None)).control.back_up().await;
+            let of_other = bucket.archive(keys(has_key_file.then_some(1)));
+            cluster.record_flags(2, &of_other, &Plan { retention, ..plan() });
+            let written = cluster.start(0, &archive, &keeping(None)).control.back_up().await;
             assert_eq!((written.is_err(), recorded(&archive).await), (has_key_file, retention));
             assert_eq!(clear_text(&archive).await.is_empty(), has_key_file);
         });
     }
+}
+
+#[test]
+fn a_leader_without_a_key_stops_writing_once_another_member_starts_with_one() {
+    simulate(async || {
+        let bucket = Bucket::new();
+        let (archive, cluster) = (bucket.archive(keys(None)), Cluster::new(1, 0, bucket.began));
+        let leader = cluster.start(0, &archive, &plan());
+        leader.control.back_up().await.unwrap();
+        let before = clear_text(&archive).await;
+        cluster.record_flags(1, &bucket.archive(keys([1])), &plan());
+        cluster.write_for(200).await;
+        assert!(leader.control.status().error.unwrap().contains("another member"));
+        assert!(leader.stop().await.is_some());
+        assert_eq!(clear_text(&archive).await, before);
+    });
+}
+
+/// Returns whether a promoted cluster without flags has written backups at another URL, and its retention once it has a key.
+fn promote_to_another_url(is_copy: bool) -> (bool, Option<Retention>) {
+    simulate(async || {
+        let (bucket, other) = (Bucket::new(), Bucket::new());
+        other.store.rename("other");
+        let cluster = Cluster::new(1, 0, bucket.began);
+        cluster
+            .start(0, &bucket.archive(keys([1])), &keeping(Some("all=90d")))
+            .control
+            .back_up()
+            .await
+            .unwrap();
+        let promoted = cluster.promoted(1, 1, is_copy);
+        let bare = promoted.start(0, &other.archive(keys(None)), &keeping(None)).control.back_up().await;
+        let archive = other.archive(keys([2]));
+        promoted.start(0, &archive, &keeping(None)).control.back_up().await.unwrap();
+        (bare.is_ok(), recorded(&archive).await)
+    })
+}
+
+#[test]
+fn the_encryption_and_the_retention_travel_with_the_data_to_another_url() {
+    let expected = (false, "all=90d".parse().ok());
+    assert_eq!([false, true].map(promote_to_another_url), [expected; 2]);
+    PLANTED.set(Some(Fault::IgnoresRecordedPolicy));
+    assert_eq!(promote_to_another_url(false), (true, Some(Retention::default())));
 }
 
 #[test]

@@ -222,7 +222,8 @@ fn a_rebuilt_store_gives_the_same_member_as_a_saved_snapshot() {
             assert_eq!(found.route.log.is_empty(), later == 0);
             assert!(other.adopt(&path("missing"), found.moment.index).is_err());
             let state = other.adopt(&path("rebuilt"), found.moment.index).unwrap();
-            let restored = apply::restore_received(&other, state, &members, bump).unwrap();
+            let restored =
+                apply::restore_received(&other, state, &members, bump, &Default::default()).unwrap();
             let digest = |store: &Backend, rows| {
                 crate::state_digest(&restored.open(store.clone(), rows).unwrap()).unwrap()
             };

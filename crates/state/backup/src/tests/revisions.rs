@@ -49,8 +49,14 @@ async fn rebuild(archive: &Archive, until: Until) -> (RestorePoint, [State; 2]) 
         crate::rebuild(archive, until.into(), work.path(), (&file, options), progress).await.unwrap();
     let store = Backend::open(Storage::File(work.path().join("new")), options).unwrap();
     let members = [apply::Member { id: 99, ..apply::Member::default() }];
-    let restored =
-        apply::restore_received(&store, store.adopt(&file, rebuilt.index).unwrap(), &members, None).unwrap();
+    let restored = apply::restore_received(
+        &store,
+        store.adopt(&file, rebuilt.index).unwrap(),
+        &members,
+        None,
+        &Default::default(),
+    )
+    .unwrap();
     (found, [rebuilt.rows, None].map(|rows| State::of(&restored.open(store.clone(), rows).unwrap())))
 }
 

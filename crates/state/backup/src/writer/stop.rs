@@ -23,6 +23,9 @@ pub const SILENCE: Duration = Duration::from_secs(10);
 /// How long after losing its quorum a stopping member still closes its manifest.
 const LATE_MANIFEST: Duration = Duration::from_secs(30);
 
+/// How long the last leader of a cluster that has handed over tries to save its last writes.
+const AFTER_HANDOVER: Duration = Duration::from_secs(3);
+
 /// What a stopping member has applied, and could not save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsaved {
@@ -74,9 +77,11 @@ async fn give_up(source: &impl Source, archive: &Archive, limit: Duration) -> Er
 impl<S: Source> Writer<'_, S> {
     pub(super) async fn stop(&mut self, limit: Duration) -> Option<Unsaved> {
         let Writer { source, archive, .. } = *self;
-        if source.has_handed_over() || source.is_outvoted() {
+        if source.is_outvoted() || source.has_handed_over() && !self.owes_tail() {
             return None;
         }
+        // The machine is needed as a replica of the successor, so it does not wait long.
+        let limit = if source.has_handed_over() { limit.min(AFTER_HANDOVER) } else { limit };
         let applied = source.moments().newest(0);
         let error = tokio::select! {
             biased;
@@ -91,6 +96,13 @@ impl<S: Source> Writer<'_, S> {
         })
     }
 
+    /// Whether this member has written the last backups before a planned promotion. The promoted replica has no log from before it,
+    /// so only this member can close the gap up to the handover.
+    fn owes_tail(&self) -> bool {
+        let has_published = self.tenure.session.as_ref().is_some_and(|session| session.published.is_some());
+        self.source.cluster().get().lineage.successor().is_some() && (has_published || self.ended.is_some())
+    }
+
     fn has_saved(&self, state: Moment) -> bool {
         self.saved.is_some_and(|saved| saved.index >= state.index)
     }
@@ -102,7 +114,11 @@ impl<S: Source> Writer<'_, S> {
             return Ok(());
         }
         // The writes matter more than the record of a clean stop, so they keep a third of the time.
-        let closed = self.close_manifest(applied, limit * 2 / 3).await;
+        let closed = match source.has_handed_over() {
+            // A later manifest would make this timeline look like a rival of the promoted replica's.
+            true => Ok(()),
+            false => self.close_manifest(applied, limit * 2 / 3).await,
+        };
         if self.has_saved(applied) || is_planted(Fault::OnlyLeaderSaves) {
             return closed;
         }

@@ -1,8 +1,9 @@
 //! Runs in which leaders write backups to a store that fails, and are killed, cut off and replaced meanwhile.
 //!
 //! [`backup::run`] is the code that a server runs on a thread of its own. Here it is polled between events, and sees its member as
-//! it is then. The store answers late, with errors, with half of a list, or not at all. Once faults have ended, everything that the
-//! cluster has committed must be in a backup, and any moment that comes back must be what the members had.
+//! it is then. The store responds late, with errors, with half of a list, or not at all. In every second run it is a directory,
+//! which is also unmounted, moved and read-only. Once faults have ended, the newest state must be in a backup, each earlier revision
+//! must be there or in a reported gap, and any moment that comes back must be what the members had.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -13,11 +14,12 @@ use std::time::Duration;
 
 use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{AlarmRequest, AlarmType};
-use apply::{Machine, Shared, snapshot};
+use apply::backups::Change;
+use apply::{Cluster, Machine, Published, Shared, snapshot};
 use backend::{Backend, Storage};
 use backup::{
-    Archive, Beginning, Catalog, Control, FailingStore, Id, Keys, Moment, Moments, Objects, RestorePoint,
-    Retention, Route, Schedule, Source, Taken, Unsaved, Until, Wanted,
+    Archive, Beginning, Catalog, Control, FailingStore, Id, Keys, Moment, Moments, Mounted, Objects,
+    RestorePoint, Retention, Route, Schedule, Source, Taken, Unsaved, Until, Wanted,
 };
 use bytes::Bytes;
 use clock::Clock;
@@ -65,6 +67,7 @@ pub(crate) fn run(seed: u64) -> Checked {
         Fault::Pause,
         Fault::Transfer,
         Fault::Compaction,
+        Fault::ReplaceMember,
     ];
     let plan = Plan {
         members: [1, 3, 3, 5][random.below(4) as usize],
@@ -80,10 +83,20 @@ pub(crate) fn run(seed: u64) -> Checked {
         ..Plan::from_seed(seed)
     };
     let mut world = World::with_plan(plan, seed);
-    let mut backups = Backups::new(&mut random);
+    let is_directory = !seed.is_multiple_of(2);
+    let mut backups = Backups::new(&mut random, is_directory);
     world.begin();
     world.env.queue.at(5 * SECOND, Event::Fault);
-    backups.run_for(&mut world, 100 * SECOND + random.below(60 * SECOND))?;
+    for _ in 0..5 {
+        backups.run_for(&mut world, 20 * SECOND + random.below(12 * SECOND))?;
+        // Before the first backup, nothing tells a mount point from a new directory.
+        if is_directory && backups.is_recorded_by_all(&world) {
+            let away = random.pick(&[Mounted::MountPoint, Mounted::Nothing, Mounted::ReadOnlyShare]);
+            backups.store.mount(away);
+            backups.run_for(&mut world, random.below(15 * SECOND))?;
+            backups.store.mount(Mounted::Share);
+        }
+    }
 
     world.faults().end();
     backups.shelf.lock().is_healthy = true;
@@ -109,6 +122,7 @@ pub(crate) fn run(seed: u64) -> Checked {
         );
         backups.run_for(&mut world, 10 * SECOND)?;
     }
+    backups.check_gaps()?;
     backups.restore(&mut world, &mut random)?;
     world.run_for(60 * SECOND)?;
     let alarms =
@@ -143,13 +157,14 @@ pub(super) struct Writer {
 
 pub(super) struct Backups {
     pub(super) shelf: Arc<Mutex<Shelf>>,
+    store: Arc<FailingStore>,
     pub(super) root: Objects,
     pub(super) archive: Archive,
     pub(super) writers: Vec<Writer>,
 }
 
 impl Backups {
-    pub(super) fn new(random: &mut Random) -> Backups {
+    pub(super) fn new(random: &mut Random, is_directory: bool) -> Backups {
         let shelf = Shelf {
             now: 0,
             random: Random::new(random.next_u64()),
@@ -167,8 +182,9 @@ impl Backups {
                 is_lost
             }
         });
-        let root = Objects::of(Arc::new(store));
-        Backups { shelf, archive: Archive::of(&root, 1, Keys::default()), root, writers: Vec::new() }
+        let store = Arc::new(store);
+        let root = if is_directory { store.directory() } else { Objects::of(Arc::clone(&store) as _) };
+        Backups { shelf, store, archive: Archive::of(&root, 1, Keys::default()), root, writers: Vec::new() }
     }
 
     /// Runs the world for a while, and the writers with it.
@@ -188,6 +204,9 @@ impl Backups {
         let now = world.env.queue.now;
         let running: Vec<ProcessId> = world.up().into_iter().map(|at| world.env.process_on(at)).collect();
         self.writers.retain(|writer| running.contains(&writer.process));
+        let members = Vec::from_iter(
+            running.iter().filter_map(|process| world.inspect(process.0, |thread| Rc::clone(&thread.member))),
+        );
         for process in running {
             let inspected = world
                 .inspect(process.0, |thread| (Rc::clone(&thread.member), backups::connected_peers(thread)));
@@ -203,7 +222,9 @@ impl Backups {
             });
             let applied = member.applied_index();
             let writer = &mut self.writers[at];
-            *writer.view.lock() = View { now, peers, wrong_drill: None };
+            let connected = members.iter().filter(|other| peers.contains(&other.id));
+            let logs = connected.map(|other| (other.log_reader.clone(), other.applied_index())).collect();
+            *writer.view.lock() = View { now, peers, logs, wrong_drill: None };
             writer.moments.applied(applied, world.env.checks.revision_at(applied));
             writer.moments.catch_up(seconds(now));
             if writer.result.is_none() {
@@ -229,6 +250,41 @@ impl Backups {
             );
         }
         Ok(ranges)
+    }
+
+    fn is_recorded_by_all(&self, world: &World) -> bool {
+        let mut members = world.slots.iter().filter_map(|slot| slot.member()).peekable();
+        members.peek().is_some()
+            && members.all(|member| member.shared().cluster.get().backups.location.is_some())
+    }
+
+    /// The cluster has not begun anew beside the share, and each revision since the first backup can be restored or lies in a listed gap.
+    fn check_gaps(&self) -> Checked {
+        let strays = at_once(self.store.strays())?;
+        // A write that is on its way when the share goes may land beside it, but nothing follows such a write.
+        let has_marker = strays.iter().any(|name| name.contains("/location/"));
+        ensure!(!has_marker, "the cluster has begun anew beside the share: {strays:?}");
+        let catalog = at_once(Catalog::load(&self.archive))?.map_err(unrestorable)?;
+        let (mut spans, mut gaps) = (Vec::new(), Vec::new());
+        for timeline in catalog.timelines() {
+            let defects = catalog.defects(&timeline);
+            spans.extend(timeline.ranges(&defects).iter().map(|(from, to)| (from.revision, to.revision)));
+            if timeline.is_latest {
+                gaps.extend(timeline.gaps(&defects).iter().map(|gap| (gap.first, gap.last)));
+            }
+        }
+        spans.extend(&gaps);
+        spans.sort_unstable();
+        let mut reached = spans.first().map_or(0, |(first, _)| *first);
+        for (first, last) in &spans {
+            ensure!(
+                *first <= reached + 1,
+                "revision {} is in no backup and in none of {gaps:?}",
+                reached + 1
+            );
+            reached = reached.max(*last);
+        }
+        Ok(())
     }
 
     /// Whether everything that was committed can be restored.
@@ -327,6 +383,8 @@ impl Writer {
 struct View {
     now: Time,
     peers: Vec<u64>,
+    /// The logs of those peers, each with the last entry that is known to be committed.
+    logs: Vec<(wal::LogReader, u64)>,
     /// A drill has restored other keys than the member has.
     wrong_drill: Option<backup::Error>,
 }
@@ -358,6 +416,18 @@ impl Source for ThisMember {
         self.view.lock().peers.clone()
     }
 
+    fn cluster(&self) -> Published<Cluster> {
+        self.member.shared().cluster.clone()
+    }
+
+    fn is_current(&self) -> bool {
+        self.member.duties.phases.published.is_set()
+    }
+
+    fn record(&self, change: Change, term: u64) -> impl Future<Output = bool> + Send {
+        self.member.duties.backups.record(self, change, term)
+    }
+
     fn beginning(&self) -> Beginning {
         Beginning::default()
     }
@@ -375,7 +445,7 @@ impl Source for ThisMember {
     }
 
     fn confirm(&self, term: u64) -> impl Future<Output = bool> + Send {
-        self.member.duties.confirmations.confirm(&self.member.engine, self, term)
+        self.member.duties.backups.confirm(&self.member.engine, self, term)
     }
 
     fn time(&self) -> i64 {
@@ -409,6 +479,18 @@ impl Source for ThisMember {
         bytes: usize,
     ) -> Result<Option<(Term, Vec<Entry>)>, String> {
         self.member.log_reader.read(after, upto, bytes).map_err(|error| error.to_string())
+    }
+
+    async fn read_log_of_peers(
+        &self,
+        after: Index,
+        upto: Index,
+    ) -> Result<Option<(Term, Vec<Entry>)>, String> {
+        let view = self.view.lock();
+        let having = view.logs.iter().filter(|(_, committed)| *committed > after.0);
+        let mut read = having
+            .filter_map(|(log, committed)| log.read(after, upto.min(Index(*committed)), 1 << 20).ok()?);
+        Ok(read.find(|(_, entries)| !entries.is_empty()))
     }
 
     async fn take(&self) -> Result<Taken, String> {

@@ -10,11 +10,12 @@ use std::time::Duration;
 use api::access;
 use api::raft_request::Command;
 use apply::Rejection;
+use apply::backups::{Flags, KeyFlag};
 use auth::Caller;
 use backend::ScrubCursor;
 use bytes::Bytes;
 use clock::Clock;
-use duties::backups::Confirmations;
+use duties::backups::QuorumRequests;
 use duties::compaction::CompactionProgress;
 use duties::identity::SharedIdentity;
 use duties::joining::Joins;
@@ -54,7 +55,7 @@ pub(crate) struct DutyState {
     pub(crate) compaction: CompactionProgress,
     pub(crate) snapshots: Snapshots,
     pub(crate) repairs: Repairs,
-    pub(crate) confirmations: Confirmations,
+    pub(crate) backups: QuorumRequests,
     joins: Joins,
     record: RecordFile,
     /// By member: since when messages have arrived without a break, and when the last one did.
@@ -78,7 +79,7 @@ impl DutyState {
             compaction: CompactionProgress::default(),
             snapshots: Snapshots::default(),
             repairs: Repairs::new(process),
-            confirmations: Confirmations::default(),
+            backups: QuorumRequests::default(),
             joins: Joins::default(),
             record,
             received: RefCell::default(),
@@ -149,7 +150,7 @@ pub(crate) fn settings(plan: &Plan, machine: usize, name: Option<&str>) -> DutyS
         downgrade_check: Duration::from_secs(5),
         auto_compaction: plan.retention.map_or(AutoCompaction::Off, AutoCompaction::Periodic),
         keep_history: Duration::from_secs(if plan.quota.is_some() { 3_600 } else { 0 }),
-        backups: backup::Protection { has_key_file: plan.key_holders.contains(&machine), retention: None },
+        backups: plan.key_holders.contains(&machine).then_some(Flags { key: KeyFlag::Key, retention: None }),
         compaction_batch: plan.compaction_batch,
         compact_hash_check: true,
         compact_hash_check_time: Duration::from_secs(20),

@@ -5,7 +5,7 @@
 //!
 //! | invariant | planted bugs that break it |
 //! |---|---|
-//! | no machine that has seen the backups founds a cluster | `survivors-ignored`, `silence-ends-the-wait`, `any-founder-is-followed` |
+//! | no machine founds a cluster unless it has read that there are no backups, or is told to ignore them | `survivors-ignored`, `silence-ends-the-wait`, `any-founder-is-followed` |
 //! | all machines vote in the end, also one that boots after the others have written backups | `late-founder-waits` |
 
 use std::cell::Cell;
@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clock::Clock as _;
-use duties::joining::{Applicant, ClusterToJoin, EmptyStart, find_cluster};
+use duties::joining::{Applicant, ClusterToJoin, find_cluster, judge_backups};
 use duties::start::{Answer, Directory, Flags, Step, next_step};
 
 use super::applicants::{CLUSTER, Joining, SearchHost};
@@ -31,6 +31,8 @@ pub(crate) struct Site {
     has_backups: Cell<bool>,
     /// The machine that never reaches the bucket. The others reach it at first, and then only at times.
     blind: Option<usize>,
+    /// That machine, if it has `--ignore-unreadable-backups`.
+    ignores: Option<usize>,
 }
 
 impl Site {
@@ -44,7 +46,7 @@ impl Site {
         let flags = Flags { has_join: self.has_join, has_backup_url: true, ..Flags::default() };
         let others = Vec::from_iter((0..SIZE).filter(|other| *other != machine).map(peer_url));
         let mut cluster = ClusterToJoin::Bootstrap((0..SIZE).map(|at| format!("m{at}")).collect());
-        let (mut answer, mut start, mut outages) = (None, EmptyStart::default(), applicant.process << 1);
+        let (mut answer, mut outages) = (None, applicant.process << 1);
         loop {
             answer = match next_step(&Directory::default(), flags, answer.as_ref()) {
                 Step::Search => {
@@ -61,10 +63,13 @@ impl Site {
                     host.sleep(Duration::from_micros(applicant.process % (2 * SECOND))).await;
                     let fails = self.blind == Some(machine) || outages & 1 == 1;
                     outages >>= 1;
-                    let read = if fails { Err(()) } else { Ok(self.has_backups.get().then(String::new)) };
-                    Some(start.answer(read, CLUSTER, &others, host).await)
+                    let read =
+                        if fails { Err(String::new()) } else { Ok(self.has_backups.get().then(String::new)) };
+                    let read = read
+                        .or_else(|error| if self.ignores == Some(machine) { Ok(None) } else { Err(error) });
+                    Some(judge_backups(read, CLUSTER, &others, host).await)
                 }
-                Step::AwaitRestore => {
+                Step::AwaitRestore | Step::AwaitBackups => {
                     host.sleep(Duration::from_secs(1)).await;
                     None
                 }
@@ -77,19 +82,22 @@ impl Site {
 pub(crate) fn run(seed: u64) -> Checked {
     let [has_join, has_blind, is_restored] = [1, 2, 4].map(|bit| seed & bit != 0);
     let blind = has_blind.then_some(seed as usize % SIZE);
-    let site = Rc::new(Site { has_join, has_backups: true.into(), blind });
+    let ignores = blind.filter(|_| seed & 8 == 0);
+    let site = Rc::new(Site { has_join, has_backups: true.into(), blind, ignores });
     let plan = Plan { clients: 0, ..Plan::quiet(seed, SIZE) };
     let joining = Joining { founders: SIZE, site: Some(Rc::clone(&site)), ..Joining::default() };
     let mut world = healing::world(plan, seed, joining);
     world.env.queue.at(SECOND / 5, Event::KeepAlive);
-    world.start_beside_backups(blind)?;
+    world.start_beside_backups(ignores)?;
     (0..SIZE).for_each(|machine| world.isolate(machine, false));
     if is_restored && has_join && !has_blind {
         world.restore(0, "backups");
     } else {
         site.has_backups.set(false);
         // With `--join`, a first start needs all machines.
+        // A blind founder waits for a quorum of the others, so it is the only one that may be late.
         let late = (!has_join).then(|| world.env.random.below(SIZE));
+        let late = late.map(|late| blind.filter(|_| ignores.is_none()).unwrap_or(late));
         late.into_iter().for_each(|machine| world.joins().stop_machine(machine));
         world.run_until(late, |world| !world.writable_logs().is_empty())?;
         site.has_backups.set(true);
@@ -98,7 +106,7 @@ pub(crate) fn run(seed: u64) -> Checked {
 }
 
 impl World {
-    fn start_beside_backups(&mut self, blind: Option<usize>) -> Checked {
+    fn start_beside_backups(&mut self, ignores: Option<usize>) -> Checked {
         for _ in 0..20 {
             let machine: usize = self.env.random.below(SIZE);
             match self.env.random.pick(&["start", "start", "start", "start", "stop", "cut", "heal", "heal"]) {
@@ -109,7 +117,7 @@ impl World {
             }
             let time = self.env.random.pick(&[50 * MILLISECOND, SECOND, 4 * SECOND]);
             self.run_for(time)?;
-            let founder = (0..SIZE).find(|at| Some(*at) != blind && self.slots[*at].identity.is_some());
+            let founder = (0..SIZE).find(|at| Some(*at) != ignores && self.slots[*at].identity.is_some());
             ensure!(founder.is_none(), "machine {founder:?} founds a cluster beside its backups");
         }
         Ok(())

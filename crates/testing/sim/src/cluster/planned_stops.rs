@@ -55,7 +55,8 @@ pub(crate) fn run(seed: u64) -> Checked {
     let mut random = Random::new(seed ^ 0x0570_9a11);
     let members = random.pick(&[1, 2, 3, 3, 3, 3, 5]);
     let plan = Plan { clients: 0, log_kept: 64 << 20, ..Plan::quiet(seed, members) };
-    let (backups, clients) = (Backups::new(&mut random), (0..members).map(|_| Rc::default()).collect());
+    let (backups, clients) =
+        (Backups::new(&mut random, false), (0..members).map(|_| Rc::default()).collect());
     let mut run = Run {
         world: World::with_plan(plan, seed),
         backups,

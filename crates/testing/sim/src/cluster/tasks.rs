@@ -160,8 +160,7 @@ impl Member {
                 failure => thread.env(|env| env.check(Err(Violation(format!("a member fails: {failure}"))))),
             };
             Box::pin(async move {
-                clock::race(duties::run(thread, fail), thread.member.duties.confirmations.serve(thread))
-                    .await;
+                clock::race(duties::run(thread, fail), thread.member.duties.backups.serve(thread)).await;
                 Ok(())
             })
         });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::cairnpb::promote_replica_request::{Action, Intent};
 use api::cairnpb::promotion_check::Verdict;
 use api::cairnpb::{PromoteReplicaRequest, PromoteReplicaResponse, Promotion, PromotionCheck};
-use api::error::INTENT_NEEDED;
+use api::error::{BACKUPS_UNREADABLE, INTENT_NEEDED};
 use client::FailedAttempt;
 use tokio::time::{Instant, sleep};
 
@@ -21,6 +21,9 @@ use crate::connection::survey::{Survey, Surveyor};
 /// The time for the step, and for the restart that follows it, unless `--command-timeout` is given.
 const PATIENCE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(50);
+
+/// The pause between two attempts at a failover whose backups cannot be read.
+const BACKUPS_RETRY: Duration = Duration::from_secs(3);
 
 pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     let (action, force, wanted) = (action(&call)?, call.flags.is_set("force"), wanted_cluster(&call)?);
@@ -55,6 +58,7 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
         dry_run: Action::Get.into(),
         intent: intent.into(),
         drop_writes,
+        ignore_unreadable_backups: call.flags.is_set("ignore-unreadable-backups"),
     };
     let dry_run = if call.flags.is_set("planned") { Action::Planned } else { Action::Unplanned };
     let step = PromoteReplicaRequest { dry_run: dry_run.into(), ..request(action) };
@@ -73,11 +77,11 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
             format!("{endpoint} belongs to cluster {found:x}, but this command is for cluster {wanted:x}"),
         ));
     }
-    let mut result = client.ask(step.clone(), Some(Instant::now() + patience)).await;
+    let mut result = take_step(&client, &step, patience).await;
     let can_ask = !is_json && io::stdin().is_terminal() && tty::stdout().is_terminal();
     if can_ask && matches!(&result, Err(Error::Refused(status)) if status.message() == INTENT_NEEDED) {
         let step = PromoteReplicaRequest { intent: ask_intent()?.into(), ..step };
-        result = client.ask(step, Some(Instant::now() + patience)).await;
+        result = take_step(&client, &step, patience).await;
     }
     let mut response = result.map_err(|error| match error {
         _ if error.is_unavailable() || matches!(error, Error::Late) => Failure::new(
@@ -134,6 +138,31 @@ pub(super) async fn promote(mut call: Call) -> Result<(), Failure> {
     match action == Action::Get && response.checks.iter().any(|check| check.verdict() == Verdict::Failed) {
         true => Err(Failure::new(ERROR, "the promotion would be refused")),
         false => Ok(()),
+    }
+}
+
+/// Requests a step. A failover whose backups cannot be read is retried for as long as `patience`.
+async fn take_step(
+    client: &Client,
+    step: &PromoteReplicaRequest,
+    patience: Duration,
+) -> Result<PromoteReplicaResponse, Error> {
+    let until = Instant::now() + patience;
+    let mut is_reported = false;
+    loop {
+        match client.ask(step.clone(), Some(Instant::now() + patience)).await {
+            Err(Error::Refused(status))
+                if step.intent() == Intent::Failover
+                    && status.message().contains(BACKUPS_UNREADABLE)
+                    && Instant::now() + BACKUPS_RETRY < until =>
+            {
+                if !std::mem::replace(&mut is_reported, true) {
+                    eprintln!("retrying for {} s; {}", patience.as_secs(), tty::one_line(status.message()));
+                }
+                sleep(BACKUPS_RETRY).await;
+            }
+            result => return result,
+        }
     }
 }
 

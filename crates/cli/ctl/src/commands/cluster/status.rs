@@ -301,6 +301,9 @@ fn backups(asked: &[Row]) -> String {
             format!("\nBackups: none are written, because the leader {name} has no --backup-url\n")
         }
         None => "\nBackups: none are scheduled (set --backup-url to enable them)\n".to_owned(),
+        Some(backup) if backup.time == 0 && !backup.error.is_empty() => {
+            "\nBackups: none is known to be restorable\n".to_owned()
+        }
         Some(backup) if backup.time == 0 => "\nBackups: this leader has written none yet\n".to_owned(),
         Some(backup) => restorable(backup),
     };
@@ -311,6 +314,7 @@ fn backups(asked: &[Row]) -> String {
 fn restorable(backup: &Backup) -> String {
     let (to, size) = (Time::local(backup.time), sheet::size(backup.size));
     let drill = match backup.drill_time {
+        _ if backup.has_drill_failed => "the last restore drill failed".to_owned(),
         0 => "no restore drill yet".to_owned(),
         time => format!("restore drill passed {} ago", up(time)),
     };

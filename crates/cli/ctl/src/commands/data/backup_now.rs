@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::base::command::{Call, Command, Run};
 use crate::base::failure::{ERROR, Failure, is_terminal};
+use crate::base::flags::switch;
 use crate::base::{output, sheet};
 use crate::connection::cluster::Cluster;
 use crate::connection::link::failure;
@@ -19,6 +20,10 @@ pub const BACKUP_NOW: Command = Command {
     short: "Makes the leader write a full backup",
     long: "Makes the leader write a full backup, and waits until it can be restored.\n\n\
            Any member's endpoint works. There is no timeout unless --command-timeout is given.",
+    flags: &[switch(
+        "start-over",
+        "write to --backup-url although this cluster's earlier backups are not there, as after a share was lost",
+    )],
     run: Some(Run::Client(|call| Box::pin(now(call)))),
     ..Command::NONE
 };
@@ -48,11 +53,12 @@ async fn now(mut call: Call) -> Result<(), Failure> {
             ),
         )
     })?;
+    let start_over = call.flags.is_set("start-over");
     let until = call.flags.is_given("command-timeout").then(|| Instant::now() + cluster.timeout);
     let response = tokio::select! {
         biased;
         never = show_progress(link.status.db_size_in_use), if is_terminal() => match never {},
-        response = link.client.ask(BackUpRequest {}, until) => response,
+        response = link.client.ask(BackUpRequest { start_over }, until) => response,
     };
     if is_terminal() {
         eprintln!();

@@ -1,0 +1,84 @@
+//! Reads the backups for a forced start or a promotion. Backups that cannot be read are not absent: they may have newer writes.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use api::error::BACKUPS_UNREADABLE;
+use apply::backups::Record;
+use backup::{Archive, SavedLog};
+use tokio::time::{sleep, timeout};
+
+use crate::config::Backups;
+
+/// How long a recovery that does not need the backups waits for their first response. They only refine its new revision then.
+const OPTIONAL_RESPONSE: Duration = Duration::from_secs(5);
+
+/// The limit of one attempt, for a caller that has to respond. It is below the timeout of `cairn replica promote`.
+const ATTEMPT: Duration = Duration::from_secs(45);
+
+/// The pause between two attempts, and between two reports of one that lasts.
+const RETRY: Duration = Duration::from_secs(3);
+
+/// What it means to go on without backups that cannot be read.
+pub(crate) const UNREAD: &str = "cannot read --backup-url, so any newer writes in the backups are left out";
+
+/// The backups of one cluster, if the process has `--backup-url`.
+pub(crate) struct Reader {
+    archive: Option<Archive>,
+    record: Record,
+}
+
+impl Reader {
+    pub(crate) fn new(backups: Option<&Backups>, cluster_id: u64, record: &Record) -> Reader {
+        let archive = backups.map(|backups| Archive::of(&backups.to, cluster_id, backups.keys.clone()));
+        Reader { archive, record: record.clone() }
+    }
+
+    /// The timelines, without a limit of time.
+    async fn read(&self) -> Result<Vec<SavedLog>, String> {
+        let Some(archive) = &self.archive else { return Ok(Vec::new()) };
+        SavedLog::all(archive, &self.record).await.map_err(|error| error.to_string())
+    }
+
+    /// Tries once. Unless the backups are needed, a silent location is given up soon.
+    pub(crate) async fn attempt(&self, is_needed: bool) -> Result<Vec<SavedLog>, String> {
+        if let Some(archive) = self.archive.as_ref().filter(|_| !is_needed) {
+            timeout(OPTIONAL_RESPONSE, SavedLog::await_response(archive))
+                .await
+                .map_err(|_| "it does not respond")?;
+        }
+        timeout(ATTEMPT, self.read()).await.map_err(|_| format!("it has not responded within {ATTEMPT:?}"))?
+    }
+
+    /// The timelines for a process that is starting. If they are needed, it retries until it has read them.
+    pub(crate) async fn for_start(&self, is_needed: bool) -> Vec<SavedLog> {
+        if !is_needed {
+            return self
+                .attempt(false)
+                .await
+                .inspect_err(|error| tracing::warn!(error, "{UNREAD}"))
+                .unwrap_or_default();
+        }
+        let report = |error: &str| tracing::warn!(reason = refusal(error), "waiting for the backups");
+        loop {
+            let mut read = pin!(self.read());
+            let error = loop {
+                match timeout(RETRY, &mut read).await {
+                    Ok(Ok(timelines)) => return timelines,
+                    Ok(Err(error)) => break error,
+                    Err(_) => report("it has not responded yet"),
+                }
+            };
+            report(&error);
+            sleep(RETRY).await;
+        }
+    }
+}
+
+/// Explains why a recovery does not go on, and names the step that does.
+pub(crate) fn refusal(error: &str) -> String {
+    format!(
+        "{BACKUPS_UNREADABLE}: {error}. To go on without the backups, add --ignore-unreadable-backups; the \
+         newer writes of members and replicas are still taken"
+    )
+}

@@ -1,0 +1,200 @@
+//! Decides whether `--backup-url` leads to the cluster's backups.
+//!
+//! An unmounted share looks like an empty directory. So the leader leaves a *marker* in its location, an empty object with a random
+//! name, and puts that name into the replicated [`Record`]. A location without the marker is *away*, unless a fact shows that it
+//! was emptied. The first matching row decides:
+//!
+//! | `--backup-url` | marker | directory | the leader |
+//! |---|---|---|---|
+//! | that of the source of this copy | | | writes nothing |
+//! | a first or another one | | | begins there |
+//! | the recorded one | exists | | continues |
+//! | the recorded one | missing | a bucket, or on the recorded file system | begins anew, and reports the loss |
+//! | the recorded one | missing | on a file system that was mounted over the recorded one, with backups | continues these |
+//! | an inherited one | missing | on another file system at the recorded mount point | begins there |
+//! | the recorded one | missing | any other, or none | writes nothing |
+//!
+//! A share can go at any time, so each access to a directory also passes a [`Guard`].
+
+use apply::backups::{Location, Record, Volume};
+use apply::{Cluster, Published};
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::manifest::{MANIFESTS, cluster_folder};
+use crate::planted::{Fault, is_planted};
+
+/// What a URL leads to at present.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// A bucket. Its responses are facts, since no other bucket can stand in for it.
+    Bucket,
+    /// A directory, with its file system if the operating system reports that.
+    Directory(Option<Volume>),
+    /// A path at which there is no directory.
+    Missing,
+}
+
+impl Place {
+    fn volume(&self) -> Option<&Volume> {
+        if let Place::Directory(volume) = self { volume.as_ref() } else { None }
+    }
+}
+
+/// How a location relates to the record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Finding {
+    /// The record describes it.
+    Recorded,
+    /// The cluster may write there, once it has a marker of its own there.
+    Unmarked,
+    /// The same, and the earlier backups there are lost.
+    Emptied,
+    /// The cluster has backups at this URL, but the URL does not lead to them now. The text is the evidence.
+    Away(String),
+    /// It belongs to the cluster of which this one is a copy.
+    OfSource,
+}
+
+impl Finding {
+    /// Why no backups are written there.
+    pub(crate) fn refusal(&self) -> Option<Error> {
+        match self {
+            Finding::Recorded | Finding::Unmarked | Finding::Emptied => None,
+            Finding::Away(evidence) => Some(away(evidence)),
+            Finding::OfSource => Some(of_source()),
+        }
+    }
+}
+
+fn away(evidence: &str) -> Error {
+    Error::Away(format!(
+        "this cluster's backups are not at --backup-url, so nothing is written there: {evidence}. The \
+         backups continue once you mount the share, move the directory back, or move the leadership to a \
+         member that has the share. If they are lost, run `cairn backup now --start-over`"
+    ))
+}
+
+fn of_source() -> Error {
+    Error::Away(
+        "this cluster is a copy, and --backup-url is the location of its source, so nothing is written \
+         there. Give the copy another --backup-url. If it has replaced its source, run `cairn backup now \
+         --start-over`"
+            .to_owned(),
+    )
+}
+
+/// Compares the location of `archive` with the record, and changes nothing. Also returns the place that it has found.
+pub(crate) async fn inspect(archive: &Archive, record: &Record) -> Result<(Finding, Place), Error> {
+    let archive = archive.guarded(None);
+    let place = archive.root.place().await?;
+    let finding = match record.location.as_ref().filter(|location| location.url == archive.root.url()) {
+        Some(recorded) => compare(&archive, recorded, record.is_location_inherited, &place).await?,
+        None if is_of_source(&archive, record).await? => Finding::OfSource,
+        None => Finding::Unmarked,
+    };
+    require_same(&archive, &place).await?;
+    Ok((finding, place))
+}
+
+async fn compare(
+    archive: &Archive,
+    recorded: &Location,
+    is_inherited: bool,
+    place: &Place,
+) -> Result<Finding, Error> {
+    // A restored cluster may have another ID, and so another folder, than the one that has left the marker.
+    let is_own_marker = recorded.marker.starts_with(&cluster_folder(archive.cluster));
+    if archive.root.exists(&recorded.marker).await? {
+        // Backups that were copied to another file system get a new marker, which the old copy lacks.
+        let is_same = is_own_marker && !is_inherited && place.volume() == recorded.volume.as_ref();
+        return Ok(if is_same { Finding::Recorded } else { Finding::Unmarked });
+    }
+    let emptied = if is_own_marker { Finding::Emptied } else { Finding::Unmarked };
+    let (now, before) = match (place, &recorded.volume) {
+        _ if is_planted(Fault::MissingMeansEmptied) => return Ok(emptied),
+        (Place::Bucket, _) => return Ok(emptied),
+        (Place::Missing, _) => return Ok(Finding::Away("the directory does not exist".to_owned())),
+        (Place::Directory(Some(now)), Some(before)) => (now, before),
+        (Place::Directory(_), _) => return Ok(Finding::Away("the directory lacks them".to_owned())),
+    };
+    let is_mounted_over = now.mount_point.len() > before.mount_point.len();
+    Ok(if now.id == before.id {
+        emptied
+    } else if is_mounted_over && has_backups(archive).await? {
+        Finding::Unmarked
+    } else if now.mount_point == before.mount_point && is_inherited {
+        // A standby or a rebuilt machine has a share of its own. A bare mount point would be on the file system above it.
+        Finding::Unmarked
+    } else if now.mount_point == before.mount_point {
+        Finding::Away(format!("they were on another file system than the one at {}", now.mount_point))
+    } else {
+        Finding::Away(format!(
+            "they were on the file system at {}, but the directory is now on the one at {}",
+            before.mount_point, now.mount_point
+        ))
+    })
+}
+
+/// Whether this cluster is a copy, and `archive` has the backups of its source.
+async fn is_of_source(archive: &Archive, record: &Record) -> Result<bool, Error> {
+    match &record.copied_from {
+        None => Ok(false),
+        Some(_) if is_planted(Fault::CopyWritesToSource) => Ok(false),
+        // The source had recorded no location, as under release 0.8.0. A copy has the ID of its source.
+        Some(source) if source.marker.is_empty() => {
+            Ok(record.location.is_none() && has_backups(archive).await?)
+        }
+        Some(source) => Ok(source.url == archive.root.url() || archive.root.exists(&source.marker).await?),
+    }
+}
+
+async fn has_backups(archive: &Archive) -> Result<bool, Error> {
+    Ok(!archive.objects.list(MANIFESTS).await?.is_empty())
+}
+
+/// Fails if a share was mounted or unmounted since `place` was found, so that the steps in between may have seen different directories.
+async fn require_same(archive: &Archive, place: &Place) -> Result<(), Error> {
+    if archive.root.place().await? == *place {
+        return Ok(());
+    }
+    Err(Error::local("the directory of --backup-url was mounted or unmounted while it was checked"))
+}
+
+/// Writes a new marker at `place`, and creates the directory if that is missing. Earlier markers stay, since restored and copied
+/// clusters may have them in their records.
+pub(crate) async fn mark(archive: &Archive, place: &Place, unique: u64) -> Result<Location, Error> {
+    let root = archive.guarded(None).root;
+    let marker = format!("{}/location/{unique:016x}", cluster_folder(archive.cluster));
+    root.put(&marker, Vec::new()).await?;
+    let now = root.place().await?;
+    if *place != Place::Missing {
+        require_same(archive, place).await?;
+    }
+    Ok(Location { url: root.url().to_owned(), marker, volume: now.volume().cloned(), follows_loss: false })
+}
+
+/// Keeps a member from using a location that the cluster's record does not allow.
+#[derive(Clone)]
+pub(crate) struct Guard(pub(crate) Published<Cluster>);
+
+impl Guard {
+    /// Fails if this cluster is a copy whose leader has not accepted the location at `url`.
+    pub(crate) fn check_writable(&self, url: &str) -> Result<(), Error> {
+        let is_copy = self.0.read(|cluster| cluster.backups.copied_from.is_some());
+        if is_copy && self.marker(url).is_none() { Err(of_source()) } else { Ok(()) }
+    }
+
+    /// The marker that the location at `url` must have. None if the record is of another location.
+    pub(crate) fn marker(&self, url: &str) -> Option<String> {
+        self.0.read(|cluster| {
+            let location = cluster.backups.location.as_ref().filter(|location| location.url == url);
+            location.map(|location| location.marker.clone())
+        })
+    }
+
+    /// The error for a directory that lacks its marker.
+    pub(crate) fn missing_marker() -> Error {
+        away("the directory lacks them")
+    }
+}

@@ -1,0 +1,102 @@
+//! Finds the file system that a directory is on, in Linux's table of mounts.
+
+use std::path::{Path, PathBuf};
+
+use apply::backups::Volume;
+
+use crate::manifest::digest;
+
+/// The file system of a directory, whose path has no symbolic links. None on a system without that table.
+pub(crate) fn of(dir: &Path) -> Option<Volume> {
+    in_table(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").ok()?), dir)
+}
+
+/// The ID is the same on all machines that mount a share under the same name, and differs from that of the bare mount point.
+fn in_table(table: &str, dir: &Path) -> Option<Volume> {
+    let mounts = Vec::from_iter(table.lines().filter_map(Mount::parse));
+    let above = || mounts.iter().filter(|mount| dir.starts_with(&mount.point));
+    // A path is resolved from the root. Each step enters the mount that is nearest to the root within the present one.
+    let mut found = above().min_by_key(|mount| mount.depth())?;
+    while let Some(inner) = above()
+        .filter(|mount| mount.parent == found.id && mount.id != found.id)
+        .min_by_key(|mount| mount.depth())
+    {
+        found = inner;
+    }
+    let within = PathBuf::from_iter(found.root.join(dir.strip_prefix(&found.point).ok()?).components());
+    let id = format!("{} {} {}", found.kind, found.source, within.display());
+    Some(Volume {
+        mount_point: found.point.display().to_string(),
+        id: digest(id.as_bytes())[..16].to_owned(),
+    })
+}
+
+/// A line of the table. `proc_pid_mountinfo(5)` describes the fields.
+struct Mount<'a> {
+    id: &'a str,
+    parent: &'a str,
+    /// The directory of the file system that is mounted. It is `/`, except for a bind mount.
+    root: PathBuf,
+    point: PathBuf,
+    kind: &'a str,
+    source: &'a str,
+}
+
+impl Mount<'_> {
+    fn parse(line: &str) -> Option<Mount<'_>> {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let [id, parent, _device, root, point, ..] = Vec::from_iter(mount.split(' '))[..] else {
+            return None;
+        };
+        let [kind, source, ..] = Vec::from_iter(file_system.split(' '))[..] else { return None };
+        Some(Mount { id, parent, root: unescape(root), point: unescape(point), kind, source })
+    }
+
+    fn depth(&self) -> usize {
+        self.point.components().count()
+    }
+}
+
+/// The table has octal escapes for these four characters.
+fn unescape(path: &str) -> PathBuf {
+    path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\").into()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    const ROOT: &str = "20 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n";
+    const SHARE: &str = "30 20 0:50 / /srv/my\\040backups rw - nfs4 server:/export rw,vers=4.2\n";
+
+    fn volume(lines: &[&str]) -> Volume {
+        in_table(&lines.concat(), Path::new("/srv/my backups/etcd")).unwrap()
+    }
+
+    #[test]
+    fn a_share_differs_from_its_mount_point_and_is_the_same_on_each_machine() {
+        let share = volume(&[ROOT, SHARE]);
+        assert_eq!(share.mount_point, "/srv/my backups");
+        assert_ne!(share.id, volume(&[ROOT]).id);
+        let other_machine = "77 20 0:99 / /srv/my\\040backups ro - nfs4 server:/export ro\n";
+        assert_eq!(volume(&[other_machine, ROOT]), share);
+    }
+
+    #[test]
+    fn a_bind_mount_has_the_id_of_the_directory_that_it_shows() {
+        let of_systemd = "31 20 8:1 /srv /srv rw - ext4 /dev/sda1 rw\n";
+        let of_elsewhere = "31 20 8:1 /data /srv rw - ext4 /dev/sda1 rw\n";
+        assert_eq!(volume(&[ROOT, of_systemd]).id, volume(&[ROOT]).id);
+        assert_ne!(volume(&[ROOT, of_elsewhere]).id, volume(&[ROOT]).id);
+    }
+
+    #[test]
+    fn a_mount_hides_those_at_and_below_its_mount_point() {
+        let on_top = "32 30 0:60 / /srv/my\\040backups rw - tmpfs none rw\n";
+        let above = "33 20 0:61 / /srv rw - tmpfs none rw\n";
+        assert_ne!(volume(&[ROOT, SHARE, on_top]).id, volume(&[ROOT, SHARE]).id);
+        assert_eq!(volume(&[ROOT, SHARE, above]), volume(&[ROOT, above]));
+    }
+}

@@ -1,0 +1,122 @@
+//! Keeps the cluster's record of its backups current: the leader writes only where and how the record says.
+
+use std::time::Duration;
+
+use apply::backups::{Change, Location, Policy, Record};
+
+use super::{Tenure, Writer};
+use crate::error::Error;
+use crate::location::{self, Finding};
+use crate::protection::{self, Protection};
+use crate::retention::Retention;
+use crate::source::Source;
+
+/// The longest wait for the flags of a connected member that is still starting. After that, it counts like one that is down.
+const STARTING: Duration = Duration::from_secs(30);
+
+/// Commits a change of the record, if this member still leads in `term`.
+pub(super) async fn commit(source: &impl Source, change: Change, term: u64) -> Result<(), Error> {
+    match source.record(change, term).await {
+        true => Ok(()),
+        false => Err(Error::local("a quorum has not stored where this cluster writes its backups")),
+    }
+}
+
+impl<S: Source> Writer<'_, S> {
+    fn record(&self) -> Record {
+        self.source.cluster().get().backups.clone()
+    }
+
+    async fn commit(&mut self, location: Location, policy: Policy) -> Result<(), Error> {
+        commit(self.source, Change::Writes(location, policy), self.tenure.term.unwrap_or_default()).await?;
+        self.tenure.is_recorded = true;
+        Ok(())
+    }
+
+    /// Makes sure that `--backup-url` is the recorded location. Where the cluster may begin, this leaves a marker and ends the session.
+    pub(super) async fn locate(&mut self) -> Result<(), Error> {
+        let Writer { source, archive, .. } = *self;
+        let may_start_over = self.control.state.lock().may_start_over;
+        let (finding, place) = location::inspect(archive, &self.record()).await?;
+        if may_start_over {
+            self.control.state.lock().may_start_over = false;
+        } else if let Some(refusal) = finding.refusal() {
+            return Err(refusal);
+        }
+        if finding == Finding::Recorded {
+            return Ok(());
+        }
+        self.lose_sight();
+        self.confirm().await?;
+        let follows_loss = matches!(finding, Finding::Emptied | Finding::Away(_));
+        let location = Location { follows_loss, ..location::mark(archive, &place, source.random()).await? };
+        // The session describes another directory, or backups that are gone. The cause of earlier failures may have gone with them.
+        let Tenure { term, rounds, .. } = std::mem::take(&mut self.tenure);
+        self.tenure = Tenure { term, rounds, ..Tenure::default() };
+        self.saved = None;
+        self.commit(location, self.record().policy).await?;
+        if follows_loss {
+            tracing::error!("this cluster's earlier backups are gone from --backup-url; starting over there");
+        }
+        Ok(())
+    }
+
+    /// Fails if the backups must be encrypted, and this member has no key.
+    pub(super) fn require_key(&self) -> Result<(), Error> {
+        let found = self.tenure.session.as_ref().and_then(|session| session.found);
+        protection::require_key(
+            self.source,
+            &self.archive.keys,
+            found.is_some_and(|found| found.has_key_file),
+        )
+    }
+
+    /// The retention that this leader applies. Other members may have started with another one since the last call.
+    pub(super) fn retention(&self) -> Retention {
+        let found = self.tenure.session.as_ref().and_then(|session| session.retention);
+        self.plan.retention.unwrap_or_else(|| protection::inherited_retention(self.source, found))
+    }
+
+    /// Decides whether this leader may write, and records how it protects the backups.
+    pub(super) async fn apply_protection(&mut self) -> Result<(), Error> {
+        self.tenure.may_write = false;
+        self.require_key()?;
+        if self.awaits_flags() {
+            return Ok(());
+        }
+        let retention = Some(self.retention());
+        let Some(session) = &mut self.tenure.session else { return Ok(()) };
+        session.retention = retention;
+        let policy = Policy::from(Protection { has_key_file: self.archive.keys.encrypts(), retention });
+        let record = self.record();
+        if let Some(location) = record.location.filter(|_| record.policy != policy) {
+            self.commit(location, policy).await?;
+        }
+        self.tenure.may_write = true;
+        Ok(())
+    }
+
+    /// Whether the first backup waits for a member of a new cluster, which may have a flag that this one lacks. A member records its
+    /// flags before it publishes its client URLs.
+    fn awaits_flags(&mut self) -> bool {
+        let has_both_flags = self.archive.keys.encrypts() && self.plan.retention.is_some();
+        if has_both_flags || self.manifest().is_some() {
+            return false;
+        }
+        let cluster = self.source.cluster().get();
+        let is_starting = |id: &u64| {
+            cluster.members.get(id).is_some_and(|member| !member.is_learner && member.client_urls.is_empty())
+                && !cluster.backups.members.contains_key(id)
+        };
+        let now = self.source.elapsed();
+        self.source.peers().iter().any(is_starting)
+            && now < *self.tenure.awaits_flags_since.get_or_insert(now) + STARTING
+    }
+
+    /// The entry that precedes a full backup, for members and replicas that have skipped the earlier ones. It is part of that
+    /// backup, so an idle cluster stays idle.
+    pub(super) fn record_to_repeat(&self) -> Option<Change> {
+        let Record { location, policy, .. } = self.record();
+        Some(Change::Writes(location.filter(|_| !self.tenure.is_recorded)?, policy))
+    }
+}
