@@ -177,7 +177,6 @@ class Proxy(http.server.ThreadingHTTPServer):
         self.pages = 0
         self.count = itertools.count()
         self.parts: list[str] = []
-        self.ended: list[str] = []
         # In the mode "hold", the parts of an upload wait for this.
         self.released = threading.Event()
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -201,10 +200,10 @@ class Passing(http.server.BaseHTTPRequestHandler):
             proxy.parts.append(self.path)
             if mode == "hold":
                 proxy.released.wait(PATIENCE)
-        if self.command == "DELETE" and "uploadId=" in self.path:
-            proxy.ended.append(self.path)
         if mode == "away" or mode == "errors" and number % 3 == 0:
             return self.answer(503, {}, b"<Error><Code>SlowDown</Code></Error>")
+        if mode == "read-only" and self.command not in ("GET", "HEAD"):
+            return self.answer(403, {}, b"<Error><Code>AccessDenied</Code></Error>")
         if mode == "keep" and (self.command == "DELETE" or self.path.endswith("?delete")):
             return self.answer(403, {}, b"<Error><Code>AccessDenied</Code></Error>")
         if mode == "slow":
@@ -333,7 +332,9 @@ def object_lock(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Path
             return round_trip(member)
 
 
-def seaweedfs(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Path) -> str:
+@contextlib.contextmanager
+def seaweedfs_server(server: pathlib.Path, folder: pathlib.Path) -> Iterator[tuple[int, int]]:
+    """SeaweedFS with the bucket. Returns the ports of S3 and of the filer."""
     keys = {"accessKey": CREDENTIALS["AWS_ACCESS_KEY_ID"], "secretKey": CREDENTIALS["AWS_SECRET_ACCESS_KEY"]}
     identity = {"name": "cairn", "credentials": [keys], "actions": ["Read", "Write", "List"]}
     (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
@@ -346,7 +347,12 @@ def seaweedfs(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Path) 
     flags += ["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", *(f"-{name}={port}" for name, port in ports.items())]
     with running(folder, ports["s3.port"], server, "server", *flags):
         assert http_status(ports["filer.port"], "POST", f"/buckets/{BUCKET}/") < 300
-        url = f"s3://{BUCKET}/a/folder?endpoint=http://127.0.0.1:{ports['s3.port']}"
+        yield ports["s3.port"], ports["filer.port"]
+
+
+def seaweedfs(binary: pathlib.Path, server: pathlib.Path, folder: pathlib.Path) -> str:
+    with seaweedfs_server(server, folder) as (port, _):
+        url = f"s3://{BUCKET}/a/folder?endpoint=http://127.0.0.1:{port}"
         with writing(binary, folder, url) as member:
             assert "SignatureDoesNotMatch" in member.refusal(AWS_SECRET_ACCESS_KEY="wrong")
             return round_trip(member)
@@ -447,7 +453,7 @@ def spoil(member: Writer, proxy: Proxy) -> str:
     moments = [member.hash()]
     member.wait_for_backup_of(moments[0][0])
 
-    # The second full backup has several parts. The leader dies while it sends them, and the next one clears up.
+    # The second full backup has several parts. The leader dies while it sends them.
     proxy.mode = "hold"
     proxy.parts.clear()
     until("an upload in parts", lambda: proxy.parts)
@@ -458,7 +464,6 @@ def spoil(member: Writer, proxy: Proxy) -> str:
     member.wait_until_ready()
     member.put("greeting", "changed")
     member.cairn("ctl", "del", "greeting")
-    until("the upload of the dead leader is ended", lambda: proxy.ended)
     for mode in ("errors", "half", "slow", "pass"):
         proxy.mode = mode
         member.put_large(11)

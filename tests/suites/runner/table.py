@@ -206,6 +206,11 @@ SUITES = {
         # The last release is built for amd64, so each directory changes its architecture three times.
         Step(Tests("cluster", ["upgrade::"], are_long=True), 2, 2, "upgrade", ON_ARM64, ["release"]),
     ]),
+    "backup-outages": Suite(["kubernetes"], long=[
+        Step(f"scripts/test/backup-outages {BINARY} {KUBERNETES}", 5, LIGHT, "share"),
+        Step(f'scripts/test/backup-outages {BINARY} {KUBERNETES} --seaweedfs "$(scripts/install/stores)/weed"', 5, LIGHT, "bucket",
+             tools=["stores"]),
+    ]),
     "backups": Suite(["stores"], [Step(BACKUPS, 2.8)], [Step(f"{BACKUPS} object-lock", 0.5, tools=["versitygw"])],
                      paths="crates/cairn/src/tool/backup scripts/install/stores"),
     "benches": Suite(RUST, [Step(Tests("benches"), 0.2, LIGHT)], paths="benches/"),
