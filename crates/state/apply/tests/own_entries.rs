@@ -96,5 +96,8 @@ fn the_record_of_backups_keeps_its_format_and_changes_no_checksum() {
     let record = knows.shared.cluster.get().backups.clone();
     assert_eq!(record.members[&7].key, KeyFlag::Key);
     let restored = knows.restore(Member { id: 9, ..Member::default() }, None).shared.cluster.get();
-    assert_eq!(restored.backups, apply::backups::Record { members: [].into(), ..record });
+    assert_eq!(
+        restored.backups,
+        apply::backups::Record { members: [].into(), is_location_inherited: true, ..record }
+    );
 }

@@ -22,12 +22,17 @@ const SMALL_FILE_PATIENCE: Duration = Duration::from_millis(150);
 const REMOVING: &str = ".removing";
 
 /// Creates a folder with those above it. Only its owner may read them: backups have everything.
-fn create(dir: &Path) -> io::Result<()> {
+///
+/// If a folder above the cluster's `marker` is missing, the location has gone since it was checked. Created again, it would look emptied.
+fn create(dir: &Path, marker: Option<&Path>) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
+    if marker.is_some_and(|marker| marker.starts_with(dir)) {
+        return Err(ErrorKind::NotFound.into());
+    }
     let above = dir.parent().ok_or(ErrorKind::NotFound)?;
-    create(above)?;
+    create(above, marker)?;
     match DirBuilder::new().mode(0o700).create(dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => sync(above),
@@ -37,12 +42,13 @@ fn create(dir: &Path) -> io::Result<()> {
 /// Writes a file, which appears once all of it is on the disk. It is complete after `size` bytes, or at an empty piece.
 pub(crate) fn write(
     path: &Path,
+    marker: Option<&Path>,
     size: u64,
     pieces: impl IntoIterator<Item = Result<Bytes, String>>,
 ) -> Result<(), String> {
     let words = |error: io::Error| format!("cannot write {}: {error}", path.display());
     let dir = path.parent().unwrap_or(path);
-    create(dir).map_err(words)?;
+    create(dir, marker).map_err(words)?;
     let (unfinished, file) = dir.metadata().and_then(|dir| create_beside(path, &dir)).map_err(words)?;
     // The lock shows `remove_unfinished` that this process still runs. Without locks, it goes by the file's age.
     let _ = file.try_lock();
@@ -201,13 +207,13 @@ mod tests {
         let pieces = || (0..9_u8).map(|byte| Ok(Bytes::from(vec![byte; STEP / 3 + 1])));
         let size = 9 * (STEP as u64 / 3 + 1);
         let failed = pieces().take(3).chain([Err("the store is away".to_owned())]);
-        assert_eq!(write(&path, size, failed).unwrap_err(), "the store is away");
-        let cut = write(&path, size, pieces().take(8)).unwrap_err();
+        assert_eq!(write(&path, None, size, failed).unwrap_err(), "the store is away");
+        let cut = write(&path, None, size, pieces().take(8)).unwrap_err();
         assert!(cut.contains("the data ended after"), "{cut}");
         assert!(names(&dir.path().join("full")).is_empty());
         // Another leader writes the same, or has died while it did.
         std::fs::write(dir.path().join("full/one.db#1"), "y").unwrap();
-        write(&path, size, pieces()).unwrap();
+        write(&path, None, size, pieces()).unwrap();
         let whole: Vec<u8> = pieces().flat_map(Result::unwrap).collect();
         assert!(std::fs::read(&path).unwrap() == whole);
         assert_eq!(names(&dir.path().join("full")), ["one.db", "one.db#1"]);
@@ -223,7 +229,7 @@ mod tests {
             remove_unfinished(dir.path(), 0).unwrap();
             Ok(Bytes::from(vec![1; STEP]))
         });
-        write(&path, 4 * STEP as u64, pieces).unwrap();
+        write(&path, None, 4 * STEP as u64, pieces).unwrap();
         // A writer that has just created its file has not locked it yet.
         File::create(dir.path().join("log/two.log#1")).unwrap();
         remove_unfinished(dir.path(), 0).unwrap();
@@ -233,11 +239,23 @@ mod tests {
     }
 
     #[test]
+    fn a_write_creates_no_folder_that_has_gone_with_the_marker() {
+        for (existing, is_written) in [("", false), ("backups", false), ("backups/cluster", true)] {
+            let root = tempfile::tempdir().unwrap();
+            std::fs::create_dir_all(root.path().join(existing)).unwrap();
+            let cluster = root.path().join("backups/cluster");
+            let written = write(&cluster.join("job/one"), Some(&cluster.join("location/marker")), 0, []);
+            assert_eq!(written.is_ok(), is_written, "{existing}");
+            assert_eq!(names(&root.path().join(existing)).is_empty(), !is_written, "{existing}");
+        }
+    }
+
+    #[test]
     fn a_file_has_the_readers_of_its_folder() {
         let root = tempfile::tempdir().unwrap();
         let written = |name: &str| {
             let path = root.path().join(name);
-            write(&path, 1, [Ok(Bytes::from("x"))]).unwrap();
+            write(&path, None, 1, [Ok(Bytes::from("x"))]).unwrap();
             path.metadata().unwrap().mode() & 0o777
         };
         assert_eq!(written("new/file"), 0o600);

@@ -293,6 +293,12 @@ impl Objects {
         if exists { Ok(()) } else { Err(Guard::missing_marker()) }
     }
 
+    /// The path of the cluster's marker, if this is a guarded directory.
+    fn marker_file(&self) -> Option<PathBuf> {
+        let Kind::Directory(root) = &self.url.kind else { return None };
+        Some(root.join(self.guard.as_ref()?.marker(self.url())?))
+    }
+
     /// Fails if the guard allows no change now.
     async fn require_writable(&self) -> Result<(), Error> {
         if let Some(guard) = &self.guard {
@@ -311,7 +317,8 @@ impl Objects {
 
     async fn put_unguarded(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
         if let Some(dir) = &self.dir {
-            return put_file(dir.join(name), bytes.len() as u64, [Ok(bytes.into())]).await;
+            return put_file(dir.join(name), self.marker_file(), bytes.len() as u64, [Ok(bytes.into())])
+                .await;
         }
         let (path, bytes) = (self.path(name), Bytes::from(bytes));
         let mut written = self.put_object(&path, bytes.clone()).await;
@@ -371,7 +378,7 @@ impl Objects {
         self.require_writable().await?;
         if let Some(dir) = &self.dir {
             let pieces = std::iter::from_fn(move || pieces.blocking_recv());
-            let written = put_file(dir.join(name), size, pieces).await;
+            let written = put_file(dir.join(name), self.marker_file(), size, pieces).await;
             return self.require_marker().await.and(written);
         }
         let mut content = Content { name, size, pieces, rest: Bytes::new(), received: 0, is_closed: false };
@@ -690,10 +697,11 @@ fn folder_error(message: String) -> Error {
 /// Writes a file, on a thread that may wait for the disk.
 async fn put_file(
     path: PathBuf,
+    marker: Option<PathBuf>,
     size: u64,
     pieces: impl IntoIterator<Item = Result<Bytes, String>> + Send + 'static,
 ) -> Result<(), Error> {
-    on_disk_thread(move || folder::write(&path, size, pieces))
+    on_disk_thread(move || folder::write(&path, marker.as_deref(), size, pieces))
         .await
         .map_err(Error::local)?
         .map_err(folder_error)
