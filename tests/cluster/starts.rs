@@ -156,7 +156,13 @@ async fn a_command_with_several_endpoints_avoids_the_member() -> Result<()> {
             |ran| (ran.code == 0 && ran.err.is_empty()).then_some(()).context(format!("{ran:?}")),
         )?;
     }
-    Ok(())
+    cluster.client(&[1]).await?.put("k", "new", None).await?;
+    let get = format!("cairn get k --consistency=s --print-value-only --endpoints {endpoints}");
+    wait_for("a serializable read at another member", async || {
+        run(&get).ok().filter(|ran| ran.out == "new\n")
+    })
+    .await
+    .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -374,7 +374,9 @@ async fn choose(surveyor: &Surveyor, wanted: Option<u64>, needs: Needs) -> Resul
     // Of equal ones the last is the maximum, so this prefers the endpoint that was named first.
     let best = results.iter().flatten().flatten().rev().max_by_key(|(link, abilities)| {
         let rank = if link.has_quorum { i64::from(!link.is_learner()) } else { link.header().revision };
-        (link.has_quorum, link.doubt() != Some(Doubt::Damaged), rank, *abilities)
+        // A serializable read confirms no quorum. A member without a leader may have been cut off for long, so it comes last.
+        let may_be_current = needs_quorum || link.status.leader != 0;
+        (link.has_quorum, link.doubt() != Some(Doubt::Damaged), may_be_current, rank, *abilities)
     });
     if let Some((link, _)) = best {
         if needs_quorum {
