@@ -112,8 +112,8 @@ async fn clients_wait_for_the_cluster_while_operators_are_served() -> Result<()>
     // Rust's gRPC waits only for the handshake of TLS.
     let rust = dialer.clone();
     clients.spawn(async move { rust.dial(Some(&["h2"])).await.map(drop) });
-    clients.spawn(dialer.clone().http("POST /v3/kv/range", RANGE, r#""value":"dg==""#));
 
+    dialer.clone().http("POST /v3/kv/range", RANGE, "etcdserver: request timed out").await?;
     dialer.clone().http("GET /livez", "", " 200 ").await?;
     dialer.clone().http("GET /health", "", "RAFT NO LEADER").await?;
     dialer.clone().http("GET /metrics", "", "etcd_server_has_leader 0").await?;
@@ -139,6 +139,18 @@ async fn clients_wait_for_the_cluster_while_operators_are_served() -> Result<()>
     wait_for("the leader is missed", has_no_leader).await?;
     let found = cluster.client(&[0]).await?.get("k", Some(GetOptions::new().with_serializable())).await?;
     ensure!(found.count() == 1);
+    Ok(())
+}
+
+/// Some clients send calls before the server's greeting. These must not run once the cluster is back, if the client has given up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_connection_is_closed_when_its_client_cancels_a_call() -> Result<()> {
+    const RST_STREAM: &[u8] = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\x08";
+    let cluster = restarted_alone(Plan::of(3)).await?;
+    let mut socket = TcpStream::connect(cluster.endpoint(0).trim_start_matches("http://")).await?;
+    socket.write_all(&[PREFACE, RST_STREAM].concat()).await?;
+    let received = timeout(TIMEOUT, socket.read(&mut [0])).await?;
+    ensure!(!matches!(received, Ok(1)), "the client is greeted");
     Ok(())
 }
 

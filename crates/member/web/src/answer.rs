@@ -114,15 +114,11 @@ impl MemberAnswer {
             };
         }
         let json = self.0.json.as_ref().filter(|_| request.uri().path().starts_with(json::PREFIX));
-        if json.is_some() {
-            tokio::select! {
-                biased;
-                () = self.0.member.takes_clients() => {}
-                () = self.0.member.stopping() => {
-                    let refusal = page::error(StatusCode::SERVICE_UNAVAILABLE, api::Error::Stopped.message());
-                    return refusal.map(|text| Body::new(Full::new(text)));
-                }
-            }
+        if json.is_some()
+            && let Err(error) = self.wait_for_cluster().await
+        {
+            let refusal = page::error(StatusCode::SERVICE_UNAVAILABLE, error.message());
+            return refusal.map(|text| Body::new(Full::new(text)));
         }
         let mut response = match (page::to_clean_path(request), json) {
             // A browser's preflight request.
@@ -141,6 +137,18 @@ impl MemberAnswer {
             self.0.origins.set_headers(request, client, response.headers_mut());
         }
         response
+    }
+
+    /// Waits until the member takes clients, for the request timeout at most. An unread body hides that its client has left, so
+    /// without a limit, an abandoned write would run whenever the cluster returns.
+    async fn wait_for_cluster(&self) -> Result<(), api::Error> {
+        let member = &self.0.member;
+        tokio::select! {
+            biased;
+            () = member.takes_clients() => Ok(()),
+            () = member.stopping() => Err(api::Error::Stopped),
+            () = tokio::time::sleep(member.config().request_timeout()) => Err(api::Error::Timeout),
+        }
     }
 
     /// Refuses a request for the API from a web page that is not admitted, and logs that page. Preflight requests and other

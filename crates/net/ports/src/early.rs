@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::frames::{HEAD_LENGTH, PREFACE, SETTINGS};
+use crate::frames::{Frames, HEAD_LENGTH, PREFACE, RST_STREAM, SETTINGS};
 use crate::handler::{Protocols, RequestHandler};
 
 /// The ID of `SETTINGS_MAX_HEADER_LIST_SIZE`.
@@ -52,11 +52,22 @@ pub(crate) async fn wait_for_command(
         if received.len() > MAX_WAITING_BYTES {
             return Err(io::Error::other("the client has sent too much before the server's settings"));
         }
+        // The received calls run when the wait ends, which may be hours later. A write that its client gave up must not run then.
+        if has_canceled_call(received) {
+            return Err(io::Error::other("the client has canceled a call before the server's settings"));
+        }
         if socket.read_buf(received).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
     Ok(())
+}
+
+fn has_canceled_call(received: &[u8]) -> bool {
+    let mut has_reset = false;
+    let frames = received.get(PREFACE.len()..).unwrap_or_default();
+    Frames::default().scan(frames, |head, _| has_reset |= head.kind == RST_STREAM);
+    has_reset
 }
 
 /// Whether the first frame after the preface has the setting that marks a command.
