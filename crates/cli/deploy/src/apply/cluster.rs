@@ -90,10 +90,12 @@ impl Cluster {
                 .is_ok();
         let overview = ask(&client, OverviewRequest {}).await?;
         // A member that differs from the majority serves no keys but votes, so the others may restart, as with --auto-repair.
-        if !is_ready && overview.problems.iter().any(|problem| problem.is(api::problems::Kind::DataDiffers)) {
+        let has_differing_data =
+            !is_ready && overview.problems.iter().any(|problem| problem.is(api::problems::Kind::DataDiffers));
+        if has_differing_data {
             is_ready = ask(&client, MemberListRequest { linearizable: true }).await.is_ok();
         }
-        let mut server = Server { is_ready, ..Server::default() };
+        let mut server = Server { is_ready, has_differing_data, ..Server::default() };
         let mut members = Vec::new();
         if is_ready && !overview.is_replica {
             members = ask(&client, MemberListRequest { linearizable: false }).await?.members;

@@ -161,6 +161,8 @@ pub(super) struct Server {
     pub is_leader: bool,
     /// It has served a linearizable read.
     pub is_ready: bool,
+    /// Its data differ from the majority's, so it votes but serves no keys.
+    pub has_differing_data: bool,
     /// The IDs by host, including those of learners.
     pub members: BTreeMap<String, u64>,
     pub voters: Hosts,

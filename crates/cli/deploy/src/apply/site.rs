@@ -199,7 +199,7 @@ impl World for Site<'_> {
         self.check_locks()?;
         let other = facts
             .serving()
-            .find(|(other, _)| *other != host)
+            .find(|(other, server)| *other != host && !server.has_differing_data)
             .ok_or("no other member is ready to handle the request");
         match action {
             Action::Authenticate => self.cluster.authenticate(other?.0),
