@@ -11,7 +11,7 @@
 //! | the recorded one | exists | | continues |
 //! | the recorded one | missing | a bucket, or on the recorded file system | begins anew, and reports the loss |
 //! | the recorded one | missing | on a file system that was mounted over the recorded one, with backups | continues these |
-//! | an inherited one | missing | on another file system at the recorded mount point | begins there |
+//! | an inherited one | missing | on another file system at or below the recorded mount point | begins there |
 //! | the recorded one | missing | any other, or none | writes nothing |
 //!
 //! A share can go at any time, so each access to a directory also passes a [`Guard`].
@@ -123,8 +123,8 @@ async fn compare(
         emptied
     } else if is_mounted_over && has_backups(archive).await? {
         Finding::Unmarked
-    } else if now.mount_point == before.mount_point && is_inherited {
-        // A standby or a rebuilt machine has a share of its own. A bare mount point would be on the file system above it.
+    } else if is_inherited && now.mount_point.len() >= before.mount_point.len() {
+        // A standby or a rebuilt machine has a share of its own. A bare mount point would be on a file system above the recorded one.
         Finding::Unmarked
     } else if now.mount_point == before.mount_point {
         Finding::Away(format!("they were on another file system than the one at {}", now.mount_point))

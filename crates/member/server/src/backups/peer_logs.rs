@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// The WALs of the other members.
 #[derive(Default)]
 pub(super) struct PeerLogs {
-    /// The term and the time in which a member first did not respond, unless all have responded since.
+    /// The term and the time in which a member first did not respond, unless a later read has had a result.
     silent_since: Mutex<Option<(u64, Duration)>>,
 }
 
@@ -38,6 +38,7 @@ impl PeerLogs {
                     let Ok(Some((term, mut entries))) = log.entries_after(after) else { continue };
                     entries.retain(|entry| entry.index <= upto.min(Index(log.committed)));
                     if !entries.is_empty() {
+                        *self.silent_since.lock() = None;
                         return Ok(Some((term, entries)));
                     }
                 }
