@@ -254,7 +254,8 @@ async fn a_member_with_other_data_comes_back_and_the_alarm_for_it_is_lifted() ->
     for index in cluster.indexes() {
         cluster.terminate(index).await?;
         cluster.start_member(index)?;
-        cluster.leader_of(&cluster.others(index)).await?;
+        // The third member takes no gRPC clients once it knows that it differs, so it cannot be asked.
+        cluster.leader_of(&[0, 1]).await?;
     }
     repaired(&cluster, 2).await?;
     for at in [0, 1] {
