@@ -669,7 +669,8 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     assert_eq!(registry(client).await?[CLAIM], object(false));
     run(&printed_after(&claim, "To undo this undo: ")?)?.ok()?;
     let line = printed_after(&cairn(&format!("log {NAMESPACE}"))?.ok()?, "undo: ")?;
-    let plan = run(&format!("{line} --dry-run"))?.ok()?;
+    // The two undos above have written the claim after the deletion.
+    let plan = run(&format!("{line} --overwrite {CLAIM} --dry-run"))?.ok()?;
     let done = run(&printed_after(&plan, "To write it: ")?)?.ok()?;
     assert_eq!(registry(client).await?, wanted);
     run(&printed_after(&done, "To undo this undo: ")?)?.ok()?;
@@ -680,6 +681,43 @@ async fn a_deleted_namespace_comes_back_from_before_its_deletion_began() -> Resu
     assert_eq!(count(client, CLAIM).await?, 0);
     cairn(&format!("undo {CLAIM} --to {marked} --yes --force --overwrite {CLAIM}"))?.ok()?;
     assert_eq!(registry(client).await?[CLAIM], object(true));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_logged_undo_of_a_namespace_keeps_later_writes_in_history_and_in_backups() -> Result<()> {
+    const NAMESPACE: &str = "/registry/namespaces/shop";
+    let [old, both, new] = ["old", "both", "new"].map(|name| format!("/registry/secrets/shop/{name}"));
+    for reads_backups in [false, true] {
+        let directory = tempfile::tempdir()?;
+        let url = format!("--backup-url=file://{}/backups", directory.path().display());
+        let server = Server::start(directory.path(), &[&url])?;
+        let client = &mut server.client().await?;
+        let cairn = |line: &str| run(&format!("cairn {line} --endpoints {}", server.endpoint()));
+        let back_up = async || wait_for("a backup", async || cairn("backup now").ok()?.ok().ok()).await;
+        for key in [NAMESPACE, &old, &both] {
+            put(client, key, &object(false)).await?;
+        }
+        back_up().await?;
+        put(client, NAMESPACE, &object(true)).await?;
+        for key in [&old, &both, NAMESPACE] {
+            client.delete(key, None).await?;
+        }
+        let mut last = 0;
+        for key in [NAMESPACE, &both, &new] {
+            last = put(client, key, &object(false).replace("Any", "Later")).await?;
+        }
+        let mut wanted = registry(client).await?;
+        wanted.insert(old.clone(), object(false));
+        if reads_backups {
+            back_up().await?;
+            client.compact(last, None).await?;
+        }
+        let log = cairn(&format!("log {NAMESPACE} --deletions {}", if reads_backups { &url } else { "" }))?;
+        let line = printed_after(&log.ok()?, "undo: ")?;
+        run(&format!("{line} --yes"))?.fails_with("not everything was undone")?;
+        assert_eq!(registry(client).await?, wanted, "{line}");
+    }
     Ok(())
 }
 

@@ -562,7 +562,7 @@ test('the first screen has the restorable range, and the log finds a deletion am
   assert.equal(await entries.count(), 2);
   await page.getByRole('link', { name: 'Only deletions' }).click();
   await entries.nth(1).waitFor({ state: 'detached' });
-  assert.match((await entries.locator('code').textContent()) ?? '', /^cairn undo --namespace shop --to 2 /);
+  assert.match((await entries.locator('code').textContent()) ?? '', /^cairn undo --namespace shop --to 2 --seen 3 /);
   await page.locator('footer code').getByText('--exclude /registry/events/ --deletions').waitFor();
   await pictures(page, 'deletions');
 });

@@ -239,12 +239,13 @@ export function undoCommand(entry) {
   // The contents of a namespace or definition were deleted in earlier revisions, of which `undo` finds the first.
   const containers = /^\/registry\/(namespaces|apiextensions\.k8s\.io\/customresourcedefinitions)\/([^/]+)$/;
   const container = total === 1 && deleted && containers.exec(prefix);
-  const bound = ['--seen', revision, '--plan', plan.toString(16).padStart(8, '0')];
+  const seen = ['--seen', revision];
+  const bound = [...seen, '--plan', plan.toString(16).padStart(8, '0')];
   // As with the button Undo, deleted keys return with their live leases. The flag does not include the keys of locks.
   const includesLeased = !container && !lease && Number(deleted) === total;
   const flags = [...(total === 1 ? ['--exact'] : []), ...to, ...bound, ...(includesLeased ? ['--include-leased'] : [])];
   const command = container
-    ? { words: ['cairn', 'undo', container[1] === 'namespaces' ? '--namespace' : '--crd', container[2], ...to] }
+    ? { words: ['cairn', 'undo', container[1] === 'namespaces' ? '--namespace' : '--crd', container[2], ...to, ...seen] }
     : { words: ['cairn', 'undo', ...flags], operands: [prefix] };
   return [
     lease && h('p', {}, LOST_LEASE),

@@ -131,8 +131,8 @@ async fn target(
         Some(typed) => Some(typed.revision(cluster).await?),
         None => None,
     };
-    // A printed command keeps its revisions.
-    let is_fixed = to.is_some_and(|to| seen.is_some() || to > cluster.revision);
+    // A command with `--plan` keeps its revisions, since that checksum is of the changes between them.
+    let is_fixed = to.is_some_and(|to| call.flags.is_given("plan") || to > cluster.revision);
     match scope.container().filter(|_| !is_fixed) {
         Some(container) => Ok((target::find(history, &container, to).await?, None)),
         None => Ok((to.unwrap_or(cluster.revision), None)),

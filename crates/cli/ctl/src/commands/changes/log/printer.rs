@@ -95,7 +95,12 @@ impl Printer {
             && self.roots.iter().any(|root| *root == container.root)
         {
             let undo = shell::undo_container(&container);
-            return Some(format!("{undo} --to {} {}", entry.revision - 1, self.flags));
+            return Some(format!(
+                "{undo} --to {} --seen {} {}",
+                entry.revision - 1,
+                entry.revision,
+                self.flags
+            ));
         }
         let line = UndoLine {
             prefix: &entry.prefix,

@@ -58,8 +58,8 @@ impl Backup {
             Some(typed) => Some((typed, typed.parse(cluster).await?)),
             None => None,
         };
-        // A printed command keeps its revisions.
-        let container = scope.container().filter(|_| typed.is_none() || seen.is_none());
+        // A command with `--plan` keeps its revisions, since that checksum is of the changes between them.
+        let container = scope.container().filter(|_| typed.is_none() || !call.flags.is_given("plan"));
         let is_active = match &container {
             Some(container) if typed.is_none() => is_active(cluster, container).await?,
             _ => false,
