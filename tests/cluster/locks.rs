@@ -409,6 +409,25 @@ async fn the_lock_command_avoids_a_frozen_endpoint() -> Result<()> {
     Ok(())
 }
 
+/// Each job takes its own lock away, and then waits for longer than the test may last.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lock_command_stops_its_job_when_the_lock_is_lost() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(1)).await?;
+    let (cairn, endpoints) = (tests::binary().display(), format!("--endpoints {}", cluster.endpoint(0)));
+    let delete = format!("{cairn} ctl del $ETCD_LOCK_KEY {endpoints}");
+    let revoke = format!("{cairn} ctl lease revoke ${{ETCD_LOCK_KEY#*/}} {endpoints}");
+    let freeze = format!("kill -STOP {}", cluster.pid(0)?);
+    let lock = |program: &str, job: &str| {
+        crate::commands::run(&format!("{program} lock {endpoints} --ttl 5 name -- sh -c '{job}'"))
+    };
+    let as_etcdctl = lock("cairn ctl", &format!("{delete}; {cairn} ctl put a b {endpoints}; echo finished"))?;
+    ensure!(as_etcdctl.ok()?.contains("finished"));
+    for loss in [delete.clone(), revoke, format!("trap \"\" TERM; {delete}"), freeze] {
+        lock("cairn", &format!("{loss}; exec sleep 600"))?.fails_with("the lock is lost")?;
+    }
+    Ok(())
+}
+
 /// A client that retries at another member leaves two calls with one key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_that_waits_at_two_members_wins_with_its_value_and_lease() -> Result<()> {

@@ -16,11 +16,11 @@ use bytes::Bytes;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use super::child::{exit_message, spawn_error};
+use super::child::{exit_message, spawn_error, terminate};
 use crate::base::client::lease::Session;
 use crate::base::client::watch::Watch;
 use crate::base::client::{Client, Error};
-use crate::base::command::Call;
+use crate::base::command::{Call, is_borrowed};
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::Printable;
 use crate::base::signals::Signals;
@@ -94,29 +94,22 @@ impl Candidate {
             };
             let answer = client.ask(before, None).await?;
             let Some(last) = answer.kvs.first() else { break };
-            let watch = WatchCreateRequest {
-                key: last.key.clone(),
-                start_revision: answer.header.as_ref().map_or(0, |header| header.revision),
-                ..WatchCreateRequest::default()
-            };
-            let mut watch = Watch::new(client, watch, false);
-            loop {
-                let notice = watch.next().await;
-                let lost = || Failure::new(ERROR, "lost watcher waiting for delete");
-                let notice = notice.ok_or_else(lost)?;
-                if let Some(error) = notice.error {
-                    return Err(Failure::new(ERROR, error));
-                }
-                if notice.events.iter().any(|event| event.r#type() == EventType::Delete) {
-                    break;
-                }
-            }
+            deletion(client, &last.key, answer.header.map_or(0, |header| header.revision)).await?;
         }
         // The lease may have expired meanwhile, which deletes the key.
         let own = client.ask(RangeRequest { key: self.key.clone(), ..RangeRequest::default() }, None).await?;
         match own.kvs.first() {
             Some(kv) if kv.create_revision == self.revision => Ok(own),
             _ => Err(Failure::new(ERROR, "mutex: session is expired")),
+        }
+    }
+
+    /// Completes with the cause once this process no longer holds the lock that it had at `revision`, or cannot know that it does.
+    async fn loss(&self, client: &Client, session: &mut Session, revision: i64) -> &'static str {
+        tokio::select! {
+            // If the watch fails, the lease still bounds how long the job runs.
+            Ok(()) = deletion(client, &self.key, revision) => "its key was deleted, or its lease has ended",
+            () = session.ended() => "its lease has ended, or could not be renewed for a whole TTL",
         }
     }
 
@@ -158,6 +151,23 @@ impl Candidate {
     }
 }
 
+/// Waits until a key is deleted, at the revision `from` or later.
+async fn deletion(client: &Client, key: &Bytes, from: i64) -> Result<(), Failure> {
+    let watch =
+        WatchCreateRequest { key: key.clone(), start_revision: from, ..WatchCreateRequest::default() };
+    let mut watch = Watch::new(client, watch, false);
+    loop {
+        let notice =
+            watch.next().await.ok_or_else(|| Failure::new(ERROR, "lost watcher waiting for delete"))?;
+        if let Some(error) = notice.error {
+            return Err(Failure::new(ERROR, error));
+        }
+        if notice.events.iter().any(|event| event.r#type() == EventType::Delete) {
+            return Ok(());
+        }
+    }
+}
+
 fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -188,7 +198,19 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
             .stdin(std::process::Stdio::null())
             .env("ETCD_LOCK_KEY", String::from_utf8_lossy(&candidate.key).as_ref())
             .env("ETCD_LOCK_REV", revision.to_string());
-        let ended = command.status().await;
+        let ended = match command.spawn() {
+            // etcdctl lets the job run on without the lock.
+            Ok(mut job) => tokio::select! {
+                biased;
+                ended = job.wait() => ended,
+                cause = candidate.loss(client, &mut session, revision), if is_borrowed(call.command()) => {
+                    terminate(job).await;
+                    session.give_up(client).await;
+                    return Err(Failure::new(ERROR, format!("the lock is lost, so {program} was stopped: {cause}")));
+                }
+            },
+            Err(error) => Err(error),
+        };
         let withdrawn = candidate.withdraw(&connected).await;
         return match ended {
             Ok(status) if status.success() => withdrawn,
