@@ -453,6 +453,19 @@ async fn a_file_that_cannot_be_imported_changes_nothing() -> Result<()> {
 }
 
 #[tokio::test]
+async fn import_separates_a_new_prefix_from_the_names_below_the_old_one() -> Result<()> {
+    let desk = Desk::new(&[])?;
+    let client = &mut desk.server.client().await?;
+    put(client, "/prod/mode", "fast").await?;
+    desk.ok("export /prod/ > f")?;
+    for (prefix, key) in [("/a", "/a/mode"), ("/b/", "/b/mode"), ("/ü", "/ü/mode"), ("c:", "c:mode")] {
+        desk.ok(&format!("import f --yes --to-prefix {prefix}"))?;
+        assert_eq!(count(client, key).await?, 1, "{prefix}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn import_and_undo_succeed_only_if_nothing_that_was_asked_for_is_left_unwritten() -> Result<()> {
     let desk = Desk::new(&[])?;
     let client = &mut desk.server.client().await?;

@@ -49,7 +49,7 @@ fn no_copy(error: &io::Error) -> String {
 
 impl Source {
     pub(super) fn read(path: &str, flags: &Flags) -> Result<Source, Failure> {
-        let to = text::bytes(flags.text("to-prefix"));
+        let mut to = text::bytes(flags.text("to-prefix"));
         if to.is_empty() && (flags.is_given("to-prefix") || flags.is_given("from-prefix")) {
             return Err(Failure::args("--to-prefix must not be empty, and --from-prefix needs --to-prefix"));
         }
@@ -93,6 +93,10 @@ impl Source {
             true => text::bytes(flags.text("from-prefix")),
             false => about.prefix.clone(),
         };
+        // `/staging` in place of `/prod/` means a folder too. A prefix that ends with another separator, such as `staging:`, does not.
+        if from.ends_with(b"/") && to.last().is_some_and(|last| !last.is_ascii_punctuation()) {
+            to = [&to[..], b"/"].concat().into();
+        }
         if !from.is_empty() && !to.is_empty() && from.ends_with(b"/") != to.ends_with(b"/") {
             let [from, to] = [&from, &to].map(|prefix| sheet::key(prefix));
             eprintln!(
