@@ -198,6 +198,14 @@ mod tests {
     }
 
     #[test]
+    fn each_section_appears_once() {
+        let mut sections =
+            Vec::from_iter(FLAGS.iter().map(|flag| flag.section).filter(|name| !name.is_empty()));
+        sections.dedup();
+        assert_eq!(std::collections::BTreeSet::from_iter(&sections).len(), sections.len(), "{sections:?}");
+    }
+
+    #[test]
     fn help_lists_every_command_and_the_daily_ones_first() {
         let help = full(Program::Cairn);
         let position = |name: &str| help.find(&format!("\n    {name} ")).expect(name);

@@ -265,6 +265,8 @@ pub const FLAGS: &[Flag] = &[
         "Restore the newest backup at --backup-url instead of creating an empty cluster. Requires a single member or --join. Startup waits while the backups cannot be read, or while it is unclear which backup to restore."),
     row(CAIRNS, "allow-empty-start", Bool, "false", Active,
         "Create an empty cluster even if --backup-url has backups of this cluster with data, as for a test cluster that is deleted and created again. Without this flag, members without data wait for a restore."),
+    row(CAIRNS, "force-new-cluster-drop-writes", Bool, "false", Active,
+        "With --force-new-cluster, continue from this member's data even if backups, members or replicas have newer writes."),
     row(CAIRNS, "ignore-unreadable-backups", Bool, "false", Active,
         "Let a forced start, a failover or the first start of a cluster go on although --backup-url cannot be read. Without this flag they wait, because the backups may have newer writes."),
     row(CAIRNS, "enable-console", Bool, "true", Active,
@@ -281,8 +283,6 @@ pub const FLAGS: &[Flag] = &[
         "Refuse to start on an etcd data directory instead of converting it."),
 
     row(UNSAFE, "force-new-cluster", Bool, "false", Active, "Remove all other members, and start as a single-member cluster with the existing data."),
-    row(CAIRNS, "force-new-cluster-drop-writes", Bool, "false", Active,
-        "With --force-new-cluster, continue from this member's data even if backups, members or replicas have newer writes."),
     row(UNSAFE, "unsafe-no-fsync", Bool, "false", Active, "Disable fsync. A power failure will lose acknowledged writes."),
 ];
 
