@@ -428,6 +428,28 @@ async fn the_lock_command_stops_its_job_when_the_lock_is_lost() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lock_command_notices_a_deletion_after_its_watch_was_compacted() -> Result<()> {
+    let mut cluster = Cluster::start(Plan::of(1)).await?;
+    let directory = tempfile::tempdir()?;
+    let started = directory.path().join("started");
+    let job = format!("touch {}; exec sleep 600", started.display());
+    let line = format!("cairn lock --endpoints {} --ttl {DAY} name -- sh -c '{job}'", cluster.endpoint(0));
+    let lock = tokio::task::spawn_blocking(move || crate::commands::run(&line));
+    wait_for("the job runs", async || started.exists().then_some(())).await?;
+    let mut client = cluster.client(&[0]).await?;
+    let mut revision = 0;
+    for _ in 0..3 {
+        revision = client.put("other", "", None).await?.header().context("a header")?.revision();
+    }
+    client.compact(revision, None).await?;
+    cluster.kill(0)?;
+    cluster.restart(0).await?;
+    crate::commands::run(&format!("cairn ctl del --prefix name/ --endpoints {}", cluster.endpoint(0)))?
+        .ok()?;
+    lock.await??.fails_with("the lock is lost")
+}
+
 /// A client that retries at another member leaves two calls with one key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_that_waits_at_two_members_wins_with_its_value_and_lease() -> Result<()> {

@@ -30,6 +30,8 @@ use crate::connection::connected::Connected;
 const ELECTION_TTL: i64 = 60;
 /// How long the deletion of the key may still last after a signal, which can be the one that has ended the job.
 const AFTER_SIGNAL: Duration = Duration::from_secs(2);
+/// The pause before a holder watches its key again.
+const WATCH_RETRY: Duration = Duration::from_millis(250);
 
 /// The key of this process below a name.
 struct Candidate {
@@ -107,9 +109,21 @@ impl Candidate {
     /// Completes with the cause once this process no longer holds the lock that it had at `revision`, or cannot know that it does.
     async fn loss(&self, client: &Client, session: &mut Session, revision: i64) -> &'static str {
         tokio::select! {
-            // If the watch fails, the lease still bounds how long the job runs.
-            Ok(()) = deletion(client, &self.key, revision) => "its key was deleted, or its lease has ended",
-            () = session.ended() => "its lease has ended, or could not be renewed for a whole TTL",
+            () = self.own_deletion(client, revision) => "its key was deleted, or its lease has ended",
+            () = session.ended() => "its lease has ended, or could not be renewed within --ttl",
+        }
+    }
+
+    /// Waits until the key is deleted, at the revision `from` or later. If the watch fails, as after a compaction, a read decides.
+    async fn own_deletion(&self, client: &Client, mut from: i64) {
+        while deletion(client, &self.key, from).await.is_err() {
+            sleep(WATCH_RETRY).await;
+            let read = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
+            let Ok(own) = client.ask(read, None).await else { continue };
+            if own.kvs.first().is_none_or(|kv| kv.create_revision != self.revision) {
+                return;
+            }
+            from = own.header.map_or(from, |header| header.revision);
         }
     }
 
@@ -206,7 +220,8 @@ pub(crate) async fn lock(mut call: Call) -> Result<(), Failure> {
                 cause = candidate.loss(client, &mut session, revision), if is_borrowed(call.command()) => {
                     terminate(job).await;
                     session.give_up(client).await;
-                    return Err(Failure::new(ERROR, format!("the lock is lost, so {program} was stopped: {cause}")));
+                    let stopped = format!("{program} was stopped, but processes that it has started may still run");
+                    return Err(Failure::new(ERROR, format!("the lock is lost: {cause}. {stopped}")));
                 }
             },
             Err(error) => Err(error),
