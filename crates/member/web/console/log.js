@@ -244,8 +244,9 @@ export function undoCommand(entry) {
   // As with the button Undo, deleted keys return with their live leases. The flag does not include the keys of locks.
   const includesLeased = !container && !lease && Number(deleted) === total;
   const flags = [...(total === 1 ? ['--exact'] : []), ...to, ...bound, ...(includesLeased ? ['--include-leased'] : [])];
+  const selector = container && container[1] === 'namespaces' ? '--namespace' : '--crd';
   const command = container
-    ? { words: ['cairn', 'undo', container[1] === 'namespaces' ? '--namespace' : '--crd', container[2], ...to, ...seen] }
+    ? { words: ['cairn', 'undo', selector, container[2], ...to, ...seen] }
     : { words: ['cairn', 'undo', ...flags], operands: [prefix] };
   return [
     lease && h('p', {}, LOST_LEASE),
