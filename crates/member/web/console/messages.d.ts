@@ -91,6 +91,7 @@ export interface Backup {
   oldest_time?: string;
   oldest_revision?: string;
   drill_time?: string;
+  has_drill_failed?: boolean;
 }
 
 export interface Replica {
