@@ -86,7 +86,7 @@ pub enum Answer {
     NoBackups,
     /// The same, but the cluster has backups with data. The text describes them, and the ways on.
     OwnBackups(String),
-    /// The same, but the backups cannot be read, for this reason.
+    /// The member would create an empty cluster, but cannot read the backups. The text is the reason.
     UnreadableBackups(String),
     /// The cluster has a place for this machine.
     Admitted,

@@ -48,7 +48,7 @@ pub(crate) enum Finding {
     Recorded,
     /// The cluster may write there, once it has a marker of its own there.
     Unmarked,
-    /// The same, and the earlier backups there are lost.
+    /// The earlier backups at the location are lost. The cluster may write there, once it has a new marker there.
     Emptied,
     /// The cluster has backups at this URL, but the URL does not lead to them now. The text is the evidence.
     Away(String),

@@ -45,7 +45,7 @@ impl PeerLogs {
                 Err(LogError::NoResponse(error)) => {
                     silence = Some(format!("cannot read the WAL of member {}: {error}", peer.name));
                 }
-                // It runs etcd, or shares no credential with this member. Retrying would only delay the next full backup.
+                // The peer runs etcd, or shares no credential with this member. A retry would only delay the next full backup.
                 Err(LogError::Refused(error)) => {
                     tracing::warn!(name = peer.name, error, "cannot read a member's WAL for the backups");
                 }

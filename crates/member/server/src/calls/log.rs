@@ -73,7 +73,7 @@ pub(crate) enum LogError {
     /// The connection has failed.
     #[error("{0}")]
     NoResponse(ClientError),
-    /// It has responded with something else, and will do so again.
+    /// The process has responded without its log, and a retry would get the same response.
     #[error("{0}")]
     Refused(String),
 }

@@ -58,7 +58,7 @@ pub struct PromotionChoices {
     pub force: bool,
     /// It takes no newer writes.
     pub drop_writes: bool,
-    /// It goes on if the backups cannot be read.
+    /// Whether the promotion goes on if the backups cannot be read.
     pub ignore_unreadable_backups: bool,
     /// What it means for the source.
     pub intent: Intent,
