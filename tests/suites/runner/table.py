@@ -264,6 +264,10 @@ SUITES = {
         Step('scripts/test/day --pairs --seed "$SOAK_SEED"', 10),
         Step('scripts/test/day --proxies "$CACHE/proxies"', 0.7, 2, "proxies", tools=["proxies"]),
     ]),
+    "diagnosis": Suite(["etcd", "kubernetes"], long=[
+        Step('tests/launch diagnosis --seed "$SOAK_SEED" --logs "$LOGS/diagnosis"', 9, ALONE, variables=IN_MEMORY,
+             gate=f"{SERVER} crates/cli/ctl/ tests/suites/diagnosis/"),
+    ]),
     "documentation": Suite(long=[
         Step("cargo doc --workspace --no-deps --locked --quiet --lib --bins --example map", 4, 2,
              variables={"RUSTDOCFLAGS": "-D warnings"}),
