@@ -157,7 +157,13 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         // An error of the system, such as too many open files, can end without a change.
         if !is_same || matches!(state.failure.as_deref(), Some(Error::File { .. })) {
             match MutexGuard::unlocked(&mut state, &self.read) {
-                Ok(value) => (state.good, state.failure) = (Some(Arc::new(value)), None),
+                Ok(value) => {
+                    if state.good.is_some() {
+                        let files = Vec::from_iter(self.files.iter().map(|file| file.to_string_lossy()));
+                        tracing::info!(files = files.join(","), "reloaded TLS files");
+                    }
+                    (state.good, state.failure) = (Some(Arc::new(value)), None);
+                }
                 Err(error) if is_same => state.failure = Some(Arc::new(error)),
                 Err(error) => {
                     let what = if state.good.is_some() {
