@@ -2,14 +2,19 @@
 //!
 //! [`all`] has every [problem](crate::problems): those that members and replicas report, and those that only a comparison of their
 //! reports shows. [`causes`] groups them for display. Both decide by a problem's name and subject. Only `etcd` reads sentences.
+//!
+//! A problem about another process is listed under that process, and not under those that report it: see [`subjects`].
 
 mod causes;
 mod etcd;
 pub mod replicas;
+mod settings;
+mod subject;
 #[cfg(test)]
 mod tests;
 
 pub use causes::causes;
+pub use subject::subjects;
 
 use crate::cairnpb::{OverviewResponse, Peer, Problem, Tenant};
 use crate::problems::Kind;
@@ -53,7 +58,7 @@ pub fn leader<'a>(reports: &[Report<'a>]) -> Option<(&'a str, &'a OverviewRespon
     leading.max_by_key(|(_, one)| one.header.map(|header| header.raft_term))
 }
 
-/// Every problem, with the name of the member or replica that has it.
+/// Every problem, with the name of the member or replica that reports it.
 pub fn all<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
     let own = |report: &Report<'a>| {
         let name = report.name;
@@ -61,11 +66,28 @@ pub fn all<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
     };
     let mut found = Vec::from_iter(reports.iter().flat_map(own));
     found.extend(replicas::problems(&Vec::from_iter(overviews(reports))));
+    found.extend(settings::differences(reports));
     found
 }
 
-/// The problems of one of `reports`.
-pub fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
+/// The problems that belong in the entry of the member or replica `name`: those of which it is a subject, and those that it
+/// reports, unless their subjects have overviews of their own.
+pub fn filed_under(name: &str, reports: &[Report]) -> Vec<Problem> {
+    let has_overview = |name: &&str| reports.iter().any(|one| one.name == *name && one.said.is_ok());
+    let mut found: Vec<Problem> = Vec::new();
+    for (reporter, problem) in all(reports) {
+        let homes = Vec::from_iter(subjects(reporter, &problem, reports).into_iter().filter(has_overview));
+        let belongs = if homes.is_empty() { reporter == name } else { homes.contains(&name) };
+        if belongs && found.iter().all(|known| (&known.name, &known.text) != (&problem.name, &problem.text)) {
+            found.push(problem);
+        }
+    }
+    found.sort_by_key(Problem::rank);
+    found
+}
+
+/// The problems that one of `reports` shows.
+fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
     let Ok(own) = report.said else { return Vec::new() };
     let mut found = if own.lists_problems { own.problems.clone() } else { etcd::problems(own) };
     let leader = leader(reports);
@@ -91,11 +113,12 @@ pub fn of_member(report: &Report, reports: &[Report]) -> Vec<Problem> {
                     .to_owned(),
             );
         }
+        subject::assign(report.name, one, reports);
     }
     let is_scheduled = own.backup.is_some() && !own.is_replica;
     if let Some((name, _)) = leader.filter(|(_, leader)| is_scheduled && leader.backup.is_none()) {
-        let fact = format!("This member has --backup-url, but the leader {name} writes no backups.");
-        found.push(Kind::BackupMissing.advise(fact));
+        let fact = format!("The leader {name} writes no backups, although other members have --backup-url.");
+        found.push(Kind::BackupMissing.advise(fact).about(name));
     }
     let revoked = own.certificates.as_ref().and_then(|all| all.revoked);
     found.extend(lacks_revocations(revoked, most_revoked(reports)));
@@ -108,6 +131,14 @@ fn reword(problem: &mut Problem, fact: &str, next_step: String) {
     problem.text = format!("{fact} {next_step}");
     problem.next_step = next_step;
     "cairn status".clone_into(&mut problem.command);
+}
+
+/// For example `m1, m2 and m3`.
+fn listed(names: &[&str]) -> String {
+    match names {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => names.concat(),
+    }
 }
 
 fn dial_failure<'a>(views: impl Iterator<Item = &'a Peer>) -> Option<&'a str> {

@@ -47,6 +47,7 @@ pub mod problems;
 pub mod raft_request;
 pub mod raw_text;
 pub mod secrets;
+pub mod settings;
 pub mod tenants;
 mod txn_request;
 pub mod undo;

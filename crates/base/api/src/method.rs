@@ -197,6 +197,7 @@ impl Method {
             Locks                => (Root,       Page,   LEARNER | CONSOLE | REPEAT,           &["inspect/locks"]),
             Top                  => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/top"]),
             Curves               => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE,          &["inspect/curves"]),
+            Settings             => (Root,       Short,  LEARNER | NO_WAIT | CONSOLE | REPEAT, &["inspect/settings"]),
 
             PromoteReplica       => (PerRequest, Short,  WRITES | NO_WAIT,                     &["inspect/promotereplica"]),
             ChangeTenant         => (Root,       Short,  WRITES | MEMBER,                      &["inspect/tenant"]),

@@ -61,6 +61,7 @@ problems! {
     ElectionsRepeat: Warning, "cairn check cluster", "Check the members' disk latency, CPU load and network latency.";
     BadLink: Warning, "cairn check cluster", "Check the network, its MTU, and the load of both machines.";
     MemberBehind: Warning, "cairn check cluster", "Check its disk and its network.";
+    SettingsDiffer: Warning, "cairn settings", "Give all members and replicas the same value, and restart those that change.";
 
     QuotaReached: Critical, "cairn du", "Compact, after deleting keys if necessary, or raise `--quota-backend-bytes`.";
     DataDiffers: Critical, "cairn status", "Replace the member that `cairn status` names, or restart all members with `--auto-repair`.";
@@ -128,6 +129,7 @@ impl Kind {
         Kind::ClusterDown,
         Kind::MemberDown,
         Kind::MemberBehind,
+        Kind::SettingsDiffer,
         Kind::RevocationsDiffer,
         Kind::ClocksDiffer,
         Kind::BackupMissing,

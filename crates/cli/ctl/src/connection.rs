@@ -4,6 +4,7 @@ pub(crate) mod cluster;
 pub(crate) mod comparison;
 pub(crate) mod connected;
 pub(crate) mod differences;
+pub(crate) mod everyone;
 pub(crate) mod landmark;
 pub(crate) mod link;
 mod lost_quorum;

@@ -1,5 +1,6 @@
 //! Selects and reads keys and revisions.
 
+pub(crate) mod authors;
 pub(crate) mod backups;
 pub(crate) mod moment;
 pub(crate) mod pages;

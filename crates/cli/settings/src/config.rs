@@ -13,6 +13,7 @@ mod discovery;
 pub(crate) mod gates;
 mod idle;
 pub mod image;
+mod in_force;
 mod join;
 pub mod load;
 mod misread;
@@ -199,6 +200,7 @@ impl Config {
             progress_bursts: gates::is_on(&gates, "WatchProgressBursts"),
             not_serving_on_defrag: gates::is_on(&gates, "StopGRPCServiceOnDefrag"),
             features: gates::list(&gates),
+            flags: in_force::of(&given, auto_compaction),
             extensive_metrics: given.text("metrics") == "extensive",
             traces: settled::traces(&given)?,
             backup,

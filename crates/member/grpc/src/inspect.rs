@@ -8,6 +8,7 @@
 //! held, so a slow client delays no compaction, and may be told that one has passed it. `cairn undo` is a client: it compares
 //! revisions in transactions, and needs nothing from the server that others do not have.
 
+mod authors;
 mod browse;
 mod budget;
 mod cluster;
@@ -17,6 +18,7 @@ mod log;
 mod overview;
 mod problems;
 mod render;
+mod settings;
 mod tenant;
 mod top;
 mod ttls;
@@ -48,6 +50,7 @@ pub(crate) use log::log;
 pub(crate) use overview::examine_replica;
 pub use overview::scrape;
 pub(crate) use render::render;
+pub(crate) use settings::settings;
 pub(crate) use tenant::change_tenant;
 
 /// How many parts, versions or locks an answer has if the client does not say.
@@ -248,7 +251,7 @@ pub(crate) async fn locks(
     let found = apart(&flow(member, call), move || locks::of(&shared, &prefix, self::limit(limit))).await?;
     let mut found = found.map_err(status::store)?;
     locks::add_leaders_ttls(member, call, &mut found.locks).await;
-    locks::add_authors(member, call.credentials.token.as_deref(), &mut found.locks).await;
+    found.unreachable = locks::add_authors(member, call, &mut found.locks).await;
     Ok(found)
 }
 

@@ -228,6 +228,7 @@ fn call_other<'a>(
         Method::Locks => local!(shared, inspect::locks),
         Method::Top => local!(handlers, inspect::top),
         Method::Curves => local!(handlers, inspect::curves),
+        Method::Settings => local!(shared, inspect::settings),
         Method::Diff => output!(inspect::diff),
 
         Method::HealthCheck => {

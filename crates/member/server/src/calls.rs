@@ -66,15 +66,15 @@ async fn answer(member: &Arc<Member>, request: Request<Bytes>) -> Response<Bytes
         Route::Times | Route::Log if method != Method::POST => not_allowed(&Method::POST),
         Route::Log => log::answer(member, request.body()).await,
         Route::Times => times::answer(member, request.body()).await,
+        Route::Report => reports::answer(member, &request).await,
+        Route::Authors if method != Method::POST => not_allowed(&Method::POST),
+        Route::Authors => authors::answer(member, request.body()),
         _ if member.replication.is_replica() => {
             let was_member = member.replication.follower.as_ref().is_some_and(|follower| follower.was_member);
             duties::calls::members::of_replica(
                 was_member.then(|| replica::ReplicaHost::member_urls(&**member)),
             )
         }
-        Route::Report => reports::answer(member, &request).await,
-        Route::Authors if method != Method::POST => not_allowed(&Method::POST),
-        Route::Authors => authors::answer(member, request.body()),
         // As in etcd, without the header `Allow`.
         Route::Leases | Route::LeasesBatch | Route::LeasesInternal if method != Method::POST => {
             error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed")

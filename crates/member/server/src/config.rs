@@ -204,6 +204,9 @@ pub struct Config {
     /// `--feature-gates`: all of them, for the metrics.
     #[serde(skip)]
     pub features: Vec<Feature>,
+    /// All flags as `cairn settings` shows them.
+    #[serde(skip)]
+    pub flags: FlagValues,
     /// Set only by `cairn dev`.
     #[serde(skip)]
     pub switches: Option<std::sync::Arc<crate::controls::Switches>>,
@@ -214,6 +217,17 @@ pub struct Config {
     #[serde(skip)]
     #[default(1)]
     pub shards: usize,
+}
+
+/// The flags that have an effect, each with one value and without secrets.
+#[derive(Clone, Default)]
+pub struct FlagValues(pub Vec<api::cairnpb::Setting>);
+
+/// The values are left out, since the other fields of [`Config`] have them.
+impl std::fmt::Debug for FlagValues {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("FlagValues")
+    }
 }
 
 /// The destination and the sampling of traces.

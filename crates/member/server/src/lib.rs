@@ -95,15 +95,15 @@ pub use backups::scheduled::{BackupHealth, ScheduledBackups, back_up_now, backup
 pub use bootstrap::first_start::founders;
 pub use bootstrap::supervisors::supervisor_warning;
 pub use bootstrap::{Opened, StartError, open};
-pub use calls::authors::{find_authors, find_renewers};
+pub use calls::authors::AuthorQuery;
 pub use calls::log::{Log, LogRequest};
-pub use calls::reports::{ReportError, Reports};
+pub use calls::reports::{Process, ReportError, Reports};
 pub use calls::serve_peers;
 pub use certificates::{certificates, unread_revocation_list, unsafe_keys};
 pub use compaction::defragment::{Defragmentations, defragment};
 pub use compaction::free_space::{disk_free, disks_free};
 pub use compaction::kept_history::kept_history;
-pub use config::{Backups, ClusterState, Compression, Config, Feature, Traces};
+pub use config::{Backups, ClusterState, Compression, Config, Feature, FlagValues, Traces};
 pub use duties::backups::LAST_UPLOAD;
 pub use duties::calls::versions::respond as answer_version;
 pub use duties::membership::ChangeError;

@@ -139,6 +139,11 @@ impl Member {
         &self.config
     }
 
+    /// The settings that clients can notice, each as `name=value`.
+    pub fn client_settings(&self) -> Vec<String> {
+        api::settings::noticed_by_clients(&self.config.flags.0, self.replication.is_replica())
+    }
+
     /// The status of the background jobs.
     pub fn jobs(&self) -> &Jobs {
         &self.jobs

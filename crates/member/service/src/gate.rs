@@ -84,7 +84,7 @@ fn needs_keys(method: Method) -> bool {
             false
         }
         RoleAdd | RoleGet | RoleList | RoleDelete | RoleGrantPermission | RoleRevokePermission => false,
-        Overview | BackUp | Permissions | Members | Moment | Top | Curves => false,
+        Overview | BackUp | Permissions | Members | Moment | Top | Curves | Settings => false,
         PromoteReplica | ChangeTenant | HealthCheck | HealthList | HealthWatch => false,
     }
 }

@@ -109,12 +109,12 @@ function health(causes, words, members) {
  * @param {Cause} cause
  * @param {MemberReport[]} members
  */
-function entry({ problem: { name, severity, subject, text, command }, reporters, details = [] }, members) {
-  // Every member reports a blocked repair, whose subject is the damaged one.
-  const place = members.map(nameOf).find((one) => one === subject) ?? reporters[0];
+function entry({ problem: { name, severity, subject, text, command }, reporters, subjects = [], details = [] }, members) {
+  const place = subjects[0] ?? reporters[0];
   const urls = members.find((member) => nameOf(member) === place)?.client_urls;
-  // A member that sends no report is listed as the reporter of that.
-  const witnesses = reporters.join() === subject ? '' : `reported by ${reporters.join(', ')}`;
+  // The healthy members that report a slow or dead one are not named beside it.
+  const witnesses = subjects.length ? '' : `reported by ${reporters.join(', ')}`;
+  const about = subjects.join(', ') || subject;
   const largest = h('a', { href: address('keys', '', { by: 'size' }) }, 'Show what occupies the space');
   return h(
     'li',
@@ -124,7 +124,7 @@ function entry({ problem: { name, severity, subject, text, command }, reporters,
       { class: 'title' },
       h('span', { class: 'badge' }, severity),
       h('b', {}, name),
-      subject && h('span', {}, subject),
+      about && h('span', {}, about),
       h('span', { class: 'faint' }, witnesses),
     ),
     ...[text, ...details].map((line) => h('p', {}, ...withCode(line))),
@@ -183,6 +183,7 @@ function replicaTree(members) {
       brief(replica.lag ?? 0),
       source?.name ?? (replica.source_id ? id(replica.source_id) : 'none'),
       count(replica.watchers),
+      replica.cairn_version ?? 'unknown',
       h('code', {}, replica.client_urls?.join(' ') ?? ''),
     ];
     const followers = sorted.filter((other) => other.source_id === replica.id);
@@ -202,6 +203,7 @@ function replicaTree(members) {
         ['Lag', 'number'],
         ['Source', 'wide'],
         ['Watchers', 'number wide'],
+        ['Version', 'wide'],
         ['Client URLs', 'wide'],
       ],
       rows,

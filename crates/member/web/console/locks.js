@@ -3,7 +3,7 @@
 import { call, session } from './api.js';
 import { ago, empty, h, table } from './dom.js';
 import { FORMATS } from './formats.js';
-import { client } from './log.js';
+import { client, unknownAuthors } from './log.js';
 import { revokeButton } from './revoke.js';
 import { address, duration, id, name, visible } from './text.js';
 
@@ -11,9 +11,10 @@ import { address, duration, id, name, visible } from './text.js';
 export const locks = {
   title: () => 'Locks and elections',
   every: () => 2,
+  command: () => ({ words: ['cairn', 'locks'] }),
   show: async (_place, signal) => {
     /** @type {import('./messages').Locks} */
-    const { locks = [], more } = await call('inspect/locks', { limit: 100 }, signal);
+    const { locks = [], more, unreachable = [] } = await call('inspect/locks', { limit: 100 }, signal);
     const title = h('h1', {}, 'Locks and elections');
     if (!locks.length)
       return [title, empty('No locks are held', 'Acquire one with ', h('code', {}, 'cairn lock maintenance'))];
@@ -49,6 +50,7 @@ export const locks = {
       title,
       h('div', { class: 'locks' }, list),
       !session.writes && h('p', { class: 'faint' }, 'Read-only. To revoke a lease, start the member with ', flag),
+      ...unknownAuthors(unreachable),
       more && h('p', { class: 'faint' }, 'Only the first 100 locks are listed.'),
     ];
   },

@@ -33,6 +33,7 @@ const HEARTBEATS = '/registry/leases/ /registry/masterleases/ /registry/events/'
 const conditions = (set) => ({
   namespace: set.get('namespace') ?? '',
   exclude: set.get('exclude') ?? '',
+  author: set.get('author') ?? '',
   only: set.get('only') === 'deletions' ? 'deletions' : '',
 });
 
@@ -44,10 +45,11 @@ export const log = {
   title: ({ at }) => `Log ${name(at)}`.trim(),
   every: () => 3,
   command: ({ at, set }) => {
-    const { namespace, exclude, only } = conditions(set);
+    const { namespace, exclude, author, only } = conditions(set);
     const flags = [
       ...(namespace ? ['--namespace', encode(namespace)] : []),
       ...split(exclude).flatMap((prefix) => ['--exclude', prefix]),
+      ...(author ? ['--author', encode(author)] : []),
       ...(only ? ['--deletions'] : []),
     ];
     return { words: ['cairn', 'log', ...flags], operands: at ? [at] : [] };
@@ -55,7 +57,7 @@ export const log = {
   show: async ({ at, set }, signal) => {
     const newest = Number(set.get('to')) || 0;
     const chosen = conditions(set);
-    const { namespace, exclude, only } = chosen;
+    const { namespace, exclude, author, only } = chosen;
     const filter = Object.values(chosen).some(Boolean)
       ? {
           namespace,
@@ -64,14 +66,15 @@ export const log = {
           root: rootOf(at),
         }
       : undefined;
-    const { entries, next, compacted, unreachable } = await read(at, filter, newest, !set.has('each'), signal);
+    const { entries, next, compacted, unreachable, unknown } = await read(at, filter, author, newest, !set.has('each'), signal);
     const form = searchForm(
       [
         ['Kubernetes namespace', namespace],
         ['Exclude prefixes', exclude],
+        ['Author', author],
         ['Prefix', at],
       ],
-      ([namespace, exclude, prefix]) => address('log', prefix, { namespace, exclude, only }),
+      ([namespace, exclude, author, prefix]) => address('log', prefix, { namespace, exclude, author, only }),
     );
     hasKubernetes ||= [at, ...entries.map(({ prefix = '' }) => atob(prefix))].some((key) => OF_KUBERNETES.test(key));
     form.firstElementChild?.toggleAttribute('hidden', !hasKubernetes && !namespace);
@@ -103,15 +106,18 @@ export const log = {
         next > 0 && h('a', { href: address('log', at, { ...kept, to: String(next) }) }, 'Older'),
       ),
       !next && compacted > 0 && h('p', { class: 'faint' }, `Revisions up to ${count(compacted)} are compacted.`),
-      unreachable.size > 0 &&
-        h(
-          'p',
-          { class: 'faint' },
-          `The clients that made some changes may be unknown. No response from: ${[...unreachable].join(', ')}.`,
-        ),
+      unknown > 0 && h('p', { class: 'faint' }, `Not listed: ${counted(unknown, 'change')} with an unknown author.`),
+      ...unknownAuthors([...unreachable]),
     ];
   },
 };
+
+/**
+ * A note for each member or replica that could not be asked for the authors of its writes.
+ * @param {string[]} unreachable Each is a name and a reason.
+ */
+export const unknownAuthors = (unreachable) =>
+  unreachable.map((one) => h('p', { class: 'faint' }, `Some clients may be unknown. No response from ${visible(one)}.`));
 
 /**
  * Kubernetes' --etcd-prefix, as `cairn log` takes it from its prefix. Empty for the default.
@@ -122,20 +128,25 @@ const rootOf = (prefix) => ('/registry/'.startsWith(prefix.slice(0, 10)) ? '' : 
 /**
  * @param {string} prefix
  * @param {object | undefined} filter
+ * @param {string} author The only user or IP address whose changes are wanted; empty for all.
  * @param {number} newest 0 for the current revision.
  * @param {boolean} folds
  * @param {AbortSignal} signal
  */
-async function read(prefix, filter, newest, folds, signal) {
+async function read(prefix, filter, author, newest, folds, signal) {
   const range = prefix ? { key: btoa(prefix), range_end: btoa(prefixEnd(prefix)) } : {};
-  const page = { entries: /** @type {Row[]} */ ([]), next: newest, compacted: 0, unreachable: new Set() };
+  const page = { entries: /** @type {Row[]} */ ([]), next: newest, compacted: 0, unreachable: new Set(), unknown: 0 };
   const add = folds ? folding(page.entries) : (/** @type {Row} */ entry) => page.entries.push(entry);
   for (let sent = 0; sent < REQUESTS && page.entries.length < ENTRIES && (!sent || page.next); sent++) {
     const request = { ...range, filter, to_revision: page.next, limit: sent ? FURTHER : ENTRIES };
     /** @type {import('./messages').Log} */
     const response = await call('inspect/log', request, signal);
     const rest = response.entries ?? [];
-    while (rest.length && page.entries.length < ENTRIES) add(/** @type {LogEntry} */ (rest.shift()));
+    while (rest.length && page.entries.length < ENTRIES) {
+      const entry = /** @type {LogEntry} */ (rest.shift());
+      if (!author || [entry.author?.user, entry.author?.address].includes(author)) add(entry);
+      else if (!entry.author && !entry.lease_expired) page.unknown++;
+    }
     page.next = Number(rest[0]?.revision ?? response.next_revision ?? 0);
     page.compacted = Number(response.compact_revision ?? 0);
     for (const member of response.unreachable ?? []) page.unreachable.add(member);

@@ -9,6 +9,7 @@ import { keys } from './keys.js';
 import { lease, leases } from './leases.js';
 import { locks } from './locks.js';
 import { log } from './log.js';
+import { settings } from './settings.js';
 import { signIn } from './signin.js';
 import { tenants } from './tenants.js';
 import { address, id, place as placeOf } from './text.js';
@@ -18,7 +19,7 @@ import { users } from './users.js';
 /** @typedef {import('./messages').Place} Place */
 
 /** @type {Record<string, import('./messages').Screen>} */
-const SCREENS = { cluster, tenants, keys, key, log, top, leases, lease, locks, users };
+const SCREENS = { cluster, tenants, keys, key, log, top, leases, lease, locks, users, settings };
 
 /** The screens with an entry of their own, and those that belong to it. */
 const ENTRIES = {
@@ -29,6 +30,7 @@ const ENTRIES = {
   leases: 'Leases',
   locks: 'Locks',
   users: 'Users',
+  settings: 'Settings',
 };
 const BELONGS = /** @type {Record<string, string>} */ ({ tenants: 'cluster', key: 'keys', lease: 'leases' });
 

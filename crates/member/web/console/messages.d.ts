@@ -61,6 +61,7 @@ export interface Problem {
 export interface Cause {
   problem: Problem;
   reporters: string[];
+  subjects?: string[];
   details?: string[];
 }
 
@@ -103,6 +104,7 @@ export interface Replica {
   is_current?: boolean;
   watchers?: string;
   silence?: number;
+  cairn_version?: string;
 }
 
 export interface MemoryBudget {
@@ -266,6 +268,20 @@ export interface Lease {
 export interface Locks {
   locks?: { name?: string; waiters?: Waiter[]; acquired_time?: string }[];
   more?: boolean;
+  unreachable?: string[];
+}
+
+export interface Setting {
+  name: string;
+  default_value?: string;
+  values: { value?: string; processes: string[] }[];
+  differs?: boolean;
+}
+
+export interface Settings {
+  settings?: Setting[];
+  processes: string[];
+  missing?: string[];
 }
 
 export interface Waiter {

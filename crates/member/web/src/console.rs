@@ -29,7 +29,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The files by their names, with their types.
 #[rustfmt::skip]
-const FILES: [(&str, &str, &str); 34] = [
+const FILES: [(&str, &str, &str); 35] = [
     ("", HTML, include_str!("../console/index.html")),
     ("icon.svg", "image/svg+xml", include_str!("../console/icon.svg")),
     ("style.css", "text/css; charset=utf-8", include_str!("../console/style.css")),
@@ -55,6 +55,7 @@ const FILES: [(&str, &str, &str); 34] = [
     ("log.js", SCRIPT, include_str!("../console/log.js")),
     ("main.js", SCRIPT, include_str!("../console/main.js")),
     ("revoke.js", SCRIPT, include_str!("../console/revoke.js")),
+    ("settings.js", SCRIPT, include_str!("../console/settings.js")),
     ("signin.js", SCRIPT, include_str!("../console/signin.js")),
     ("sizes.js", SCRIPT, include_str!("../console/sizes.js")),
     ("syntax.js", SCRIPT, include_str!("../console/syntax.js")),

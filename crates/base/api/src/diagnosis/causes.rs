@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Report, all, dial_failure, leader, overviews};
+use super::{Report, all, dial_failure, leader, overviews, subjects};
 use crate::cairnpb::{Cause, Problem};
 use crate::etcdserverpb::AlarmType;
 use crate::problems::{Kind, Severity};
@@ -57,15 +57,15 @@ pub fn causes(reports: &[Report]) -> Vec<Cause> {
 
 struct Entry<'a> {
     problem: Problem,
-    /// The members that it is about, if it is one of [`OF_PEER`].
-    peers: BTreeSet<String>,
+    /// See [`subjects`].
+    subjects: BTreeSet<String>,
     reporters: Vec<&'a str>,
     details: Vec<String>,
 }
 
 impl<'a> Entry<'a> {
     fn new(problem: Problem, reporters: Vec<&'a str>) -> Self {
-        Entry { problem, peers: BTreeSet::new(), reporters, details: Vec::new() }
+        Entry { problem, subjects: BTreeSet::new(), reporters, details: Vec::new() }
     }
 
     fn is(&self, kinds: &[Kind]) -> bool {
@@ -73,11 +73,13 @@ impl<'a> Entry<'a> {
     }
 
     fn line(&self) -> String {
-        format!("{}: {}", self.reporters.join(", "), self.problem.text)
+        let subjects = Vec::from_iter(self.subjects.iter().map(String::as_str));
+        let names = if subjects.is_empty() { &self.reporters } else { &subjects };
+        format!("{}: {}", names.join(", "), self.problem.text)
     }
 
     fn finish(self) -> Cause {
-        let Entry { mut problem, reporters, details, .. } = self;
+        let Entry { mut problem, subjects, reporters, details } = self;
         // etcd's problems have no command, and its unknown errors no severity.
         problem.severity = problem.rank().name().to_owned();
         if problem.command.is_empty() {
@@ -88,7 +90,15 @@ impl<'a> Entry<'a> {
             problem: Some(problem),
             reporters: reporters.into_iter().map(str::to_owned).collect(),
             details,
+            subjects: subjects.into_iter().collect(),
         }
+    }
+}
+
+impl Cause {
+    /// The names under which it is listed: its subjects, or else its reporters.
+    pub fn names(&self) -> &[String] {
+        if self.subjects.is_empty() { &self.reporters } else { &self.subjects }
     }
 }
 
@@ -97,17 +107,17 @@ fn is_among(problem: &Problem, kinds: &[Kind]) -> bool {
 }
 
 /// What tells a problem from others of its name, and whether the texts of further reporters add facts.
-fn identity(reporter: &str, problem: &Problem, reports: &[Report]) -> (String, bool) {
+fn identity(problem: &Problem, subjects: &[&str], reports: &[Report]) -> (String, bool) {
     let subject = problem.subject.as_str();
     let is_link = || reports.iter().any(|one| one.name == subject && one.is_up(reports));
     if is_among(problem, &SHARED) {
         (String::new(), false)
     } else if is_among(problem, &[Kind::SecretDiffers, Kind::DataDiffers]) {
         (String::new(), true)
-    } else if subject.is_empty() {
+    } else if subject.is_empty() || problem.is(Kind::SettingsDiffer) {
         (problem.text.clone(), false)
     } else if is_among(problem, &[Kind::MemberDisconnected, Kind::BadLink]) && is_link() {
-        (format!("{} {}", reporter.min(subject), reporter.max(subject)), true)
+        (subjects.join(" "), true)
     } else {
         (subject.to_owned(), !is_among(problem, &OF_PEER) && !problem.is(Kind::TenantNearlyFull))
     }
@@ -121,16 +131,19 @@ fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
     let mut places: BTreeMap<(String, Severity, String), usize> = BTreeMap::new();
     let (mut found, mut shown) = (Vec::new(), BTreeSet::new());
     for (reporter, problem) in problems {
-        let (identity, adds_facts) = identity(reporter, &problem, reports);
+        let subjects = subjects(reporter, &problem, reports);
+        let (identity, adds_facts) = identity(&problem, &subjects, reports);
         let at = *places.entry((problem.name.clone(), problem.rank(), identity)).or_insert(found.len());
         let is_new_text = shown.insert((at, problem.text.clone()));
         if at == found.len() {
             found.push(Entry::new(problem.clone(), Vec::new()));
         } else if adds_facts && is_new_text {
-            found[at].details.push(format!("{reporter}: {}", problem.text));
+            // A text about another process names that process itself.
+            let head = if subjects.is_empty() { format!("{reporter}: ") } else { String::new() };
+            found[at].details.push(head + &problem.text);
         }
         let entry = &mut found[at];
-        entry.peers.extend(is_among(&problem, &OF_PEER).then_some(problem.subject));
+        entry.subjects.extend(subjects.into_iter().map(str::to_owned));
         if let Err(place) = entry.reporters.binary_search(&reporter) {
             entry.reporters.insert(place, reporter);
         }
@@ -141,7 +154,7 @@ fn merged<'a>(reports: &[Report<'a>]) -> Vec<Entry<'a>> {
 /// Adds why a member has sent no overview: to the entry about its connection, or else as an entry of its own.
 fn add_silence<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[Report]) {
     let Err(why) = report.said else { return };
-    let is_about = |one: &Entry| one.peers.contains(report.name);
+    let is_about = |one: &Entry| one.is(&OF_PEER) && one.subjects.contains(report.name);
     let is_disconnected = |one: &Entry| is_about(one) && one.is(&[Kind::MemberDisconnected]);
     if !report.is_up(reports) {
         // The links of a member that hangs stall before they close.
@@ -156,7 +169,8 @@ fn add_silence<'a>(found: &mut Vec<Entry<'a>>, report: &Report<'a>, reports: &[R
         true => Problem { text: why.to_owned(), ..Problem::default() },
         false => Kind::MemberDown.with(why),
     };
-    found.push(Entry::new(problem.about(report.name), vec![report.name]));
+    let subjects = BTreeSet::from([report.name.to_owned()]);
+    found.push(Entry { subjects, ..Entry::new(problem.about(report.name), vec![report.name]) });
 }
 
 /// Names the members that have reached their quota, if there are several.

@@ -32,21 +32,28 @@ pub fn lag(replica: &Replica) -> String {
     if replica.lag < 1.0 { format!("{:.0} ms", replica.lag * 1e3) } else { format!("{:.1} s", replica.lag) }
 }
 
-/// The problems of the replicas that have sent none of the overviews, each with the replica's name.
-pub(super) fn problems<'a>(overviews: &[&'a OverviewResponse]) -> Vec<(&'a str, Problem)> {
+/// The newest reports of the replicas that have sent none of the overviews.
+pub(super) fn unasked<'a>(overviews: &[&'a OverviewResponse]) -> Vec<&'a Replica> {
     let has_responded = |id| overviews.iter().any(|one| one.header.unwrap_or_default().member_id == id);
-    let others = newest(overviews).into_values().filter(|replica| !has_responded(replica.id));
+    newest(overviews).into_values().filter(|replica| !has_responded(replica.id)).collect()
+}
+
+/// The problems of the [`unasked`] replicas, each with the replica's name.
+pub(super) fn problems<'a>(overviews: &[&'a OverviewResponse]) -> Vec<(&'a str, Problem)> {
     let of_one = |replica: &'a Replica| {
-        let late =
-            (!replica.is_current).then(|| match replica.applied_index == 0 && replica.silence < SILENT {
-                true => "This replica is fetching its data.".to_owned(),
-                false => format!(
-                    "This replica is {} behind the cluster. It is stopped, disconnected or slow.",
-                    lag(replica)
-                ),
-            });
-        let late = late.map(|text| Kind::ReplicaBehind.with(text));
-        late.into_iter().chain(replica.problems.clone()).map(|one| (replica.name.as_str(), one))
+        let name = replica.name.as_str();
+        let late = (!replica.is_current).then(|| match replica.silence {
+            SILENT.. => format!(
+                "Replica {name} has not reported to its source for {:.0} s. It is stopped or disconnected.",
+                replica.silence
+            ),
+            _ if replica.applied_index == 0 => format!("Replica {name} is fetching its data."),
+            _ => {
+                format!("Replica {name} is {} behind the cluster. It is disconnected or slow.", lag(replica))
+            }
+        });
+        let late = late.map(|text| Kind::ReplicaBehind.with(text).about(name));
+        late.into_iter().chain(replica.problems.clone()).map(move |one| (name, one))
     };
-    others.flat_map(of_one).collect()
+    unasked(overviews).into_iter().flat_map(of_one).collect()
 }

@@ -27,7 +27,7 @@ fn shown(overviews: &[OverviewResponse]) -> Vec<String> {
     let lines = causes(&reports).into_iter().map(|cause| {
         let problem = cause.problem.unwrap_or_default();
         assert!(!problem.command.is_empty() && !problem.severity.is_empty(), "{problem:?}");
-        let head = format!("{} {}: {}", problem.name, cause.reporters.join(","), problem.text);
+        let head = format!("{} {}: {}", problem.name, cause.names().join(","), problem.text);
         [vec![head], cause.details].concat().join(" | ")
     });
     lines.collect()
@@ -80,7 +80,7 @@ fn an_absent_member_is_one_entry_also_before_its_links_close() {
     let stalled = || Kind::BadLink.with("stalls").about("m3");
     assert_eq!(
         shown(&[member(1, 1, vec![lost("m3")]), member(2, 1, vec![lost("m3")])]),
-        ["MemberDisconnected m1,m2: m3 is lost | m3: silent (peer URL URL)"]
+        ["MemberDisconnected m3: m3 is lost | m3: silent (peer URL URL)"]
     );
     assert_eq!(shown(&[1, 2].map(|id| member(id, 1, vec![stalled()]))), ["MemberDown m3: silent"]);
 }
@@ -92,7 +92,82 @@ fn a_cut_link_is_one_entry_with_both_directions() {
     let found = shown(&[first, member(2, 3, vec![lost("m1")]), member(3, 3, Vec::new())]);
     let [link] = &found[..] else { panic!("{found:?}") };
     assert!(link.contains("from m1 to m2 is down, although both run (no route)"), "{link}");
-    assert!(link.contains("| m2: The link from m2 to m1"), "{link}");
+    assert!(link.contains("| The link from m2 to m1"), "{link}");
+    assert!(link.starts_with("MemberDisconnected m1,m2: "), "{link}");
+}
+
+/// The overviews of three members. Each pair is a member and a peer of which it reports the problem.
+fn reporting(kind: Kind, links: &[(u64, u64)]) -> [OverviewResponse; 3] {
+    [1, 2, 3].map(|id| {
+        let peers = links.iter().filter(|(from, _)| *from == id).map(|(_, to)| to);
+        let text = |to: &u64| format!("link {} {}", id.min(*to), id.max(*to));
+        member(id, 1, peers.map(|to| kind.with(text(to)).about(format!("m{to}"))).collect())
+    })
+}
+
+#[test]
+fn the_member_with_the_most_faulty_links_is_their_subject_whichever_ends_report_them() {
+    let views = [(1, 3), (3, 1), (2, 3), (3, 2)];
+    for kind in [Kind::BadLink, Kind::MemberDisconnected, Kind::SecretDiffers] {
+        for chosen in 1..16 {
+            let links = Vec::from_iter((0..4).filter(|at| chosen >> at & 1 == 1).map(|at| views[at]));
+            let expected = match (chosen & 3 != 0, chosen & 12 != 0) {
+                (true, true) => "m3",
+                (true, false) => "m1,m3",
+                _ => "m2,m3",
+            };
+            let found = shown(&reporting(kind, &links));
+            let head = format!("{} {expected}: ", kind.name());
+            assert!(matches!(&found[..], [one] if one.starts_with(&head)), "{links:?}: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn the_problem_of_a_slow_member_is_filed_under_that_member_alone() {
+    let overviews = reporting(Kind::BadLink, &[(1, 3), (2, 3), (3, 1)]);
+    let report = |(own, name)| Report { id: 0, name, peer_urls: &[], said: Ok(own), is_reachable: true };
+    let reports = Vec::from_iter(overviews.iter().zip(["m1", "m2", "m3"]).map(report));
+    assert_eq!(["m1", "m2", "m3"].map(|name| filed_under(name, &reports).len()), [0, 0, 1]);
+    let problem = &filed_under("m3", &reports)[0];
+    assert!(problem.subject == "m3" && problem.text.contains("its links to m1 and m2"), "{problem:?}");
+}
+
+#[test]
+fn a_setting_differs_once_nothing_has_started_for_ten_minutes() {
+    let settings = |value: u32| vec![format!("max-txn-ops={value}")];
+    // The value and the uptime of m1, m2, m3 and a replica.
+    for (processes, expected) in [
+        ([(128, 600), (128, 600), (128, 600), (128, 600)], ""),
+        ([(128, 600), (128, 600), (256, 600), (128, 600)], "m3"),
+        ([(256, 600), (128, 600), (128, 600), (128, 600)], "m1"),
+        ([(128, 600), (128, 600), (128, 600), (256, 600)], "r1"),
+        ([(256, 599), (128, 9_000), (128, 9_000), (128, 9_000)], ""),
+        ([(256, 900), (256, 300), (128, 9_000), (128, 9_000)], ""),
+        ([(128, 600), (128, 600), (128, 600), (256, 599)], ""),
+        // A replica that keeps restarting hides no difference between members.
+        ([(128, 600), (256, 600), (128, 600), (128, 1)], "m2"),
+    ] {
+        let [members @ .., (value, uptime)] = processes;
+        let replica = Replica {
+            id: 9,
+            name: "r1".to_owned(),
+            is_current: true,
+            uptime,
+            client_settings: settings(value),
+            ..Replica::default()
+        };
+        let overview = |(id, (value, uptime)): (u64, (u32, i64))| OverviewResponse {
+            clock: uptime * 1_000,
+            client_settings: settings(value),
+            replicas: vec![replica.clone()],
+            ..member(id, 1, Vec::new())
+        };
+        let found = shown(&Vec::from_iter((1..).zip(members).map(overview)));
+        let head = format!("{} {expected}: --max-txn-ops is 256 on {expected}", Kind::SettingsDiffer.name());
+        assert_eq!(found.len(), usize::from(!expected.is_empty()), "{processes:?}: {found:?}");
+        assert!(found.iter().all(|one| one.starts_with(&head)), "{processes:?}: {found:?}");
+    }
 }
 
 #[test]
@@ -151,5 +226,6 @@ fn a_replica_that_is_gone_is_a_problem_unless_it_was_replaced() {
         replica(6, "other", 0.0),
     ];
     let overview = OverviewResponse { name: "joined".to_owned(), replicas, ..OverviewResponse::default() };
-    assert_eq!(Vec::from_iter(replicas::problems(&[&overview]).into_iter().map(|(name, _)| name)), ["gone"]);
+    let problems = replicas::problems(&[&overview]);
+    assert_eq!(Vec::from_iter(problems.iter().map(|(_, one)| one.subject.as_str())), ["gone"]);
 }

@@ -96,6 +96,9 @@ pub struct OverviewResponse {
     /// As `AuthStatus` returns it, but without an entry in the log.
     #[prost(uint64, tag = "90")]
     pub auth_revision: u64,
+    /// The settings that clients can notice, each as "name=value". Empty from Cairn 0.8.0.
+    #[prost(string, repeated, tag = "91")]
+    pub client_settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// An occurrence of one of the problems in docs/monitoring.md.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -106,7 +109,7 @@ pub struct Problem {
     /// "critical", "error" or "warning".
     #[prost(string, tag = "2")]
     pub severity: ::prost::alloc::string::String,
-    /// The name of the member, tenant or job that it is about, if there can be several.
+    /// The name of the member, replica, tenant or job that it is about, if there can be several.
     #[prost(string, tag = "3")]
     pub subject: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
@@ -505,6 +508,10 @@ pub struct Cause {
     /// What the other problems add, a line each.
     #[prost(string, repeated, tag = "3")]
     pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The members and replicas that have the problem: the slow member, the dead replica, or both ends of one link. Empty if the
+    /// problem is that of its reporters, or of the whole cluster.
+    #[prost(string, repeated, tag = "4")]
+    pub subjects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MemberReport {
@@ -745,7 +752,7 @@ pub struct LogResponse {
     /// Only later revisions are listed.
     #[prost(int64, tag = "4")]
     pub compact_revision: i64,
-    /// Members that could not be asked for authors. Empty if every entry has its author.
+    /// Members and replicas that could not be asked for authors, each as "name: reason". Empty if every entry has its author.
     #[prost(string, repeated, tag = "5")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether `filter` was applied. The commands of 0.7.0 require it.
@@ -825,6 +832,9 @@ pub struct LocksResponse {
     pub locks: ::prost::alloc::vec::Vec<Lock>,
     #[prost(bool, tag = "3")]
     pub more: bool,
+    /// As in `LogResponse`.
+    #[prost(string, repeated, tag = "4")]
+    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lock {
@@ -867,7 +877,7 @@ pub struct TopRequest {
     /// 20 if 0.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// Adds up all members, which this member asks over the peer port.
+    /// Adds up all members and replicas, which this process asks over the peer port.
     #[prost(bool, tag = "3")]
     pub whole_cluster: bool,
 }
@@ -977,6 +987,105 @@ pub struct Replica {
     /// False if its peer URL is on the loopback interface, so that it only serves readers.
     #[prost(bool, tag = "12")]
     pub is_standby: bool,
+    /// This field and the next ones are absent if the replica, or a source that has passed on its report, runs Cairn 0.8.0.
+    #[prost(string, tag = "13")]
+    pub cairn_version: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "14")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For how many seconds it had run when it made this report.
+    #[prost(int64, tag = "15")]
+    pub uptime: i64,
+    /// As in `OverviewResponse`.
+    #[prost(string, repeated, tag = "16")]
+    pub client_settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettingsRequest {
+    /// Compares all members and replicas, which this process asks over the peer port.
+    #[prost(bool, tag = "1")]
+    pub whole_cluster: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SettingsResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// Every flag that has an effect, in the order of their names.
+    #[prost(message, repeated, tag = "2")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+    /// The names of the members and replicas that are included, and for each other one its name and the reason.
+    #[prost(string, repeated, tag = "3")]
+    pub processes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "4")]
+    pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Setting {
+    /// The flag, without dashes.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub default_value: ::prost::alloc::string::String,
+    #[prost(enumeration = "setting::Comparison", tag = "3")]
+    pub comparison: i32,
+    /// The most common value comes first.
+    #[prost(message, repeated, tag = "4")]
+    pub values: ::prost::alloc::vec::Vec<SettingValue>,
+    /// Whether the processes differ, by `comparison`.
+    #[prost(bool, tag = "5")]
+    pub differs: bool,
+}
+/// Nested message and enum types in `Setting`.
+pub mod setting {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Comparison {
+        Value = 0,
+        /// A path, of which only matters whether it is set.
+        Presence = 1,
+        /// Each process has its own value, as with names and URLs.
+        None = 2,
+    }
+    impl Comparison {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Value => "VALUE",
+                Self::Presence => "PRESENCE",
+                Self::None => "NONE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "VALUE" => Some(Self::Value),
+                "PRESENCE" => Some(Self::Presence),
+                "NONE" => Some(Self::None),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettingValue {
+    /// As on the command line; "***" for a secret.
+    #[prost(string, tag = "1")]
+    pub value: ::prost::alloc::string::String,
+    /// The names of the members and replicas that have this value.
+    #[prost(string, repeated, tag = "2")]
+    pub processes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Fence {
@@ -1642,6 +1751,28 @@ pub mod inspect_client {
             let path = http::uri::PathAndQuery::from_static("/cairnpb.Inspect/Curves");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("cairnpb.Inspect", "Curves"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The settings that are in force, without secrets. It does not wait for the leader.
+        pub async fn settings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SettingsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SettingsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::MessageCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/cairnpb.Inspect/Settings");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("cairnpb.Inspect", "Settings"));
             self.inner.unary(req, path, codec).await
         }
         /// Turns this replica into a cluster of one member, or takes a step of a planned promotion. It needs no quorum.

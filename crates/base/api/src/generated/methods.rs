@@ -57,6 +57,7 @@ Log "cairnpb.Inspect" "Log" Unary crate::cairnpb::LogRequest => crate::cairnpb::
 Locks "cairnpb.Inspect" "Locks" Unary crate::cairnpb::LocksRequest => crate::cairnpb::LocksResponse;
 Top "cairnpb.Inspect" "Top" Unary crate::cairnpb::TopRequest => crate::cairnpb::TopResponse;
 Curves "cairnpb.Inspect" "Curves" Unary crate::cairnpb::CurvesRequest => crate::cairnpb::CurvesResponse;
+Settings "cairnpb.Inspect" "Settings" Unary crate::cairnpb::SettingsRequest => crate::cairnpb::SettingsResponse;
 PromoteReplica "cairnpb.Inspect" "PromoteReplica" Unary crate::cairnpb::PromoteReplicaRequest => crate::cairnpb::PromoteReplicaResponse;
 ChangeTenant "cairnpb.Inspect" "ChangeTenant" Unary crate::cairnpb::ChangeTenantRequest => crate::cairnpb::ChangeTenantResponse;
 Campaign "v3electionpb.Election" "Campaign" Unary crate::v3electionpb::CampaignRequest => crate::v3electionpb::CampaignResponse;

@@ -29,9 +29,9 @@ const TIMELINE: Flag = text("timeline", "ID of the timeline in the backups, if t
 const LOG: &str = r#"Lists the revisions that changed keys with a prefix, the newest first, each with
 its author and the command that undoes it.
 
-A member remembers the authors of the last 100,000 writes that it served, until
-it restarts. It cannot list compacted revisions, unless it keeps them with
---keep-history.
+Each member and replica remembers the authors of the last 100,000 writes that it
+served, until it restarts. Backups have the users, but no addresses. A member
+cannot list compacted revisions, unless it keeps them with --keep-history.
 
 With --backup-url, the command lists the changes in the backups, and needs no
 running cluster. It names each period whose changes the backups lack. It needs
@@ -39,6 +39,7 @@ room for a copy of the database in $TMPDIR, and leaves no file there."#;
 
 const LOG_EXAMPLE: &str = r#"  cairn log /shop/ --since "10 minutes ago"
   cairn log --namespace shop --deletions
+  cairn log --author ann --since 1h
   cairn log /shop/ --since yesterday --backup-url s3://bucket/path
   cairn log --follow --exclude /registry/leases/"#;
 
@@ -112,6 +113,7 @@ pub(crate) static COMMANDS: &[Command] = &[
             ),
             short('f', switch("follow", "print the oldest first, and wait for new changes")),
             switch("deletions", "only revisions that deleted a key"),
+            text("author", "only changes by this user, or from this IP address"),
             TENANT,
             NAMESPACE,
             KIND,

@@ -4,9 +4,11 @@ mod agreement;
 mod budget;
 mod check;
 pub(crate) mod linearizability;
+mod locks;
 mod problems;
 mod promote;
 mod replicas;
+mod settings;
 mod standbys;
 mod status;
 mod tenant;
@@ -103,6 +105,8 @@ pub(crate) static COMMANDS: &[Command] = &[
         run: Some(Run::Client(|call| Box::pin(top::top(call)))),
         ..Command::NONE
     },
+    locks::COMMAND,
+    settings::COMMAND,
     Command {
         usage: "du [prefix]",
         group: group::CLUSTER,

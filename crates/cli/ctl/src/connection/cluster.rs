@@ -14,21 +14,22 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use api::UnaryRequest;
+use api::cairnpb::Replica;
 use api::etcdserverpb::{ResponseHeader, StatusRequest};
 use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::landmark::Landmark;
-use super::link::{Doubt, Link, failure, gather, learner_refusal, no_response};
-use super::survey::census::Row;
+use super::link::{Doubt, Link, failure, gather, learner_refusal, no_response, silence};
+use super::survey::census::{Census, Row};
 use super::survey::{Survey, Surveyor};
 use super::twins;
 use crate::base::client::{Error, Settings};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
 use crate::base::output::Output;
-use crate::base::shell;
+use crate::base::{sheet, shell};
 
 /// How long the other endpoints may take to report their cluster ID, once one of them can be used. They also get as long again as
 /// that one took.
@@ -45,10 +46,18 @@ enum Needs {
     Voter,
 }
 
-/// A member of the cluster, with a connection to it or the reason why there is none.
+/// A member or a replica, with a connection to it or the reason why there is none.
 pub(crate) struct Reached {
     pub(crate) name: String,
+    pub(crate) is_replica: bool,
     pub(crate) link: Result<Link, String>,
+}
+
+impl Reached {
+    fn of(row: &Row, survey: &Survey) -> Reached {
+        let is_replica = row.said.as_ref().is_ok_and(|own| own.is_replica);
+        Reached { name: row.name.clone(), is_replica, link: survey.link(row) }
+    }
 }
 
 /// The cluster that a command works on.
@@ -79,6 +88,11 @@ impl Cluster {
     /// As [`Cluster::connect`], for a command that writes.
     pub(crate) async fn connect_to_voter(call: &mut Call) -> Result<Cluster, Failure> {
         Cluster::connect_for(call, Needs::Voter).await
+    }
+
+    /// As [`Cluster::connect`], for a command that reads no keys, and so does not wait for a quorum.
+    pub(crate) async fn connect_without_quorum(call: &mut Call) -> Result<Cluster, Failure> {
+        Cluster::connect_for(call, Needs::Response).await
     }
 
     async fn connect_for(call: &mut Call, needs: Needs) -> Result<Cluster, Failure> {
@@ -295,7 +309,45 @@ impl Cluster {
     /// Connects to each of [`Cluster::rows`].
     pub(crate) async fn reach_all(&self) -> Result<Vec<Reached>, Failure> {
         let (rows, survey) = self.rows().await?;
-        Ok(rows.into_iter().map(|row| Reached { link: survey.link(&row), name: row.name }).collect())
+        Ok(rows.iter().map(|row| Reached::of(row, &survey)).collect())
+    }
+
+    /// Connects to all members, and then to all replicas that they know, each group by name. The endpoint in use can be a replica.
+    pub(crate) async fn reach_everyone(&self) -> Result<Vec<Reached>, Failure> {
+        // This replaces a broken connection.
+        self.ask(StatusRequest {}).await.map_err(failure)?;
+        let survey = self.surveyor.glance_at_all(self.link()).await?;
+        let Census { members, replicas, .. } = &survey.census;
+        let mut all = Vec::from_iter(members.iter().chain(replicas).map(|row| Reached::of(row, &survey)));
+        let overviews =
+            Vec::from_iter(members.iter().chain(replicas).filter_map(|row| row.said.as_ref().ok()));
+        let reported = api::diagnosis::replicas::newest(&overviews).into_values();
+        let unnamed = reported.filter(|one| replicas.iter().all(|row| row.listed.id != one.id));
+        all.extend(join_all(unnamed.map(|replica| self.reach_replica(replica))).await);
+        all.sort_by(|one, other| (one.is_replica, &one.name).cmp(&(other.is_replica, &other.name)));
+        Ok(all)
+    }
+
+    /// Connects to a replica at one of its client URLs. A URL such as `localhost` can lead to any process, so the IDs decide.
+    pub(crate) async fn reach_replica(&self, replica: &Replica) -> Reached {
+        let took = self.link().took;
+        // A replica that reports to its source is not frozen, but it can be far away.
+        let limit = took + self.surveyor.grace(took) * if replica.is_current { 2 } else { 1 };
+        let attempts = replica.client_urls.iter().map(|url| async move {
+            let opened = timeout(limit, self.surveyor.open(url, None)).await.map_err(|_| silence(url))?;
+            let link = opened.map_err(|failure| failure.message.unwrap_or_default())?;
+            match (link.header().cluster_id, link.header().member_id) == (self.id, replica.id) {
+                true => Ok(link),
+                false => Err(format!(
+                    "from this machine, its client URL {url} leads to another process: add an address that \
+                     reaches this replica to --endpoints"
+                )),
+            }
+        });
+        let results = gather(attempts, Result::is_ok, |_| Duration::ZERO).await;
+        let link = results.into_iter().flatten().min_by_key(Result::is_err);
+        let link = link.unwrap_or_else(|| Err("it advertises no client URL".to_owned()));
+        Reached { name: sheet::name(&replica.name), is_replica: true, link }
     }
 
     /// Runs a request for each member at once. The result is none for a member that is much slower than the fastest.

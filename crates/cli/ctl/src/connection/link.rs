@@ -298,6 +298,10 @@ pub(crate) fn is_unknown_call(error: &Error) -> bool {
 /// The error of a request, with advice where there is some.
 pub(crate) fn failure(error: Error) -> Failure {
     let message = match &error {
+        // etcd lacks the whole service.
+        Error::Refused(status) if status.message().starts_with("unknown method") => {
+            "this server does not support the command: it runs an older release"
+        }
         _ if is_unknown_call(&error) => "this member does not support the command: it runs etcd",
         _ if error.is(api::Error::UserEmpty) => "authentication is on: log in, for example with --user root",
         _ if error.is(api::Error::PermissionDenied) => "permission denied: this command needs the role root",

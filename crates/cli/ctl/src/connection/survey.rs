@@ -94,7 +94,7 @@ impl Surveyor {
         // Even a patient command waits for one quorum only.
         let confirmed = gather(confirming, |result| *result == Ok(true), |took| GRACE + 3 * took).await;
         confirmed.into_iter().flatten().try_for_each(|result| result.map(drop))?;
-        self.complete(opened, None).await
+        self.complete(opened, None, true).await
     }
 
     /// Adds the next step to the failure of a survey, if nothing listens at the named endpoints. No process is left to report that.
@@ -108,18 +108,33 @@ impl Surveyor {
         failure
     }
 
-    /// Surveys without a request that needs a quorum, from the given anchor if there is one.
+    /// Surveys without a request that needs a quorum, from the given anchor if there is one. If that anchor is a replica, the
+    /// members are not visited: a command that works on a replica has no use for them.
     pub(crate) async fn glance(&self, anchor: Option<Link>) -> Result<Survey, Failure> {
+        let leaves_replica = anchor.is_none();
+        self.glance_from(anchor, leaves_replica).await
+    }
+
+    /// As [`Surveyor::glance`], but visits the members from a replica too.
+    pub(crate) async fn glance_at_all(&self, anchor: Link) -> Result<Survey, Failure> {
+        self.glance_from(Some(anchor), true).await
+    }
+
+    async fn glance_from(&self, anchor: Option<Link>, leaves_replica: bool) -> Result<Survey, Failure> {
         let mut opened = self.open_named().await;
         let address = anchor.as_ref().map(|link| link.endpoint.clone());
         opened.extend(address.clone().zip(anchor.map(Ok)));
         opened.values_mut().flatten().for_each(|link| link.has_quorum = false);
-        self.complete(opened, address).await
+        self.complete(opened, address, leaves_replica).await
     }
 
-    async fn complete(&self, mut opened: Opened, anchor: Option<String>) -> Result<Survey, Failure> {
+    async fn complete(
+        &self,
+        mut opened: Opened,
+        anchor: Option<String>,
+        leaves_replica: bool,
+    ) -> Result<Survey, Failure> {
         let mut visits = self.visit_all(&mut opened).await;
-        let is_given = anchor.is_some();
         let Some(address) = anchor.or_else(|| census::anchor(&visits).map(str::to_owned)) else {
             return Err(no_response(opened.into_values().filter_map(Result::err).collect()));
         };
@@ -135,8 +150,7 @@ impl Surveyor {
         mark_twins(&anchor, &reports, &opened, &mut visits).await;
 
         let first = Census::of(&address, &own, &visits, &reports);
-        // A command that works on a replica has no use for the members.
-        let needs_members = !is_given || !own.is_replica();
+        let needs_members = leaves_replica || !own.is_replica();
         let missing = first.members.into_iter().filter(|row| needs_members && row.absence.is_some());
         let (mut addresses, mut distant) = (BTreeSet::from_iter(opened.keys().cloned()), BTreeSet::new());
         for Row { listed, .. } in missing {

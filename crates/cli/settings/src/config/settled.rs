@@ -21,7 +21,7 @@ const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 
 /// The quota for `--quota-backend-bytes=0`.
-const DEFAULT_QUOTA: i128 = 2 * 1024 * 1024 * 1024;
+pub(super) const DEFAULT_QUOTA: i128 = 2 * 1024 * 1024 * 1024;
 /// Larger requests are known to cause trouble.
 const RECOMMENDED_REQUEST_BYTES: u64 = 10 * 1024 * 1024;
 const NANOS_PER_HOUR: i64 = 3_600_000_000_000;

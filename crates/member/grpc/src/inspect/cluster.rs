@@ -1,33 +1,40 @@
-//! Views of the whole cluster. The member that serves the request asks its peers in parallel, and names those that did not report.
+//! Views of the whole cluster. The process that serves the request asks the others in parallel, and names those that did not report.
+//!
+//! A new view is a kind of report, an arm in [`report_to_peers`], and a call of [`ask_all`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::cairnpb::{
-    MemberReport, MembersRequest, MembersResponse, OverviewResponse, TopRequest, TopResponse, TopRow,
+    MemberReport, MembersRequest, MembersResponse, OverviewRequest, OverviewResponse, TopRequest,
+    TopResponse, TopRow,
 };
 use api::diagnosis::{self, Report};
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use prost::Message;
-use server::{Member, ReportError, Reports};
+use server::{Member, Process, ReportError, Reports};
 use service::Call;
 use tonic::Status;
 
-use super::{overview, top};
+use super::{overview, settings, top};
 use crate::load::Load;
 use crate::record::Observers;
 
-/// The first byte of a request to a peer. A `TopRequest` follows the second.
+/// The kinds of reports. A request to a peer is this byte, and then the kind's request message.
 const OVERVIEW: u8 = 1;
 const TOP: u8 = 2;
+pub(super) const SETTINGS: u8 = 3;
 
 /// Each member contributes at least so many rows to the sum.
 const ROWS_PER_MEMBER: u32 = 1_000;
 
 /// Those of a report on a new connection, with TCP's and TLS's handshakes and the proof of the cluster secret.
 const ROUND_TRIPS: u32 = 6;
+
+/// The round trip that is assumed between a replica and another process, which do not measure it: that between continents.
+const FAR: Duration = Duration::from_millis(250);
 
 /// Makes the member respond to the requests of this module.
 pub(crate) fn report_to_peers(member: &Member, observers: Arc<Observers>) {
@@ -37,6 +44,7 @@ pub(crate) fn report_to_peers(member: &Member, observers: Arc<Observers>) {
             let request = TopRequest::decode(request).ok()?;
             Some(top::top(member, &observers.load, request).ok()?.encode_to_vec())
         }
+        (&SETTINGS, _) => Some(settings::of(member).encode_to_vec()),
         _ => None,
     });
 }
@@ -48,19 +56,90 @@ pub(super) fn peer_timeout(member: &Member, call: &Call) -> Duration {
     timeout_within(member.config().duties.election_timeout + ROUND_TRIPS * longest.unwrap_or_default(), left)
 }
 
+/// How long a call waits for one member or replica.
+pub(super) fn timeout_for(member: &Member, call: &Call, process: &Process) -> Duration {
+    if !member.replication.is_replica() && member.cluster().members.contains_key(&process.id) {
+        return peer_timeout(member, call);
+    }
+    let left = call.deadline.map(|deadline| deadline.saturating_sub(member.now()));
+    timeout_within(member.config().duties.election_timeout + ROUND_TRIPS * FAR, left)
+}
+
 /// Half of the caller's time is left for the response. A busy peer gets a second in any case.
 fn timeout_within(wanted: Duration, left: Option<Duration>) -> Duration {
     wanted.min(left.unwrap_or(Duration::MAX) / 2).max(Duration::from_secs(1))
 }
 
+/// The reports of one kind from the whole cluster.
+pub(super) struct Gathered<R> {
+    /// Each with the name of its process, in the order of the names.
+    pub(super) reports: Vec<(String, R)>,
+    /// The members and replicas that have sent none, each as `name: reason`.
+    pub(super) missing: Vec<String>,
+}
+
+/// Asks all other members and replicas for a report of this kind, and adds `own`. It needs no quorum.
+pub(super) async fn ask_all<R: Message + Default>(
+    member: &Member,
+    call: &Call,
+    kind: u8,
+    request: &impl Message,
+    own: R,
+) -> Gathered<R> {
+    let members = Process::other_members(member);
+    let ask =
+        |process: Process| async move { (fetch(member, call, &process, kind, request).await, process.name) };
+    let of_members = join_all(members.clone().into_iter().map(ask));
+    let of_replicas = async {
+        let sources = members.iter().filter(|one| may_be_connected(member, one));
+        join_all(replicas(member, call, sources).await.into_iter().map(ask)).await
+    };
+    let (of_members, of_replicas) = join(of_members, of_replicas).await;
+    let mut all = Gathered { reports: vec![(member.config().duties.name.clone(), own)], missing: Vec::new() };
+    for (result, name) in of_members.into_iter().chain(of_replicas) {
+        match result {
+            Ok(report) => all.reports.push((name, report)),
+            Err(error) => all.missing.push(format!("{name}: {error}")),
+        }
+    }
+    all.reports.sort_by(|(one, _), (other, _)| one.cmp(other));
+    all
+}
+
+/// False for a member to which this member has no connection. A replica keeps none, so it cannot tell.
+pub(super) fn may_be_connected(member: &Member, other: &Process) -> bool {
+    member.replication.is_replica() || member.active_since(other.id).is_some()
+}
+
+/// The other replicas that follow this process or one of `sources`, directly or not. Each source knows only its own followers.
+pub(super) async fn replicas(
+    member: &Member,
+    call: &Call,
+    sources: impl Iterator<Item = &Process>,
+) -> Vec<Process> {
+    let request = &OverviewRequest {};
+    let mut fetching = Vec::new();
+    for source in sources {
+        fetching.push(fetch::<OverviewResponse>(member, call, source, OVERVIEW, request));
+    }
+    let name = member.config().duties.name.clone();
+    let own = OverviewResponse { name, replicas: server::replicas(member), ..OverviewResponse::default() };
+    let fetched = join_all(fetching).await;
+    let overviews = Vec::from_iter(fetched.iter().flatten().chain([&own]));
+    let others = diagnosis::replicas::newest(&overviews).into_values().filter(|one| one.id != member.id());
+    others.map(|replica| Process::replica(member, replica)).collect()
+}
+
 async fn fetch<R: Message + Default>(
     member: &Member,
-    id: u64,
-    request: Bytes,
     call: &Call,
+    process: &Process,
+    kind: u8,
+    request: &impl Message,
 ) -> Result<R, ReportError> {
+    let body = Bytes::from([vec![kind], request.encode_to_vec()].concat());
     let token = call.credentials.token.as_deref();
-    let report = Reports::fetch(member, id, request, token, peer_timeout(member, call)).await?;
+    let report = Reports::fetch(member, process, body, token, timeout_for(member, call, process)).await?;
     R::decode(report).map_err(|error| ReportError::Unexpected(error.to_string()))
 }
 
@@ -88,7 +167,7 @@ pub(crate) async fn members(
         if id == member.id() {
             return Ok(server::report(member, overview::of).await);
         }
-        fetch(member, id, Bytes::from_static(&[OVERVIEW]), call).await
+        fetch(member, call, &Process::member(&cluster.members[&id]), OVERVIEW, &OverviewRequest {}).await
     };
     let ids: Vec<u64> = cluster.members.keys().copied().collect();
     let overviews = join_all(ids.into_iter().map(overview)).await;
@@ -127,20 +206,9 @@ pub(super) async fn top_of_all(
     request: TopRequest,
 ) -> Result<TopResponse, Status> {
     let each = TopRequest { by: request.by, limit: request.limit.max(ROWS_PER_MEMBER), whole_cluster: false };
-    let mut reports = vec![top::top(member, load, each)?];
-    let body = Bytes::from([vec![TOP], each.encode_to_vec()].concat());
-    let cluster = member.cluster();
-    let is_peer = |id: &u64| *id != member.id() && !member.replication.is_replica();
-    let peers: Vec<u64> = cluster.members.keys().copied().filter(is_peer).collect();
-    let fetched = peers.clone().into_iter().map(|id| fetch::<TopResponse>(member, id, body.clone(), call));
-    let mut missing = Vec::new();
-    for (id, report) in peers.into_iter().zip(join_all(fetched).await) {
-        match (report, cluster.members[&id].name.as_str()) {
-            (Ok(report), _) => reports.push(report),
-            (Err(error), "") => missing.push(format!("{id:x}: {error}")),
-            (Err(error), name) => missing.push(format!("{name}: {error}")),
-        }
-    }
+    let own = top::top(member, load, each)?;
+    let Gathered { reports, missing } = ask_all(member, call, TOP, &each, own).await;
+    let reports = Vec::from_iter(reports.into_iter().map(|(_, report)| report));
     let mut sum = add_up(&reports, each.limit as usize);
     sum.rows.truncate(top::limit(&request));
     Ok(TopResponse { header: Some(member.header(0)), missing, ..sum })

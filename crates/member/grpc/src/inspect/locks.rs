@@ -8,9 +8,10 @@ use api::cairnpb::{Lock, LocksResponse, Waiter};
 use bytes::Bytes;
 use lease::LeaseId;
 use mvcc::{KeyInfo, KeyRange, RangeQuery, ReadError, Store};
-use server::Member;
+use server::{AuthorQuery, Member};
 use service::Call;
 
+use super::authors::Search;
 use super::ttls;
 
 /// The most sessions that are gathered.
@@ -22,19 +23,22 @@ const VALUES: usize = 1 << 20;
 /// The most authors that are looked up.
 const AUTHORS: usize = 1_000;
 
-/// Fills in the clients that created the keys, or else those that renew their leases; those of the holders first.
-pub(super) async fn add_authors(member: &Member, token: Option<&str>, locks: &mut [Lock]) {
+/// Fills in the clients that created the keys, or else those that renew their leases; those of the holders first. Returns the
+/// processes that could not be asked.
+pub(super) async fn add_authors(member: &Member, call: &Call, locks: &mut [Lock]) -> Vec<String> {
     let holders = locks.iter().filter_map(|lock| lock.waiters.first());
     let others = locks.iter().flat_map(|lock| lock.waiters.iter().skip(1));
     let asked = Vec::from_iter(holders.chain(others).take(AUTHORS));
     let revisions = Vec::from_iter(asked.iter().map(|one| one.create_revision));
-    let (authors, _) = server::find_authors(member, &revisions, token).await;
+    let mut search = Search::new(member, call);
+    let authors = search.find(&AuthorQuery::writers(member, revisions)).await;
     let unknown = asked.iter().filter(|one| !authors.contains_key(&one.create_revision));
     let leases = BTreeSet::from_iter(unknown.map(|one| one.lease));
-    let renewers = server::find_renewers(member, Vec::from_iter(leases), token).await;
+    let renewers = search.find(&AuthorQuery::renewers(member, Vec::from_iter(leases))).await;
     for waiter in locks.iter_mut().flat_map(|lock| &mut lock.waiters) {
         waiter.author = authors.get(&waiter.create_revision).or(renewers.get(&waiter.lease)).cloned();
     }
+    search.unreachable()
 }
 
 /// Fills in the remaining times that only the leader knows, those of the holders first.
@@ -80,7 +84,7 @@ pub(super) fn of(member: &Member, prefix: &Bytes, limit: usize) -> Result<LocksR
             acquired_time: acquired.and_then(|revision| member.moments().written(revision)).unwrap_or(0),
         });
     }
-    Ok(LocksResponse { header: Some(member.header(revision)), locks, more })
+    Ok(LocksResponse { header: Some(member.header(revision)), locks, more, unreachable: Vec::new() })
 }
 
 /// The first revision at which the key of revision `created` was the oldest below a name. None if that is compacted.

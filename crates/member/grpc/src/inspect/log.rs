@@ -1,13 +1,14 @@
-//! The `Log` RPC: the entries of [`changes`], with the times and the authors that the members remember.
+//! The `Log` RPC: the entries of [`changes`], with the times and the authors that members and replicas remember.
 
 use std::sync::Arc;
 
 use api::cairnpb::{LogRequest, LogResponse};
 use api::error::Error as Etcd;
-use server::Member;
+use server::{AuthorQuery, Member};
 use service::Call;
 use tonic::Status;
 
+use super::authors::Search;
 use super::{ANSWER, apart, flow, limit};
 use crate::status;
 
@@ -45,10 +46,10 @@ pub(crate) async fn log(
     }
     let by_clients = response.entries.iter().filter(|entry| !entry.lease_expired);
     let revisions: Vec<i64> = by_clients.map(|entry| entry.revision).collect();
-    let (mut authors, unreachable) =
-        server::find_authors(member, &revisions, call.credentials.token.as_deref()).await;
+    let mut search = Search::new(member, call);
+    let mut authors = search.find(&AuthorQuery::writers(member, revisions)).await;
     for entry in &mut response.entries {
         entry.author = authors.remove(&entry.revision);
     }
-    Ok(LogResponse { header: Some(member.header(current)), unreachable, ..response })
+    Ok(LogResponse { header: Some(member.header(current)), unreachable: search.unreachable(), ..response })
 }

@@ -81,6 +81,7 @@ fn figures(member: &Member, with_progress: bool) -> OverviewResponse {
         process: member.peers().process(),
         lists_problems: true,
         auth_revision: member.auth().revision(),
+        client_settings: member.client_settings(),
         ..OverviewResponse::default()
     }
 }

@@ -308,7 +308,7 @@ fn about_other_data(member: &Member, id: u64, consequence: &str) -> Problem {
     let fact = format!("Member {} has different data from the other members{consequence}.", name(member, id));
     let removal = duties::joining::removal(&member.cluster(), id);
     let by_hand = format!("run {removal}, and add the member again with an empty data directory");
-    let problem = Kind::DataDiffers.with(fact);
+    let problem = Kind::DataDiffers.with(fact).about(name(member, id));
     match member.config().duties.auto_repair {
         true => problem.instead(format!(
             "If all members have --auto-repair, the member repairs itself. Otherwise {by_hand}."
@@ -402,7 +402,7 @@ fn about_peer(member: &Member, overview: &OverviewResponse, peer: &Peer) -> Opti
             ),
         };
         return Some(Kind::MemberDisconnected.with(format!(
-            "Member {who} is not connected to this one: it does not run, or cannot be reached{error}. Start it, or make it reachable at its peer URL {urls}.{removal}"
+            "Member {who} is not connected: it does not run, or cannot be reached{error}. Start it, or make it reachable at its peer URL {urls}.{removal}"
         )));
     }
     if member.has_bad_link(peer.id) {

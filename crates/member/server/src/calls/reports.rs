@@ -1,5 +1,5 @@
-//! Reports that a member fetches from its peers, so that its console shows the whole cluster. Only Cairn knows this request;
-//! other members respond with 404.
+//! Reports that a member or a replica fetches from the others, so that its console shows the whole cluster. Only Cairn knows
+//! this request; etcd responds with 404.
 //!
 //! The bodies are opaque here: the gRPC layer registers the function that produces a report.
 
@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use api::cairnpb::Replica;
 use bytes::Bytes;
 use duties::calls::{CLUSTER_ID, hex};
 use go::page::{error, not_allowed, reply};
@@ -15,17 +16,32 @@ use peer::client::{self, ClientError};
 
 use super::PROTOBUF;
 use crate::member::Member;
+use crate::replicas::checks::is_local;
 
 const REPORT: &str = api::access::Route::Report.path();
 
 /// The member that a request is meant for. Another one may have taken over its address.
 const MEMBER_ID: HeaderName = HeaderName::from_static("x-cairn-member-id");
 
+/// The body of Cairn's 404, which tells a release without some kind of report from etcd.
+const UNKNOWN_KIND: &str = "unknown kind of report";
+
 type Reporter = Arc<dyn Fn(&Member, Bytes) -> Option<Vec<u8>> + Send + Sync>;
 
 /// Produces this member's reports, and fetches those of its peers.
 #[derive(Default)]
 pub struct Reports(OnceLock<Reporter>);
+
+/// Another member or replica of the cluster.
+#[derive(Clone, Debug)]
+pub struct Process {
+    /// Its ID.
+    pub id: u64,
+    /// Its name, or its ID in hexadecimal if it has never started.
+    pub name: String,
+    /// Its peer URLs, or why it cannot be asked.
+    urls: Result<Vec<String>, ReportError>,
+}
 
 /// Why a peer's report is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +52,12 @@ pub enum ReportError {
     Unreachable(String),
     /// The peer is etcd.
     Unsupported,
+    /// The peer is a release of Cairn that lacks this kind of report.
+    TooOld,
+    /// The replica's peer URL has not arrived with its report.
+    UrlUnknown,
+    /// The replica's peer URL does not lead to it from another machine.
+    Loopback,
     /// The peer could not verify that the user has the role root.
     Forbidden,
     /// Another member, or a member of another cluster, has the peer's address.
@@ -50,6 +72,12 @@ impl fmt::Display for ReportError {
             Self::TimedOut => f.write_str("no response in time"),
             Self::Unreachable(reason) => write!(f, "cannot connect: {reason}"),
             Self::Unsupported => f.write_str("runs etcd, which cannot report these details"),
+            Self::TooOld => f.write_str("runs an older release of Cairn, which cannot report these details"),
+            Self::UrlUnknown => f.write_str("not asked, because this replica or its source runs Cairn 0.8.0"),
+            Self::Loopback => f.write_str(
+                "not asked, because its peer URL is on the loopback interface: set its --listen-peer-urls to \
+                 an address that the members can reach",
+            ),
             Self::Forbidden => f.write_str(
                 "cannot verify the user: give all members the same cluster secret (ETCD_CLUSTER_SECRET)",
             ),
@@ -67,27 +95,72 @@ impl Reports {
         let _ = self.0.set(Arc::new(reporter));
     }
 
-    /// Asks the peer `id` for a report, for a client with this token. Each of the peer's URLs gets a share of `limit`.
+    /// Asks a process for a report, for a client with this token.
     ///
     /// # Errors
-    /// The error of the last URL.
+    /// The error of its last URL, or why it cannot be asked.
     pub async fn fetch(
         member: &Member,
-        id: u64,
+        process: &Process,
         body: Bytes,
         token: Option<&str>,
         limit: Duration,
     ) -> Result<Bytes, ReportError> {
         let mut request = super::with_token(client::post(REPORT, PROTOBUF, body), token);
-        request.headers_mut().extend([(CLUSTER_ID, hex(member.cluster_id())), (MEMBER_ID, hex(id))]);
-        let urls = member.cluster().members.get(&id).map(|peer| peer.peer_urls.clone()).unwrap_or_default();
+        request.headers_mut().extend([(CLUSTER_ID, hex(member.cluster_id())), (MEMBER_ID, hex(process.id))]);
+        process.send(member, request, limit).await
+    }
+}
+
+impl Process {
+    /// The members other than `member`, by name.
+    pub fn other_members(member: &Member) -> Vec<Process> {
+        let cluster = member.cluster();
+        let others = cluster.members.values().filter(|listed| listed.id != member.id());
+        let mut found = Vec::from_iter(others.map(Process::member));
+        found.sort_by(|one, other| one.name.cmp(&other.name));
+        found
+    }
+
+    /// An entry of the member list.
+    pub fn member(listed: &apply::Member) -> Process {
+        let name = if listed.name.is_empty() { format!("{:x}", listed.id) } else { listed.name.clone() };
+        Process { id: listed.id, name, urls: Ok(listed.peer_urls.clone()) }
+    }
+
+    /// A replica of the cluster of `member`. Its loopback URLs count only if the whole cluster is on one machine.
+    pub fn replica(member: &Member, replica: &Replica) -> Process {
+        let cluster = member.cluster();
+        let taken = || cluster.members.values().flat_map(|listed| &listed.peer_urls);
+        let is_one_machine = taken().all(|url| is_local(url));
+        let is_usable =
+            |url: &&String| !is_local(url) || is_one_machine && taken().all(|other| other != *url);
+        let urls = match Vec::from_iter(replica.peer_urls.iter().filter(is_usable).cloned()) {
+            _ if replica.peer_urls.is_empty() => Err(ReportError::UrlUnknown),
+            urls if urls.is_empty() => Err(ReportError::Loopback),
+            urls => Ok(urls),
+        };
+        Process { id: replica.id, name: replica.name.clone(), urls }
+    }
+
+    /// Returns the body of the first successful response. Each URL gets a share of `limit`.
+    pub(super) async fn send(
+        &self,
+        member: &Member,
+        request: Request<Bytes>,
+        limit: Duration,
+    ) -> Result<Bytes, ReportError> {
+        let urls = self.urls.as_ref().map_err(Clone::clone)?;
         let mut failure = ReportError::Unreachable("it has no peer URL".to_owned());
-        for url in &urls {
+        for url in urls {
             let limit = limit.div_f64(urls.len() as f64);
             let sent = client::send(member.credentials(), url, request.clone(), limit);
             failure = match tokio::time::timeout(limit, sent).await.unwrap_or(Err(ClientError::TimedOut)) {
                 Ok(response) => match response.status() {
                     StatusCode::OK => return Ok(response.into_body()),
+                    StatusCode::NOT_FOUND if response.body().starts_with(UNKNOWN_KIND.as_bytes()) => {
+                        ReportError::TooOld
+                    }
                     StatusCode::NOT_FOUND => ReportError::Unsupported,
                     StatusCode::FORBIDDEN => ReportError::Forbidden,
                     StatusCode::PRECONDITION_FAILED => ReportError::WrongMember,
@@ -116,6 +189,6 @@ pub(super) async fn answer(member: &Arc<Member>, request: &Request<Bytes>) -> Re
     let body = request.body().clone();
     match crate::report(member, move |member| reporter(member, body)).await {
         Some(report) => reply(StatusCode::OK, PROTOBUF, report),
-        None => error(StatusCode::NOT_FOUND, "unknown kind of report"),
+        None => error(StatusCode::NOT_FOUND, UNKNOWN_KIND),
     }
 }

@@ -176,6 +176,7 @@ fn current_values(member: &Member, tenants: &Tenants) -> Registry {
     let to = Readings(Registry::new());
     health(member, &to);
     machine(member, &to);
+    settings(member, &to);
     certificates(member, &to);
     store(member, &to);
     versions(member, &to);
@@ -241,6 +242,17 @@ fn machine(member: &Member, to: &Readings) {
         gauges.with_label_values(&[directory]).set(free as f64);
     }
     to.0.register(Box::new(gauges)).expect("a metric name used once");
+}
+
+/// A replica has no checksum, since it is compared in fewer settings.
+fn settings(member: &Member, to: &Readings) {
+    if !member.replication.is_replica() {
+        to.gauge(
+            "cairn_server_client_settings_checksum",
+            "A checksum of the member's settings that clients can notice; `cairn settings` shows them.",
+            crc32c::crc32c(member.client_settings().join("\n").as_bytes()).into(),
+        );
+    }
 }
 
 /// A member without TLS has none of these.

@@ -342,7 +342,7 @@ fn hidden_by_default(own: &[String], members: &[String]) -> Option<Problem> {
 }
 
 /// Whether a URL means another machine on each machine.
-pub(super) fn is_local(url: &str) -> bool {
+pub(crate) fn is_local(url: &str) -> bool {
     let Some(host) = url.parse::<http::Uri>().ok().and_then(|url| Some(url.host()?.to_owned())) else {
         return false;
     };

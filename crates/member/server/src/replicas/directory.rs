@@ -302,6 +302,8 @@ async fn create_from(
         id: record.id,
         name: config.duties.name.clone(),
         client_urls: config.duties.client_urls.clone(),
+        peer_urls: config.duties.peer_urls.clone(),
+        cairn_version: env!("CARGO_PKG_VERSION").to_owned(),
         ..Replica::default()
     };
     let request = Request { replica: record.id, report: Some(report), ..Request::default() };

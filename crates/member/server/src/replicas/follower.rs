@@ -348,10 +348,18 @@ impl ReplicaHost for Member {
     }
 
     fn details(&self) -> Replica {
-        let (name, client_urls) =
-            (self.config().duties.name.clone(), self.config().duties.client_urls.clone());
+        let settings = &self.config().duties;
         let condition = of(self).condition.lock().clone();
-        Replica { name, client_urls, watchers: self.metrics().watchers.get(), ..condition }
+        Replica {
+            name: settings.name.clone(),
+            client_urls: settings.client_urls.clone(),
+            peer_urls: settings.peer_urls.clone(),
+            cairn_version: env!("CARGO_PKG_VERSION").to_owned(),
+            uptime: self.now().as_secs().cast_signed(),
+            client_settings: self.client_settings(),
+            watchers: self.metrics().watchers.get(),
+            ..condition
+        }
     }
 }
 

@@ -1,18 +1,22 @@
 //! `log`: who changed what, revision by revision. This file reads a cluster's history.
 
+mod author;
 mod backups;
 mod printer;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::cairnpb::{LogEntry, LogFilter, LogRequest, LogResponse};
 
+use self::author::AuthorFilter;
 use self::printer::Printer;
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
+use crate::base::sheet;
 use crate::base::signals::Signals;
 use crate::connection::cluster::Cluster;
+use crate::reading::authors::Unasked;
 use crate::reading::backups::Location;
 use crate::reading::moment::{self, KEEP_HISTORY, Moment, Typed};
 use crate::reading::scope::Scope;
@@ -69,7 +73,13 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     }
     let mut printer = Printer::new(&call, &cluster.output, cluster.flags.clone())?;
     printer.assume_roots(&scope, tenants::known(&cluster).await);
-    let mut reader = Reader { cluster: &cluster, printer, unreachable: BTreeSet::new() };
+    let mut reader = Reader {
+        cluster: &cluster,
+        printer,
+        author: AuthorFilter::of(&call),
+        unasked: Unasked::new(&cluster),
+        unreachable: BTreeSet::new(),
+    };
     let request = LogRequest { to_revision, ..request(&call, &scope) };
     if follows {
         cluster.remember_revision(cluster.revision).await;
@@ -78,6 +88,7 @@ pub(super) async fn log(mut call: Call) -> Result<(), Failure> {
     let end =
         read_back(&mut reader, request.clone(), since, limit(&call), follows.then_some(&mut backlog)).await?;
     backlog.iter().rev().try_for_each(|entry| reader.printer.print(entry))?;
+    reader.author.warn();
     let result = match end {
         End::Compacted(revision) if since.is_some() => Err(compacted(revision)),
         End::Compacted(revision) if !follows => {
@@ -169,13 +180,19 @@ async fn read_back(
     };
     request.from_revision = after.saturating_add(1);
     loop {
-        request.limit = limit.min(PAGE) as u32;
+        request.limit = if reader.author.is_set() { PAGE } else { limit.min(PAGE) } as u32;
         let page = reader.ask(request.clone()).await?;
         for entry in page.entries {
             if (1..not_before).contains(&entry.time) {
                 return Ok(End::Complete);
             }
-            limit = limit.saturating_sub(1);
+            if limit == 0 {
+                return Ok(End::Limit(entry.revision));
+            }
+            if !reader.author.passes(&entry) {
+                continue;
+            }
+            limit -= 1;
             match &mut backlog {
                 Some(backlog) => backlog.push(entry),
                 None => reader.printer.print(&entry)?,
@@ -207,7 +224,9 @@ async fn follow(reader: &mut Reader<'_>, mut request: LogRequest) -> Result<(), 
                 result = Err(gap);
                 request.from_revision = page.compact_revision + 1;
             }
-            page.entries.iter().try_for_each(|entry| reader.printer.print(entry))?;
+            let mut entries = page.entries.iter().filter(|entry| reader.author.passes(entry));
+            entries.try_for_each(|entry| reader.printer.print(entry))?;
+            reader.author.warn();
             if page.next_revision > 0 {
                 request.from_revision = page.next_revision;
                 continue;
@@ -242,22 +261,35 @@ fn compacted(revision: i64) -> Failure {
 struct Reader<'a> {
     cluster: &'a Cluster,
     printer: Printer,
-    /// The members that were reported as unreachable.
+    author: AuthorFilter,
+    unasked: Unasked<'a>,
+    /// The members and replicas that were reported as unreachable.
     unreachable: BTreeSet<String>,
 }
 
 impl Reader<'_> {
     async fn ask(&mut self, request: LogRequest) -> Result<LogResponse, Failure> {
-        let page = match self.cluster.ask(request).await {
+        let mut page = match self.cluster.ask(request.clone()).await {
             Ok(page) => page,
             Err(error) => return Err(moment::out_of_range(self.cluster, error).await),
         };
         self.printer.find_roots(self.cluster, &page.entries).await?;
-        for name in &page.unreachable {
-            if self.unreachable.insert(name.clone()) {
+        for other in self.unasked.ask(&mut page.unreachable, request).await {
+            let mut authors =
+                BTreeMap::from_iter(other.entries.into_iter().map(|one| (one.revision, one.author)));
+            for entry in page.entries.iter_mut().filter(|entry| entry.author.is_none()) {
+                entry.author = authors.remove(&entry.revision).flatten();
+            }
+        }
+        let lacks_author = page.entries.iter().any(|entry| entry.author.is_none() && !entry.lease_expired);
+        for process in page.unreachable.iter().filter(|_| lacks_author) {
+            let (name, why) = process.split_once(": ").unwrap_or((process, "no response"));
+            if self.unreachable.insert(name.to_owned()) {
                 eprintln!(
-                    "Cannot get the authors of writes from member {name}, so the writes that it served are \
-                     listed without an author."
+                    "Cannot get the authors of writes from {} ({}), so the writes that it served are listed \
+                     without an author.",
+                    sheet::name(name),
+                    sheet::name(why)
                 );
             }
         }

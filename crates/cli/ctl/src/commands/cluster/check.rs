@@ -434,10 +434,10 @@ fn clocks(members: &[&Member]) -> Finding {
 async fn certificates(call: &Call, members: &[Member]) -> Finding {
     let presented = join_all(members.iter().map(|member| member.link.client.certificate_end())).await;
     let uses_tls = presented.iter().any(Option::is_some);
-    let (mut times, mut known, mut unreported) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut served, mut known, mut unreported) = (Vec::new(), Vec::new(), Vec::new());
     for (Member { name, overview, .. }, presented) in members.iter().zip(presented) {
         let reported = overview.certificates.as_ref().map_or(&[][..], |all| &all.expiries);
-        times.extend(reported.iter().map(|one| one.time));
+        served.extend(reported.iter().map(|one| (one.time, format!("{} on {name}", one.description))));
         // A proxy can present another one.
         let other = presented.filter(|time| reported.iter().all(|one| one.time != *time));
         known.extend(other.map(|time| (time, format!("certificate at the client address of {name}"))));
@@ -448,9 +448,16 @@ async fn certificates(call: &Call, members: &[Member]) -> Finding {
         tls::Settings { cert_file: file("cert"), trusted_ca_file: file("cacert"), ..Default::default() };
     let own = tls::CertificateFiles::of(&own).expiries(now());
     known.extend(own.iter().map(|one| (one.time, format!("command's own {one}"))));
-    let mut seen = match known.iter().map(|(time, _)| *time).chain(times).min() {
-        Some(first) => format!("the earliest expiry is {}", sheet::time(first)),
-        None => "clients connect without TLS".to_owned(),
+    let describe =
+        |(time, name): &(i64, String)| format!("{}, of the {}", sheet::time(*time), sheet::name(name));
+    let of_servers = served.iter().chain(&known[..known.len() - own.len()]).min();
+    let mut seen = match (served.iter().chain(&known).min(), of_servers) {
+        // An operator who has renewed the members' certificates looks for their new date.
+        (Some(first), Some(other)) if first.0 < other.0 => {
+            format!("the earliest expiry is {}; on the members it is {}", describe(first), describe(other))
+        }
+        (_, Some(first)) | (Some(first), None) => format!("the earliest expiry is {}", describe(first)),
+        (None, None) => "clients connect without TLS".to_owned(),
     };
     if !unreported.is_empty() {
         seen += &format!("; peer certificates and CAs are not reported by {}", unreported.join(", "));

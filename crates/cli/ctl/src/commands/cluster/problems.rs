@@ -1,5 +1,7 @@
 //! The [diagnosis] of a survey's rows, for `status` and `check cluster`.
 
+use std::collections::BTreeSet;
+
 use api::cairnpb::{Cause, OverviewResponse, Problem};
 pub(super) use api::diagnosis::lacks_revocations;
 use api::diagnosis::{self, Report};
@@ -35,25 +37,29 @@ pub(super) fn causes(rows: &[Row]) -> Vec<Cause> {
 
 /// Each problem once, with the names of those that have it, the worst first.
 pub(super) fn of(rows: &[Row]) -> Vec<(String, Problem)> {
-    let mut found: Vec<(String, Problem)> = Vec::new();
-    for (name, problem) in diagnosis::all(&reports(rows)).into_iter().filter(|(_, one)| is_shown(one)) {
+    let reports = reports(rows);
+    let mut found: Vec<(BTreeSet<String>, Problem)> = Vec::new();
+    for (reporter, problem) in diagnosis::all(&reports).into_iter().filter(|(_, one)| is_shown(one)) {
+        let subjects = diagnosis::subjects(reporter, &problem, &reports);
+        let names = if subjects.is_empty() { vec![reporter] } else { subjects };
+        let names = BTreeSet::from_iter(names.into_iter().map(str::to_owned));
         // Members measure a tenant at different moments.
         let is_same = |known: &Problem| match problem.is(Kind::TenantNearlyFull) {
             true => (&known.name, &known.subject) == (&problem.name, &problem.subject),
             false => (&known.text, known.rank()) == (&problem.text, problem.rank()),
         };
         match found.iter_mut().find(|(_, known)| is_same(known)) {
-            Some((names, _)) => *names += &format!(", {name}"),
-            None => found.push((name.to_owned(), problem)),
+            Some((known, _)) => known.extend(names),
+            None => found.push((names, problem)),
         }
     }
     found.sort_by_key(|(_, problem)| problem.rank());
-    found
+    found.into_iter().map(|(names, problem)| (Vec::from_iter(names).join(", "), problem)).collect()
 }
 
-/// The problems of one of `rows`.
-pub(super) fn of_member(row: &Row, rows: &[Row]) -> Vec<Problem> {
-    diagnosis::of_member(&report(row), &reports(rows)).into_iter().filter(is_shown).collect()
+/// The problems that are listed under the member or replica with this name.
+pub(super) fn filed_under(name: &str, rows: &[Row]) -> Vec<Problem> {
+    diagnosis::filed_under(name, &reports(rows)).into_iter().filter(is_shown).collect()
 }
 
 pub(super) fn answers(asked: &[Row]) -> impl Iterator<Item = &OverviewResponse> {

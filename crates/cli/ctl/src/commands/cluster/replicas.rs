@@ -4,8 +4,33 @@ use std::collections::BTreeMap;
 
 use api::cairnpb::{OverviewResponse, Replica};
 use api::diagnosis::replicas::{lag, newest};
+use futures_util::future::join_all;
 
+use super::problems::answers;
 use crate::base::sheet::{self, Sheet};
+use crate::connection::cluster::Cluster;
+use crate::connection::survey::census::Row;
+
+/// Asks the running replicas for their versions, where the reports in `rows` lack them. Cairn 0.8.0 neither sends a replica's
+/// version nor passes it on, and an upgrade begins with the replicas.
+pub(super) async fn add_versions(cluster: &Cluster, rows: &mut [Row]) {
+    let tree = Tree::new(answers(rows));
+    let lacking = tree.reports().filter(|one| one.is_current && one.cairn_version.is_empty());
+    let asked = lacking.map(async |replica| {
+        let named = answers(rows).find(|own| own.header.unwrap_or_default().member_id == replica.id);
+        let version = match named {
+            Some(own) => own.cairn_version.clone(),
+            None => cluster.reach_replica(replica).await.link.ok()?.overview().await.ok()?.cairn_version,
+        };
+        Some((replica.id, version))
+    });
+    let versions = BTreeMap::from_iter(join_all(asked).await.into_iter().flatten());
+    for replica in rows.iter_mut().flat_map(|row| &mut row.said).flat_map(|own| &mut own.replicas) {
+        if let Some(version) = versions.get(&replica.id) {
+            replica.cairn_version.clone_from(version);
+        }
+    }
+}
 
 /// All replicas that the overviews name, each by its newest report.
 pub(super) struct Tree<'a> {
@@ -46,7 +71,8 @@ impl<'a> Tree<'a> {
 
     /// None if there are no replicas.
     pub(super) fn table(&self) -> Option<Sheet> {
-        let mut table = Sheet::new(&[" replica", " address", " source", "lag", "watchers", " state"]);
+        let mut table =
+            Sheet::new(&[" replica", " address", " source", "lag", "watchers", " version", " state"]);
         for (depth, replica) in self.ordered() {
             let of_replica = self.find(replica.source_id).map(|source| source.name.as_str());
             let source = match of_replica.or(self.members.get(&replica.source_id).copied()) {
@@ -60,6 +86,11 @@ impl<'a> Tree<'a> {
                 source,
                 lag(replica),
                 sheet::number(replica.watchers),
+                if replica.cairn_version.is_empty() {
+                    "unknown".to_owned()
+                } else {
+                    sheet::name(&replica.cairn_version)
+                },
                 if replica.is_current { "current" } else { "not current" }.to_owned(),
             ]);
         }

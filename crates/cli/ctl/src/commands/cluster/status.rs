@@ -11,7 +11,7 @@ use when::Time;
 use super::agreement::Agreement;
 use super::budget::Budgets;
 use super::problems::{answers, encryption, leader};
-use super::replicas::Tree;
+use super::replicas::{self, Tree};
 use super::{standbys, tenant};
 use crate::base::command::Call;
 use crate::base::failure::{ERROR, Failure};
@@ -36,6 +36,7 @@ pub(super) async fn status(mut call: Call) -> Result<(), Failure> {
     let Census { members, replicas, names_member, findings } = &survey.census;
     let mut rows = [&members[..], replicas].concat();
     let untested = standbys::examine(&cluster.settings, &mut rows).await;
+    replicas::add_versions(&cluster, &mut rows).await;
     let agreement = Agreement::of(&survey).await;
     agreement.correct_advice(&mut rows);
     let findings = &[&agreement.findings[..], findings].concat();
@@ -388,7 +389,9 @@ fn problems(asked: &[Row], findings: &[Finding], outage: Option<&str>, connectio
 
 /// A cause with its details, and with its command unless that is this one or is in the text. A command of Cairn gets the flags of
 /// `connection`, or it would act on the default endpoint.
-fn entry(Cause { problem, reporters, details }: Cause, connection: &str) -> String {
+fn entry(cause: Cause, connection: &str) -> String {
+    let names = cause.names().join(", ");
+    let Cause { problem, details, .. } = cause;
     let Problem { name, severity, text, command, .. } = problem.unwrap_or_default();
     let tag = if name.is_empty() { String::new() } else { format!(" [{severity}: {name}]") };
     let details = String::from_iter(details.iter().map(|line| format!("\n  - {line}")));
@@ -402,15 +405,18 @@ fn entry(Cause { problem, reporters, details }: Cause, connection: &str) -> Stri
         }
         _ => (text, format!("\n  Run: {line}")),
     };
-    format!("{}: {text}{tag}{details}{command}", reporters.join(", "))
+    format!("{names}: {text}{tag}{details}{command}")
 }
 
 /// An entry for each row, with its findings among the advice, and an error for each other finding.
 fn json(rows: &[Row], findings: &[Finding]) -> String {
     let mut asked = rows.to_vec();
     for row in &mut asked {
-        let problems = super::problems::of_member(row, rows);
+        let problems = super::problems::filed_under(&row.name, rows);
         if let Ok(own) = &mut row.said {
+            for replica in own.replicas.iter_mut().filter(|one| rows.iter().all(|row| row.name != one.name)) {
+                replica.problems = super::problems::filed_under(&replica.name, rows);
+            }
             own.advice = problems.iter().map(|one| one.text.clone()).collect();
             own.problems = problems;
         }
@@ -471,7 +477,7 @@ mod tests {
             let asked = [member(1, version, on_leader), member(2, "1", on_follower)];
             assert!(backups(&asked).contains(line), "{line}");
             assert_eq!(
-                problems(&asked, &[], None, "").contains("- m2: This member has --backup-url"),
+                problems(&asked, &[], None, "").contains("- m1: The leader m1 writes no backups"),
                 on_follower && !on_leader
             );
         }

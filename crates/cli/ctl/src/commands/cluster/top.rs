@@ -179,11 +179,16 @@ pub(super) async fn top(mut call: Call) -> Result<(), Failure> {
     }
     let request = TopRequest { by: by.into(), limit: ROWS, ..TopRequest::default() };
     let page = Page { cluster: &cluster, request, head, limit };
-    let mut members = cluster.reach_all().await?;
+    let mut members = cluster.reach_everyone().await?;
     if call.flags.is_set("once") {
         let merged = page.read(&mut members).await?;
         page.print(&merged, text)?;
-        return merged.shortfall().map_or(Ok(()), |missing| Err(Failure::new(ERROR, missing)));
+        let Some(missing) = merged.shortfall() else { return Ok(()) };
+        if members.iter().any(|one| !one.is_replica && one.link.is_err()) {
+            return Err(Failure::new(ERROR, missing));
+        }
+        eprintln!("{missing}");
+        return Ok(());
     }
     let mut signals = Signals::catch()?;
     // A job in the background would be stopped for reading the terminal.
@@ -259,7 +264,7 @@ impl Page<'_> {
         loop {
             let mut reconnecting = pin!(async {
                 tokio::time::sleep(RECONNECT).await;
-                self.cluster.reach_all().await
+                self.cluster.reach_everyone().await
             });
             let reached = loop {
                 tokio::select! {

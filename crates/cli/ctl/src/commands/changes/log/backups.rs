@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
+use std::net::IpAddr;
 use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt as _;
 
@@ -18,6 +19,7 @@ use futures_util::FutureExt as _;
 use mvcc::Store;
 use prost::Message as _;
 
+use super::author::AuthorFilter;
 use super::printer::Printer;
 use super::{PAGE, limit, offer_next_page, request, since_too_late};
 use crate::base::client::settings;
@@ -36,6 +38,9 @@ pub(super) async fn log(call: Call, scope: Scope, location: Location) -> Result<
 }
 
 async fn list(mut call: Call, scope: Scope, location: Location) -> Result<(), Failure> {
+    if call.flags.text("author").parse::<IpAddr>().is_ok() {
+        return Err(Failure::args("--author: backups have no addresses of clients; give the name of a user"));
+    }
     let named = wanted_cluster(&call)?;
     // Before the environment is merged into the flags.
     let connection = shell::connection_flags(&call.flags);
@@ -196,8 +201,18 @@ impl Listing<'_> {
     ) -> Result<bool, Failure> {
         let (call, request) = (self.call, self.request.clone());
         let (filter, pending, pages) = Default::default();
-        let mut search =
-            Search { call, scope: &self.scope, request, filter, revisions, limit: *left, pending, pages };
+        let author = AuthorFilter::of(call);
+        let mut search = Search {
+            call,
+            scope: &self.scope,
+            request,
+            filter,
+            author,
+            revisions,
+            limit: *left,
+            pending,
+            pages,
+        };
         let mut line = Line::new();
         let replayed = self
             .history
@@ -222,6 +237,7 @@ impl Listing<'_> {
             }
         }
         check_encrypted(&self.history, route);
+        search.author.warn();
         search.before_compaction(&state.store)?;
         while let Some(entries) = search.pages.pop()? {
             self.printer.find_roots(&state.store, &entries).await?;
@@ -252,6 +268,7 @@ struct Search<'a> {
     /// If it is not known yet, the state of the full backup suggests it.
     request: Option<LogRequest>,
     filter: Option<Filter>,
+    author: AuthorFilter,
     revisions: RangeInclusive<i64>,
     limit: usize,
     /// The entries that still lack their keys.
@@ -276,7 +293,7 @@ impl Observer for Search<'_> {
         let passes =
             |filter: &Filter| written.events.iter().any(|event| filter.passes(&event.key, event.tombstone));
         if self.revisions.contains(&written.revision) && self.filter.as_ref().is_some_and(passes) {
-            self.pending.push_back(written.circumstances());
+            self.pending.extend(Some(written.circumstances()).filter(|entry| self.author.passes(entry)));
             if self.pending.len() > self.limit {
                 self.pending.pop_front();
             }

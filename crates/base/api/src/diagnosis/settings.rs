@@ -1,0 +1,82 @@
+//! Finds lasting differences in the [settings that clients can notice](crate::settings::noticed_by_clients).
+//!
+//! A rolling change restarts one process after the other. So a difference is lasting once no member has started for [`LASTING`]
+//! seconds. For the difference of a replica, no replica may have started either.
+
+use std::collections::BTreeMap;
+
+use super::{Report, leader, listed, overviews, replicas};
+use crate::cairnpb::{OverviewResponse, Problem};
+use crate::problems::Kind;
+
+/// The longest pause between two restarts of a rolling change, in seconds.
+const LASTING: i64 = 600;
+
+struct Process<'a> {
+    name: &'a str,
+    uptime: i64,
+    settings: &'a [String],
+}
+
+impl<'a> Process<'a> {
+    fn of(name: &'a str, own: &'a OverviewResponse) -> Self {
+        Process {
+            name,
+            uptime: (own.clock / 1_000).saturating_sub(own.started),
+            settings: &own.client_settings,
+        }
+    }
+
+    fn values(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        self.settings.iter().filter_map(|setting| setting.split_once('='))
+    }
+}
+
+/// A problem for each setting in which a process differs from most members, with the name of that process.
+pub(super) fn differences<'a>(reports: &[Report<'a>]) -> Vec<(&'a str, Problem)> {
+    let responding = |is_replica: bool| {
+        let named = reports.iter().filter_map(|report| Some((report.name, report.said.ok()?)));
+        named.filter(move |(_, own)| own.is_replica == is_replica).map(|(name, own)| Process::of(name, own))
+    };
+    let members = Vec::from_iter(responding(false));
+    // The last report of a replica that is gone does not age.
+    let reported =
+        replicas::unasked(&Vec::from_iter(overviews(reports))).into_iter().filter(|one| one.is_current);
+    let reported =
+        reported.map(|one| Process { name: &one.name, uptime: one.uptime, settings: &one.client_settings });
+    // A replica of 0.8.0 reports neither settings nor its uptime.
+    let replicas = Vec::from_iter(responding(true).chain(reported).filter(|one| !one.settings.is_empty()));
+    let is_settled = |group: &&Vec<Process>| group.iter().all(|one| one.uptime >= LASTING);
+    let leader = leader(reports).map(|(name, _)| name);
+
+    let mut found = Vec::new();
+    for process in [&members, &replicas].into_iter().take_while(is_settled).flatten() {
+        for (flag, value) in process.values() {
+            let Some((usual, owners)) = most_common(flag, &members, leader) else { continue };
+            if value != usual {
+                let (name, owners) = (process.name, listed(&owners));
+                let fact = format!(
+                    "--{flag} is {value} on {name}, but {usual} on {owners}, so clients are treated differently."
+                );
+                let problem = Kind::SettingsDiffer.advise(fact).by_setting();
+                found.push((name, problem.about(name).run(format!("cairn settings {flag}"))));
+            }
+        }
+    }
+    found
+}
+
+/// The value that most members have, with their names. The leader breaks a tie.
+fn most_common<'a>(
+    flag: &str,
+    members: &[Process<'a>],
+    leader: Option<&str>,
+) -> Option<(&'a str, Vec<&'a str>)> {
+    let mut owners: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for member in members {
+        if let Some((_, value)) = member.values().find(|(name, _)| *name == flag) {
+            owners.entry(value).or_default().push(member.name);
+        }
+    }
+    owners.into_iter().max_by_key(|(_, names)| (names.len(), names.iter().any(|name| Some(*name) == leader)))
+}

@@ -1,0 +1,92 @@
+//! Decides which member or replica a problem is about.
+//!
+//! A member sees only its own end of a link, so a slow member and its healthy peers all report each other. The subject of a
+//! faulty link is the end that has more faulty links. If both ends have equally many, the subject is the link, and both are named.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use super::{Report, listed};
+use crate::cairnpb::Problem;
+use crate::problems::Kind;
+
+/// The problems that both ends of a link report about each other.
+const OF_LINK: [Kind; 3] = [Kind::MemberDisconnected, Kind::BadLink, Kind::SecretDiffers];
+
+/// The other problems whose subject is a member or a replica, and not a tenant or a job.
+const OF_PROCESS: [Kind; 7] = [
+    Kind::MemberDown,
+    Kind::MemberBehind,
+    Kind::DataDamaged,
+    Kind::DataDiffers,
+    Kind::BackupMissing,
+    Kind::ReplicaBehind,
+    Kind::SettingsDiffer,
+];
+
+/// The members and replicas that have a problem of [`super::all`], by name. Empty if the problem is that of its reporter, or of
+/// the whole cluster.
+pub fn subjects<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> Vec<&'a str> {
+    let subject = problem.subject.as_str();
+    if subject.is_empty() || !OF_LINK.iter().chain(&OF_PROCESS).any(|kind| problem.is(*kind)) {
+        return Vec::new();
+    }
+    let is_undecided = is_link(reporter, problem, reports) && culprit(reporter, problem, reports).is_none();
+    if is_undecided { vec![reporter.min(subject), reporter.max(subject)] } else { vec![subject] }
+}
+
+/// Corrects the subject of a problem that `reporter` has sent, by the reports of all members.
+pub(super) fn assign(reporter: &str, problem: &mut Problem, reports: &[Report]) {
+    if problem.is(Kind::ReplicaBehind) {
+        reporter.clone_into(&mut problem.subject);
+    }
+    if !is_link(reporter, problem, reports) {
+        return;
+    }
+    let Some(name) = culprit(reporter, problem, reports).map(str::to_owned) else { return };
+    let others = listed(&Vec::from_iter(far_ends(&name, &problem.name, reports)));
+    if problem.is(Kind::BadLink) {
+        "Check the CPU load of its machine, its network and its MTU.".clone_into(&mut problem.next_step);
+        problem.text = format!(
+            "Member {name} is slow, or its network loses packets: its links to {others} stall. {}",
+            problem.next_step
+        );
+    } else if problem.is(Kind::SecretDiffers) {
+        problem.text =
+            format!("Member {name} does not share the cluster secret of {others}. {}", problem.next_step);
+    }
+    problem.subject = name;
+}
+
+/// Whether a problem may be the fault of either end. The links of a member that is down are not.
+fn is_link(reporter: &str, problem: &Problem, reports: &[Report]) -> bool {
+    let is_up = || reports.iter().any(|one| one.name == problem.subject && one.is_up(reports));
+    let is_of_link = OF_LINK.iter().any(|kind| problem.is(*kind));
+    is_of_link && problem.subject != reporter && (problem.is(Kind::SecretDiffers) || is_up())
+}
+
+/// The end of a faulty link that has more faulty links than the other end.
+fn culprit<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> Option<&'a str> {
+    let count = |name| far_ends(name, &problem.name, reports).len();
+    match count(reporter).cmp(&count(&problem.subject)) {
+        Ordering::Greater => Some(reporter),
+        Ordering::Less => Some(&problem.subject),
+        Ordering::Equal => None,
+    }
+}
+
+/// The members whose links to the member `name` have the problem `kind`, whichever end reports it.
+fn far_ends<'a>(name: &str, kind: &str, reports: &[Report<'a>]) -> BTreeSet<&'a str> {
+    let mut ends = BTreeSet::new();
+    for report in reports {
+        let problems = report.said.iter().flat_map(|own| &own.problems);
+        for problem in problems.filter(|one| one.name == kind && is_link(report.name, one, reports)) {
+            if report.name == name {
+                ends.insert(problem.subject.as_str());
+            } else if problem.subject == name {
+                ends.insert(report.name);
+            }
+        }
+    }
+    ends
+}

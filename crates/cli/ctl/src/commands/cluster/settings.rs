@@ -1,0 +1,81 @@
+//! `settings`: the flags that are in force on each member and replica.
+
+use api::cairnpb::{Setting, SettingsRequest, SettingsResponse};
+
+use crate::base::command::{Call, Command, Run, group};
+use crate::base::failure::Failure;
+use crate::base::flags::switch;
+use crate::base::output::{self, Format, text};
+use crate::base::sheet::{self, Sheet};
+use crate::connection::cluster::Cluster;
+use crate::connection::everyone::{self, Responses};
+
+const HELP: &str = r#"Shows the flags that are in force on each member and replica, wherever they were
+set. Without names, it lists those that differ or do not have their default.
+
+A ! marks a difference. Names, URLs and the flags for a first start are not
+compared, and of a path only whether it is set. Passwords, tokens and URLs with
+credentials are shown as ***, and are not compared either.
+
+The exit code is 1 if a member does not respond."#;
+
+pub(super) const COMMAND: Command = Command {
+    usage: "settings [name...]",
+    group: group::CLUSTER,
+    short: "Shows the settings of all members and replicas, and their differences",
+    long: HELP,
+    example: "  cairn settings\n  cairn settings max-txn-ops quota-backend-bytes",
+    flags: &[switch("all", "also list the settings that have their default everywhere")],
+    run: Some(Run::Client(|call| Box::pin(settings(call)))),
+    ..Command::NONE
+};
+
+async fn settings(mut call: Call) -> Result<(), Failure> {
+    let cluster = Cluster::connect_without_quorum(&mut call).await?;
+    let mut processes = cluster.reach_everyone().await?;
+    let Responses { by_name, missing, lacks_member } =
+        Responses::of(&cluster, &mut processes, SettingsRequest::default()).await?;
+    let mut all = api::settings::compare(by_name, missing);
+    let names = Vec::from_iter(call.args.iter().map(|name| name.trim_start_matches('-')));
+    if let Some(name) = names.iter().find(|name| all.settings.iter().all(|one| one.name != **name)) {
+        return Err(Failure::args(format!("{name:?} is not a setting that has an effect; --all lists them")));
+    }
+    all.settings.retain(|one| match names.is_empty() {
+        true => call.flags.is_set("all") || !one.is_default(),
+        false => names.contains(&one.name.as_str()),
+    });
+    all.settings.sort_by_key(|one| !one.differs);
+    if cluster.output.format == Format::Simple {
+        text(&head(&all))?;
+    }
+    table(&all).show(&cluster.output, || output::message("cairnpb.SettingsResponse", &all))?;
+    everyone::finish(&all.missing, lacks_member)
+}
+
+/// The verdict about the listed settings.
+fn head(all: &SettingsResponse) -> String {
+    let differing =
+        Vec::from_iter(all.settings.iter().filter(|one| one.differs).map(|one| format!("--{}", one.name)));
+    let processes = all.processes.join(", ");
+    match differing.is_empty() {
+        true => format!("No differences on {processes}.\n\n"),
+        false => format!("Differences on {processes}: {}.\n\n", sheet::name(&differing.join(", "))),
+    }
+}
+
+/// A row for each value of each setting.
+fn table(all: &SettingsResponse) -> Sheet {
+    let mut table = Sheet::new(&[" setting", " on", " value"]);
+    for Setting { name, default_value, values, differs, .. } in &all.settings {
+        for one in values {
+            let is_everywhere = one.processes.len() == all.processes.len();
+            let value = if one.value.is_empty() { "not set".to_owned() } else { sheet::name(&one.value) };
+            table.rows.push(vec![
+                sheet::name(name) + if *differs { " !" } else { "" },
+                if is_everywhere { "all".to_owned() } else { one.processes.join(", ") },
+                value + if one.value == *default_value { " (default)" } else { "" },
+            ]);
+        }
+    }
+    table
+}

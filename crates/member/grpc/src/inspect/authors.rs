@@ -1,0 +1,75 @@
+//! Finds the clients behind revisions and leases, at the member or replica that served each of them.
+
+use std::collections::BTreeMap;
+
+use api::cairnpb::Author;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use server::{AuthorQuery, Member, Process};
+use service::Call;
+
+use super::cluster;
+
+/// The lookups of one call. A process that has failed is not asked again, so it delays the call only once.
+pub(super) struct Search<'a> {
+    member: &'a Member,
+    call: &'a Call,
+    members: Vec<Process>,
+    /// None until a lookup needs them, since finding them costs a request to each member.
+    replicas: Option<Vec<Process>>,
+    /// By ID, as `name: reason`.
+    failures: BTreeMap<u64, String>,
+    /// Whether the last lookup has found all clients.
+    is_complete: bool,
+}
+
+impl<'a> Search<'a> {
+    pub(super) fn new(member: &'a Member, call: &'a Call) -> Self {
+        let members = Process::other_members(member);
+        let lost = members.iter().filter(|one| !cluster::may_be_connected(member, one));
+        let failures = lost.map(|one| (one.id, format!("{}: not connected", one.name))).collect();
+        Search { member, call, members, replicas: None, failures, is_complete: true }
+    }
+
+    /// The clients that any process knows, by revision or lease. It returns as soon as all are known.
+    pub(super) async fn find(&mut self, query: &AuthorQuery) -> BTreeMap<i64, Author> {
+        let mut found = query.known_to(self.member);
+        self.ask(self.members.clone(), query, &mut found).await;
+        if query.without(&found).is_some() {
+            if self.replicas.is_none() {
+                let sources = self.members.iter().filter(|one| !self.failures.contains_key(&one.id));
+                self.replicas = Some(cluster::replicas(self.member, self.call, sources).await);
+            }
+            self.ask(self.replicas.clone().unwrap_or_default(), query, &mut found).await;
+        }
+        self.is_complete = query.without(&found).is_none();
+        found
+    }
+
+    /// The processes that could not be asked, each as `name: reason`. Empty if the last lookup did not need them.
+    pub(super) fn unreachable(self) -> Vec<String> {
+        let cluster = self.member.cluster();
+        // A learner serves no writes.
+        let is_needed = |id| !self.is_complete && cluster.members.get(&id).is_none_or(|one| !one.is_learner);
+        self.failures.iter().filter(|(id, _)| is_needed(**id)).map(|(_, failure)| failure.clone()).collect()
+    }
+
+    async fn ask(&mut self, processes: Vec<Process>, query: &AuthorQuery, found: &mut BTreeMap<i64, Author>) {
+        let Some(rest) = &query.without(found) else { return };
+        let Search { member, call, .. } = *self;
+        let usable = processes.into_iter().filter(|one| !self.failures.contains_key(&one.id));
+        let ask = |process: Process| async move {
+            let limit = cluster::timeout_for(member, call, &process);
+            (rest.ask(member, &process, call.credentials.token.as_deref(), limit).await, process)
+        };
+        let mut asked = FuturesUnordered::from_iter(usable.map(ask));
+        while rest.without(found).is_some()
+            && let Some((result, Process { id, name, .. })) = asked.next().await
+        {
+            match result {
+                Ok(authors) => found.extend(authors),
+                Err(error) => _ = self.failures.insert(id, format!("{name}: {error}")),
+            }
+        }
+    }
+}

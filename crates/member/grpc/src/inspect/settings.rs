@@ -1,0 +1,46 @@
+//! The `Settings` RPC: the flags of this process, or those of the whole cluster.
+
+use api::cairnpb::{SettingsRequest, SettingsResponse};
+use server::Member;
+use service::Call;
+use tonic::Status;
+
+use super::cluster::{self, SETTINGS};
+
+/// The flags that a replica uses only after its promotion, and that have other defaults there.
+const OF_MEMBERS: [&str; 2] = ["auto-promote", "auto-replace"];
+
+pub(crate) async fn settings(
+    member: &Member,
+    call: &Call,
+    request: SettingsRequest,
+) -> Result<SettingsResponse, Status> {
+    let mut response = of(member);
+    if request.whole_cluster {
+        let all = cluster::ask_all(member, call, SETTINGS, &SettingsRequest::default(), response).await;
+        response = api::settings::compare(all.reports, all.missing);
+    }
+    Ok(SettingsResponse { header: Some(member.header(0)), ..response })
+}
+
+/// The flags of this process. A start can decide some values after the flags are read, as when it joins a cluster.
+pub(super) fn of(member: &Member) -> SettingsResponse {
+    let (config, duties) = (member.config(), &member.config().duties);
+    let mut settings = config.flags.0.clone();
+    settings.retain(|one| !member.replication.is_replica() || !OF_MEMBERS.contains(&one.name.as_str()));
+    for setting in &mut settings {
+        let Some(own) = setting.values.first_mut() else { continue };
+        own.processes = vec![duties.name.clone()];
+        own.value = match setting.name.as_str() {
+            "name" => duties.name.clone(),
+            "data-dir" => config.data_dir.display().to_string(),
+            "wal-dir" => config.wal_dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default(),
+            "advertise-client-urls" => api::secrets::shown("", &duties.client_urls.join(",")).to_owned(),
+            "initial-advertise-peer-urls" => api::secrets::shown("", &duties.peer_urls.join(",")).to_owned(),
+            "auto-promote" => duties.auto_promote.to_string(),
+            "auto-replace" => duties.auto_replace.to_string(),
+            _ => continue,
+        };
+    }
+    SettingsResponse { settings, processes: vec![duties.name.clone()], ..SettingsResponse::default() }
+}
