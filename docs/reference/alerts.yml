@@ -83,6 +83,14 @@ groups:
       summary: "A member is more than 5,000 Raft log entries behind the others."
       description: "Check its disk and its network."
       runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#the-cluster-is-unstable"
+  - alert: CairnSettingsDiffer
+    expr: min by (job) (cairn_server_client_settings_checksum) != max by (job) (cairn_server_client_settings_checksum)
+    for: 30m
+    labels: { severity: warning }
+    annotations:
+      summary: "The members differ in a setting that clients can notice. `cairn settings` shows it."
+      description: "Give all members and replicas the same value, and restart those that change."
+      runbook_url: "file:///usr/share/doc/cairn/docs/monitoring.md#the-cluster-is-unstable"
 - name: cairn-storage
   rules:
   - alert: CairnQuotaReached

@@ -10,7 +10,7 @@ use crate::commands::{printed_after, run};
 pub(crate) const PATIENT: &str = "--command-timeout 1m --dial-timeout 1m";
 
 /// The commands that only read, each with a part of its output.
-const READS: [(&str, &str); 8] = [
+const READS: [(&str, &str); 10] = [
     ("du", "/shop/"),
     ("du --largest", "/shop/apples"),
     ("find apple", "/shop/apples"),
@@ -19,6 +19,8 @@ const READS: [(&str, &str); 8] = [
     ("diff /shop/ --from 1", "+ /shop/apples"),
     ("get /shop/apples --at 2", "good"),
     ("status", "2 members, m0 leads"),
+    ("settings bcrypt-cost", "No differences on m0, m1."),
+    ("locks", "No locks"),
 ];
 
 /// The voting member m0 and the learner m1, with the users `root` and `ann`. Authentication is still off.

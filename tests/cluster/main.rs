@@ -58,3 +58,4 @@ mod undo_pasted;
 mod upgrade;
 mod waits;
 mod watches;
+mod whole_cluster;

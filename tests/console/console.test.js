@@ -354,9 +354,45 @@ test('replicas are shown below their sources, and one that stops is not current'
   const row = (/** @type {RegExp} */ name) => page.getByRole('row', { name }).waitFor();
   await row(/^\s*upper current .* m1 /);
   await row(/^\s*lower current .* upper /);
+  await row(/^\s*lower current .* \d+\.\d+\.\d+ /);
+
+  await t.test('the authors of writes through other processes are known, and can be searched', async (t) => {
+    const { ID } = await lower.call('lease/grant', { TTL: 600 });
+    await lower.call('lock/lock', { name: base64('jobs'), lease: ID });
+    await member.put('through-m1', '');
+    const other = await visit(t);
+    await other.goto(`${upper.url}/console/#locks`);
+    await other.getByRole('row', { name: /jobs holder A client from 127.0.0.1/ }).waitFor();
+    await pictures(other, 'replica-locks');
+    await other.goto(`${upper.url}/console/#log`);
+    await sees(other, 'A client from 127.0.0.1 created through-m1');
+    await pictures(other, 'replica-log');
+    await other.getByLabel('Author').fill('ann');
+    await sees(other, 'has no matching change');
+    assert.match((await other.locator('footer code').textContent()) ?? '', /^cairn log --author ann /);
+    await other.getByLabel('Author').fill('127.0.0.1');
+    await sees(other, 'created through-m1');
+  });
+
+  await t.test('a replica compares its settings with those of all others', async (t) => {
+    await lower.kill();
+    lower.flags.push('--max-txn-ops=256');
+    await lower.start();
+    const other = await visit(t);
+    await other.goto(`${lower.url}/console/#settings`);
+    await other.getByRole('row', { name: /--max-txn-ops differs m1, upper 128 \(default\)/ }).waitFor();
+    await other.getByRole('row', { name: /lower 256/ }).waitFor();
+    await pictures(other, 'settings');
+    assert.equal(await other.getByText('--max-request-bytes').count(), 0);
+    await other.getByRole('link', { name: 'All', exact: true }).click();
+    await sees(other, '--max-request-bytes');
+  });
+
   await lower.kill();
   await row(/^\s*lower not current /);
-  await problems(page, 'ReplicaBehind').getByText('lower').waitFor();
+  const dead = problems(page, 'ReplicaBehind').locator('.title');
+  await dead.getByText('lower', { exact: true }).waitFor();
+  assert.doesNotMatch((await dead.textContent()) ?? '', /reported by/);
   await pictures(page, 'replicas');
   const own = await visit(t);
   await own.goto(`${upper.url}/console/#cluster`);

@@ -19,6 +19,7 @@ ZERO, ONE, GONE, LATER = f"0x{END}", f"1x{END}", "1x9 stale", f"_x10 1x{END}"
 CLOCK, COMMITTED = "cairn_server_clock_seconds", "etcd_server_proposals_committed_total"
 CONFIGURED, TENANT = "cairn_server_backups_configured", 'cairn_tenant_quota_bytes,tenant="shop"'
 CURRENT, REVOKED = 'cairn_replica_current,replica="r1"', "cairn_tls_revoked_certificates"
+SETTINGS = "cairn_server_client_settings_checksum"
 UP = {"up": ONE, "etcd_server_has_leader": ONE, CLOCK: f"0+60x{END}", COMMITTED: f"0+60000x{END}"}
 LEADER = {"etcd_server_is_leader": ONE, "cairn_backup_newest_timestamp_seconds": f"0+60x{END}"}
 
@@ -41,6 +42,8 @@ CASES: dict[str, tuple[list[dict[str, str]], list[str]]] = {
     "all pods are gone": ([{"up": GONE}] * 3, ["ClusterDown"]),
     "one is behind": ([UP, UP | {COMMITTED: ZERO}], ["MemberBehind"]),
     "a wrong clock": ([UP, UP | {CLOCK: f"1+60x{END}"}], ["ClocksDiffer"]),
+    "a missed setting": ([UP | {SETTINGS: ZERO}, UP | {SETTINGS: ONE}], ["SettingsDiffer"]),
+    "a rolling change": ([UP | {SETTINGS: f"0x{9 * number} {ONE}"} for number in range(3)], []),
     "backups": ([LEADER | {CONFIGURED: ONE}], []),
     "a leader without --backup-url": ([{CONFIGURED: ZERO}, {CONFIGURED: ONE}], ["BackupMissing"]),
     "a missed revocation": ([UP | {REVOKED: ZERO}, UP | {REVOKED: ONE}], ["RevocationsDiffer"]),

@@ -109,6 +109,7 @@ SCREENS: dict[str, list[Request]] = {
     "leases": [("lease/leases", {}), ("lease/timetolive", {"ID": LEASE})],
     "lease": [("lease/timetolive", {"ID": LEASE, "keys": True})],
     "locks": [("inspect/locks", {"limit": 100})],
+    "settings": [("inspect/settings", {"whole_cluster": True})],
     "users": [
         ("auth/status", {}),
         ("auth/user/list", {}),
