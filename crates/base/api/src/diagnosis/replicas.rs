@@ -49,7 +49,10 @@ pub(super) fn problems<'a>(overviews: &[&'a OverviewResponse]) -> Vec<(&'a str, 
             ),
             _ if replica.applied_index == 0 => format!("Replica {name} is fetching its data."),
             _ => {
-                format!("Replica {name} is {} behind the cluster. It is disconnected or slow.", lag(replica))
+                format!(
+                    "Replica {name} is {} behind the cluster. It is stopped, disconnected or slow.",
+                    lag(replica)
+                )
             }
         });
         let late = late.map(|text| Kind::ReplicaBehind.with(text).about(name));

@@ -44,7 +44,7 @@ pub(super) fn assign(reporter: &str, problem: &mut Problem, reports: &[Report]) 
         return;
     }
     let Some(name) = culprit(reporter, problem, reports).map(str::to_owned) else { return };
-    let others = listed(&Vec::from_iter(far_ends(&name, &problem.name, reports)));
+    let others = listed(&Vec::from_iter(far_ends(&name, problem, reports)));
     if problem.is(Kind::BadLink) {
         "Check the CPU load of its machine, its network and its MTU.".clone_into(&mut problem.next_step);
         problem.text = format!(
@@ -67,7 +67,7 @@ fn is_link(reporter: &str, problem: &Problem, reports: &[Report]) -> bool {
 
 /// The end of a faulty link that has more faulty links than the other end.
 fn culprit<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> Option<&'a str> {
-    let count = |name| far_ends(name, &problem.name, reports).len();
+    let count = |name| far_ends(name, problem, reports).len();
     match count(reporter).cmp(&count(&problem.subject)) {
         Ordering::Greater => Some(reporter),
         Ordering::Less => Some(&problem.subject),
@@ -75,12 +75,14 @@ fn culprit<'a>(reporter: &'a str, problem: &'a Problem, reports: &[Report]) -> O
     }
 }
 
-/// The members whose links to the member `name` have the problem `kind`, whichever end reports it.
-fn far_ends<'a>(name: &str, kind: &str, reports: &[Report<'a>]) -> BTreeSet<&'a str> {
+/// The members whose links to the member `name` have a fault like `fault`, whichever end reports it. A link that stalls and one
+/// that is down count alike, since the links of a slow member change between the two.
+fn far_ends<'a>(name: &str, fault: &Problem, reports: &[Report<'a>]) -> BTreeSet<&'a str> {
+    let is_alike = |one: &Problem| one.is(Kind::SecretDiffers) == fault.is(Kind::SecretDiffers);
     let mut ends = BTreeSet::new();
     for report in reports {
         let problems = report.said.iter().flat_map(|own| &own.problems);
-        for problem in problems.filter(|one| one.name == kind && is_link(report.name, one, reports)) {
+        for problem in problems.filter(|one| is_alike(one) && is_link(report.name, one, reports)) {
             if report.name == name {
                 ends.insert(problem.subject.as_str());
             } else if problem.subject == name {

@@ -25,7 +25,7 @@ fn shown(overviews: &[OverviewResponse]) -> Vec<String> {
     };
     let reports = Vec::from_iter(["m1", "m2", "m3"].into_iter().enumerate().map(report));
     let lines = causes(&reports).into_iter().map(|cause| {
-        let problem = cause.problem.unwrap_or_default();
+        let problem = cause.problem.clone().unwrap_or_default();
         assert!(!problem.command.is_empty() && !problem.severity.is_empty(), "{problem:?}");
         let head = format!("{} {}: {}", problem.name, cause.names().join(","), problem.text);
         [vec![head], cause.details].concat().join(" | ")
@@ -121,6 +121,15 @@ fn the_member_with_the_most_faulty_links_is_their_subject_whichever_ends_report_
             assert!(matches!(&found[..], [one] if one.starts_with(&head)), "{links:?}: {found:?}");
         }
     }
+}
+
+#[test]
+fn a_member_with_one_stalled_and_one_lost_link_is_the_subject_of_both() {
+    let stalled = Kind::BadLink.with("stalls").about("m3");
+    let found =
+        shown(&[member(1, 1, vec![stalled]), member(2, 1, vec![lost("m3")]), member(3, 1, Vec::new())]);
+    let heads = Vec::from_iter(found.iter().filter_map(|one| one.split(':').next()));
+    assert_eq!(heads, ["MemberDisconnected m3", "BadLink m3"]);
 }
 
 #[test]
