@@ -19,7 +19,7 @@ const READS: [(&str, &str); 10] = [
     ("diff /shop/ --from 1", "+ /shop/apples"),
     ("get /shop/apples --at 2", "good"),
     ("status", "2 members, m0 leads"),
-    ("settings bcrypt-cost", "No differences on m0, m1."),
+    ("settings bcrypt-cost", "Compared m0, m1: no differences."),
     ("locks", "No locks"),
 ];
 

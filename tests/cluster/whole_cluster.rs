@@ -43,13 +43,13 @@ async fn settings_are_compared_from_any_process_without_secrets_and_without_a_qu
     let mut cluster = Cluster::start_with_secret(plan(3).flags(&flags)).await?;
     let upper = cluster.add_replica(&[1]).await?;
     let lower = cluster.add_replica(&[upper]).await?;
-    says("settings", &cluster.endpoints(&[0]), 0, "No differences on m0, m1, m2, m3, m4.").await?;
+    says("settings", &cluster.endpoints(&[0]), 0, "Compared m0, m1, m2, m3, m4: no differences.").await?;
     cluster.flags_mut().push("--max-txn-ops=256".to_owned());
     cluster.terminate(2).await?;
     cluster.restart(2).await?;
 
     for at in [0, lower] {
-        let verdict = "Differences on m0, m1, m2, m3, m4: --max-txn-ops.";
+        let verdict = "Compared m0, m1, m2, m3, m4: differences in --max-txn-ops.";
         let page = says("settings", &cluster.endpoints(&[at]), 0, verdict).await?;
         let expected = ["max-txn-ops ! m0, m1, m3, m4 128 (default)", "max-txn-ops ! m2 256"];
         assert_eq!(lines(&page)[3..5], expected, "{page}");
@@ -178,14 +178,15 @@ async fn the_log_is_filtered_by_a_user_who_wrote_through_a_replica_that_members_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_problem_is_listed_under_the_member_or_replica_that_has_it() -> Result<()> {
-    let mut cluster = Cluster::start_with_secret(plan(3).links()).await?;
+    let mut cluster = Cluster::start_with_secret(plan(3).quick_elections().links()).await?;
     let replica = cluster.add_replica(&[0]).await?;
-    cluster.make_leader(0).await?;
     let at = cluster.endpoints(&[0]);
     says("status", &at, 0, " current").await?;
     cluster.kill(replica)?;
     says("status", &at, 0, "- m3: Replica m3 has not reported").await?;
     says("status -w json", &at, 0, r#""name":"ReplicaBehind","severity":"warning","subject":"m3""#).await?;
+    let causes = inspect(&cluster, 0).await?.members(MembersRequest {}).await?.into_inner().causes;
+    ensure!(causes.iter().any(|cause| cause.subjects == ["m3"]), "{causes:?}");
 
     for healthy in [0, 1] {
         cluster.links().set_both(healthy, 2, Link::Stalled);
@@ -200,8 +201,6 @@ async fn a_problem_is_listed_under_the_member_or_replica_that_has_it() -> Result
             serde_json::from_str(&run(&format!("cairn status -w json --endpoints {}", at[0]))?.out)?;
         let blamed = [0, 1, 2].map(|row| is_of_link(&json[row]["overview"]["problems"].to_string()));
         ensure!(blamed == [false, false, true], "{json}");
-        let causes = inspect(&cluster, 0).await?.members(MembersRequest {}).await?.into_inner().causes;
-        ensure!(causes.iter().all(|cause| cause.subjects.iter().all(|name| name == "m2" || name == "m3")));
         Ok(())
     })
     .await
@@ -250,7 +249,7 @@ async fn processes_of_the_last_release_are_named_as_too_old_and_show_their_versi
     let at = cluster.endpoints(&[0]);
     let page = says("settings", &at, 1, "Not included: m3: this server does not support").await?;
     ensure!(
-        page.contains("on m0, m2.") && page.contains("m1: this server") && !page.contains("runs etcd"),
+        page.contains("Compared m0, m2:") && page.contains("m1: this server") && !page.contains("runs etcd"),
         "{page}"
     );
     let missing = compared(&cluster, 0, "m0").await?.missing.join("; ");

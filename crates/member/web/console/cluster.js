@@ -109,7 +109,10 @@ function health(causes, words, members) {
  * @param {Cause} cause
  * @param {MemberReport[]} members
  */
-function entry({ problem: { name, severity, subject, text, command }, reporters, subjects = [], details = [] }, members) {
+function entry(
+  { problem: { name, severity, subject, text, command }, reporters, subjects = [], details = [] },
+  members,
+) {
   const place = subjects[0] ?? reporters[0];
   const urls = members.find((member) => nameOf(member) === place)?.client_urls;
   // The healthy members that report a slow or dead one are not named beside it.

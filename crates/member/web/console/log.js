@@ -66,7 +66,14 @@ export const log = {
           root: rootOf(at),
         }
       : undefined;
-    const { entries, next, compacted, unreachable, unknown } = await read(at, filter, author, newest, !set.has('each'), signal);
+    const { entries, next, compacted, unreachable, unknown } = await read(
+      at,
+      filter,
+      author,
+      newest,
+      !set.has('each'),
+      signal,
+    );
     const form = searchForm(
       [
         ['Kubernetes namespace', namespace],
@@ -117,7 +124,7 @@ export const log = {
  * @param {string[]} unreachable Each is a name and a reason.
  */
 export const unknownAuthors = (unreachable) =>
-  unreachable.map((one) => h('p', { class: 'faint' }, `Some clients may be unknown. No response from ${visible(one)}.`));
+  unreachable.map((one) => h('p', { class: 'faint' }, `Some clients may be unknown. Not included: ${visible(one)}.`));
 
 /**
  * Kubernetes' --etcd-prefix, as `cairn log` takes it from its prefix. Empty for the default.

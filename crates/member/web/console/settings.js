@@ -21,13 +21,17 @@ export const settings = {
     const differing = settings.filter(({ differs }) => differs);
     const others = settings.filter((setting) => !setting.differs && (all || !isDefault(setting)));
     const choice = (/** @type {string} */ title, /** @type {boolean} */ isAll) =>
-      h('a', { href: address('settings', '', { all: isAll ? '1' : '' }), 'aria-current': isAll === all && 'true' }, title);
-    const verdict = differing.length ? counted(differing.length, 'difference') : 'No differences';
+      h(
+        'a',
+        { href: address('settings', '', { all: isAll ? '1' : '' }), 'aria-current': isAll === all && 'true' },
+        title,
+      );
+    const verdict = differing.length ? counted(differing.length, 'difference') : 'no differences';
     /** @type {[string, string?][]} */
     const columns = [['Setting'], ['On'], ['Value', 'name']];
     return [
       h('h1', {}, 'Settings'),
-      h('p', { class: 'lead' }, `${verdict} on ${processes.map(visible).join(', ')}.`),
+      h('p', { class: 'lead' }, `Compared ${processes.map(visible).join(', ')}: ${verdict}.`),
       h('div', { class: 'choice' }, choice('Not the default', false), choice('All', true)),
       missing.length > 0 &&
         h('div', { class: 'warning' }, ...missing.map((one) => h('div', {}, `Not included: ${visible(one)}.`))),
@@ -47,7 +51,7 @@ export const settings = {
  * @param {number} all The number of processes.
  */
 function rows({ name, default_value = '', values, differs }, all) {
-  const title = h('span', {}, h('code', { class: 'word' }, `--${name}`), differs && h('b', { class: 'bad' }, ' differs'));
+  const title = h('span', {}, h('code', {}, `--${name}`), differs && h('b', { class: 'bad' }, ' differs'));
   return values.map(({ value = '', processes }, at) => [
     at ? '' : title,
     processes.length === all ? 'all' : processes.map(visible).join(', '),

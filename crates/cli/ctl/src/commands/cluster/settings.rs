@@ -58,8 +58,8 @@ fn head(all: &SettingsResponse) -> String {
         Vec::from_iter(all.settings.iter().filter(|one| one.differs).map(|one| format!("--{}", one.name)));
     let processes = all.processes.join(", ");
     match differing.is_empty() {
-        true => format!("No differences on {processes}.\n\n"),
-        false => format!("Differences on {processes}: {}.\n\n", sheet::name(&differing.join(", "))),
+        true => format!("Compared {processes}: no differences.\n\n"),
+        false => format!("Compared {processes}: differences in {}.\n\n", sheet::name(&differing.join(", "))),
     }
 }
 
