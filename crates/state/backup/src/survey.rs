@@ -3,14 +3,14 @@
 //! | step | lists | when |
 //! |---|---|---|
 //! | poll | the markers and notes that sort after the leader's own | in a round without an increment, and in every second round |
-//! | spot check | the newest full backup, its manifest, and an hour of its increments | in every second round, and before the next full backup is published |
+//! | spot check | the newest full backup, its manifest, an hour of its increments, and the full backups at which the oldest and the newest restorable range begin | in every second round, and before the next full backup is published |
 //! | survey | all manifests | in each round for a minute after an election or a poll with news; during a conflict; with an audit |
 //! | audit | the full backups, and the increments of the newest | after a poll with news, and after a pause |
 //! | inventory | all increments | with the first audit, and after a pause |
 //!
 //! These pauses are proportional to the number of names that were listed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::archive::Archive;
@@ -50,6 +50,9 @@ pub(crate) struct Surveys {
     inventory_due: Duration,
     /// The unusable objects, each as of the last listing that included it.
     pub(crate) defects: Defects,
+    /// The full backup at which each restorable range begins, oldest first. A cleanup by age deletes the first,
+    /// and the status promises the range from the last on.
+    pub(crate) range_starts: Vec<String>,
 }
 
 impl Surveys {
@@ -82,7 +85,8 @@ impl Surveys {
         Ok(())
     }
 
-    /// Makes an audit due if the newest backup has lost an object. `whole` is the path of the last manifest that lists its beginning.
+    /// Makes an audit due if the newest backup has lost an object, or if the first or the last of `range_starts` is gone.
+    /// `whole` is the path of the last manifest that lists its beginning.
     pub(crate) async fn spot_check(
         &mut self,
         archive: &Archive,
@@ -93,6 +97,16 @@ impl Surveys {
             && !has_objects(archive, manifest, whole).await?
         {
             self.audit_due = now;
+        }
+        let newest = manifest.map(|(manifest, _)| &manifest.full.name);
+        let starts =
+            BTreeSet::from_iter(self.range_starts.first().into_iter().chain(self.range_starts.last()));
+        for start in starts.into_iter().filter(|start| Some(*start) != newest) {
+            if !is_planted(Fault::PollsOnlyMarker) && !archive.objects.exists(start).await? {
+                // Old increments may have gone with that full backup, and only an inventory lists them.
+                self.audit_due = now;
+                self.inventory_due = now;
+            }
         }
         self.poll_due = now + POLLS;
         Ok(())

@@ -498,7 +498,10 @@ impl<S: Source> Writer<'_, S> {
             let (ranges, full) = (&mut self.tenure.ranges, published.full.moment());
             match ranges.iter_mut().find(|(from, to)| (from.index..=to.index).contains(&full.index)) {
                 Some((_, to)) => *to = published.end(),
-                None => ranges.push((full, published.end())),
+                None => {
+                    ranges.push((full, published.end()));
+                    self.tenure.surveys.range_starts.push(published.full.name.clone());
+                }
             }
             let is_usable = |key: &Option<String>| key.as_ref().is_none_or(|id| self.archive.keys.has(id));
             let is_readable = session.earlier_keys.iter().all(|key| key.as_ref().is_some_and(is_usable))
@@ -531,7 +534,12 @@ impl<S: Source> Writer<'_, S> {
             self.tenure.pruning.inventory_taken();
         }
         let defects = &self.tenure.surveys.defects;
-        let (ranges, gaps) = own.map(|own| (own.ranges(defects), own.gaps(defects))).unwrap_or_default();
+        let (ranges, gaps) =
+            own.as_ref().map(|own| (own.ranges(defects), own.gaps(defects))).unwrap_or_default();
+        let start = |(from, _): &(Moment, Moment)| {
+            own.as_ref()?.fulls(defects).find(|full| full.index == from.index).map(|full| full.name.clone())
+        };
+        self.tenure.surveys.range_starts = ranges.iter().filter_map(start).collect();
         self.tenure.ranges = ranges;
         let damaged = self.control.state.lock().damaged.clone();
         if let Some(name) = damaged.filter(|name| catalog.objects.contains_key(name)) {

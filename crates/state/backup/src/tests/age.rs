@@ -82,9 +82,9 @@ fn assert_cheap(schedule: &str, retention: &str, refuses_deletes: bool) {
         scene.busy(200).await;
         let usage = scene.busy(360).await;
         println!("{schedule} {retention} {refuses_deletes}: {usage:?}");
-        // Each increment needs three uploads. Every second one is followed by a poll and by the three reads of a spot check.
+        // Each increment needs three uploads. Every second one is followed by a poll and by the four reads of a spot check.
         assert!(
-            usage.requests <= 11 * 360 / 2 && usage.bytes < 12_000 * 360 && usage.names < 110 * 360,
+            usage.requests <= 12 * 360 / 2 && usage.bytes < 12_000 * 360 && usage.names < 110 * 360,
             "{usage:?}"
         );
         assert!(scene.restores_newest().await);
@@ -114,8 +114,8 @@ fn an_idle_cluster_writes_only_at_heartbeats_and_audits_and_its_backups_expire()
         scene.idle(3_600).await;
         let usage = scene.idle(7_200).await;
         println!("idle: {usage:?}");
-        // Each of the 360 rounds polls, and every second one makes the two reads of a spot check.
-        assert!(usage.writes <= 2 * (24 + 8) && usage.requests < 2 * 360 + 120, "{usage:?}");
+        // Each of the 360 rounds polls, and every second one makes the three reads of a spot check.
+        assert!(usage.writes <= 2 * (24 + 8) && usage.requests < 5 * 360 / 2 + 120, "{usage:?}");
         assert_eq!(scene.bucket.names("full").await.len(), 2);
         scene.idle(12_000).await;
         assert_eq!(scene.bucket.names("full").await.len(), 1);

@@ -47,6 +47,8 @@ enum Step {
     Empty,
     /// The newest object of this folder is deleted.
     Lose(&'static str),
+    /// The oldest full backup is deleted, as by a cleanup by age.
+    LoseOldestFull,
     Elect,
     /// A member is replaced, and leads at once.
     Replace,
@@ -167,6 +169,7 @@ impl Run {
                 Step::Empty,
                 Step::Lose("full"),
                 Step::Lose("log"),
+                Step::LoseOldestFull,
                 Step::LateManifest,
                 Step::Copy,
             ]);
@@ -207,6 +210,12 @@ impl Run {
             Step::Lose(folder) => {
                 self.may_have_gaps = true;
                 if let Some(name) = self.bucket.names(folder).await.last() {
+                    self.bucket.damage(name, Damage::Delete).await;
+                }
+            }
+            Step::LoseOldestFull => {
+                self.may_have_gaps = true;
+                if let Some(name) = self.bucket.names("full").await.first() {
                     self.bucket.damage(name, Damage::Delete).await;
                 }
             }
