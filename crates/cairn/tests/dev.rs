@@ -194,6 +194,69 @@ fn advancing_expires_leases_on_all_members_and_outlasts_the_leader() {
 }
 
 #[test]
+fn a_lease_is_expired_by_its_key_or_its_lock_and_the_others_stay() {
+    let cluster = start(3);
+    let first = &cluster.endpoints()[0];
+    // The keys are "k/b", "k/a", "k/c" and "k0". The oldest in the folder is not the first by name.
+    for (id, key) in [(1, "ay9i"), (2, "ay9h"), (3, "ay9j"), (4, "azA=")] {
+        call(first, "lease/grant", &json!({ "ID": id, "TTL": 600 }));
+        call(first, "kv/put", &json!({ "key": key, "lease": id }));
+    }
+    for (key, left) in [("k", "234"), ("k/c", "24"), ("k/", "4")] {
+        assert_eq!(cluster.expire(key).unwrap().expired_leases, 1);
+        for url in cluster.endpoints() {
+            let all = json!({ "key": KEY, "range_end": "AA==", "serializable": true });
+            let pairs = call(url, "kv/range", &all)["kvs"].as_array().unwrap().clone();
+            let mut leases = Vec::from_iter(pairs.iter().map(|pair| pair["lease"].as_str().unwrap()));
+            leases.sort_unstable();
+            assert_eq!(leases.concat(), left, "{key}");
+        }
+    }
+    assert!(refusal(cluster.expire("k")).1.contains("does not exist"));
+    put(first);
+    assert!(refusal(cluster.expire("k")).1.contains("has no lease"));
+}
+
+#[test]
+fn held_clients_get_nothing_until_their_release_even_from_a_restarted_member() {
+    let cluster = start(1);
+    let url = &cluster.endpoints()[0];
+    let bypass = &cluster.bypass_endpoints()[0];
+    let mut cut = watch(url);
+    assert!(cluster.hold().unwrap().held);
+    put(bypass);
+    assert!(!cluster.release().unwrap().held);
+    let mut rest = String::new();
+    cut.read_to_string(&mut rest).unwrap();
+    assert!(rest.contains("etcdserver: server stopped") && !rest.contains("events"), "{rest}");
+
+    cluster.hold().unwrap();
+    cluster.kill("m1").unwrap();
+    assert_eq!(connect(bypass).unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
+    cluster.restart().unwrap();
+    let waiting = send(url, "POST /v3/kv/range", "", &json!({ "key": KEY, "revision": 2 }).to_string());
+    put(bypass);
+    cluster.compact().unwrap();
+    cluster.release().unwrap();
+    assert!(receive(waiting).1.contains("required revision has been compacted"));
+}
+
+#[test]
+fn members_listen_from_the_given_port_on_and_a_port_in_use_is_named() {
+    // Another process may have the port after a free one.
+    let attempt = |_| {
+        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        Cluster::start_binary_on_port(CAIRN, 2, free).ok().map(|cluster| (cluster, free))
+    };
+    let (cluster, port) = (0..20).find_map(attempt).unwrap();
+    assert_eq!(cluster.endpoints(), [port, port + 1].map(|port| format!("http://127.0.0.1:{port}")));
+    assert_eq!(put(&cluster.endpoints()[1])["header"]["revision"], "2");
+    let second = Command::new(CAIRN).args(["dev", &format!("--port={port}")]).output().unwrap();
+    let error = String::from_utf8(second.stderr).unwrap();
+    assert!(!second.status.success() && error.contains(&format!("cannot listen on port {port}")), "{error}");
+}
+
+#[test]
 fn a_killed_leader_is_replaced_and_returns_with_all_writes() {
     let cluster = start(3);
     let status = cluster.kill("leader").unwrap();
@@ -300,6 +363,7 @@ fn invalid_controls_are_refused_and_change_nothing() {
         ("POST /advance?by=60", "", "", 400, "needs a unit"),
         ("POST /advance?by=3000000h", "", "", 400, "between 0 and 292 years"),
         ("POST /advance?by=-1s", "", "", 400, "between 0 and"),
+        ("POST /expire?key=", "", "", 400, "a key is required"),
         ("POST /compact?revision=0", "", "", 400, "positive"),
         ("POST /compact?revision=9", "", "", 409, "future revision"),
         ("GET /status", "", "", 200, r#""state":"running""#),
@@ -327,6 +391,11 @@ fn subcommands_send_the_controls() {
         ("resume", &control, 0, r#""affected":["m1"]"#),
         ("status", "", 128, "CAIRN_DEV_CONTROL"),
         ("advance", &control, 128, "requires a duration"),
+        ("expire", &control, 128, "requires a key"),
+        ("expire a&b", &control, 1, r#"the key "a&b" does not exist"#),
+        ("hold", &control, 0, r#""held":true"#),
+        ("release", &control, 0, r#""held":false"#),
+        ("--members 3 --port 65534", "", 128, "--port must be at most 65533"),
         ("--members 0", "", 128, "between 1 and 9"),
     ] {
         let result = run(line, variable);

@@ -38,6 +38,8 @@ type Member struct {
 // Status is the state of a cluster, and what the last control has done.
 type Status struct {
 	Endpoints       []string `json:"endpoints"`
+	BypassEndpoints []string `json:"bypass_endpoints"`
+	Held            bool     `json:"held"`
 	Control         string   `json:"control"`
 	PID             int      `json:"pid"`
 	DataDir         string   `json:"data_dir"`
@@ -54,6 +56,8 @@ type Status struct {
 type Cluster struct {
 	// Endpoints has the client URLs of all members.
 	Endpoints []string
+	// BypassEndpoints has further client URLs of all members, at which a test reads and writes during a Hold.
+	BypassEndpoints []string
 
 	t       testing.TB
 	control string
@@ -62,6 +66,7 @@ type Cluster struct {
 type options struct {
 	binary  string
 	members int
+	port    int
 }
 
 // Option changes how a cluster starts.
@@ -69,6 +74,9 @@ type Option func(*options)
 
 // Members sets the number of members. The default is 1.
 func Members(count int) Option { return func(o *options) { o.members = count } }
+
+// Port sets the client port of the first member. The others use the next ports. The default is free ports.
+func Port(first int) Option { return func(o *options) { o.port = first } }
 
 // Binary sets the path of the cairn binary.
 func Binary(path string) Option { return func(o *options) { o.binary = path } }
@@ -88,6 +96,9 @@ func Start(t testing.TB, opts ...Option) *Cluster {
 	}
 	var stderr bytes.Buffer
 	cmd := exec.Command(o.binary, "dev", "--members="+strconv.Itoa(o.members))
+	if o.port != 0 {
+		cmd.Args = append(cmd.Args, "--port="+strconv.Itoa(o.port))
+	}
 	cmd.Stderr = &stderr
 	stdin, err := cmd.StdinPipe()
 	if err != nil {
@@ -114,7 +125,7 @@ func Start(t testing.TB, opts ...Option) *Cluster {
 	if err := json.Unmarshal(line, &ready); err != nil {
 		t.Fatalf("cairntest: cairn dev printed %q: %v", line, err)
 	}
-	return &Cluster{Endpoints: ready.Endpoints, t: t, control: ready.Control}
+	return &Cluster{Endpoints: ready.Endpoints, BypassEndpoints: ready.BypassEndpoints, t: t, control: ready.Control}
 }
 
 // Try performs any control, such as Try("restart", url.Values{"member": {"m2"}}), and returns its error.
@@ -158,6 +169,12 @@ func (c *Cluster) Advance(by time.Duration) Status {
 	return c.must("advance", url.Values{"by": {by.String()}})
 }
 
+// Expire expires the lease of a key, or of the holder of the lock or election with this name. Other leases stay.
+func (c *Cluster) Expire(key string) Status {
+	c.t.Helper()
+	return c.must("expire", url.Values{"key": {key}})
+}
+
 // Kill stops a member as if it had crashed.
 func (c *Cluster) Kill(member string) Status {
 	c.t.Helper()
@@ -198,6 +215,18 @@ func (c *Cluster) Heal() Status {
 func (c *Cluster) CutWatches() Status {
 	c.t.Helper()
 	return c.must("cut-watches", nil)
+}
+
+// Hold ends all watch streams, and makes clients wait, except at the bypass endpoints.
+func (c *Cluster) Hold() Status {
+	c.t.Helper()
+	return c.must("hold", nil)
+}
+
+// Release serves the clients that were held.
+func (c *Cluster) Release() Status {
+	c.t.Helper()
+	return c.must("release", nil)
 }
 
 // Compact compacts the history up to the current revision.

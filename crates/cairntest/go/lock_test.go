@@ -3,6 +3,7 @@ package cairntest_test
 import (
 	"bytes"
 	"encoding/json"
+	"net"
 	"net/http"
 	"strings"
 	"testing"
@@ -49,6 +50,19 @@ func TestEveryControlIsAccepted(t *testing.T) {
 	if _, err := cluster.Try("advance", nil); err == nil || !strings.Contains(err.Error(), "duration") {
 		t.Fatalf("advance without a duration: %v", err)
 	}
+}
+
+func TestAClusterListensOnTheGivenPort(t *testing.T) {
+	free, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	free.Close()
+	cluster := cairntest.Start(t, cairntest.Port(free.Addr().(*net.TCPAddr).Port))
+	if cluster.Endpoints[0] != "http://"+free.Addr().String() {
+		t.Fatalf("asked for %s, got %s", free.Addr(), cluster.Endpoints)
+	}
+	call(t, cluster, "kv/put", object{"key": []byte("k")})
 }
 
 type object = map[string]any

@@ -25,6 +25,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Status {
     /// The client URLs of all members.
     pub endpoints: Vec<String>,
+    /// Further client URLs of all members, which [`Cluster::hold`] does not affect.
+    pub bypass_endpoints: Vec<String>,
+    /// Whether [`Cluster::hold`] is in effect.
+    pub held: bool,
     /// The URL of the control port.
     pub control: String,
     /// The process ID.
@@ -39,9 +43,9 @@ pub struct Status {
     pub members: Vec<Member>,
     /// The names of the members whose state the control has changed.
     pub affected: Vec<String>,
-    /// The number of leases that [`Cluster::advance`] has expired.
+    /// The number of leases that [`Cluster::advance`] or [`Cluster::expire`] has expired.
     pub expired_leases: usize,
-    /// The number of streams that [`Cluster::cut_watches`] has ended.
+    /// The number of streams that [`Cluster::cut_watches`] or [`Cluster::hold`] has ended.
     pub cut_watches: usize,
     /// The revision up to which [`Cluster::compact`] has compacted.
     pub compact_revision: i64,
@@ -115,14 +119,26 @@ impl Drop for Process {
 impl Cluster {
     /// Starts a cluster with this number of members, and waits until it serves.
     pub fn start(members: usize) -> Result<Self, Error> {
+        Self::start_on_port(members, 0)
+    }
+
+    /// As [`Cluster::start`], with this client port for the first member and the next ports for the others.
+    /// The port 0 selects free ports.
+    pub fn start_on_port(members: usize, port: u16) -> Result<Self, Error> {
         let binary = env::var_os("CAIRN_BIN").filter(|path| !path.is_empty());
-        Self::start_binary(binary.unwrap_or_else(|| "cairn".into()), members)
+        Self::start_binary_on_port(binary.unwrap_or_else(|| "cairn".into()), members, port)
     }
 
     /// As [`Cluster::start`], with this binary.
     pub fn start_binary(binary: impl AsRef<OsStr>, members: usize) -> Result<Self, Error> {
+        Self::start_binary_on_port(binary, members, 0)
+    }
+
+    /// As [`Cluster::start_on_port`], with this binary.
+    pub fn start_binary_on_port(binary: impl AsRef<OsStr>, members: usize, port: u16) -> Result<Self, Error> {
         let mut command = Command::new(&binary);
         command.args(["dev", &format!("--members={members}")]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.args((port != 0).then(|| format!("--port={port}")));
         let spawned =
             command.spawn().map_err(|error| Error::Spawn(binary.as_ref().display().to_string(), error));
         let mut process = Process(spawned?);
@@ -133,6 +149,11 @@ impl Cluster {
     /// The client URLs of all members.
     pub fn endpoints(&self) -> &[String] {
         &self.ready.endpoints
+    }
+
+    /// Further client URLs of all members, at which a test reads and writes during a [`Cluster::hold`].
+    pub fn bypass_endpoints(&self) -> &[String] {
+        &self.ready.bypass_endpoints
     }
 
     /// The process ID.
@@ -148,6 +169,11 @@ impl Cluster {
     /// Advances the lease clock. The keys of expired leases are deleted when this returns.
     pub fn advance(&self, by: Duration) -> Result<Status, Error> {
         self.control("advance", &[("by", &format!("{}ns", by.as_nanos()))])
+    }
+
+    /// Expires the lease of a key, or of the holder of the lock or election with this name. Other leases stay.
+    pub fn expire(&self, key: &str) -> Result<Status, Error> {
+        self.control("expire", &[("key", key)])
     }
 
     /// Stops a member as if it had crashed.
@@ -183,6 +209,16 @@ impl Cluster {
     /// Ends all watch streams with the code `Unavailable`.
     pub fn cut_watches(&self) -> Result<Status, Error> {
         self.control("cut-watches", &[])
+    }
+
+    /// Ends all watch streams, and makes clients wait, except at the bypass endpoints.
+    pub fn hold(&self) -> Result<Status, Error> {
+        self.control("hold", &[])
+    }
+
+    /// Serves the clients that were held.
+    pub fn release(&self) -> Result<Status, Error> {
+        self.control("release", &[])
     }
 
     /// Compacts the history up to the current revision.

@@ -25,12 +25,18 @@ pub(super) const DEV: Command = Command {
     usage: "dev",
     group: group::TESTS,
     short: "Starts a throwaway cluster for tests, and prints one JSON line when it is ready",
-    long: "Starts a throwaway cluster for tests on free ports, and prints one JSON line when it is ready. It exits and \
+    long: "Starts a throwaway cluster for tests, and prints one JSON line when it is ready. It exits and \
            deletes its data\nwhen standard input closes, when its parent process dies, or on SIGINT, SIGTERM or SIGHUP.\n\n\
            The subcommands control a running cluster. Each returns when clients can observe its effect. A <member> is a \
            name such\nas m2, or leader, or follower. The output is always JSON, and the global flags do not apply.",
     flags: &[
         flag("members", Kind::Uint, "1", "number of members, from 1 to 9"),
+        flag(
+            "port",
+            Kind::Uint,
+            "0",
+            "client port of the first member; the others use the next ports (default: free ports)",
+        ),
         switch("verbose", "write the server log to standard error"),
     ],
     below: &CONTROLS,
@@ -42,9 +48,10 @@ const fn control(usage: &'static str, short: &'static str) -> Command {
     Command { usage, short, flags: &[CONTROL], run: Some(Run::Files(send)), ..Command::NONE }
 }
 
-static CONTROLS: [Command; 12] = [
+static CONTROLS: [Command; 15] = [
     control("status", "Prints the leader, the revision and the state of each member"),
     control("advance <duration>", "Advances the lease clock, for example by 60s"),
+    control("expire <key>", "Expires the lease of a key, or of the holder of a lock or an election"),
     control("kill [<member>]", "Stops a member as if it had crashed (default: the leader)"),
     control("restart [<member>]", "Restarts a killed member (default: all)"),
     control("pause [<member>]", "Freezes a member, and leaves its connections open (default: the leader)"),
@@ -55,6 +62,8 @@ static CONTROLS: [Command; 12] = [
     ),
     control("heal [<member>]", "Reconnects a partitioned member (default: all)"),
     control("cut-watches", "Ends all watch streams with the code Unavailable"),
+    control("hold", "Ends all watch streams, and makes clients wait, except at the bypass endpoints"),
+    control("release", "Serves the clients that were held"),
     control("compact [<revision>]", "Compacts the history (default: up to the current revision)"),
     control("fill-quota", "Raises the NOSPACE alarm, so that writes fail"),
     control("free-quota", "Clears the NOSPACE alarm"),
@@ -65,11 +74,13 @@ fn send(call: &Call) -> Result<String, Failure> {
     let name = call.name;
     let parameter = match name {
         "advance" => "by",
+        "expire" => "key",
         "compact" => "revision",
         _ => "member",
     };
     let parameters = match &call.args[..] {
         [] if name == "advance" => return Err(Failure::args("dev advance requires a duration, such as 60s")),
+        [] if name == "expire" => return Err(Failure::args("dev expire requires a key")),
         [] => vec![],
         [value] => vec![(parameter, value.as_str())],
         _ => return Err(Failure::args(format!("dev {name} accepts only one argument"))),
@@ -117,7 +128,7 @@ fn run(call: &Call) -> Result<String, Failure> {
             std::thread::Builder::new().name("stdin".to_owned()).spawn(wait).map(drop)
         };
         tokio::select! {
-            Err(error) = devcluster::run(members, ready) => return Err(match error {
+            Err(error) = devcluster::run(members, call.flags.uint("port"), ready) => return Err(match error {
                 devcluster::Error::Invalid(message) => Failure::args(message),
                 error => Failure::from(error.to_string()),
             }),

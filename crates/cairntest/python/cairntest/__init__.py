@@ -42,9 +42,11 @@ def find_binary() -> str:
 class Cluster(contextlib.AbstractContextManager["Cluster"]):
     """A running `cairn dev`. A `member` argument is a name such as "m2", or "leader", or "follower"."""
 
-    def __init__(self, members: int = 1, binary: str | os.PathLike[str] | None = None) -> None:
-        """Starts the cluster and waits until it serves."""
+    def __init__(self, members: int = 1, binary: str | os.PathLike[str] | None = None, port: int = 0) -> None:
+        """Starts the cluster and waits until it serves. The members listen on free ports, or from `port` on."""
         command = [os.fspath(binary or find_binary()), "dev", f"--members={members}"]
+        if port:
+            command.append(f"--port={port}")
         try:
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         except OSError as error:
@@ -58,10 +60,12 @@ class Cluster(contextlib.AbstractContextManager["Cluster"]):
             raise CairnError(f"{' '.join(command)} did not become ready; see its standard error") from None
         #: The client URLs of all members.
         self.endpoints: list[str] = ready["endpoints"]
+        #: Further client URLs of all members, at which a test reads and writes during a `hold`.
+        self.bypass_endpoints: list[str] = ready.get("bypass_endpoints", [])
         #: The client URL of the first member, and its parts.
         self.endpoint: str = self.endpoints[0]
-        self.host, port = self.endpoint.removeprefix("http://").split(":")
-        self.port = int(port)
+        self.host, number = self.endpoint.removeprefix("http://").split(":")
+        self.port = int(number)
         self._control: str = ready["control"].removeprefix("http://")
 
     def __exit__(self, *_: object) -> None:
@@ -96,6 +100,10 @@ class Cluster(contextlib.AbstractContextManager["Cluster"]):
             seconds = seconds.total_seconds()
         return self.control("advance", by=f"{seconds:.6f}s")
 
+    def expire(self, key: str) -> Status:
+        """Expires the lease of a key, or of the holder of the lock or election with this name. Other leases stay."""
+        return self.control("expire", key=key)
+
     def kill(self, member: str = "leader") -> Status:
         """Stops a member as if it had crashed."""
         return self.control("kill", member=member)
@@ -123,6 +131,14 @@ class Cluster(contextlib.AbstractContextManager["Cluster"]):
     def cut_watches(self) -> Status:
         """Ends all watch streams with the code Unavailable."""
         return self.control("cut-watches")
+
+    def hold(self) -> Status:
+        """Ends all watch streams, and makes clients wait, except at the bypass endpoints."""
+        return self.control("hold")
+
+    def release(self) -> Status:
+        """Serves the clients that were held."""
+        return self.control("release")
 
     def compact(self, revision: int | None = None) -> Status:
         """Compacts the history, by default up to the current revision."""

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::control::{Control, Fault};
 use crate::error::Error;
-use crate::node::{Node, Process, State};
+use crate::node::{Node, Port, Process, State};
 
 /// The longest wait for the effect of a control. An idle machine needs milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,6 +28,10 @@ const REMOVED_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct Status {
     /// The client URLs of all members.
     endpoints: Vec<String>,
+    /// Further client URLs of all members, which `hold` does not affect.
+    bypass_endpoints: Vec<String>,
+    /// Whether `hold` stalls the connections to `endpoints`.
+    held: bool,
     /// The URL of the control port.
     control: String,
     pid: u32,
@@ -78,12 +82,13 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the members, and waits until each of them serves.
-    pub(crate) async fn start(members: usize, control_url: String) -> Result<Self, Error> {
+    /// Starts a member for each port, and waits until each of them serves.
+    pub(crate) async fn start(client_ports: Vec<Port>, control_url: String) -> Result<Self, Error> {
+        let members = client_ports.len();
         let directory = tempfile::Builder::new().prefix("cairn-dev-").tempdir();
         let directory = directory.map_err(Error::io("create a temporary directory in TMPDIR"))?;
         let nodes: Result<Vec<Node>, _> =
-            (1..=members).map(|number| Node::new(format!("m{number}"))).collect();
+            (1..).zip(client_ports).map(|(number, port)| Node::new(format!("m{number}"), port)).collect();
         let nodes = nodes.map_err(Error::io("bind a port"))?;
         let mut cluster = Self { nodes, directory, control_url, revision: 0 };
         for index in 0..members {
@@ -137,6 +142,8 @@ impl Cluster {
         };
         Status {
             endpoints: self.nodes.iter().map(Node::client_url).collect(),
+            bypass_endpoints: self.nodes.iter().map(Node::bypass_url).collect(),
+            held: self.nodes.iter().any(Node::is_held),
             control: self.control_url.clone(),
             pid: std::process::id(),
             data_dir: self.directory.path().display().to_string(),
@@ -200,11 +207,18 @@ impl Cluster {
     async fn apply(&mut self, control: Control) -> Result<Option<Effect>, Error> {
         let effect = match control {
             Control::Status => return Ok(None),
-            Control::CutWatches => {
-                return Ok(Some(Effect::CutWatches(
-                    self.nodes.iter().map(|node| node.switches.cut_watches()).sum(),
-                )));
+            Control::CutWatches => return Ok(Some(self.cut_watches())),
+            Control::Hold => {
+                self.nodes.iter_mut().for_each(|node| node.hold(true));
+                // The members finish the requests that they have read, so that those watches are cut too.
+                self.settle().await?;
+                return Ok(Some(self.cut_watches()));
             }
+            Control::Release => {
+                self.nodes.iter_mut().for_each(|node| node.hold(false));
+                None
+            }
+            Control::Expire(key) => return self.expire(&key).await.map(Some),
             Control::Inject(fault, member) => Some(self.inject(fault, member.as_deref()).await?),
             Control::Recover(fault, member) => Some(self.recover(fault, member.as_deref()).await?),
             Control::Advance(by) => loop {
@@ -220,6 +234,28 @@ impl Cluster {
         };
         self.settle().await?;
         Ok(effect)
+    }
+
+    fn cut_watches(&self) -> Effect {
+        Effect::CutWatches(self.nodes.iter().map(|node| node.switches.cut_watches()).sum())
+    }
+
+    async fn expire(&self, key: &str) -> Result<Effect, Error> {
+        let (_, leader) = self.settled_leader().await?;
+        let lease = match leader.controls().lease_of(key) {
+            Some(0) => return Err(Error::Conflict(format!("the key {key:?} has no lease"))),
+            Some(lease) => lease,
+            None => {
+                return Err(Error::Conflict(format!(
+                    "the key {key:?} does not exist, and no client holds a lock or an election of that name"
+                )));
+            }
+        };
+        accepted(leader.run(|controls| controls.expire(lease)).await)?;
+        // The holder must not learn of the expiry while a running member still has its keys.
+        self.settle().await?;
+        self.nodes.iter().for_each(|node| node.switches.report_expiry(lease));
+        Ok(Effect::ExpiredLeases(1))
     }
 
     async fn inject(&mut self, fault: Fault, member: Option<&str>) -> Result<Effect, Error> {

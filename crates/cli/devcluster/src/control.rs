@@ -5,9 +5,10 @@ use std::time::Duration;
 use crate::error::Error;
 
 /// The paths of the controls, without the leading slash.
-pub(crate) const NAMES: [&str; 12] = [
+pub(crate) const NAMES: [&str; 15] = [
     "status",
     "advance",
+    "expire",
     "kill",
     "restart",
     "pause",
@@ -15,6 +16,8 @@ pub(crate) const NAMES: [&str; 12] = [
     "partition",
     "heal",
     "cut-watches",
+    "hold",
+    "release",
     "compact",
     "fill-quota",
     "free-quota",
@@ -36,11 +39,16 @@ pub(crate) enum Fault {
 pub(crate) enum Control {
     Status,
     Advance(Duration),
+    /// Expires the lease of a key, or of the holder of the lock or election with this name.
+    Expire(String),
     /// Injects a fault into a member, by default the leader.
     Inject(Fault, Option<String>),
     /// Ends a fault of a member, by default of all that have it.
     Recover(Fault, Option<String>),
     CutWatches,
+    /// Stalls the connections of clients, except at the bypass endpoints, and ends all watch streams.
+    Hold,
+    Release,
     /// Compacts up to a revision, by default the current one.
     Compact(Option<i64>),
     FillQuota,
@@ -58,6 +66,7 @@ impl Control {
         let control = match path.strip_prefix('/').unwrap_or(path) {
             "status" => Self::Status,
             "advance" => Self::Advance(duration(take("by"))?),
+            "expire" => Self::Expire(key(take("key"))?),
             "kill" => Self::Inject(Fault::Killed, take("member")),
             "restart" => Self::Recover(Fault::Killed, take("member")),
             "pause" => Self::Inject(Fault::Paused, take("member")),
@@ -65,6 +74,8 @@ impl Control {
             "partition" => Self::Inject(Fault::Partitioned, take("member")),
             "heal" => Self::Recover(Fault::Partitioned, take("member")),
             "cut-watches" => Self::CutWatches,
+            "hold" => Self::Hold,
+            "release" => Self::Release,
             "compact" => Self::Compact(take("revision").map(|text| revision(&text)).transpose()?),
             "fill-quota" => Self::FillQuota,
             "free-quota" => Self::FreeQuota,
@@ -88,6 +99,11 @@ fn duration(text: Option<String>) -> Result<Duration, Error> {
             "invalid duration {text:?}: it needs a unit and must be between 0 and 292 years, as in 60s or 1h30m"
         ))
     })
+}
+
+fn key(text: Option<String>) -> Result<String, Error> {
+    let key = text.filter(|key| !key.is_empty());
+    key.ok_or_else(|| Error::Invalid("a key is required, as in /expire?key=owner".to_owned()))
 }
 
 fn revision(text: &str) -> Result<i64, Error> {

@@ -19,6 +19,8 @@ pub enum Error {
     Start(String, embed::Error),
     /// The named member cannot continue.
     Ended(String, embed::Ended),
+    /// The port that `--port` selects for a member cannot be bound.
+    Port(u16, io::Error),
     /// A system call failed. The text names the operation.
     Io(&'static str, io::Error),
 }
@@ -46,6 +48,12 @@ impl fmt::Display for Error {
             Self::Raft(error) => write!(f, "the control may or may not have taken effect: {error}"),
             Self::Start(name, error) => write!(f, "cannot start {name}: {error}"),
             Self::Ended(name, ended) => write!(f, "{name} has stopped: {ended}"),
+            Self::Port(port, error) => {
+                write!(
+                    f,
+                    "cannot listen on port {port}: {error}; choose another --port, or omit it for a free one"
+                )
+            }
             Self::Io(operation, error) => write!(f, "cannot {operation}: {error}"),
         }
     }

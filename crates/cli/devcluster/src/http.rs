@@ -88,7 +88,9 @@ fn refusal(error: Error) -> (StatusCode, String) {
         Error::Invalid(_) => StatusCode::BAD_REQUEST,
         Error::Conflict(_) => StatusCode::CONFLICT,
         Error::Timeout(_) | Error::Raft(_) => StatusCode::GATEWAY_TIMEOUT,
-        Error::Start(..) | Error::Ended(..) | Error::Io(..) => StatusCode::INTERNAL_SERVER_ERROR,
+        Error::Start(..) | Error::Ended(..) | Error::Port(..) | Error::Io(..) => {
+            StatusCode::INTERNAL_SERVER_ERROR
+        }
     };
     (code, error.to_string())
 }

@@ -29,26 +29,31 @@ use tokio::sync::mpsc;
 
 use crate::cluster::Cluster;
 pub use crate::error::Error;
+use crate::node::Port;
 
 /// The largest number of members.
 pub const MAX_MEMBERS: usize = 9;
 
 /// Starts a cluster, calls `ready` with its status as one line of JSON, and serves controls. Dropping the future stops the
-/// members and removes their data.
+/// members and removes their data. The members listen for clients on consecutive ports from `first_port` on, or on
+/// free ports if that is 0.
 ///
 /// # Errors
 /// The cluster cannot start, `ready` fails, or a member fails.
 pub async fn run(
     members: usize,
+    first_port: u64,
     ready: impl FnOnce(&str) -> std::io::Result<()>,
 ) -> Result<Infallible, Error> {
     if !(1..=MAX_MEMBERS).contains(&members) {
         return Err(Error::Invalid(format!("--members must be between 1 and {MAX_MEMBERS}")));
     }
+    // Bound before all free ports, one of which could be the port that the user has chosen.
+    let client_ports = Port::consecutive(first_port, members)?;
     let listener =
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(Error::io("bind the control port"))?;
     let address = listener.local_addr().map_err(Error::io("bind the control port"))?;
-    let mut cluster = Cluster::start(members, format!("http://{address}")).await?;
+    let mut cluster = Cluster::start(client_ports, format!("http://{address}")).await?;
     ready(&cluster.status().to_json()).map_err(Error::io("write to standard output"))?;
     let (sender, mut requests) = mpsc::channel(1);
     let perform = async {

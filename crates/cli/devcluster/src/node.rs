@@ -45,7 +45,7 @@ impl State {
 }
 
 /// A port that stays bound while its member is down, so that no other process can take it.
-struct Port {
+pub(crate) struct Port {
     address: SocketAddr,
     /// None only if it could not be bound again.
     socket: Option<Socket>,
@@ -59,8 +59,23 @@ impl Port {
         Ok(socket)
     }
 
-    fn free() -> io::Result<Self> {
-        let socket = Self::bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    /// Binds a port for each member: consecutive ones from `first` on, or free ones if `first` is 0.
+    pub(crate) fn consecutive(first: u64, members: usize) -> Result<Vec<Self>, Error> {
+        let bind = |offset: usize| {
+            if first == 0 {
+                return Self::new(0).map_err(Error::io("bind a port"));
+            }
+            let number = u16::try_from(first.saturating_add(offset as u64)).map_err(|_| {
+                Error::Invalid(format!("--port must be at most {}", usize::from(u16::MAX) + 1 - members))
+            })?;
+            Self::new(number).map_err(|error| Error::Port(number, error))
+        };
+        (0..members).map(bind).collect()
+    }
+
+    /// Binds the port with this number, or a free one for 0.
+    fn new(number: u16) -> io::Result<Self> {
+        let socket = Self::bind((Ipv4Addr::LOCALHOST, number).into())?;
         let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
         Ok(Self { address, socket: Some(socket) })
     }
@@ -89,6 +104,7 @@ pub(crate) struct Process {
     /// The runtime of its only shard.
     shard: Arc<OnceLock<runtime::Handle>>,
     clients: Gate,
+    bypass: Gate,
     peers: Gate,
 }
 
@@ -118,16 +134,43 @@ pub(crate) struct Node {
     pub(crate) process: Option<Process>,
     /// The database of the killed process, which a background job may hold a little longer.
     closing: Option<server::Closing>,
+    /// Whether the connections to `client` stall, because of the control `hold`.
+    is_held: bool,
     client: Port,
+    /// A second port for clients, which `hold` does not affect.
+    bypass: Port,
     peer: Port,
 }
 
 impl Node {
-    /// A member with two free ports that has not started yet.
-    pub(crate) fn new(name: String) -> io::Result<Self> {
-        let (client, peer) = (Port::free()?, Port::free()?);
-        let state = State::Faulty(Fault::Killed);
-        Ok(Self { name, id: 0, state, switches: Arc::default(), process: None, closing: None, client, peer })
+    /// A member that has not started yet.
+    pub(crate) fn new(name: String, client: Port) -> io::Result<Self> {
+        Ok(Self {
+            name,
+            id: 0,
+            state: State::Faulty(Fault::Killed),
+            switches: Arc::default(),
+            process: None,
+            closing: None,
+            is_held: false,
+            client,
+            bypass: Port::new(0)?,
+            peer: Port::new(0)?,
+        })
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    /// Stalls or releases the connections to the client port. A hold outlasts a restart.
+    pub(crate) fn hold(&mut self, is_held: bool) {
+        self.is_held = is_held;
+        self.set(self.state);
+    }
+
+    pub(crate) fn bypass_url(&self) -> String {
+        self.bypass.url()
     }
 
     pub(crate) fn client_url(&self) -> String {
@@ -149,7 +192,9 @@ impl Node {
             closing.wait(Duration::from_secs(10));
         }
         self.switches.is_killed.store(false, Ordering::Release);
-        let (clients, peers) = (Gate::default(), Gate::default());
+        let [clients, bypass, peers] = [(); 3].map(|()| Gate::default());
+        // No request may pass before `set` has applied a hold.
+        clients.set(Traffic::Stalls);
         let member = MemberConfig {
             duties: DutySettings {
                 name: self.name.clone(),
@@ -170,7 +215,10 @@ impl Node {
             ..MemberConfig::new(directory.join(&self.name))
         };
         let listeners = Listeners {
-            client: vec![self.client.listen(&clients).map_err(Error::io("listen for clients"))?],
+            client: vec![
+                self.client.listen(&clients).map_err(Error::io("listen for clients"))?,
+                self.bypass.listen(&bypass).map_err(Error::io("listen for clients"))?,
+            ],
             peer: vec![self.peer.listen(&peers).map_err(Error::io("listen for peers"))?],
             ..Listeners::default()
         };
@@ -182,7 +230,7 @@ impl Node {
         };
         let handle = embed::start(config).map_err(|error| Error::Start(self.name.clone(), error))?;
         self.id = handle.member().id();
-        self.process = Some(Process { handle, shard, clients, peers });
+        self.process = Some(Process { handle, shard, clients, bypass, peers });
         self.set(State::Running);
         Ok(())
     }
@@ -200,13 +248,19 @@ impl Node {
         };
         self.switches.is_killed.store(peers == Traffic::Breaks, Ordering::Release);
         process.peers.set(peers);
-        process.clients.set(clients);
+        process.bypass.set(clients);
+        process.clients.set(if self.is_held && clients == Traffic::Flows {
+            Traffic::Stalls
+        } else {
+            clients
+        });
         if peers == Traffic::Breaks {
             // Without peers the member does not try to transfer its leadership, so the others see a crash.
             process.handle.member().peers().remove_all();
             self.closing = Some(process.handle.member().backend().closing());
             self.process = None;
             self.client.refuse();
+            self.bypass.refuse();
             self.peer.refuse();
         }
     }

@@ -9,6 +9,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
 use ports::calls::Messages;
 use server::Member;
+use server::controls::Renewer;
 use service::Call;
 use service::keep_alive::KeepAliveError;
 use service::leases::{Listed, LongList};
@@ -34,7 +35,12 @@ pub(crate) fn keep_alive(
     messages: Messages,
 ) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send {
     let sent = messages.sent.clone();
+    let renewer = member.config().switches.as_ref().map(|dev| dev.register_renewer());
+    let recorder = renewer.clone();
     let requests = requests.map(move |request| {
+        if let (Some(recorder), Ok(request)) = (&recorder, &request) {
+            recorder.renews(request.id);
+        }
         match &request {
             Ok(_) => messages.received.inc(),
             Err(error) => messages.failed_to_receive("lease-keepalive", error),
@@ -49,8 +55,27 @@ pub(crate) fn keep_alive(
                 KeepAliveError::Renew(error) => status::of(error),
             })
         });
+    let responses = match renewer {
+        Some(renewer) => with_expiries(Arc::clone(&member), renewer, responses.boxed()).left_stream(),
+        None => responses.right_stream(),
+    };
     let stopping = Some(Box::pin(async move { member.stopping().await }) as _);
     UntilStopped { responses: Box::pin(responses), stopping }
+}
+
+/// Adds a response with a TTL of 0 for each lease of the stream that `cairn dev expire` expires.
+fn with_expiries(
+    member: Arc<Member>,
+    renewer: Arc<Renewer>,
+    mut responses: BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>,
+) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> {
+    futures_util::stream::poll_fn(move |context| match renewer.next_expired(context.waker()) {
+        Some(id) => {
+            let header = Some(service::header(&*member, 0));
+            Poll::Ready(Some(Ok(LeaseKeepAliveResponse { header, id, ttl: 0 })))
+        }
+        None => responses.poll_next_unpin(context),
+    })
 }
 
 /// etcd's Go client repeats a `KeepAliveOnce` only after a text that is not exactly one of etcd's errors.

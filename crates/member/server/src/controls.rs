@@ -1,5 +1,6 @@
 //! What `cairn dev` can do to a member from inside its process. No request reaches this code, and no flag enables it.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
@@ -9,6 +10,7 @@ use api::etcdserverpb::alarm_request::AlarmAction;
 use api::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, LeaseCheckpointRequest, LeaseRevokeRequest,
 };
+use api::key_range::KeyRange;
 use api::raft_request::Command;
 use apply::Rejection;
 use engine::Error;
@@ -30,6 +32,41 @@ pub struct Switches {
     /// The database counts as full, so that the NOSPACE alarm does not clear itself.
     pub is_full: AtomicBool,
     watches: Mutex<Vec<Weak<WatchCut>>>,
+    renewers: Mutex<Vec<Weak<Renewer>>>,
+}
+
+/// One client's stream of lease renewals.
+#[derive(Debug, Default)]
+pub struct Renewer {
+    /// The leases that the client has asked to renew on this stream.
+    leases: Mutex<BTreeSet<i64>>,
+    /// The expired leases that the stream has yet to report.
+    expired: Mutex<Vec<i64>>,
+    waker: AtomicWaker,
+}
+
+impl Renewer {
+    /// Records a request to renew a lease.
+    pub fn renews(&self, lease: i64) {
+        self.leases.lock().insert(lease);
+    }
+
+    /// An expired lease that the stream must report. If there is none, `waker` is woken when there is one.
+    pub fn next_expired(&self, waker: &Waker) -> Option<i64> {
+        self.waker.register(waker);
+        self.expired.lock().pop()
+    }
+}
+
+/// Adds a stream to a list, and drops the streams that have ended before the list grows.
+fn register<T: Default>(streams: &Mutex<Vec<Weak<T>>>) -> Arc<T> {
+    let stream = Arc::default();
+    let mut streams = streams.lock();
+    if streams.len() == streams.capacity() {
+        streams.retain(|stream| stream.strong_count() > 0);
+    }
+    streams.push(Arc::downgrade(&stream));
+    stream
 }
 
 /// Ends one client's watch stream.
@@ -50,12 +87,23 @@ impl WatchCut {
 impl Switches {
     /// Registers a watch stream for as long as the result is kept.
     pub fn register_watch(&self) -> Arc<WatchCut> {
-        let (cut, mut watches) = (Arc::default(), self.watches.lock());
-        if watches.len() == watches.capacity() {
-            watches.retain(|watch| watch.strong_count() > 0);
+        register(&self.watches)
+    }
+
+    /// Registers a stream of lease renewals for as long as the result is kept.
+    pub fn register_renewer(&self) -> Arc<Renewer> {
+        register(&self.renewers)
+    }
+
+    /// Makes the streams that have renewed a lease report its expiry now. A client would otherwise learn of the
+    /// expiry at its next renewal, which is up to a third of the TTL away. Other streams get nothing, because
+    /// some clients do not check the ID in a response.
+    pub fn report_expiry(&self, lease: i64) {
+        let renewers = Vec::from_iter(self.renewers.lock().iter().filter_map(Weak::upgrade));
+        for renewer in renewers.iter().filter(|renewer| renewer.leases.lock().remove(&lease)) {
+            renewer.expired.lock().push(lease);
+            renewer.waker.wake();
         }
-        watches.push(Arc::downgrade(&cut));
-        cut
     }
 
     /// Ends all open watch streams, and returns their number. None of them takes another event.
@@ -137,6 +185,24 @@ impl Controls {
         // This empty entry follows the checkpoints in the log.
         let _ = self.propose(LeaseCheckpointRequest::default()).await?;
         Ok(Some(expired.len()))
+    }
+
+    /// The lease of a key, or 0 if the key has none. If the key does not exist, this is the lease of the oldest
+    /// leased key in the folder of that name, which belongs to the holder of a lock or an election.
+    pub fn lease_of(&self, key: &str) -> Option<i64> {
+        let store = self.0.store();
+        if let Some((found, _)) = store.latest(key.as_bytes()) {
+            return Some(found.lease);
+        }
+        let folder = format!("{}/", key.strip_suffix('/').unwrap_or(key));
+        let mut leased = Vec::new();
+        store.visit_leased(&KeyRange::prefix(&folder.into()), |_, found| leased.push(found));
+        leased.iter().min_by_key(|found| found.create_revision).map(|found| found.lease)
+    }
+
+    /// Revokes a lease with the entry that its expiry would propose.
+    pub async fn expire(self, id: i64) -> Proposed {
+        self.propose(LeaseRevokeRequest { id }).await
     }
 
     /// Compacts the history up to a revision.
