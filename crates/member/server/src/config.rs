@@ -287,6 +287,11 @@ pub struct Feature {
 }
 
 impl Config {
+    /// The seconds to which the TTL of a shorter lease is raised.
+    pub fn min_lease_ttl(&self) -> i64 {
+        lease::Config::min_ttl_for(self.duties.election_ticks(), self.duties.heartbeat)
+    }
+
     /// The default interval of checkpoints of leases (etcd's number).
     pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 

@@ -15,6 +15,11 @@ export class Refusal extends Error {
     return this.code === 7;
   }
 
+  /** Whether the quota of the database or of a tenant has refused a write. Both have the same message. */
+  get isOutOfSpace() {
+    return this.message.includes('database space exceeded');
+  }
+
   /** Whether the user has to sign in: for the first time, or because the token has expired. */
   get wantsUser() {
     return /user name is empty|invalid auth token|revision of auth store is old/.test(this.message);
@@ -37,6 +42,9 @@ export const session = {
   proxied: false,
   /** @type {string[]} */
   client_urls: [],
+  is_replica: false,
+  /** The seconds to which the member raises a shorter TTL. */
+  min_ttl: 0,
   /** From the last response; empty before the first. */
   clusterId: '',
   /** Asks for a user and a password, and resolves after the sign-in. @type {() => Promise<void>} */

@@ -29,7 +29,10 @@ export const cluster = {
       call('inspect/members', {}, signal),
       call('inspect/curves', {}, signal),
     ]);
-    return whole(members, header.member_id, causes, curves.points ?? []);
+    // A replica has no reports of the members, one of which may be its source.
+    /** @type {import('./messages').Members | undefined} */
+    const list = session.is_replica ? await call('cluster/member/list', {}, signal) : undefined;
+    return whole(members, header.member_id, causes, curves.points ?? [], list?.members ?? []);
   },
 };
 
@@ -38,8 +41,9 @@ export const cluster = {
  * @param {string} self The ID of the member that serves this page.
  * @param {Cause[] | undefined} grouped
  * @param {import('./messages').Point[]} points
+ * @param {import('./messages').Member[]} listed Members without a report.
  */
-function whole(reports, self, grouped, points) {
+function whole(reports, self, grouped, points, listed) {
   const members = reports.toSorted((one, other) => nameOf(one).localeCompare(nameOf(other)));
   const own = members.find((member) => member.id === self)?.overview;
   if (!own) return [h('h1', {}, 'Cluster'), empty('This member was removed', 'Open the console of another member.')];
@@ -68,7 +72,7 @@ function whole(reports, self, grouped, points) {
     ...fullestTenants(members),
     ...curves(own, points),
     ...linkTable(linksOf(members)),
-    ...replicaTree(members),
+    ...replicaTree(members, listed),
     ...certificates(members),
     budgets(members),
   ];
@@ -167,8 +171,9 @@ function certificates(members) {
 /**
  * Each replica below its source, by its newest report.
  * @param {MemberReport[]} members
+ * @param {import('./messages').Member[]} listed
  */
-function replicaTree(members) {
+function replicaTree(members, listed) {
   const reports = members.flatMap(({ overview }) => overview?.replicas ?? []);
   const oldestFirst = reports.toSorted((one, other) => (other.silence ?? 0) - (one.silence ?? 0));
   const replicas = new Map(oldestFirst.map((replica) => [replica.id, replica]));
@@ -179,7 +184,10 @@ function replicaTree(members) {
   /** @type {(replica: Replica, depth: number) => import('./messages').Child[][]} */
   const branch = (replica, depth) => {
     if (!left.delete(replica)) return [];
-    const source = replicas.get(replica.source_id ?? '') ?? members.find((member) => member.id === replica.source_id);
+    const source =
+      replicas.get(replica.source_id ?? '') ??
+      members.find((member) => member.id === replica.source_id) ??
+      listed.find((member) => member.ID === replica.source_id);
     const row = [
       h('span', { title: `ID ${id(replica.id)}` }, `${'\u2003'.repeat(depth)}${replica.name}`),
       replica.is_current ? h('span', { class: 'follower' }, 'current') : h('span', { class: 'bad' }, 'not current'),

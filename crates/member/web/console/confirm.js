@@ -3,6 +3,7 @@
 import { session } from './api.js';
 import { alertLine, buttons, close, explain, isOpen, open, reason } from './dialog.js';
 import { button, h, refresh } from './dom.js';
+import { quotaAdvice } from './tenants.js';
 import { id } from './text.js';
 
 /** @typedef {import('./messages').Plan} Plan */
@@ -62,6 +63,7 @@ export function confirm(verb, key, read, back) {
         }
       } catch (error) {
         failure.textContent = explain(error);
+        failure.append(h('span', {}, ...(await quotaAdvice(error, { start: key, end: `${key}\0` }))));
       }
       refresh();
     };

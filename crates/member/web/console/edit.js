@@ -50,7 +50,8 @@ export function create(folder) {
   const review = () => {
     failure.textContent = mistake();
     if (failure.textContent) return;
-    const TTL = typedSeconds(ttlField.value);
+    const typed = typedSeconds(ttlField.value);
+    const TTL = typed && Math.max(typed, session.min_ttl);
     const put = { key: btoa(key()), value: btoa(encode(draft.text())) };
     const plan = async () => {
       const current = await read(atob(put.key));
@@ -149,9 +150,9 @@ export function remove(key, textsOf) {
       isDangerous: true,
       operation: () => ({ request_delete_range: { key: btoa(key) } }),
       texts: await textsOf([current, MISSING]),
-      note: isRoot
-        ? h('p', {}, 'You can restore the key from its history until that is compacted.')
-        : await undoWarning(range),
+      note:
+        (await undoWarning(range)) ??
+        (isRoot && h('p', {}, 'You can restore the key from its history until that is compacted.')),
       // Only root sees the history of a deleted key.
       done: isRoot ? undefined : (response) => offerUndo(range, response),
     });

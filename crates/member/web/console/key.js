@@ -27,7 +27,7 @@ export const key = {
   show: async (place, signal) => {
     const revision = Number(place.set.get('rev') ?? 0);
     const before = session.isRoot ? Number(place.set.get('before')) || 0 : 0;
-    const { newest, versions, more, shown, previous, note } = await read(place.at, revision, before, signal);
+    const { newest, versions, more, shown, previous, note, absence } = await read(place.at, revision, before, signal);
     const current = newest ?? shown;
     const page = (before = '') => address('key', place.at, { ...Object.fromEntries(place.set), before });
     const ttl = current?.lease ? await timeToLive(current.lease, signal) : '';
@@ -36,7 +36,10 @@ export const key = {
       shown
         ? await valueSection(place, { current: current ?? shown, shown, previous }, signal)
         : current &&
-          empty(`No value at revision ${count(revision)}`, 'The key did not exist yet, or that version is compacted.'),
+          empty(
+            `No value at revision ${count(revision)}`,
+            absence ?? 'The key did not exist yet, or that version is compacted.',
+          ),
       versions.length > 0 && h('h2', {}, 'History'),
       versions.length > 0 && history(place, versions, shown),
       h(
@@ -62,16 +65,11 @@ export const key = {
  * @param {number} revision 0 for the newest.
  * @param {number} before The page has the versions before this revision; 0 for the first page.
  * @param {AbortSignal} signal
- * @returns {Promise<{ newest?: Version, versions: Version[], more?: boolean, shown?: Version, previous?: Version, note: string }>}
+ * @returns {Promise<{ newest?: Version, versions: Version[], more?: boolean, shown?: Version, previous?: Version, note: string, absence?: string }>}
  */
 async function read(at, revision, before, signal) {
   const key = btoa(at);
-  if (!session.isRoot) {
-    const versions = await plainVersions(key, signal);
-    const index = revision ? versions.findIndex((version) => Number(version.revision) <= revision) : 0;
-    const note = 'Times, deletions and older versions need the role root.';
-    return { newest: versions[0], versions, shown: versions[index], previous: versions[index + 1], note };
-  }
+  if (!session.isRoot) return readPlainly(key, revision, signal);
   /** @type {import('./messages').History[]} */
   const [all, two] = await Promise.all([
     call('inspect/history', { key, limit: VERSIONS, before }, signal),
@@ -93,6 +91,30 @@ async function read(at, revision, before, signal) {
 }
 
 /**
+ * What `read` returns for a user without the role root. `absence` is the reason why no version is shown.
+ * @param {string} key
+ * @param {number} revision
+ * @param {AbortSignal} signal
+ */
+async function readPlainly(key, revision, signal) {
+  const versions = await plainVersions(key, 0, PLAIN_VERSIONS, signal);
+  const note = 'Times, deletions and a longer history need the role root.';
+  const list = { newest: versions[0], versions, note };
+  if (!revision) return { ...list, shown: versions[0], previous: versions[1] };
+  // A listed version can be read even if the revision that wrote it is compacted.
+  const listed = versions.find((version) => Number(version.revision) <= revision);
+  try {
+    const [shown, previous] = await plainVersions(key, Number(listed?.readAt ?? revision), 2, signal);
+    const newest = versions[0] ?? (shown && { revision: '0', deleted: true });
+    return { ...list, newest, shown, previous, absence: 'The key did not exist at that revision.' };
+  } catch (error) {
+    // Out of range: compacted, or in the future.
+    if (!(error instanceof Refusal && error.code === 11)) throw error;
+    return { ...list, absence: `The member cannot read it: ${error.message}.` };
+  }
+}
+
+/**
  * The version before a revision, or the newest for 0.
  * @param {string} key
  * @param {number} before
@@ -107,13 +129,15 @@ async function version(key, before, signal) {
 /**
  * Versions by plain reads, each at the revision before the last one's.
  * @param {string} key
+ * @param {number} from The revision of the first read; 0 for the current one.
+ * @param {number} most
  * @param {AbortSignal} signal
  */
-async function plainVersions(key, signal) {
+async function plainVersions(key, from, most, signal) {
   /** @type {Version[]} */
   const versions = [];
-  let revision = 0;
-  while (versions.length < PLAIN_VERSIONS) {
+  let revision = from;
+  while (versions.length < most) {
     /** @type {import('./messages').RangeResponse} */
     const { header, kvs: [pair] = [] } = await call('kv/range', { key, revision }, signal).catch((error) => {
       // The rest is compacted.
@@ -157,6 +181,8 @@ function head(at, current, shown, ttl) {
   const title = [crumbs(at, true), h('h1', { class: 'key' }, name(at))];
   if (!current) return [...title, empty('Key not found', 'It appears here when it is written.')];
   if (current.deleted) {
+    // Only root learns the revision of a deletion.
+    if (current.revision === '0') return [...title, h('p', { class: 'lead bad' }, 'The key no longer exists.')];
     return [
       ...title,
       h(

@@ -13,9 +13,17 @@ export const nameOf = (member) => member.name || id(member.id);
 const viewsOf = (member, others) =>
   others.flatMap(({ overview }) => overview?.peers?.filter((peer) => peer.id === member.id) ?? []);
 
-/** Whether any member reaches it. @type {(member: MemberReport, members: MemberReport[]) => boolean} */
-export const isUp = (member, members) =>
-  member.is_reachable || viewsOf(member, members).some((peer) => peer.is_connected && !peer.has_bad_link);
+/**
+ * Whether a member responds, or a cut link explains its silence while another member reaches it. The links of a frozen
+ * member look sound for several seconds, so they alone prove nothing.
+ * @param {MemberReport} member
+ * @param {MemberReport[]} members
+ */
+export function isUp(member, members) {
+  const views = viewsOf(member, members);
+  const isReached = views.some((peer) => peer.is_connected && !peer.has_bad_link);
+  return Boolean(member.is_reachable) || (isReached && views.some((peer) => !peer.is_connected));
+}
 
 /** @param {Peer[]} views */
 function lastSeen(views) {

@@ -3,7 +3,7 @@
 import { call } from './api.js';
 import { undoLine } from './command.js';
 import { empty, h, searchForm } from './dom.js';
-import { address, count, counted, dateTime, encode, id, name, prefixEnd, visible } from './text.js';
+import { address, count, counted, dateTime, decode, id, name, prefixEnd, visible } from './text.js';
 
 /** @typedef {import('./messages').LogEntry} LogEntry */
 /** @typedef {LogEntry & { repeats?: number }} Row With the number of older entries that are folded into it. */
@@ -27,7 +27,7 @@ const OF_KUBERNETES = /^\/registry\/|\/masterleases\//;
 const HEARTBEATS = '/registry/leases/ /registry/masterleases/ /registry/events/';
 
 /**
- * The conditions in the address. `exclude` has prefixes between spaces.
+ * The conditions in the address, as bytes. `exclude` has prefixes between spaces.
  * @param {URLSearchParams} set
  */
 const conditions = (set) => ({
@@ -47,9 +47,9 @@ export const log = {
   command: ({ at, set }) => {
     const { namespace, exclude, author, only } = conditions(set);
     const flags = [
-      ...(namespace ? ['--namespace', encode(namespace)] : []),
+      ...(namespace ? ['--namespace', namespace] : []),
       ...split(exclude).flatMap((prefix) => ['--exclude', prefix]),
-      ...(author ? ['--author', encode(author)] : []),
+      ...(author ? ['--author', author] : []),
       ...(only ? ['--deletions'] : []),
     ];
     return { words: ['cairn', 'log', ...flags], operands: at ? [at] : [] };
@@ -60,7 +60,7 @@ export const log = {
     const { namespace, exclude, author, only } = chosen;
     const filter = Object.values(chosen).some(Boolean)
       ? {
-          namespace,
+          namespace: decode(namespace) ?? name(namespace),
           excluded: split(exclude).map((prefix) => btoa(prefix)),
           deletions_only: Boolean(only),
           root: rootOf(at),
@@ -69,7 +69,7 @@ export const log = {
     const { entries, next, compacted, unreachable, unknown } = await read(
       at,
       filter,
-      author,
+      decode(author) ?? name(author),
       newest,
       !set.has('each'),
       signal,

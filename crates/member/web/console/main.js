@@ -47,6 +47,7 @@ const POLL = 1000;
 const RETRY = 3;
 
 const NO_LEADER = 'This member has no leader. What it shows may be out of date.';
+const CUT_OFF = 'This replica is cut off, or its cluster has no leader. What it shows may be out of date.';
 const DAMAGED = 'An alarm reports that the data of this member may be corrupt. What it shows may be wrong.';
 
 /**
@@ -57,7 +58,7 @@ const DAMAGED = 'An alarm reports that the data of this member may be corrupt. W
 function doubt({ header, leader, errors = [] }) {
   const alarm = new RegExp(`^memberID:(0|${header?.member_id}) alarm:(CORRUPT|REPAIR_BLOCKED)`);
   if (errors.some((error) => alarm.test(error))) return DAMAGED;
-  return leader ? '' : NO_LEADER;
+  return leader ? '' : session.is_replica ? CUT_OFF : NO_LEADER;
 }
 
 const element = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
@@ -150,14 +151,17 @@ async function keepShowing(place, signal) {
     /** @type {string | undefined} */
     let version;
     let interval = RETRY;
+    let lacksLeader = false;
     try {
       // The version is read first, so that no change after the load is missed.
       const [status] = await Promise.all([call('maintenance/status', {}, signal), loadSession(place.at, signal)]);
       interval = screen().every(place);
       if (isNew) frame(place);
       version = await versionOf();
-      // Without a leader the screen takes seconds to load, or fails.
-      if (!status.leader && !signal.aborted) element('notice').textContent = doubt(status);
+      // Without a leader the screen takes seconds to load, or fails. The notice of an earlier failure stays meanwhile.
+      lacksLeader = !status.leader;
+      if (lacksLeader && !signal.aborted && !main.classList.contains('stale'))
+        element('notice').textContent = doubt(status);
       const content = await screen().show(place, signal);
       if (signal.aborted) return;
       show(content, isNew);
@@ -165,7 +169,9 @@ async function keepShowing(place, signal) {
       element('notice').textContent = doubt(status);
     } catch (error) {
       if (signal.aborted) return;
-      fail(error, isNew);
+      const isUnavailable = isTimeout(error) || (error instanceof Refusal && [4, 14].includes(error.code ?? 0));
+      if (lacksLeader && isUnavailable) stall('This screen needs a leader, and none is reachable. Retrying.', isNew);
+      else fail(error, isNew);
       // A user who closed the sign-in dialog is not asked again.
       interval = error instanceof Refusal && error.code === 16 ? Number.POSITIVE_INFINITY : Math.min(interval, RETRY);
     }
@@ -183,6 +189,9 @@ async function keepShowing(place, signal) {
     }
   }
 }
+
+/** @param {unknown} error */
+const isTimeout = (error) => error instanceof DOMException && ['TimeoutError', 'AbortError'].includes(error.name);
 
 /** @param {number} milliseconds */
 const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
@@ -212,8 +221,7 @@ let hasMoved = false;
 function fail(error, isNew) {
   if (!(error instanceof Refusal)) {
     // Each browser has its own message for a lost connection.
-    const isLost =
-      error instanceof DOMException || (error instanceof TypeError && /fetch|network|load/i.test(error.message));
+    const isLost = isTimeout(error) || (error instanceof TypeError && /fetch|network|load/i.test(error.message));
     if (!isLost) console.error(error);
     stall(isLost ? `${location.host} does not respond. Retrying.` : `Internal error in the console: ${error}`, isNew);
     return;

@@ -18,6 +18,7 @@ export interface Status {
   version?: string;
   dbSize?: string;
   dbSizeInUse?: string;
+  errors?: string[];
 }
 
 export interface Overview {

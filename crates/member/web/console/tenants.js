@@ -1,6 +1,6 @@
 // The tenants: prefixes with a quota.
 
-import { call } from './api.js';
+import { call, Refusal, session } from './api.js';
 import { bar, empty, h, table } from './dom.js';
 import { address, count, name, size } from './text.js';
 
@@ -114,4 +114,52 @@ export async function quotas(folder, signal) {
         `of its quota of ${size(tenant.quota)}.`,
       ),
     );
+}
+
+/**
+ * The tenants that have keys in a range. Only root may list them.
+ * @param {import('./messages').KeyRange} range
+ */
+export async function tenantsOf({ start, end }) {
+  /** @type {import('./messages').Overview} */
+  const { tenants = [] } = await call('inspect/overview');
+  const overlaps = (/** @type {string} */ prefix) =>
+    start.startsWith(prefix) || (start < prefix && (end === '\0' || prefix < end));
+  return tenants.filter(({ prefix }) => overlaps(atob(prefix)));
+}
+
+/** @param {string} tenant */
+export const raiseCommand = (tenant) => h('code', {}, `cairn tenant set ${tenant} --quota SIZE`);
+
+/**
+ * Names the quota that has refused a write in a range, and the remedy. Empty for any other error.
+ * @param {unknown} error
+ * @param {import('./messages').KeyRange} range
+ * @returns {Promise<import('./messages').Child[]>}
+ */
+export async function quotaAdvice(error, range) {
+  if (!(error instanceof Refusal && error.isOutOfSpace)) return [];
+  try {
+    /** @type {import('./messages').Status} */
+    const { errors = [] } = await call('maintenance/status');
+    if (errors.some((line) => line.includes('alarm:NOSPACE')))
+      return [' The database has reached its quota. The screen Cluster shows root how to free space.'];
+    if (!session.isRoot)
+      return [
+        ' The tenant of these keys has no room. Delete some of its keys, or ask root to run ',
+        raiseCommand('NAME'),
+        '.',
+      ];
+    const room = (/** @type {Tenant} */ { quota, bytes = '0' }) => Number(quota) - Number(bytes);
+    const refusing = (await tenantsOf(range)).filter(({ refusals }) => refusals);
+    const [tenant] = refusing.toSorted((one, other) => room(one) - room(other));
+    if (!tenant) return [];
+    if (tenant.is_short_of_space)
+      return [` The database is nearly full, so writes of tenant ${tenant.name} are refused until a compaction.`];
+    const fact = ` Tenant ${tenant.name} would exceed its quota of ${size(tenant.quota)}.`;
+    return [`${fact} Delete some of its keys, or run `, raiseCommand(tenant.name), '.'];
+  } catch {
+    // The refusal is shown without advice.
+    return [];
+  }
 }

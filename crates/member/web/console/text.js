@@ -37,13 +37,18 @@ export function toArray(bytes) {
 
 const hex = (/** @type {string} */ byte) => byte.charCodeAt(0).toString(16).padStart(2, '0');
 
+/** A byte as \x00, or a character as \u{200b}. */
+const ESCAPE = /\\x([0-9a-f]{2})|\\u\{((?:10|[0-9a-f])?[0-9a-f]{1,4})\}/gi;
+
 /**
- * A key as a person reads it. What cannot be seen, or could turn the text around, is escaped.
+ * A key as a person reads it. What cannot be seen, or could turn the text around, is escaped. So is a backslash that
+ * would be read as the start of an escape, so that `typedBytes` gives the key back.
  * @param {string} bytes
  */
 export function name(bytes) {
-  const text = decode(bytes);
-  if (text === null) return bytes.replace(/[^ -~]/g, (byte) => `\\x${hex(byte)}`);
+  const unambiguous = bytes.replace(ESCAPE, (literal) => `\\x5c${literal.slice(1)}`);
+  const text = decode(unambiguous);
+  if (text === null) return unambiguous.replace(/[^ -~]/g, (byte) => `\\x${hex(byte)}`);
   return visible(text);
 }
 
@@ -59,11 +64,15 @@ export function visible(text) {
 }
 
 /**
- * The bytes that a person has typed, with \x00 for a byte.
+ * The bytes that a person has typed, with the escapes that `name` prints.
  * @param {string} typed
  */
 export function typedBytes(typed) {
-  return encode(typed).replace(/\\x([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(Number.parseInt(digits, 16)));
+  return encode(typed).replace(ESCAPE, (_, byte, character) =>
+    byte
+      ? String.fromCharCode(Number.parseInt(byte, 16))
+      : encode(String.fromCodePoint(Number.parseInt(character, 16))),
+  );
 }
 
 /**
@@ -83,15 +92,18 @@ export function typedSeconds(typed) {
 export const toAddress = (bytes) => bytes.replace(/[^\w/.:~@,-]/g, (byte) => `%${hex(byte)}`);
 
 /**
- * What an address names.
+ * What an address names. Its settings are bytes too.
  * @param {string} hash
  * @returns {import('./messages').Place}
  */
 export function place(hash) {
   const ascii = hash.replace(/^#/, '').replace(/[^ -~]+/g, encodeURIComponent);
   const [, screen = '', at = '', set = ''] = /^(\w*):?([^?]*)\??(.*)$/.exec(ascii) ?? [];
-  const bytes = at.replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(Number.parseInt(digits, 16)));
-  return { screen, at: bytes, set: new URLSearchParams(set) };
+  const bytesOf = (/** @type {string} */ text) =>
+    text.replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(Number.parseInt(digits, 16)));
+  // URLSearchParams decodes UTF-8, so each byte above 127 is passed as the character of that number.
+  const widened = set.replace(/%[89a-f][0-9a-f]/gi, (escaped) => encodeURIComponent(bytesOf(escaped)));
+  return { screen, at: bytesOf(at), set: new URLSearchParams(widened) };
 }
 
 /**
@@ -102,7 +114,7 @@ export function place(hash) {
  */
 export function address(screen, at = '', set = {}) {
   const given = Object.entries(set).filter(([, value]) => value);
-  const query = new URLSearchParams(/** @type {[string, string][]} */ (given)).toString();
+  const query = given.map(([setting, bytes = '']) => `${setting}=${toAddress(bytes)}`).join('&');
   return `#${screen}${at && ':'}${toAddress(at)}${query && '?'}${query}`;
 }
 

@@ -4,6 +4,7 @@ import { call, Refusal, session } from './api.js';
 import { alertLine, leave, open, protect, reason } from './dialog.js';
 import { button, h, keyList, refresh } from './dom.js';
 import { undoCommand } from './log.js';
+import { quotaAdvice, raiseCommand, tenantsOf } from './tenants.js';
 import { count, counted } from './text.js';
 
 /** @typedef {import('./messages').KeyRange} KeyRange */
@@ -19,12 +20,42 @@ const RESTORED = 'restored';
 const DENIED = 'skipped (permission denied)';
 
 /**
+ * Explains why an undo would not restore all keys of a range. Undefined if no reason is known.
+ * @param {KeyRange} range
+ */
+export async function undoWarning(range) {
+  const parts = [...(await quotaWarnings(range)), ...(await leaseWarning(range))];
+  return parts.length ? h('div', { class: 'warning' }, ...parts) : undefined;
+}
+
+/**
+ * A sentence for each exceeded quota. An undo would have to exceed that quota again, which the member refuses.
+ * @param {KeyRange} range
+ */
+async function quotaWarnings(range) {
+  if (session.isRoot) {
+    const exceeded = (await tenantsOf(range)).filter(({ bytes = '0', quota }) => Number(bytes) > Number(quota));
+    return exceeded.map(({ name }) =>
+      h('p', {}, `Tenant ${name} is above its quota, so you cannot undo this until you run `, raiseCommand(name), '.'),
+    );
+  }
+  // Other users cannot list the tenants, but a quota also refuses the trial of a new key.
+  const isRefused = await restore([{ key: btoa(`${range.start}\0`) }], true).then(
+    () => false,
+    (error) => error instanceof Refusal && error.isOutOfSpace,
+  );
+  const words =
+    'The quota for these keys is reached, so you cannot undo this until root makes room or raises the quota.';
+  return isRefused ? [h('p', {}, words)] : [];
+}
+
+/**
  * Names the keys that this user could delete but not restore, if there are any. A put with a lease needs the permission to
  * write all keys of that lease.
  * @param {KeyRange} range
  */
-export async function undoWarning({ start, end }) {
-  if (session.isRoot) return undefined;
+async function leaseWarning({ start, end }) {
+  if (session.isRoot) return [];
   /** @type {KeyValue[]} */
   const leased = [];
   for await (const pairs of pages({ key: btoa(start), range_end: btoa(end), keys_only: true, limit: NAMES }))
@@ -37,9 +68,9 @@ export async function undoWarning({ start, end }) {
   });
   const denied = new Set(samples.filter((_, at) => outcomes[at] === DENIED).map(({ lease }) => lease));
   const keys = leased.filter(({ lease }) => denied.has(lease)).map(({ key }) => atob(key));
-  if (!keys.length) return undefined;
+  if (!keys.length) return [];
   const words = `You cannot undo this for ${counted(keys.length, 'key')}, whose lease also has keys that you may not write.`;
-  return h('div', { class: 'warning' }, h('p', {}, `${words} Only root can restore:`), keyList(keys));
+  return [h('p', {}, `${words} Only root can restore:`), keyList(keys)];
 }
 
 /**
@@ -73,6 +104,7 @@ export async function offerUndo({ start, end }, { header: { revision }, response
     } catch (error) {
       failure.textContent = `The undo is incomplete: ${reason(error)}.`;
       submit.disabled = false;
+      failure.append(h('span', {}, ...(await quotaAdvice(error, { start, end }))));
     }
     refresh();
   };
@@ -115,7 +147,7 @@ async function* pages(rest) {
 
 /**
  * Writes the keys that do not exist. A batch that is too large or is refused is split, down to the key that is the cause.
- * @param {KeyValue[]} pairs
+ * @param {Pick<KeyValue, 'key' | 'value' | 'lease'>[]} pairs
  * @param {boolean} [isTrial] Sets a condition that never holds, so that the member only checks the permissions.
  * @returns {Promise<string[]>} What became of each key.
  */

@@ -105,6 +105,8 @@ impl MemberAnswer {
                 writes: self.0.console_writes,
                 common_name: client.common_name.as_deref().filter(|_| config.client_cert_auth),
                 client_urls: &config.duties.client_urls,
+                is_replica: self.0.member.replication.is_replica(),
+                min_ttl: config.min_lease_ttl(),
                 outage: outage.as_deref(),
             };
             // Without CORS headers: no other origin may call this.

@@ -321,10 +321,14 @@ fn about_other_data(member: &Member, id: u64, consequence: &str) -> Problem {
 
 fn about_tenant(tenant: &Tenant) -> Option<String> {
     let (name, quota) = (&tenant.name, binary_size(tenant.quota.unsigned_abs()));
+    let consequence = match tenant.bytes >= tenant.quota {
+        true => "The tenant is full, so its new keys are refused.",
+        false => "New keys that would exceed the quota are refused.",
+    };
     (tenant.percent() >= WARN_PERCENT).then(|| {
         format!(
-            "Tenant {name} has used {}% of its quota of {quota}. When it reaches the quota, its new keys \
-             are refused. Delete keys, or run `cairn tenant set {name} --quota SIZE`.",
+            "Tenant {name} has used {}% of its quota of {quota}. {consequence} Delete keys, or run `cairn \
+             tenant set {name} --quota SIZE`.",
             tenant.percent()
         )
     })

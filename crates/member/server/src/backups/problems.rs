@@ -39,7 +39,13 @@ fn judge(
     now: i64,
 ) -> Vec<Problem> {
     let failure = |(kind, why): (Kind, String)| {
-        kind.advise(format!("The backups have a problem: {}.", why.trim_end_matches('.')))
+        let end = match kind {
+            Kind::BackupDrillFails => {
+                " The leader repeats the drill, and this is reported until a drill passes."
+            }
+            _ => "",
+        };
+        kind.advise(format!("The backups have a problem: {}.{end}", why.trim_end_matches('.')))
     };
     let mut found: Vec<Problem> = status.problems().map(failure).collect();
     let newest = status.newest.map_or(elected, |newest| newest.time);

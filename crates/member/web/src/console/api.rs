@@ -37,6 +37,10 @@ pub(crate) struct Context<'a> {
     pub(crate) common_name: Option<&'a str>,
     /// `--advertise-client-urls`, for the commands that the console prints behind a proxy.
     pub(crate) client_urls: &'a [String],
+    /// Whether this process is a replica.
+    pub(crate) is_replica: bool,
+    /// The seconds to which the member raises a shorter TTL.
+    pub(crate) min_ttl: i64,
     /// See [`outage`].
     pub(crate) outage: Option<&'a [String]>,
 }
@@ -67,6 +71,8 @@ pub(crate) fn translate(request: &mut Request<()>, context: Context<'_>) -> Opti
             "certificate": user.unwrap_or_default(),
             "proxied": has_proxy_header(request) || request.headers().contains_key(AUTHORIZATION),
             "client_urls": context.client_urls,
+            "is_replica": context.is_replica,
+            "min_ttl": context.min_ttl,
             "outage": context.outage,
         });
         return Some(reply(StatusCode::OK, "application/json", session.to_string()));
@@ -110,8 +116,14 @@ mod tests {
 
     use super::*;
 
-    const READ_ONLY: Context<'_> =
-        Context { writes: false, common_name: Some("ann"), client_urls: &[], outage: None };
+    const READ_ONLY: Context<'_> = Context {
+        writes: false,
+        common_name: Some("ann"),
+        client_urls: &[],
+        is_replica: false,
+        min_ttl: 2,
+        outage: None,
+    };
 
     fn post(path: &str) -> http::request::Builder {
         Request::post(format!("{PREFIX}{path}")).version(Version::HTTP_2).header(MARKER, "1")
