@@ -7,6 +7,7 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 use api::etcdserverpb::WatchResponse;
 
 use crate::Event;
+use crate::event_keys::EventKeys;
 use crate::history::HistoryError;
 use crate::long::LongEvents;
 
@@ -120,6 +121,14 @@ impl Frame {
     /// The number of events in the response.
     pub fn events(&self) -> usize {
         self.events
+    }
+
+    /// The keys of the events in the response.
+    pub fn keys(&self) -> EventKeys<'_> {
+        match &self.long {
+            Some(long) => EventKeys::long(&long.0),
+            None => EventKeys::encoded(self.body.pieces(), self.events),
+        }
     }
 }
 
@@ -301,7 +310,7 @@ pub(crate) struct BodyWriter {
 impl BodyWriter {
     const OWN_PIECE: usize = 4 << 10;
     const EVENTS: u8 = 0x5a;
-    const TYPE_DELETE: [u8; 2] = [0x08, 0x01];
+    pub(crate) const TYPE_DELETE: [u8; 2] = [0x08, 0x01];
     const KV: u8 = 0x12;
     const PREV_KV: u8 = 0x1a;
 

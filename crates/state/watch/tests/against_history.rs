@@ -279,6 +279,8 @@ impl Run {
         let response = WatchResponse::decode(bytes.clone()).unwrap();
         assert_eq!(response.encode_to_vec(), bytes, "prost would have encoded {response:?} otherwise");
         assert_eq!((frame.watch_id(), frame.events()), (response.watch_id, response.events.len()));
+        let keys = response.events.iter().map(|event| event.kv.clone().unwrap().key);
+        assert!(frame.keys().eq(keys.clone()) && frame.keys().step_by(2).eq(keys.step_by(2)), "{response:?}");
         self.log.push(bytes);
         let peer = &mut self.peers[peer];
         let kind = peer.receive(&response, &self.store, &self.options);

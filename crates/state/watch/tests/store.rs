@@ -501,6 +501,8 @@ fn a_measured_deletion_gives_the_same_responses() {
             }
             let Some(frame) = hub.next(stream, &store).unwrap() else { return (frames, measured) };
             assert_eq!(frame.to_bytes().len(), frame.encoded_len());
+            let keys = frame.to_message().events.into_iter().map(|event| event.kv.unwrap().key);
+            assert!(frame.keys().step_by(7).eq(keys.step_by(7)));
             frames.push(frame.to_bytes());
         }
     };

@@ -1,0 +1,94 @@
+//! Reads the keys of a response's events back from its encoding, so that a response need not carry them twice.
+
+use bytes::{Buf, Bytes};
+use prost::encoding::decode_varint;
+
+use crate::frame::BodyWriter;
+use crate::long::LongEvents;
+
+/// The keys of the events in a [`Frame`](crate::Frame), in order. Skipping a key is much cheaper than reading it.
+pub struct EventKeys<'a>(Source<'a>);
+
+enum Source<'a> {
+    /// The encoded events, and how many are left.
+    Encoded(Cursor<'a>, usize),
+    Long(LongEvents),
+}
+
+impl<'a> EventKeys<'a> {
+    pub(crate) fn encoded(pieces: &'a [Bytes], events: usize) -> Self {
+        let mut cursor = Cursor { current: &[], rest: pieces };
+        cursor.advance(0);
+        EventKeys(Source::Encoded(cursor, events))
+    }
+
+    pub(crate) fn long(events: &LongEvents) -> Self {
+        EventKeys(Source::Long(events.clone()))
+    }
+}
+
+impl Iterator for EventKeys<'_> {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        self.nth(0)
+    }
+
+    fn nth(&mut self, skipped: usize) -> Option<Bytes> {
+        match &mut self.0 {
+            Source::Long(long) => long.left.nth(skipped).map(|at| long.events.key(at).into_owned()),
+            Source::Encoded(cursor, left) => {
+                *left = left.checked_sub(skipped + 1)?;
+                for _ in 0..skipped {
+                    let length = cursor.enter_field()?;
+                    cursor.advance(length);
+                }
+                let length = cursor.enter_field()?;
+                let mut event = *cursor;
+                cursor.advance(length);
+                if event.current.first() == Some(&BodyWriter::TYPE_DELETE[0]) {
+                    event.advance(BodyWriter::TYPE_DELETE.len());
+                }
+                // The pair comes first in an event, and the key in a pair.
+                event.enter_field()?;
+                let length = event.enter_field()?;
+                Some(event.copy_to_bytes(length))
+            }
+        }
+    }
+}
+
+/// A position in consecutive pieces. `current` is empty only at their end.
+#[derive(Clone, Copy)]
+struct Cursor<'a> {
+    current: &'a [u8],
+    rest: &'a [Bytes],
+}
+
+impl Cursor<'_> {
+    /// Passes the tag and the length of a field, and returns that length.
+    fn enter_field(&mut self) -> Option<usize> {
+        self.advance(1);
+        decode_varint(self).ok().map(|length| length as usize)
+    }
+}
+
+impl Buf for Cursor<'_> {
+    fn remaining(&self) -> usize {
+        self.current.len() + self.rest.iter().map(Bytes::len).sum::<usize>()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.current
+    }
+
+    fn advance(&mut self, mut count: usize) {
+        while count >= self.current.len()
+            && let Some((next, rest)) = self.rest.split_first()
+        {
+            count -= self.current.len();
+            *self = Cursor { current: next, rest };
+        }
+        self.current = &self.current[count..];
+    }
+}

@@ -1,0 +1,33 @@
+//! Shows operators the watchers of a stream, and how far each is behind.
+
+use api::key_range::KeyRange;
+
+use crate::hub::{Hub, StreamId};
+use crate::watcher::SyncState;
+
+impl Hub {
+    /// Visits up to `most` watchers of a stream, from the ID `from` on, and returns the ID of the next one.
+    ///
+    /// `visit` gets a watcher's keys, and the oldest revision that may have an event which was not sent to it. That is None if all
+    /// published events were sent.
+    pub fn visit_watchers(
+        &self,
+        stream: StreamId,
+        from: i64,
+        most: usize,
+        mut visit: impl FnMut(&KeyRange, Option<i64>),
+    ) -> Option<i64> {
+        let open = self.subs.streams.get(stream.0)?;
+        let mut watchers = open.watchers.range(from..);
+        for key in watchers.by_ref().take(most).filter_map(|(_, key)| *key) {
+            let watcher = &self.subs.watchers[key];
+            let in_history = match watcher.sync {
+                SyncState::Unsynced { group, .. } => Some(open.unsynced.groups[group].position),
+                SyncState::Synced(_) | SyncState::Unregistered => None,
+            };
+            let queued = watcher.queue.front().map(|queued| queued.position.revision);
+            visit(&watcher.request.range, queued.or(in_history));
+        }
+        watchers.next().map(|(&id, _)| id)
+    }
+}
