@@ -90,6 +90,7 @@ mod link;
 mod paths;
 mod pipeline;
 mod probe;
+mod probe_counts;
 mod reader;
 mod secret;
 mod serve;
@@ -122,6 +123,7 @@ pub use append_batcher::AppendBatcher;
 pub use events::{Events, Measured, Receipt};
 pub use health::{Health, Quality};
 pub use identity::{Directories, EtcdVersion, Greeting, Refusal};
+pub use probe_counts::ProbeCounts;
 pub use secret::Secret;
 pub use settings::Settings;
 pub use snapshot::{Arriving, Database, Delivery};
@@ -353,6 +355,11 @@ impl Peers {
     /// The shortest round trip of three recent probes that a member has responded to. Load hardly changes it.
     pub fn round_trip(&self, id: u64) -> Option<Duration> {
         self.0.hub.member(id)?.shortest_round_trip()
+    }
+
+    /// The results of this member's probes of another one, since the last call.
+    pub fn take_probe_counts(&self, id: u64) -> ProbeCounts {
+        self.0.hub.member(id).map(|link| std::mem::take(&mut *link.probe_counts.lock())).unwrap_or_default()
     }
 
     /// How well this member's probes reach another one.

@@ -9,13 +9,13 @@ use raft::{Body, Message};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-use crate::PeerStatus;
 use crate::append_batcher::AppendBatcher;
 use crate::channel::{Bound, Channel, Push};
 use crate::connect::Address;
 use crate::framing::Kind;
 use crate::health::Health;
 use crate::identity::Program;
+use crate::{PeerStatus, ProbeCounts};
 
 pub(crate) struct Link {
     pub(crate) id: u64,
@@ -38,6 +38,8 @@ pub(crate) struct Link {
     /// Makes the readers replace their open streams, which may be dead.
     pub(crate) replace: Notify,
     pub(crate) health: Mutex<Health>,
+    /// Since they were last taken.
+    pub(crate) probe_counts: Mutex<ProbeCounts>,
     addresses: Mutex<Addresses>,
     connectivity: Mutex<Connectivity>,
     waiting: Mutex<Waiting>,
@@ -157,6 +159,7 @@ impl Link {
             redial: Notify::new(),
             replace: Notify::new(),
             health: Mutex::new(health),
+            probe_counts: Mutex::default(),
             addresses: Mutex::new(Addresses { all: addresses, current: 0 }),
             connectivity: Mutex::default(),
             waiting: Mutex::default(),

@@ -134,8 +134,9 @@ async fn probe(
         }
     };
     let asked = timeout(settings.dial_timeout + settings.read_timeout, drive_with(count_misses, ask)).await;
-    let (status, mut health) = (link.status(), link.health.lock());
     let asked = asked.unwrap_or_else(|_| Err("timed out".to_owned()));
+    link.probe_counts.lock().add(asked.as_ref().ok().map(|(answer, _)| answer.took), was_missed);
+    let (status, mut health) = (link.status(), link.health.lock());
     let (answer, line) = asked.inspect_err(|_| health.failed(hub.now()))?;
     *open = Some(line);
     health.responded(hub.now(), answer.took, was_missed);

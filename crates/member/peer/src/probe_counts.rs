@@ -1,0 +1,37 @@
+//! Counts the results of a link's probes, for the explanation of slow requests.
+
+use std::time::Duration;
+
+/// A probe is slow from this time on. Within a data center, one lasts about a millisecond.
+const SLOW: Duration = Duration::from_millis(20);
+
+/// The probes of one link in some seconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProbeCounts {
+    /// The probes with a response.
+    pub answered: u32,
+    /// How many of those were slow.
+    pub slow: u32,
+    /// The sum of the slow probes' times.
+    pub slow_time: Duration,
+    /// The responses that came so late that the probe was a [miss](crate::Health).
+    pub late: u32,
+    /// The probes without a response.
+    pub failed: u32,
+}
+
+impl ProbeCounts {
+    /// Counts a probe. `round_trip` is None if it has failed.
+    pub(crate) fn add(&mut self, round_trip: Option<Duration>, was_missed: bool) {
+        let Some(round_trip) = round_trip else {
+            self.failed += 1;
+            return;
+        };
+        self.answered += 1;
+        self.late += u32::from(was_missed);
+        if round_trip >= SLOW {
+            self.slow += 1;
+            self.slow_time += round_trip;
+        }
+    }
+}
